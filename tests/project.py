@@ -46,7 +46,7 @@ verdict.backoff = lambda failures, first, chance, its=verdict.backoff: its(failu
 """
 
 PATIENT_FLUSH = f"""
-from postroom.core.consumer import log
+from postroom.core.consumer.recording import log
 log.FLUSH_TIMEOUT = {PATIENCE / 2}
 """
 """A consumer that stops waits for its last write to the history, also on a busy machine."""

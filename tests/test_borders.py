@@ -40,7 +40,7 @@ def test_extend_has_the_names_that_type_checkers_see(source):
         ("core.queues.discovery", "import_module('postroom.celery.application')", "is not below it"),
         ("operate.events.erase", "sys.modules['postroom.processors']", "is not below it"),
         ("flask", "import_module(f'postroom.django.{name}')", "is not below it"),
-        ("celery.worker", "import_module('postroom.core.consumer.log')", "use postroom.extend"),
+        ("celery.worker", "import_module('postroom.core.consumer.recording.log')", "use postroom.extend"),
         ("live.hub", "PATH = 'postroom.brokers.memory:MemoryBroker'", "use postroom.extend"),
         ("processors.rows", "from postroom.base.text.matching import Value", "only public names"),
         ("processors.rows", "from postroom.extend import Extension", "only public names"),

@@ -77,17 +77,17 @@ MECHANISM = re.compile(
 @pytest.mark.parametrize(
     "module",
     [
-        "cycle",
-        "deliveries",
-        "dispatcher",
-        "executor_pool",
+        "cycle/cycle",
+        "cycle/deliveries",
+        "pool/dispatcher",
+        "pool/executor_pool",
         "inline",
-        "quarantine",
+        "pool/quarantine",
         "queue_state",
-        "rebalancer",
-        "settlement",
+        "pool/rebalancer",
+        "cycle/settlement",
         "sizing/adaptive",
-        "status",
+        "reporting/status",
         "until_empty",
     ],
 )
@@ -99,7 +99,7 @@ def test_the_consumer_asks_the_gate_and_the_recovery_but_not_which_they_are(modu
     assert [attribute for attribute in attributes if re.search(r"\b(gate|recovery)\._", attribute)] == []
 
 
-@pytest.mark.parametrize(("group", "owner"), [("subscription", "deliveries.py"), ("capacity", "sizing")])
+@pytest.mark.parametrize(("group", "owner"), [("subscription", "cycle/deliveries.py"), ("capacity", "sizing")])
 def test_each_group_of_a_queues_state_has_one_writer(group, owner):
     package = ROOT / "src/postroom/core/consumer"
     writers = set()
@@ -107,7 +107,7 @@ def test_each_group_of_a_queues_state_has_one_writer(group, owner):
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):
             is_assigned = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
             if is_assigned and ast.unparse(node.value).split(".")[-1] == group:
-                writers.add(file.relative_to(package).parts[0])
+                writers.add(owner if file.is_relative_to(package / owner) else file.name)
     assert writers == {owner}
 
 

@@ -4,8 +4,8 @@ import sys
 from typing import Any
 
 from postroom.cli.main import main
-from postroom.core.consumer.log import Log
-from postroom.core.consumer.metrics import MetricsWriter
+from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.recording.metrics import MetricsWriter
 
 
 async def nothing(writer: Any) -> None:

@@ -13,7 +13,7 @@ from postroom.base.wire.message import Message, new_id, new_ids
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.inspection import Figures
-from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord
+from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.errors import BrokerError
 from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress

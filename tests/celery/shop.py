@@ -41,7 +41,7 @@ def note(*what):
 
 IMPATIENT = (
     "-c",
-    "import runpy, postroom.core.consumer.orphans as orphans; orphans.LOST_AFTER = 1.0;"
+    "import runpy, postroom.core.consumer.recoveries.orphans as orphans; orphans.LOST_AFTER = 1.0;"
     "runpy.run_module('postroom', run_name='__main__')",
 )
 """The command of a consumer that does not wait a minute for the tasks of a killed one."""

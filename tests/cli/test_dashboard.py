@@ -14,7 +14,7 @@ from playwright.sync_api import Browser, BrowserContext, Page, Route
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord
+from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage

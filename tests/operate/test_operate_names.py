@@ -10,8 +10,8 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
-from postroom.core.consumer.metrics import Metrics
-from postroom.core.consumer.metrics_records import MAX_NAMES, OTHER_NAMES
+from postroom.core.consumer.recording.metrics import Metrics
+from postroom.core.consumer.recording.metrics_records import MAX_NAMES, OTHER_NAMES
 from postroom.core.history.store import store_of
 from postroom.operate.health import prometheus
 from postroom.operate.health.metrics import MetricsReader

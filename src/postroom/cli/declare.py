@@ -10,9 +10,9 @@ from postroom.base.text.printable import show
 from postroom.base.wire.reserved_names import records_starts
 from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.base import Broker
-from postroom.core.consumer.metrics_records import METRICS
-from postroom.core.consumer.orphans import STREAM as ORPHANS
-from postroom.core.consumer.schedule_publisher import stream_of
+from postroom.core.consumer.recording.metrics_records import METRICS
+from postroom.core.consumer.recoveries.orphans import STREAM as ORPHANS
+from postroom.core.consumer.schedules.schedule_publisher import stream_of
 from postroom.core.history.store import UNRECORDED
 from postroom.core.history.stream import STREAM as HISTORY
 from postroom.core.queues import registry

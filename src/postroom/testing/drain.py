@@ -15,10 +15,10 @@ from postroom.base.wire.flow_queues import QueueRole
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.memory.lines import QueuedEvent
 from postroom.brokers.session import Delivery
-from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.consumer.inline import InlineConsumer, InlineOutcome
-from postroom.core.consumer.log import Log
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.failure import Undecodable
 from postroom.core.executor.protocol import Done, Failed, QueueDeclaration

@@ -2,9 +2,9 @@
 
 from postroom.base.policy.blame import ExitCause, ExitKind, blame
 from postroom.base.policy.verdict import Bury, after_crash
-from postroom.core.consumer.in_flight import InFlightEvent
 from postroom.core.consumer.inline import InlineOutcome
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import Failed
 
 from .drain import Drain

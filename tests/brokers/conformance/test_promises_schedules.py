@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from postroom.core.consumer.shared_log import SharedLog
+from postroom.core.consumer.schedules.shared_log import SharedLog
 from testbed.descriptors import open_files
 from tests.brokers.conformance.site import new_queue
 

@@ -7,7 +7,7 @@ The fault ``thread`` breaks the thread of a SQLite hold at its first turn.
 import sys
 
 from postroom.cli.main import main
-from postroom.core.consumer import watchdog
+from postroom.core.consumer.reporting import watchdog
 
 
 def _break() -> None:

@@ -4,10 +4,10 @@ import time
 from types import SimpleNamespace
 
 from postroom.base.policy.failures import Origin
-from postroom.core.consumer.active_queues import ActiveQueues
 from postroom.core.consumer.gates.keyed import gate_for
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recoveries.isolation import Isolation
+from postroom.core.consumer.state.active_queues import ActiveQueues
 
 
 def queue_state(declaration, active=None):

@@ -13,8 +13,8 @@ from postroom import event_status
 from postroom.base.wire import headers as h
 from postroom.brokers.interface.dead_letters import SweepAction
 from soaks.simulator.kernel import Process
+from tests.core.consumer.gates.test_key_order import publish
 from tests.core.consumer.simulated import SimulatedStage
-from tests.core.consumer.test_key_order import publish
 
 APP = "tests.apps.promised"
 

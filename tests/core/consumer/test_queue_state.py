@@ -10,10 +10,10 @@ from postroom.base.policy.verdict import Ack
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.session import Delivery
-from postroom.core.consumer import settlement
-from postroom.core.consumer.in_flight import InFlight, InFlightEvent, InFlightState
-from postroom.core.consumer.log import Log
-from postroom.core.consumer.settlement import Settlement
+from postroom.core.consumer.cycle import settlement
+from postroom.core.consumer.cycle.settlement import Settlement
+from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.state.in_flight import InFlight, InFlightEvent, InFlightState
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
 from tests.core.consumer.queue_states import queue_state

@@ -86,7 +86,7 @@ def test_a_pause_gives_back_what_waits(simulated: SimulatedStage) -> None:
     assert [n for n in simulated.ns() if n != "gate"] == list(range(25))
 
 
-@pytest.mark.slow  # tests/core/consumer/test_executor_process.py has its short form
+@pytest.mark.slow  # tests/core/consumer/processes/test_executor_process.py has its short form
 def test_a_slow_event_stays_in_hand_however_many_pass_it(stage: Stage) -> None:
     """The scoreboard has room for 32,768 events. No later event may take the place of one that still runs."""
     stage.publish("threads", {"do": "gate", "n": "slow"})

@@ -13,7 +13,7 @@ from postroom import job
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.celery.extension import CeleryExtension
-from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord, Outcomes
+from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord, Outcomes
 from postroom.core.runtime import runtime
 from postroom.operate.health import exporter
 from postroom.operate.health.exporter import Exporter

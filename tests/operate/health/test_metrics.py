@@ -14,7 +14,7 @@ from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.session import Delivery
-from postroom.core.consumer import metrics, metrics_records
+from postroom.core.consumer.recording import metrics, metrics_records
 from postroom.errors import NotPublished
 from postroom.operate.health.metrics import ALL_QUEUES, Interval, MetricsReader, percentile
 from testbed.waiting import PATIENCE

@@ -1,5 +1,5 @@
 """Measures how long events take, and decides how many a consumer and an executor hold. The limits of a queue are in
-``core/consumer/rate_limits.py``."""
+``core/consumer/gates/rate_limits.py``."""
 
 import math
 

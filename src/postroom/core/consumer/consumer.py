@@ -33,28 +33,28 @@ from postroom.core.queues.grace import name_longer_jobs
 from postroom.core.runtime.runtime import new_broker
 from postroom.errors import DeclarationError, SettingsError
 
-from . import cut_offs
-from .announcer import Announcer
 from .ask_broker_url import BrokerURL
-from .backlog_log import BacklogLog
-from .burial_hooks import BurialHooks
 from .choice import Choice, chosen, in_short, require_support
-from .deliveries import Deliveries
-from .executor_process import ExecutorProcess
-from .executors import Executors
-from .health import Health
-from .log import Log, name
-from .metrics import MetricsWriter
-from .metrics_backlog import FEW_QUEUES
-from .other_projects import look_for_other_projects
-from .placement import Placement
-from .schedule_publisher import SchedulePublishers
-from .status import Status
-from .systemd import Systemd
-from .time_limits import compare_with_broker
-from .unserved import look_for_unserved
+from .cycle.burial_hooks import BurialHooks
+from .cycle.deliveries import Deliveries
+from .pool.placement import Placement
+from .pool.time_limits import compare_with_broker
+from .processes.announcer import Announcer
+from .processes.executor_process import ExecutorProcess
+from .processes.executors import Executors
+from .recording.log import Log, name
+from .recording.metrics import MetricsWriter
+from .recording.metrics_backlog import FEW_QUEUES
+from .reporting import cut_offs
+from .reporting.backlog_log import BacklogLog
+from .reporting.health import Health
+from .reporting.other_projects import look_for_other_projects
+from .reporting.status import Status
+from .reporting.systemd import Systemd
+from .reporting.unserved import look_for_unserved
+from .reporting.watchdog import Watchdog
+from .schedules.schedule_publisher import SchedulePublishers
 from .until_empty import UntilEmpty, in_time, report_slow_import
-from .watchdog import Watchdog
 
 log = logging.getLogger("postroom")
 

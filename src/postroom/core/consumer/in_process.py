@@ -26,12 +26,12 @@ from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import new_broker
 
 from .choice import Choice, chosen
-from .health import Health
-from .housekeeping_timer import HousekeepingTimer
 from .inline import InlineConsumer
-from .log import Log
-from .metrics import MetricsWriter
-from .schedule_publisher import SchedulePublishers
+from .processes.housekeeping_timer import HousekeepingTimer
+from .recording.log import Log
+from .recording.metrics import MetricsWriter
+from .reporting.health import Health
+from .schedules.schedule_publisher import SchedulePublishers
 from .until_empty import UntilEmpty, in_time
 
 T = TypeVar("T")

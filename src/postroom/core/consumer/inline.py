@@ -37,12 +37,12 @@ from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
 from postroom.core.runtime.ending import Interest
 
-from .deliveries import Deliveries
-from .in_flight import InFlightEvent, InFlightState
-from .log import Log, name
+from .cycle.deliveries import Deliveries
+from .cycle.settlement import current_moment
 from .queue_state import QueueState
-from .settlement import current_moment
+from .recording.log import Log, name
 from .sizing.declared import DeclaredSize
+from .state.in_flight import InFlightEvent, InFlightState
 
 log = logging.getLogger("postroom")
 

@@ -13,15 +13,15 @@ from postroom.base.wire import headers as h
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import DEFAULT_TIMEOUT
 
-from .active_queues import ActiveQueues
-from .capacity import Capacity
-from .executor_process import ExecutorProcess
 from .gates.gate import Gate
-from .in_flight import InFlightEvent
+from .processes.executor_process import ExecutorProcess
 from .recovery import Recovery
-from .suspects import Suspects
-from .timing import Timing
-from .waiting_events import WaitingEvents
+from .state.active_queues import ActiveQueues
+from .state.capacity import Capacity
+from .state.in_flight import InFlightEvent
+from .state.suspects import Suspects
+from .state.timing import Timing
+from .state.waiting_events import WaitingEvents
 
 MAX_PREFETCH_WITH_SUSPECTS: Final = 20
 LONG_EVENT: Final = 5.0  # seconds of mean run time from which a queue's events are long

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from postroom.base.policy.report import ConsumerReport
 from postroom.core.executor.protocol import Failed, Work
 
-from .executor_process import ExecutorProcess
-from .in_flight import InFlightEvent
+from .processes.executor_process import ExecutorProcess
+from .state.in_flight import InFlightEvent
 
 NotSent = Callable[[ExecutorProcess, Work], None]
 """Takes back the events that were assigned to an executor, but must not start."""

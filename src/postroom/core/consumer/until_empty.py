@@ -16,9 +16,9 @@ from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
 from .choice import in_short
-from .deliveries import Deliveries
+from .cycle.deliveries import Deliveries
 from .queue_state import QueueState
-from .schedule_publisher import SchedulePublishers
+from .schedules.schedule_publisher import SchedulePublishers
 
 log = logging.getLogger("postroom")
 

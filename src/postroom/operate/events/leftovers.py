@@ -9,7 +9,7 @@ from postroom.base.formatting import counted
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
-from postroom.core.consumer.schedule_publisher import stream_of
+from postroom.core.consumer.schedules.schedule_publisher import stream_of
 from postroom.core.queues import registry
 from postroom.core.queues.deleted_events import DeletedEvents
 from postroom.errors import PostroomError, UnknownQueue

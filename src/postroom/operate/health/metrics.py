@@ -1,6 +1,6 @@
 """What the consumers on all hosts have done: numbers since midnight, and of the last hour and day.
 
-The consumers append them to a stream in the broker: see ``core/consumer/metrics.py``.
+The consumers append them to a stream in the broker: see ``core/consumer/recording/metrics.py``.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ import msgspec
 from postroom.base.system.threads import Lock, new_lock, start
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import Record, Stream
-from postroom.core.consumer.metrics_records import (
+from postroom.core.consumer.recording.metrics_records import (
     BOUNDS,
     FINE_BOUNDS,
     METRICS,

@@ -14,7 +14,7 @@ from postroom.base.text.printable import safe
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
-from postroom.core.consumer.metrics_records import BOUNDS, MAX_NAMES, Counts, Outcomes
+from postroom.core.consumer.recording.metrics_records import BOUNDS, MAX_NAMES, Counts, Outcomes
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current, settings

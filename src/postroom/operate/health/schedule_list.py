@@ -9,7 +9,7 @@ from postroom.base.schedules.schedule_times import Tick
 from postroom.base.wire.reserved_names import BEAT_PREFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import Stream
-from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
+from postroom.core.consumer.schedules.schedule_publisher import Kind, Record, stream_of
 from postroom.core.publish.messages import PublishOptions
 from postroom.core.publish.publish import publish_json
 from postroom.core.queues import registry

@@ -20,7 +20,7 @@ from postroom.brokers.memory import MemorySession
 from postroom.brokers.memory.lines import QueuedEvent
 from postroom.brokers.memory.queue import copied
 from postroom.core.consumer.inline import InlineConsumer
-from postroom.core.consumer.log import Log
+from postroom.core.consumer.recording.log import Log
 from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.protocol import Failed
 from postroom.core.queues import registry

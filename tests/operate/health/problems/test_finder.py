@@ -20,7 +20,7 @@ from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.inspection import Figures
-from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
+from postroom.core.consumer.schedules.schedule_publisher import Kind, Record, stream_of
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
 from postroom.operate.health.listing import ListedQueue, QueueListing

@@ -18,7 +18,7 @@ from postroom import Bury, Queue, assign_queue, find_jobs, job, queue_json_publi
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import CancelOutcome
-from postroom.core.consumer.metrics_records import (
+from postroom.core.consumer.recording.metrics_records import (
     METRICS,
     Counts,
     MetricsRecord,

@@ -23,7 +23,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.segments import GapRow
-from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord
+from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore
 from postroom.core.runtime.extension import PlannedSchedule

@@ -18,7 +18,7 @@ from postroom.base.problem import Problem
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.interface.inspection import Figures
-from postroom.core.consumer.metrics_records import METRICS, Backlog, Counts, MetricsRecord
+from postroom.core.consumer.recording.metrics_records import METRICS, Backlog, Counts, MetricsRecord
 from postroom.core.runtime.runtime import broker
 from testbed.waiting import PATIENCE, eventually
 

@@ -17,7 +17,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.tick_ids import tick_id
 from postroom.brokers.reported_events import reported_unfinished
 from postroom.brokers.typed_stream import Stream
-from postroom.core.consumer.schedule_publisher import Kind, Record, ScheduledQueue, stream_of
+from postroom.core.consumer.schedules.schedule_publisher import Kind, Record, ScheduledQueue, stream_of
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.django.schedules.models import Schedule

@@ -8,11 +8,11 @@ from postroom.base.policy import prefetch
 from postroom.base.policy.report import KeyBacklog, KeyShare, Limited
 from postroom.base.policy.verdict import Reschedule
 from postroom.brokers.session import KeyDemand
-from postroom.core.consumer.capacity import Capacity
-from postroom.core.consumer.in_flight import InFlightEvent
-from postroom.core.consumer.suspects import Suspects
-from postroom.core.consumer.timing import Timing
-from postroom.core.consumer.waiting_events import WaitingEvents
+from postroom.core.consumer.state.capacity import Capacity
+from postroom.core.consumer.state.in_flight import InFlightEvent
+from postroom.core.consumer.state.suspects import Suspects
+from postroom.core.consumer.state.timing import Timing
+from postroom.core.consumer.state.waiting_events import WaitingEvents
 from postroom.core.executor.protocol import QueueDeclaration
 
 MAX_BATCH_PREFETCH: Final = 20_000

@@ -12,12 +12,12 @@ from postroom.base.policy.verdict import Reschedule
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.session import KeyDemand
-from postroom.core.consumer.in_flight import InFlightEvent, InFlightState
-from postroom.core.consumer.key_order import KeyOrder
-from postroom.core.consumer.rate_limits import RateLimits
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
 from postroom.core.executor.protocol import QueueDeclaration
 
 from .gate import Gate, GatedQueue, WithExecutors
+from .key_order import KeyOrder
+from .rate_limits import RateLimits
 
 MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition to the prefetch
 

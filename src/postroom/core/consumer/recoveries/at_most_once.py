@@ -18,14 +18,15 @@ from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.verdict import FailureKind
 from postroom.base.wire import headers as h
 from postroom.brokers.session import Session
-from postroom.core.consumer.executor_process import ExecutorProcess
-from postroom.core.consumer.in_flight import InFlightEvent, InFlightState
-from postroom.core.consumer.orphans import OrphanReporter, Orphans
+from postroom.core.consumer.cycle.settlement import Settlement
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recovery import NotSent, Recovery
-from postroom.core.consumer.settlement import Settlement
-from postroom.core.consumer.task_rates import TaskRates
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
 from postroom.core.executor.protocol import Failed, Work
+
+from .orphans import OrphanReporter, Orphans
+from .task_rates import TaskRates
 
 NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
 _NOTHING_TO_RECORD: Final = (FailureKind.BURY, FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.UNDECODABLE)

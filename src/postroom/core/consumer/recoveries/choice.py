@@ -4,15 +4,15 @@ from collections.abc import Callable, Mapping
 
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Session
-from postroom.core.consumer.in_flight import InFlight, InFlightEvent
-from postroom.core.consumer.orphans import OrphanReporter, Orphans
+from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recovery import Recovery
-from postroom.core.consumer.settlement import Settlement
-from postroom.core.consumer.task_rates import TaskRates
+from postroom.core.consumer.state.in_flight import InFlight, InFlightEvent
 
 from .at_most_once import AtMostOnce, SharedParts
 from .isolation import Isolation
+from .orphans import OrphanReporter, Orphans
+from .task_rates import TaskRates
 
 
 class Recoveries:

@@ -5,10 +5,10 @@ from typing import Final
 from postroom.base.policy import prefetch
 from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.wire import headers as h
-from postroom.core.consumer.in_flight import InFlight, InFlightEvent
+from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recovery import Recovery
-from postroom.core.consumer.settlement import Settlement
+from postroom.core.consumer.state.in_flight import InFlight, InFlightEvent
 
 SUSPECT_RETURNS: Final = 2  # redeliveries without an outcome that make an event a suspect
 

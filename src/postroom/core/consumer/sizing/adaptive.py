@@ -21,7 +21,7 @@ from postroom.base.policy.job_priority import reserve_delay
 from postroom.base.policy.report import Bottleneck
 from postroom.base.system import container
 from postroom.base.wire import headers as h
-from postroom.core.consumer.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
 from postroom.core.queues.options import HandlerKind

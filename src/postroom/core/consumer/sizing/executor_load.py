@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from postroom.base.databases.connections import ConnectionPool
-from postroom.core.consumer.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
 
 from .profile import Company, QueueProfile
 from .usage import UsageMeter

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from postroom.base.policy.report import Bottleneck
-from postroom.core.consumer.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind

@@ -2,7 +2,7 @@
 
 from postroom.base.policy.budgets import Budget
 from postroom.base.system import process_usage
-from postroom.core.consumer.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
 
 
 class OldJobs:

@@ -14,7 +14,7 @@ from postroom.base.policy.budgets import Budget, Limits
 from postroom.base.policy.report import Bottleneck
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.system import container
-from postroom.core.consumer.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.executor.protocol import ConnectionCount, CountConnections
 
 from .old_jobs import OldJobs

@@ -12,7 +12,7 @@ from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.prefetch import HELD_SECONDS
 from postroom.base.policy.report import Bottleneck
 from postroom.core.consumer.choice import in_short
-from postroom.core.consumer.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
 

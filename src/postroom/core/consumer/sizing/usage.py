@@ -8,9 +8,9 @@ from msgspec import Struct
 
 from postroom.base.system import process_usage
 from postroom.base.system.process_usage import ThreadTimes
-from postroom.core.consumer.blocked_loop import MAX_LATE
-from postroom.core.consumer.executor_process import ExecutorProcess
-from postroom.core.consumer.workload import Busy
+from postroom.core.consumer.processes.blocked_loop import MAX_LATE
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.workload import Busy
 
 MAX_SAMPLES: Final = 8
 """How many threads of a queue are measured at a time. They stand for the others."""

@@ -14,8 +14,8 @@ from postroom.base.policy.cut_offs import CutOff
 from postroom.base.policy.failures import MIN_FAILURES, EndedFlows, FailureReport, Origin, last_success, remainder
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import Record, Stream
-from postroom.core.consumer.metrics import APPEND_INTERVAL
-from postroom.core.consumer.metrics_records import METRICS, Backlog, Outcomes
+from postroom.core.consumer.recording.metrics import APPEND_INTERVAL
+from postroom.core.consumer.recording.metrics_records import METRICS, Backlog, Outcomes
 
 PERIOD: Final = 8 * 3600.0
 

@@ -15,7 +15,7 @@ from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import Stream
-from postroom.core.consumer.schedule_publisher import Record, stream_of
+from postroom.core.consumer.schedules.schedule_publisher import Record, stream_of
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current

@@ -1,0 +1,1 @@
+"""The way of an event from its delivery to its settlement. Begin with ``cycle``."""

@@ -1,0 +1,534 @@
+"""Settles events: acknowledges, retries or buries them, or returns them to the broker.
+
+An event whose delivery became invalid cannot be settled yet. Its verdict is kept until it is redelivered.
+"""
+
+import asyncio
+import logging
+import math
+import random
+import socket
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
+
+from postroom.base.policy import verdict as policy
+from postroom.base.policy.blame import ExitCause, ExitKind
+from postroom.base.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Unrecorded, Verdict
+from postroom.base.schedules.schedule_header import until_next_run
+from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.wire import headers as h
+from postroom.base.wire.error_info import ErrorInfo
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import Reply, of_error
+from postroom.brokers.session import Delivery, Session
+from postroom.core.consumer.gates.gate import Gate
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recording.log import Log, duration, name
+from postroom.core.consumer.state.in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
+from postroom.core.executor.protocol import Done, Failed
+from postroom.core.history.attempt import CUT_OFF
+from postroom.errors import PostroomError
+
+from .delayed_ticks import DelayedTicks
+from .hook_calls import HookCalls, Hooks
+from .outcome_log import CancelStage, OutcomeLog, cancellation_reason, fate_of
+
+log = logging.getLogger("postroom")
+
+_HOST: Final = socket.gethostname()
+REPLACED: Final = "it was replaced by a later job with the same key"
+SKIPPED: Final = "it was skipped, because an earlier job with the same key had not finished"
+GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
+STORING_TIME: Final = 1.5  # seconds before the consumer exits at which burials stop waiting for any hook
+
+
+def current_moment() -> Moment:
+    return Moment(time.time(), _HOST, random.random())
+
+
+class Settlement:
+    """Carries out verdicts through the broker's ``session``. Retries and burials run as background tasks, because the
+    copy must be stored before the original is acknowledged. Tests pass a ``moment`` with their own clock."""
+
+    def __init__(
+        self,
+        session: Session,
+        in_flight: InFlight,
+        queues: Mapping[str, QueueState],
+        log: Log,
+        hooks: Hooks | None = None,
+        moment: Callable[[], Moment] = current_moment,
+    ) -> None:
+        self._session = session
+        self._in_flight = in_flight
+        self._queues = queues
+        self._log = log
+        self._outcomes = OutcomeLog(log, queues)
+        self.moment = moment
+        self.delayed_ticks = DelayedTicks()
+        self.postponed_until = -math.inf  # the monotonic time at which the last postponed event is due
+        # If a task raises, that is our bug, and its event would stay in flight. The loop's handler ends this process.
+        self.tasks = BackgroundTasks()
+        self._hooks = HookCalls(hooks, self.tasks)
+
+    # Events that an executor had
+
+    def settle(self, events: Sequence[InFlightEvent], outcome: Done | Failed) -> None:
+        """Settles events of one queue according to the outcome that their executor reported."""
+        events = self._without_stale(events)
+        if not events:
+            return
+        steps = outcome.steps
+        if steps is not None:
+            delivery = events[0].delivery
+            self._log.steps(delivery, steps, outcome.seconds, isinstance(outcome, Done))
+            for caught in steps.caught:
+                self._outcomes.count_failure(delivery, caught.error.type, str(caught.error), step=caught.step)
+        if isinstance(outcome, Failed):
+            for event in events:
+                self._failed(event, outcome)
+        elif steps is not None and steps.caught:  # The event is done, but it is no success.
+            reply = None if outcome.reply is None else Reply({}, outcome.reply)
+            self._carry_out(events[0], Ack(), reply)
+        elif outcome.reply is None:
+            self.consumed(events, outcome.seconds / len(events))
+        else:
+            self._outcomes.succeeded(events, outcome.seconds)
+            for event in events:
+                self._carry_out(event, Ack(), Reply({}, outcome.reply))
+
+    def consumed(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
+        """Acknowledges successful events of one queue. ``seconds`` is the run time of each, if known."""
+        events = self._without_stale(events)
+        if events:
+            self._outcomes.succeeded(events, seconds)
+            self._acknowledge(events)
+
+    def _without_stale(self, events: Sequence[InFlightEvent]) -> Sequence[InFlightEvent]:
+        """Returns the events whose outcome counts. The others began before the database was rewound: they are
+        recorded as interrupted and run again, unless that settles them."""
+        if not self._in_flight.rewound:
+            return events
+        cause = ExitCause(ExitKind.DATABASE_RESET)
+        stale = [event for event in events if event.is_outcome_stale]
+        for event in stale:
+            if event.is_start_recorded:
+                self.interrupted(event, cause)
+            else:
+                self.cut_short([event], cause.describe())
+        unsettled = [event for event in stale if event.state is not InFlightState.SETTLED]
+        for queue in self.wait_again(unsettled):
+            asyncio.get_running_loop().call_soon(queue.feed)
+        return [event for event in events if not event.is_outcome_stale]
+
+    def _acknowledge(self, events: Sequence[InFlightEvent]) -> None:
+        """Acknowledges events of one queue, and lets the next events of their keys run. An event whose delivery is
+        invalid is acknowledged when it is redelivered."""
+        gate = self._queues[events[0].delivery.queue].gate
+        valid_deliveries = [event.delivery for event in events if event.is_delivery_valid]
+        if valid_deliveries:
+            self._session.ack(valid_deliveries)
+            self._in_flight.acknowledged(valid_deliveries)
+        self._in_flight.left(events)
+        if len(valid_deliveries) < len(events):
+            for event in events:
+                if not event.is_delivery_valid:
+                    self._keep(event, Ack())
+            events = [event for event in events if event.is_delivery_valid]
+        gate.finished(events)
+
+    def wait_again(self, events: Iterable[InFlightEvent], alone: bool = False) -> list[QueueState]:
+        """Puts events without an outcome back among the waiting ones, or returns them to the broker if their queue is
+        unsubscribed. Settles cancelled ones, and forgets those whose delivery is invalid. With ``alone``, they will
+        run in isolation. Returns the queues to feed."""
+        events_by_queue: dict[str, list[InFlightEvent]] = {}
+        for event in events:
+            if event.cancelled is not None:
+                self.cancelled(event, event.cancelled)
+            elif event.is_delivery_valid:
+                events_by_queue.setdefault(event.delivery.queue, []).append(event)
+            else:
+                self._in_flight.release(event)  # The broker will redeliver it.
+        queues_to_feed = []
+        for queue_name, queue_events in events_by_queue.items():
+            queue = self._queues[queue_name]
+            if alone and len(queue_events) == 1:  # Half of a batch is not worth a run for each of its events.
+                queue.suspects.remember(queue_events[0])
+            if not queue.is_subscribed:
+                self.give_back(queue_events)
+                continue
+            for event in queue_events:
+                event.state = InFlightState.WAITING
+            if alone:  # Suspects run in isolation, before all other events.
+                queue.add_suspects(queue_events)
+            else:
+                queue.waiting.put_back(queue_events)
+            queues_to_feed.append(queue)
+        return queues_to_feed
+
+    # Verdicts
+
+    def cancelled(
+        self,
+        event: InFlightEvent,
+        cancelled: Cancelled,
+        stage: CancelStage = CancelStage.TAKEN_BACK,
+        failed: Failed | None = None,
+    ) -> None:
+        """Drops or buries a cancelled event. ``failed`` is the outcome of its handler, if there is one."""
+        reason = cancellation_reason(stage, failed)
+        headers = event.delivery.message.headers
+        traceback = "" if failed is None else failed.traceback
+        burial = policy.buried(headers, reason, traceback, self.moment())
+        verdict: Verdict
+        if cancelled.bury:
+            verdict = burial
+            ending = Unrecorded.CANCELLED
+            self._log.verdict(event.delivery, burial)
+        else:
+            verdict = Ack()
+            ending = Unrecorded.DISCARDED
+            self._log.cancelled(event.delivery, reason)
+        may_have_started = event.is_start_recorded or h.CRASHES in headers
+        if may_have_started and self._is_unrecorded(event, failed):
+            verdict = policy.unrecorded(burial, ending)
+        self._carry_out(event, verdict, of_error("EventCancelled", reason))
+
+    def _failed(self, event: InFlightEvent, failed: Failed) -> None:
+        if event.cancelled is not None:
+            self.cancelled(event, event.cancelled, CancelStage.RUNNING, failed)
+            return
+        verdict = policy.after_failure(event.delivery.message, failed, self.limits(event), self.moment())
+        self._outcomes.failed(event.delivery, failed, verdict)
+        if isinstance(verdict, Bury) and self._is_unrecorded(event, failed):
+            verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
+        self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.info, verdict))
+
+    def crashed(self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None) -> None:
+        """Retries or buries an event that killed its executor, or settles it as cancelled if it was."""
+        if event.cancelled is not None:
+            self.cancelled(event, event.cancelled, CancelStage.KILLED)
+            return
+        verdict = policy.after_crash(event.delivery.message, cause, self.limits(event), self.moment())
+        error = cause.describe()
+        self._outcomes.count_failure(event.delivery, f"a crash: {error}", "", fate_of(verdict))
+        if isinstance(verdict, Reschedule) and self._is_unrecorded(event):
+            self.cut_short([event], error, seconds)  # Its handler decides whether it runs again.
+        else:
+            self._log.verdict(event.delivery, verdict, seconds, error=error)
+        if isinstance(verdict, Bury) and self._is_unrecorded(event):
+            verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
+        self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
+
+    def _is_unrecorded(self, event: InFlightEvent, failed: Failed | None = None) -> bool:
+        """Returns whether only the consumer can tell the extensions, if the event ends with this outcome."""
+        return self._queues[event.delivery.queue].recovery.must_record_ending(failed)
+
+    def ended_elsewhere(self, event: InFlightEvent, verdict: Verdict) -> None:
+        """Carries out the verdict of the consumer that had the event before, and has logged its outcome."""
+        self._carry_out(event, verdict)
+
+    def cut_short(self, events: Sequence[InFlightEvent], reason: str, seconds: float | None = None) -> None:
+        """Records in the history that events of one queue were interrupted, except cancelled ones. It settles
+        none."""
+        uncancelled = [event.delivery for event in events if event.cancelled is None]
+        if uncancelled:
+            self._log.interrupted(uncancelled, reason, seconds)
+
+    def interrupted(
+        self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None, *, is_cut_off: bool = False
+    ) -> None:
+        """Counts a crash for an event whose start was recorded, and settles it if it was cancelled or has
+        reached ``max_crashes``. Otherwise pass it to ``wait_again``, so that its handler learns of the crash at once.
+        With ``is_cut_off``, the history names the shutdown instead of the ``cause``."""
+        message = event.delivery.message
+        crashes = h.number(message.headers, h.CRASHES) + 1
+        if event.cancelled is not None or crashes >= self.limits(event).max_crashes:
+            self.crashed(event, cause, seconds)
+            return
+        error = cause.describe()
+        reason = CUT_OFF if is_cut_off else error
+        self.cut_short([event], reason, seconds)
+        log.warning("%s was interrupted: %s", name(event.delivery), error)
+        self._outcomes.count_failure(event.delivery, f"a crash: {error}")
+        message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: error}
+
+    def given_back(self, events: Sequence[InFlightEvent], alone: bool) -> list[QueueState]:
+        """Does what ``wait_again`` does, for events that an executor has given back. Those that a shutdown has
+        interrupted are recorded first, in the same way as if their executor had been killed."""
+        for event in events:
+            if event.cut_off_after is None:
+                continue
+            if event.is_start_recorded:
+                self.interrupted(event, ExitCause(ExitKind.STOPPED_BY_CONSUMER), event.cut_off_after, is_cut_off=True)
+            else:
+                self.cut_short([event], CUT_OFF, event.cut_off_after)
+        return self.wait_again([event for event in events if event.state is not InFlightState.SETTLED], alone)
+
+    def too_large(self, event: InFlightEvent, max_bytes: int) -> None:
+        """Buries an event that exceeds its queue's ``max_bytes``."""
+        verdict = policy.too_large(event.delivery.message, max_bytes, self.moment())
+        self._log.verdict(event.delivery, verdict)
+        self._carry_out(event, verdict, policy.reply_to_burial("TooLarge", verdict))
+
+    def resume_burial(self, event: InFlightEvent) -> None:
+        """Buries an event whose burial was postponed, without running it again."""
+        self._carry_out(event, policy.burial_resumed(event.delivery.message.headers))
+
+    def needs_newer_code(self, event: InFlightEvent, reason: str) -> None:
+        """Postpones an event that only newer code can read, as if an executor had found that out."""
+        error = ErrorInfo("", reason)
+        failed = Failed(FailureKind.NEWER, error, "", 0.0, 0.0, queue=event.delivery.queue, places=[])
+        self._failed(event, failed)
+
+    def replaced(self, event: InFlightEvent, kept_id: str) -> None:
+        """Drops an event that ``unique_by`` has found to be a duplicate. ``kept_id`` is the id of the event that does
+        its work, if that is known."""
+        rules = self._queues[event.delivery.queue].declaration.keys
+        uniqueness = None if rules is None else rules.uniqueness_of(event.delivery.message.headers)
+        keeps_first = uniqueness is not None and uniqueness.keep == "first"
+        reason = SKIPPED if keeps_first else REPLACED
+        if kept_id:
+            reason += f": {kept_id}"
+        self._log.replaced(event.delivery, reason)
+        self._drop_unstarted(event, reason)
+
+    def missed(self, event: InFlightEvent) -> None:
+        """Drops a tick that a later time of its schedule has replaced."""
+        reason = "it has waited until a later time of its schedule was due"
+        self._log.expired(event.delivery, reason)
+        self._drop_unstarted(event, reason)
+
+    def _drop_unstarted(self, event: InFlightEvent, reason: str) -> None:
+        headers = event.delivery.message.headers
+        verdict: Verdict = Ack()
+        if self._hooks.stores_endings(event.delivery.queue, headers):
+            burial = policy.buried(headers, reason, "", self.moment())
+            verdict = policy.unrecorded(burial, Unrecorded.REPLACED)
+        self._carry_out(event, verdict)
+
+    def give_id(self, event: InFlightEvent) -> None:
+        """Replaces an event without an id by a copy with an id, which stays the same at every delivery."""
+        self._carry_out(event, Reschedule(event.delivery.message.headers, 0.0))
+
+    def mark_suspect(self, event: InFlightEvent, delay: float = 0.0) -> None:
+        """Replaces a suspect by a copy with a header that marks it. The copy's redeliveries are counted from zero."""
+        self._queues[event.delivery.queue].suspects.forget(event)
+        self._carry_out(event, policy.suspected(event.delivery.message, delay))
+
+    def postpone(self, event: InFlightEvent, delay: float) -> None:
+        """Reschedules an unstarted event for ``delay`` seconds later, without counting an attempt."""
+        self.expect_back(delay)
+        headers = event.delivery.message.headers
+        postponements = h.number(headers, h.PUT_OFF) + 1
+        self._carry_out(event, Reschedule(h.rescheduled(headers, put_off=postponements), delay))
+
+    def expect_back(self, delay: float) -> None:
+        """Extends ``postponed_until`` to ``delay`` seconds from now, so that ``--until-empty`` waits for a postponed
+        event."""
+        self.postponed_until = max(self.postponed_until, time.monotonic() + delay)
+
+    def give_back(self, events: Sequence[InFlightEvent]) -> None:
+        """Returns unstarted events to the broker. A suspect that need not keep its place is marked, so that any
+        consumer isolates it. An event whose start may have been recorded is replaced by a copy."""
+        unchanged = []
+        for event in events:
+            queue = self._queues[event.delivery.queue]
+            queue.gate.returned(event)
+            if event.is_start_recorded:  # A copy has no record of a start.
+                self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
+            elif queue.recovery.must_mark(event):
+                self.mark_suspect(event)
+            else:
+                unchanged.append(event)
+        if unchanged:
+            for event in unchanged:
+                self._in_flight.returned(event.delivery)
+            self._in_flight.left(unchanged)
+            self._session.give_back([event.delivery for event in unchanged])
+
+    def _carry_out(self, event: InFlightEvent, verdict: Verdict, reply: Reply | None = None) -> None:
+        """Marks the event as settled, and acknowledges, reschedules or buries it as the verdict says. If the event is
+        a request, sends ``reply`` first."""
+        event.state = InFlightState.SETTLED
+        event.verdict = verdict
+        if reply is not None and h.REPLY_TO in event.delivery.message.headers:
+            self.tasks.start(self._answer(event, verdict, reply))
+        else:
+            self.resume(event)
+
+    async def _answer(self, event: InFlightEvent, verdict: Verdict, reply: Reply) -> None:
+        if h.ERROR in reply.headers:
+            self._log.answered(event.delivery, str(reply.headers[h.ERROR]))
+        try:
+            await self._session.reply(event.delivery, reply)
+        except Exception:
+            log.exception("the reply to %s cannot be sent", name(event.delivery))
+        self.resume(event)
+
+    def resume(self, event: InFlightEvent) -> None:
+        """Carries out the event's stored verdict, or keeps it for the redelivery if the delivery is invalid."""
+        verdict = event.verdict
+        if verdict is None:  # The event was redelivered during ``_record_ending``.
+            return
+        if not event.is_delivery_valid:
+            self._keep(event, verdict)
+        elif isinstance(verdict, Bury) and h.UNRECORDED in verdict.headers:
+            event.verdict = None
+            self.tasks.start(self._record_ending(event, verdict))
+        elif isinstance(verdict, Ack):
+            self._acknowledge([event])
+        elif isinstance(verdict, Reschedule) and self._gate_of(event).retry_here(event, verdict):
+            # Store the attempts for the next consumer, if the broker can.
+            noted = {name: value for name, value in verdict.headers.items() if name != h.HELD}
+            self.tasks.start(self._session.note(event.delivery, noted))
+        else:
+            self.tasks.start(self._replace(event, verdict))
+
+    async def _record_ending(self, event: InFlightEvent, verdict: Bury) -> None:
+        """Has the event's ending recorded, and then buries or discards it. Meanwhile the event has no verdict, which
+        another consumer could carry out too."""
+        problem = await self._hooks.before_burial(event.delivery, verdict.headers)
+        if problem:
+            self._postpone_burial(event, verdict, problem)
+        else:
+            self._carry_out(event, policy.recorded(verdict))
+
+    async def _replace(self, event: InFlightEvent, verdict: Reschedule | Bury) -> None:
+        """Reschedules or buries the event. A burial calls its hooks first, and is postponed if it cannot be recorded.
+        If storing raises, buries the event without its headers, and if that raises too, returns it to the broker
+        after a delay."""
+        delivery = event.delivery
+        if isinstance(verdict, Bury):
+            problem = await self._hooks.before_burial(delivery, verdict.headers)
+            if problem:
+                if event.delivery is delivery:  # Otherwise its redelivery is being buried.
+                    self._postpone_burial(event, verdict, problem)
+                return
+        try:
+            is_stored = await self._store(delivery, self._with_due_time(event, verdict))
+        except Exception as error:
+            log.exception("%s cannot be put back, so it is buried without its headers", name(delivery))
+            reason = f"it could not be put back: {type(error).__name__}: {error}"
+            hooks_have_run = isinstance(verdict, Bury)
+            verdict = policy.buried({}, reason, "", self.moment())
+            self._log.verdict(delivery, verdict)
+            try:
+                # The hooks need the event's own headers, which say who waits for it.
+                headers = policy.buried(delivery.message.headers, reason, "", self.moment()).headers
+                if not hooks_have_run:
+                    await self._require_burial_record(delivery, headers)
+                is_stored = await self._store(delivery, verdict)
+            except Exception:
+                log.exception(
+                    "%s cannot be buried either: it returns to its queue in %g s", name(delivery), GIVE_BACK_DELAY
+                )
+                await asyncio.sleep(GIVE_BACK_DELAY)
+                if event.is_delivery_valid and event.delivery is delivery:
+                    self.give_back([event])
+                return
+        if not is_stored:
+            self._keep(event, verdict)
+            return
+        self._in_flight.acknowledged([event.delivery])
+        self._in_flight.forget(event)
+        gate = self._gate_of(event)
+        if isinstance(verdict, Reschedule):  # Its followers must wait for the retry, which any consumer may run.
+            self.give_back(gate.withdraw_followers(event))
+        gate.finished([event])
+
+    async def _require_burial_record(self, delivery: Delivery, headers: Headers) -> None:
+        """Calls the hooks of a burial, and raises PostroomError if they cannot record it."""
+        problem = await self._hooks.before_burial(delivery, headers)
+        if problem:
+            raise PostroomError(f"its burial cannot be recorded: {problem}")
+
+    def _with_due_time(self, event: InFlightEvent, verdict: Reschedule | Bury) -> Reschedule | Bury:
+        """Adds the time of a retry in place to the verdict's headers, so that any consumer can find it."""
+        if isinstance(verdict, Bury) or not self._gate_of(event).retries_in_broker(event):
+            return verdict
+        return Reschedule(verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}, verdict.delay)
+
+    async def _store(self, delivery: Delivery, verdict: Reschedule | Bury) -> bool:
+        if isinstance(verdict, Reschedule):
+            if h.NEWER_SINCE in verdict.headers:  # An event that waits for newer code has used no rate.
+                delivery.is_unstarted = True
+            self.delayed_ticks.add(delivery.queue, delivery.message.id, verdict.delay)
+            return await self._session.reschedule(delivery, verdict.headers, verdict.delay)
+        return await self._session.bury(delivery, verdict.headers)
+
+    def _postpone_burial(self, event: InFlightEvent, verdict: Bury, problem: str) -> None:
+        """Logs the ``problem``, and reschedules the event so that its burial is tried again later. It waits like a
+        retry, and so occupies no part of its queue's prefetch."""
+        later = policy.burial_postponed(verdict, self.moment().now)
+        text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
+        log.error(text, name(event.delivery), duration(later.delay), problem)
+        self._outcomes.count_failure(event.delivery, "a burial that cannot be recorded")
+        self._carry_out(event, later)
+
+    def _keep(self, event: InFlightEvent, verdict: Verdict) -> None:
+        event.state = InFlightState.SETTLED
+        event.verdict = verdict
+        self._in_flight.remember(event)
+
+    # Background tasks
+
+    async def note_alone(self, event: InFlightEvent) -> None:
+        """Records at the broker, if it supports that, that a suspect is about to run in isolation. Only then can the
+        suspect be blamed if this consumer dies."""
+        headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
+        if await self._session.note(event.delivery, headers):
+            event.delivery.message.headers = headers
+
+    def after_these(self, act: Callable[[], None]) -> None:
+        """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""
+        under_way = self.tasks.running.keys() - self._hooks.held_up
+        if not under_way:
+            act()
+            return
+
+        async def wait() -> None:
+            await asyncio.wait(under_way)
+            act()
+
+        self.tasks.start(wait())
+
+    async def finish(self, seconds: float) -> None:
+        """Waits up to ``seconds`` for the background tasks. The broker redelivers any event that stays unsettled."""
+        await self.tasks.wait(seconds)
+
+    async def finish_before_exit(self, seconds: float) -> None:
+        """Waits up to ``seconds`` for the background tasks. For the last ``STORING_TIME``, burials no longer wait for
+        their hooks, so that they are stored or postponed in time."""
+        await self.tasks.wait(seconds - STORING_TIME)
+        self._hooks.stop_waiting()
+        deadline = time.monotonic() + STORING_TIME
+        while self.tasks.running:  # A burial may start another task.
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                return
+            await self.tasks.wait(remaining)
+
+    def _gate_of(self, event: InFlightEvent) -> Gate:
+        return self._queues[event.delivery.queue].gate
+
+    def limits(self, event: InFlightEvent) -> Limits:
+        declared = self._queues[event.delivery.queue].declaration
+        gate = self._gate_of(event)
+        max_attempts = declared.max_attempts
+        backoff = declared.backoff
+        if declared.jobs:
+            job = declared.jobs.get(h.name_of(event.delivery.message.headers))
+            if job is not None:
+                max_attempts = job.max_attempts
+                backoff = job.backoff
+        return Limits(
+            max_attempts=max_attempts,
+            backoff=backoff,
+            max_crashes=declared.max_crashes,
+            in_place=gate.keeps_place(event),
+            handles_last_crash=declared.policy.handles_last_crash,
+            in_lines=gate.stores_retries,
+            until_next_run=until_next_run(event.delivery.message.headers, self.moment().now),
+        )

@@ -1,0 +1,110 @@
+"""Implements ``order_by``: the events of a key run one at a time, in the order of delivery."""
+
+from collections import Counter, deque
+from collections.abc import Callable
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
+from postroom.core.consumer.timers import Timers
+
+
+class KeyOrder:
+    """Keeps a line of events for each key. ``on_turn`` is called with an event when it may run, and again for each
+    retry. ``on_retrying`` is called when the number of events awaiting a retry changes. An event without a key, which
+    only a foreign program publishes, may run at once."""
+
+    def __init__(self, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]) -> None:
+        self._on_turn = on_turn
+        self._on_retrying = on_retrying
+        self._keys: dict[str, deque[InFlightEvent]] = {}  # the first of each key may run
+        self._timers = Timers()
+
+    @property
+    def retrying(self) -> list[InFlightEvent]:
+        """The events that await a retry at the head of their line."""
+        return [self._keys[key][0] for key in self._timers]
+
+    def by_key(self) -> Counter[str]:
+        """Counts the events in the line of each key."""
+        return Counter({key: len(events) for key, events in self._keys.items()})
+
+    def arrived(self, event: InFlightEvent) -> None:
+        """Appends the event to its key's line, and lets it run if it is the first or has no key."""
+        key = h.key(event.delivery.message.headers)
+        if key is None:
+            self._on_turn(event)
+        elif key in self._keys:
+            self._keys[key].append(event)
+        else:
+            self._keys[key] = deque((event,))
+            self._on_turn(event)
+
+    def left(self, event: InFlightEvent) -> None:
+        """Removes a finished or buried event, and lets the next event of its key run."""
+        if self.withdrawn(event):
+            behind = self._keys.get(h.key(event.delivery.message.headers) or "")
+            if behind:
+                self._on_turn(behind[0])
+
+    def remove(self, event: InFlightEvent) -> None:
+        """Takes a cancelled event out of its line. If it is the first, it keeps blocking the line until ``left``."""
+        key = h.key(event.delivery.message.headers) or ""
+        events = self._keys.get(key, deque())
+        if event not in events:
+            return
+        if events[0] is not event:
+            events.remove(event)
+        else:  # it may have waited for a retry
+            self._timers.cancel(key)
+
+    def retry(self, event: InFlightEvent, headers: Headers, delay: float) -> None:
+        """Retries the event in ``delay`` seconds with these headers. Later events of its key keep waiting."""
+        message = event.delivery.message
+        event.delivery.message = Message(message.id, message.body, headers, message.published)
+        event.state = InFlightState.WAITING
+        self.delay(event, delay)
+
+    def delay(self, event: InFlightEvent, seconds: float) -> None:
+        key = h.key(event.delivery.message.headers)
+        assert key is not None
+
+        def due() -> None:
+            self._on_turn(event)
+            self._on_retrying()
+
+        self._timers.at(key, seconds, due)
+        self._on_retrying()
+
+    def withdraw(self, waiting: list[InFlightEvent], which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Removes and returns the unstarted events that ``which`` selects, each key's in order. ``waiting`` are the
+        selected events that were free to run. The result also has those that await a retry or wait behind another
+        event."""
+        not_started = {*waiting, *self.retrying}
+        gone = [event for event in waiting if h.key(event.delivery.message.headers) is None]
+        for key, events in list(self._keys.items()):
+            if not which(events[0]):
+                continue
+            self._timers.cancel(key)
+            if events[0] in not_started:
+                del self._keys[key]
+            else:
+                self._keys[key] = deque((events.popleft(),))
+            gone += events
+        return gone
+
+    def withdrawn(self, event: InFlightEvent) -> bool:
+        """Removes the event from the head of its line, without starting the next. Returns False if it is not at the
+        head, as after a lost connection."""
+        key = h.key(event.delivery.message.headers)
+        events = self._keys.get(key) if key is not None else None
+        if key is None or not events or events[0] is not event:
+            return False
+        events.popleft()
+        if not events:
+            del self._keys[key]
+        return True
+
+    def clear(self) -> None:
+        self._timers.cancel(*self._timers)
+        self._keys.clear()

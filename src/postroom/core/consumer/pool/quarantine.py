@@ -1,0 +1,324 @@
+"""Runs events that may have killed an executor or a consumer in isolation, so that only the culprit is blamed.
+
+An event becomes such a *suspect* in two ways:
+
+- Several events were running when an executor died. Each of them, or each half of a batch, runs again alone: see
+  ``Suspects.groups``.
+- The event was redelivered twice because its consumer died, or it has killed an executor before. Then a header
+  *marks* it.
+
+The suspects of a dead executor run side by side, each in its own process, so an innocent one is not interrupted
+again. Meanwhile the pool goes on with new events. When a suspect repeats the crash, those of other queues return to
+the pool. Those of its own queue stay, because bad input often comes in series.
+
+Just before a marked event starts, the broker records the start. If the event is then redelivered, that counts as a
+crash. A redelivery alone proves nothing: lost connections and cancelled subscriptions also return unstarted events.
+
+Release 0.2 and earlier count every redelivery of a marked event as a crash. So a consumer holds only one marked
+event, and starts it only after it has rescheduled the others with a short delay.
+"""
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from itertools import chain
+from typing import Final, Protocol
+
+from postroom.base.policy.blame import Crash, ExitCause, ExitKind, blame
+from postroom.base.system import container, process_usage
+from postroom.core.consumer.cycle.deliveries import Deliveries
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.executors import Executors
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.sizing.size import PoolSize
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
+from postroom.core.consumer.timers import Timers
+from postroom.core.history.attempt import CUT_OFF
+
+from .suspect_slots import SuspectSlots
+
+IDLE_TIMEOUT: Final = 30.0  # seconds that the last quarantine executor waits for another suspect
+MAX_POSTPONE: Final = 2.0  # seconds by which a marked event is delayed if the quarantine is busy
+LIMITS_INTERVAL: Final = 0.1  # seconds between checks whether the limits and the memory let a suspect run
+
+
+class Pool(Protocol):
+    """The part of ``ExecutorPool`` that its quarantine uses."""
+
+    stopping: bool
+
+    @property
+    def size(self) -> PoolSize: ...
+    def serves(self, queue: QueueState) -> bool: ...
+    def start_one(self, is_quarantine: bool) -> ExecutorProcess: ...
+    def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
+
+
+class Quarantine:
+    """Runs a pool's suspects in separate ``executors``, which run one at a time and exist only while there are
+    suspects. ``members`` is the pool's own list of its other executors."""
+
+    def __init__(
+        self, pool: Pool, members: list[ExecutorProcess], executors: Executors, deliveries: Deliveries
+    ) -> None:
+        self.executors: list[ExecutorProcess] = []
+        self._members = members
+        self._pool = pool
+        self._executors = executors
+        self._deliveries = deliveries
+        self._settlement = deliveries.settlement
+        self._timers = Timers()
+        self._unrecorded: InFlightEvent | None = None  # a marked event whose start the broker has yet to record
+        self._is_recording = False
+
+    # Which events are suspects
+
+    def died(self, executor: ExecutorProcess, cause: ExitCause) -> list[QueueState]:
+        """Handles the events of a dead executor: counts a crash for the culprit, quarantines possible culprits, and
+        requeues the rest locally. Returns the queues to feed."""
+        if executor.is_quarantine:
+            self.executors.remove(executor)
+        workload = executor.workload
+        running = workload.running()
+        run_times = {busy.event: busy.seconds for busy in workload.busy()}
+        is_cut_off = executor.was_cut_off
+
+        # Where starts are recorded, the handler decides itself whether an event that has started runs again.
+        recorded = [slot[0] for slot in running if not self._isolates_suspects(slot[0])]
+        for event in recorded:
+            own_cause = _cause_for(event, executor, cause)
+            self._settlement.interrupted(event, own_cause, run_times.get(event), is_cut_off=is_cut_off)
+        other_slots = [slot for slot in running if slot[0] not in recorded]
+        if other_slots:
+            self.open()  # The events that were running will run again, alone.
+
+        # The recorded events take part in the blame, because any of them may be the culprit.
+        candidates = [] if is_cut_off else running
+        guilty, groups = _blame_in(executor, candidates)
+        guilty = [event for event in guilty if event not in recorded]
+        groups = [group for group in groups if group[0] not in recorded]
+        for event in guilty:
+            self._settlement.crashed(event, cause, run_times.get(event))
+        reason = CUT_OFF if is_cut_off else cause.describe()
+        for slot in other_slots:
+            unblamed = [event for event in slot if event not in guilty]
+            self._settlement.cut_short(unblamed, reason, run_times.get(slot[0]))
+
+        queues_to_feed: list[QueueState] = []
+        repeated_crash = None
+        if executor.is_quarantine and (guilty or groups):
+            culprit = running[0][0]
+            repeated_crash = culprit.crash
+            queues_to_feed += self._release_bystanders(culprit)
+        crash = repeated_crash or Crash(suspects=len(groups))
+        for group in reversed(groups):
+            for event in group:
+                event.crash = crash
+            queues_to_feed += self._settlement.wait_again(group, alone=True)
+        handled = {*guilty, *chain.from_iterable(groups)}
+        remaining = [
+            event
+            for event in workload.events.values()
+            if event not in handled and event.state is not InFlightState.SETTLED
+        ]
+        return queues_to_feed + self._settlement.wait_again(remaining, executor.is_quarantine)
+
+    def _release_bystanders(self, culprit: InFlightEvent) -> list[QueueState]:
+        """Returns the waiting suspects of the culprit's crash to the pool, except those of its own queue. Returns the
+        queues to feed."""
+        if culprit.crash is None:
+            return []
+        bystanders = []
+        for queue in self._with_suspects():
+            if queue.name == culprit.delivery.queue:
+                continue
+            for event in queue.suspects.withdraw(lambda suspect: suspect.crash is culprit.crash):
+                queue.suspects.forget(event)
+                event.crash = None
+                bystanders.append(event)
+        return self._settlement.wait_again(bystanders)
+
+    def _isolates_suspects(self, event: InFlightEvent) -> bool:
+        return self._deliveries.queues[event.delivery.queue].recovery.isolates_suspects
+
+    def arrived(self, event: InFlightEvent) -> None:
+        """Queues a suspect to run in isolation if the quarantine is free. Otherwise starts the quarantine executor,
+        lowers the queue's prefetch, and postpones the suspect by up to ``MAX_POSTPONE``."""
+        queue = self._deliveries.queues[event.delivery.queue]
+        event.crash = None
+        if self._is_free():
+            queue.expect_suspect()
+            # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
+            keep = partial(self._keep, event, queue)
+            asyncio.get_running_loop().call_soon(self._settlement.after_these, keep)
+            return
+        self.open()
+        queue.suspects.arrived()
+        self._deliveries.adapt(queue)
+        delay = random.uniform(0.1, MAX_POSTPONE)
+        self._settlement.expect_back(delay)
+        if not queue.gate.delay_here(event, delay):
+            self._settlement.mark_suspect(event, delay)
+
+    def _is_free(self) -> bool:
+        """Returns whether an executor is ready, and this consumer holds no other suspect of any queue."""
+        if not self._idle_executors():
+            return False
+        if self._deliveries.active.with_suspects():
+            return False
+        return not any(executor.is_quarantine and executor.workload.events for executor in self._executors.all)
+
+    def _keep(self, event: InFlightEvent, queue: QueueState) -> None:
+        queue.suspects.is_expected = False
+        # Meanwhile the delivery may have become invalid, or the event may have been cancelled.
+        if not event.is_delivery_valid or event.state is not InFlightState.WAITING:
+            return
+        queues_to_feed = self._settlement.wait_again([event], alone=True)
+        if queues_to_feed:
+            self._unrecorded = event
+            queue.feed()
+
+    # Running them
+
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self.executors or self._deliveries.active.with_suspects())
+
+    def running(self, queue: QueueState) -> list[InFlightEvent]:
+        """Returns the queue's events that the quarantine's executors hold."""
+        events: list[InFlightEvent] = []
+        for executor in self.executors:
+            if queue.name in executor.workload.slots:
+                events += executor.workload.events.values()
+        return events
+
+    def slots(self) -> SuspectSlots:
+        """Counts the suspects of crashes. A marked event takes no slot, because it must not wait in this consumer."""
+        running: Counter[str] = Counter()
+        waiting: Counter[str] = Counter()
+        at_once = 1
+        started = [list(executor.workload.events.values()) for executor in self.executors]
+        unstarted = [group for queue in self._with_suspects() for group in queue.suspects.groups]
+        for counts, groups in ((running, started), (waiting, unstarted)):
+            for group in groups:
+                if group and group[0].crash is not None:
+                    counts[group[0].delivery.queue] += 1
+                    at_once = max(at_once, group[0].crash.at_once)
+        queues = self._deliveries.queues
+        return SuspectSlots(self._pool.size, self._members, queues, running=running, waiting=waiting, at_once=at_once)
+
+    def feed(self) -> None:
+        """Starts the suspects that the limits allow in idle executors. Starts executors on demand, and ends those
+        that are no longer needed."""
+        while not self._is_recording and (queue := self._next_queue()) is not None:
+            idle = self._idle_executors()
+            if not idle:
+                self._grow()
+                break
+            self._start_next(queue, idle[0])
+        if any(queue.suspects.groups for queue in self._with_suspects()):
+            self.open()
+            self._timers.at("limits", LIMITS_INTERVAL, self.feed)
+        elif idle := self._idle_executors():
+            for executor in idle[1:]:
+                executor.end()
+            self._timers.at("dismiss", IDLE_TIMEOUT, self._dismiss)
+
+    def _next_queue(self) -> QueueState | None:
+        """Returns the queue whose next suspect should start now. Queues take turns, and one with few suspects goes
+        first: a rare job is a likelier culprit than one of many."""
+        queues = [queue for queue in self._with_suspects() if queue.suspects.groups]
+        if not queues:
+            return None
+        slots = self.slots()
+        queues.sort(key=lambda queue: (slots.running[queue.name], slots.waiting[queue.name]))
+        return next((queue for queue in queues if self._has_room(queue, slots)), None)
+
+    def _start_next(self, queue: QueueState, executor: ExecutorProcess) -> None:
+        suspect = queue.suspects.groups[0][0]
+        if suspect is self._unrecorded:
+            self._is_recording = True
+            self._settlement.tasks.start(self._record_start(suspect))
+            return
+        events = queue.suspects.groups.popleft()
+        queue.suspects.forget(suspect)
+        queue.gate.started_alone(suspect)
+        self._deliveries.log.runs_alone([event.delivery for event in events])
+        self._pool.run(executor, queue, events)
+
+    def _with_suspects(self) -> list[QueueState]:
+        return [queue for queue in self._deliveries.active.with_suspects() if self._pool.serves(queue)]
+
+    async def _record_start(self, event: InFlightEvent) -> None:
+        await self._settlement.note_alone(event)
+        self._is_recording = False
+        if self._unrecorded is event:
+            self._unrecorded = None
+        self.feed()
+
+    def _has_room(self, queue: QueueState, slots: SuspectSlots) -> bool:
+        """Returns whether the queue's concurrency and limits let its next suspect run."""
+        group = queue.suspects.groups[0]
+        if group[0].crash is not None and not slots.has_room_for_suspect(queue):
+            return False
+        return queue.gate.has_room_for(group, self._executors.events(queue.name))
+
+    # Their executors
+
+    def _idle_executors(self) -> list[ExecutorProcess]:
+        return [executor for executor in self.executors if executor.accepts_events and not executor.workload.events]
+
+    def open(self) -> None:
+        """Starts the first executor, unless it exists or awaits a restart, or the pool is stopping."""
+        if not self.executors and "open" not in self._timers and not self._pool.stopping:
+            self.executors.append(self._pool.start_one(is_quarantine=True))
+
+    def _grow(self) -> None:
+        """Starts one more executor if all are still busy after a moment, in which their suspects allocate memory."""
+        if self._are_all_busy():
+            self._timers.at("grow", LIMITS_INTERVAL, self._add_executor)
+
+    def _are_all_busy(self) -> bool:
+        return bool(self.executors) and all(executor.workload.events for executor in self.executors)
+
+    def _add_executor(self) -> None:
+        if "open" in self._timers or not self._are_all_busy() or self._next_queue() is None:
+            return
+        largest = max(process_usage.resident(executor.pid) or 0 for executor in self.executors)
+        available = container.available_memory(limit=self._executors.memory_limit)
+        if available is None or available >= 2 * largest:
+            self.executors.append(self._pool.start_one(is_quarantine=True))
+
+    def reopen(self, delay: float) -> None:
+        """Replaces a dead executor after ``delay`` seconds, if suspects are waiting."""
+        if any(queue.suspects.groups for queue in self._with_suspects()):
+            self._timers.at("open", delay, self.feed)
+
+    def _dismiss(self) -> None:
+        if not self._with_suspects():
+            for executor in self._idle_executors():
+                executor.end()
+
+
+def _cause_for(event: InFlightEvent, executor: ExecutorProcess, cause: ExitCause) -> ExitCause:
+    """Returns the cause as it concerns this event, which is innocent if the consumer had another reason to kill."""
+    overdue = executor.workload.overdue
+    if event in overdue:
+        return cause
+    if executor.killed or overdue:
+        return ExitCause(ExitKind.STOPPED_BY_CONSUMER)
+    return cause
+
+
+def _blame_in(
+    executor: ExecutorProcess, slots: Sequence[Sequence[InFlightEvent]]
+) -> tuple[list[InFlightEvent], list[list[InFlightEvent]]]:
+    """Returns the result of ``blame`` for these slots of a dead executor, with the likeliest culprits first."""
+    workload = executor.workload
+    on_loop = {event: event.delivery.queue for event in chain.from_iterable(slots) if workload.is_async(event)}
+    overdue = list(workload.overdue - executor.stacks.blocked())
+    guilty, groups = blame(slots, overdue, on_loop)
+    groups.sort(key=workload.overdue.isdisjoint)
+    return guilty, groups

@@ -1,0 +1,110 @@
+"""Separates the queues that turn out not to fit into a shared executor: those that need the main thread, and those
+that block the shared event loop."""
+
+import logging
+from collections import defaultdict
+from collections.abc import Mapping
+from itertools import chain
+from typing import Protocol
+
+from postroom.base.text.advice import OWN_EXECUTOR, OWN_PROCESS, advise
+from postroom.core.consumer.processes.blocked_loop import BLOCKS_LOOP, BlockedLoop
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.workload import Busy
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.sizing.size import PoolSize
+from postroom.core.executor.protocol import QueueDeclaration
+
+log = logging.getLogger("postroom")
+
+
+class Pool(Protocol):
+    """The part of ``ExecutorPool`` that ``Separation`` uses."""
+
+    declarations: list[QueueDeclaration]
+    serving: bool
+    stopping: bool
+
+    @property
+    def names(self) -> list[str]: ...
+    def give_away(self, reasons: dict[str, str]) -> None: ...
+    def leave_shared_threads(self, reasons: dict[str, str]) -> bool: ...
+    def replace_now(self, executor: ExecutorProcess) -> None: ...
+
+
+class Separation:
+    """Separates the queues of one pool. ``members`` is the pool's own list of its executors. The methods take the
+    pool's ``size``, because the pool may replace it."""
+
+    def __init__(self, pool: Pool, members: list[ExecutorProcess], queues: Mapping[str, QueueState]) -> None:
+        self._pool = pool
+        self._members = members
+        self._queues = queues
+        self._loops: defaultdict[ExecutorProcess, BlockedLoop] = defaultdict(BlockedLoop)
+
+    def isolate(self, executor: ExecutorProcess, name: str, size: PoolSize) -> None:
+        """Has each further event of the queue run alone in a process, on its main thread. The executors in which the
+        queue has run are replaced, because it may have left objects there that belong to another thread."""
+        if name not in self._pool.names or self._pool.stopping:
+            return
+        queue = self._queues[name]
+        if size.is_exclusive(queue):
+            return
+        is_isolated = size.isolate(queue)
+        if not is_isolated:
+            has_moved = self._pool.leave_shared_threads({name: "its handler needs the main thread"})
+            if not has_moved:
+                executor.end()  # It is the pool's only queue, so it will have the next executor to itself.
+            return
+        log.warning(
+            "%s is not thread-safe, so each of its jobs gets a process to itself%s",
+            name,
+            advise(OWN_PROCESS, [queue.declaration.declared_by]),
+        )
+        for member in self._members.copy():
+            if member.workload.done[name] or member.workload.load.get(name):
+                self._pool.replace_now(member)
+
+    def check_loop(self, executor: ExecutorProcess, size: PoolSize) -> None:
+        """Separates the executor's async queues if one of them has blocked their event loop. A pool whose size the
+        command has given is never split."""
+        if not executor.shared or executor.is_quarantine or not size.splits_blocked_loops:
+            return
+        workload = executor.workload
+        if not any(workload.queues[name].kind.is_async for name in workload.slots):
+            return
+        running = self._loops[executor].check(executor)
+        if running:
+            self._leave_blocked_loop(executor, running)
+
+    def _leave_blocked_loop(self, executor: ExecutorProcess, running: list[Busy]) -> None:
+        """Gives the queue of each ``running`` event its own executor, and replaces the executor whose shared event
+        loop was blocked. The running events go on. If they are of several queues, their failures count as no
+        attempt."""
+        pool = self._pool
+        names = sorted({busy.queue.name for busy in running})
+        workload = executor.workload
+        if len(names) > 1:
+            events = chain.from_iterable(workload.running())
+            workload.excused.update(event for event in events if workload.is_async(event))
+        if not executor.accepts_events or not pool.serving:
+            return
+        async_queues = [queue for queue in pool.declarations if queue.kind.is_async]
+        if len(async_queues) <= 1:
+            return
+        log.warning(
+            "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
+            " its own. Move blocking calls into asyncio.to_thread%s",
+            ", ".join(names),
+            advise(OWN_EXECUTOR, [queue.declared_by for queue in async_queues if queue.name in names]),
+        )
+        own_names = [name for name in names if name in pool.names]
+        leaving = own_names[: len(pool.declarations) - 1]  # The pool keeps at least one queue.
+        for name in leaving:
+            self._queues[name].former = executor
+        pool.give_away(dict.fromkeys(leaving, BLOCKS_LOOP))
+        pool.replace_now(executor)
+
+    def forget(self, executor: ExecutorProcess) -> None:
+        """Forgets an executor that has ended."""
+        self._loops.pop(executor, None)

@@ -1,0 +1,304 @@
+"""Starts and reaps the executors of a consumer.
+
+An executor either imports the application itself, or is forked from a *template*: an idle copy of an executor, made
+right after its import. If an extension asks for a *main process*, the process that has imported the application is
+itself the template, so that the threads which it has started keep running.
+
+Celery's ``prefork`` pool forks from the main process, whatever that has started, and no executor can be replaced
+while a receiver of ``worker_ready`` runs. With ``--no-fork``, and on macOS, every process sends Celery's startup
+signals. With the other pools, tasks run in the main process: a hard time limit or a crash ends it, and its successor
+sends ``worker_ready`` again. As in Celery, ``worker_max_tasks_per_child`` and ``worker_max_memory_per_child`` do not
+apply to those pools.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+from collections import Counter, deque
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import structs
+
+from postroom.base.policy.blame import ExitCause
+from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
+from postroom.base.system.release_link import ReleaseLink
+from postroom.base.url import without_login
+from postroom.brokers.questions import Cancelling
+from postroom.core.consumer.state.in_flight import InFlightEvent
+from postroom.core.executor.protocol import (
+    CleanUp,
+    Declared,
+    ForwardLeftovers,
+    LogFailure,
+    Recall,
+    Start,
+    StartFailed,
+)
+from postroom.errors import DeclarationError
+
+from .executor_process import ExecutorProcess
+from .housekeeping_timer import HousekeepingTimer
+
+log = logging.getLogger("postroom")
+
+FORK_TIMEOUT: Final = 20.0  # seconds after which a template that has not forked is killed
+MAX_UNLOGGED: Final = 1000  # failures that wait for an executor to pass them to the application's log
+
+
+class Updated(DeclarationError):
+    """No executor can start, because Postroom itself was updated while this consumer ran."""
+
+
+class Template:
+    """Holds the template for one version of the code, once ``Executors.make_template`` has made it."""
+
+    def __init__(self) -> None:
+        self.process: ExecutorProcess | None = None
+        self.is_impossible = False  # the reason has been logged
+        self.has_main = False  # an extension has asked for a main process, in either role
+        self.is_unsafe = False  # only the queues with ``process_pool`` are written for a fork of it
+
+    @property
+    def is_alive(self) -> bool:
+        return self.process is not None and self.process.status is None
+
+
+class Executors:
+    """All executors of this consumer. ``grace`` is the seconds that one gets to exit, and ``kill_after`` the seconds
+    from a soft time limit to the hard one. ``on_update`` is called if Postroom itself was updated after the first
+    executor started, so that no further one can start."""
+
+    def __init__(
+        self,
+        start: Start,
+        grace: float,
+        kill_after: float,
+        loop: asyncio.AbstractEventLoop,
+        on_update: Callable[[], None],
+    ) -> None:
+        self._start = start
+        self.release = ReleaseLink()
+        self.grace = grace
+        self.kill_after = kill_after
+        self.memory_limit = start.pool.memory
+        self._loop = loop
+        self._processes: list[ExecutorProcess] = []
+        self.on_update = on_update
+        self.template = Template()
+        """The template of the code that is being served."""
+        self.is_shutting_down = False
+        self.housekeeping = HousekeepingTimer(loop, self._request_housekeeping)
+        self._unlogged: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
+        self._main: ExecutorProcess | None = None
+        self._first_broker: tuple[str, str | None] | None = None
+        loop.add_signal_handler(signal.SIGCHLD, self._reap)
+
+    @property
+    def main(self) -> ExecutorProcess | None:
+        """The main process, if one is alive. After a reload it is still the first one, which forks no more."""
+        return self._main if self._main is not None and self._main.status is None else None
+
+    def start(
+        self,
+        template: Template | None = None,
+        serves: bool = True,
+        is_quarantine: bool = False,
+        queues: list[str] | None = None,
+        finds_unimported: bool = False,
+    ) -> ExecutorProcess:
+        """Starts an executor: by a fork if there is a template, and otherwise as a new process, which prepares only
+        for ``queues`` if they are given. For ``serves`` and ``alone``, see ``ExecutorProcess``."""
+        executor = self._add(serves, is_quarantine)
+        parent = None if template is None else template.process
+        if parent is None or not self._fork(executor, parent, is_template=False):
+            start = structs.replace(self._start, finds_unimported=finds_unimported)
+            try:
+                executor.spawn(start if queues is None else structs.replace(start, queues=queues))
+            except OSError:  # A new release may lack its Python. A shutdown must not wait for this executor.
+                executor.ended(1)
+                raise
+        return executor
+
+    def make_main(self, executor: ExecutorProcess, declared: Declared, template: Template) -> bool:
+        """Makes the executor itself the process of ``template``, if an extension asks for that, the template has no
+        live process, and forking is possible. Returns whether it did, in which case the executor serves no queues."""
+        is_wanted = declared.startup.main_process == "parent" and self._start.forks and not template.is_alive
+        if not is_wanted or not prctl(PR_SET_CHILD_SUBREAPER, 1):
+            return False
+        executor.serves = False
+        executor.listen(lambda *_: None, lambda *_: None)
+        template.process, template.is_unsafe = executor, bool(declared.fork_obstacle)
+        self._main = self.main or executor
+        return True
+
+    def discard(self, template: Template) -> None:
+        """Kills the template's process, unless it is the main process."""
+        if template.process is not None and template.process is not self._main:
+            template.process.kill()
+            template.process = None
+
+    def make_template(self, executor: ExecutorProcess, declared: Declared, template: Template) -> None:
+        """Forks the executor and stores the copy in ``template``, unless that has a live process, or forking is
+        turned off or unsafe. The executor must not yet have been told what to serve."""
+        if not self._start.forks or template.is_alive:
+            return
+        obstacle = declared.fork_obstacle
+        if not obstacle and not prctl(PR_SET_CHILD_SUBREAPER, 1):
+            obstacle = "this system does not let the worker adopt forked processes"
+        if obstacle:
+            if not template.is_impossible:
+                log.info("each executor imports the application itself, because %s", obstacle)
+            template.is_impossible = True
+            return
+        template.process = self._add(serves=False, is_quarantine=False)
+        if not self._fork(template.process, executor, is_template=True):
+            template.process.ended(1)
+
+    def _add(self, serves: bool, is_quarantine: bool) -> ExecutorProcess:
+        executor = ExecutorProcess(self.grace, self._loop, serves, is_quarantine, self._processes.remove)
+        self._processes.append(executor)
+        return executor
+
+    def _fork(self, executor: ExecutorProcess, parent: ExecutorProcess, is_template: bool) -> bool:
+        def check() -> None:
+            if executor.status is not None or executor.pid:
+                return
+            if parent.is_announcing:
+                log.warning("no executor can start until the application's hooks in the main process have returned")
+                self._loop.call_later(FORK_TIMEOUT, check)
+            else:
+                parent.kill()
+
+        if not executor.fork(parent, is_template):
+            return False
+        if not is_template:
+            self._loop.call_later(FORK_TIMEOUT, check)
+        return True
+
+    async def first(self, template: Template | None = None, serves: bool = True) -> tuple[ExecutorProcess, Declared]:
+        """Starts an executor, waits until it has imported the application, and returns it with the declarations.
+        Raises DeclarationError if the import fails, and ChildProcessError if the executor dies without reporting an
+        error."""
+        executor, answer = self.start(template, serves, finds_unimported=serves), None
+        try:
+            answer = await executor.answer()
+        finally:
+            if not isinstance(answer, Declared):
+                executor.kill()
+        if isinstance(answer, Declared):
+            self._first_broker = self._first_broker or self._broker_of(answer)
+            return executor, answer
+        if not isinstance(answer, StartFailed):
+            raise ChildProcessError(f"{ExitCause.from_status(answer).describe('the executor')} while it started")
+        if answer.outdated:
+            if self._first_broker is not None:
+                self.on_update()
+            raise Updated(answer.reason)
+        raise DeclarationError(answer.reason)
+
+    def has_other_broker(self, declared: Declared) -> bool:
+        """Returns whether an executor has declared another broker than the one from which this consumer reads."""
+        return self._first_broker not in (None, self._broker_of(declared))
+
+    def _broker_of(self, declared: Declared) -> tuple[str, str | None]:
+        """Returns the broker settings that a reload must not change."""
+        location = declared.broker
+        if location.startswith("postgres"):  # Its login may change, because that is fetched again.
+            location = without_login(location)
+        return location, self.release.lasting_path(declared.secrets)
+
+    @property
+    def all(self) -> list[ExecutorProcess]:
+        """The live executors that serve queues, which excludes templates and those that run hooks."""
+        return [executor for executor in self._processes if executor.serves]
+
+    def recall(self, event: InFlightEvent, how: Cancelling) -> bool:
+        """Recalls the event from its executor if it has not started. Returns whether the event can be cancelled:
+        because it has not started, or because ``how`` allows stopping a running event."""
+        for executor in self.all:
+            if executor.workload.hold_back(event):
+                if not executor.is_quarantine:
+                    executor.send(Recall(event.delivery.queue))
+                return True
+        return how is not Cancelling.UNSTARTED
+
+    def recall_unstarted(self, queue: str, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Recalls the queue's unstarted events that ``which`` selects, except suspects, and returns them."""
+        recalled = []
+        for executor in self.all:
+            if not executor.is_quarantine and (events := executor.workload.hold_back_all(queue, which)):
+                executor.send(Recall(queue))
+                recalled += events
+        return recalled
+
+    def has_not_started(self, event: InFlightEvent) -> bool:
+        """Returns whether an executor holds the event and has not started it."""
+        return any(executor.workload.has_not_started(event) for executor in self.all)
+
+    def events(self, queue: str) -> list[InFlightEvent]:
+        """Returns the events of the queue that the executors hold."""
+        return [
+            event
+            for executor in self.all
+            for event in executor.workload.events.values()
+            if event.delivery.queue == queue
+        ]
+
+    def load_outside(self, pool: list[ExecutorProcess]) -> Counter[str]:
+        """Counts the events that the executors outside a pool hold, such as those with old code, by their queues."""
+        events: Counter[str] = Counter()
+        for executor in self.all:
+            if executor not in pool:
+                events.update({name: executor.workload.load[name] for name in executor.workload.slots})
+        return events
+
+    def load(self, queue: str) -> int:
+        """Returns how many events of the queue the executors hold."""
+        return sum(executor.workload.load.get(queue, 0) for executor in self._processes)
+
+    def forward_failure(self, failure: LogFailure) -> None:
+        """Has an executor pass a failure to the application's log handlers, as soon as one is ready."""
+        self._unlogged.append(failure)
+        self.forward_unlogged()
+
+    def forward_unlogged(self) -> None:
+        """Sends the waiting failures to an executor. One that is stopping gets them only during a shutdown."""
+        ready = [executor for executor in self.all if executor.ready and not executor.killed]
+        able = [executor for executor in ready if not executor.stopping or self.is_shutting_down]
+        while able and self._unlogged:
+            able[0].send(self._unlogged.popleft())
+
+    async def drain_outboxes(self, queues: list[str]) -> str:
+        """Has an executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""
+        executor = next((each for each in self.all if each.accepts_events), None)
+        return "no executor is ready" if executor is None else await executor.drain_outboxes(queues)
+
+    def _request_housekeeping(self, request: CleanUp | ForwardLeftovers) -> None:
+        """Sends the request to the oldest executor that can serve it, which is the same one as long as that lives."""
+        for executor in self.all:
+            if executor.accepts_events and not executor.is_quarantine and executor.workload.has_same_broker:
+                executor.send(request)
+                return
+
+    def close(self) -> None:
+        """Kills all executors. Stops reaping, because a SIGCHLD while the loop closes would print a traceback."""
+        self.housekeeping.stop()
+        for executor in self._processes:
+            executor.kill()
+        self._loop.remove_signal_handler(signal.SIGCHLD)
+
+    def _reap(self) -> None:
+        # Reap any child, because the consumer inherits orphans.
+        while True:
+            try:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+            except ChildProcessError:
+                return
+            if pid == 0:
+                return
+            for executor in [each for each in self._processes if not each.pid]:
+                executor.read()  # a forked one may have died right after it has sent its id
+            for executor in [each for each in self._processes if each.pid == pid]:
+                executor.ended(os.waitstatus_to_exitcode(status))

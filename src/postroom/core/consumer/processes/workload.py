@@ -1,0 +1,251 @@
+"""The events that one executor holds, as the consumer sees them on the scoreboard."""
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from itertools import groupby
+
+from msgspec import Struct
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
+from postroom.core.executor.protocol import (
+    CUT_OFF,
+    FINISHED,
+    PLACES,
+    RUNNING,
+    SENT,
+    Item,
+    QueueDeclaration,
+    Scoreboard,
+    Work,
+    new_scoreboard_file,
+)
+
+
+class Busy(Struct, frozen=True):
+    """A slot of an executor in which ``event``, or a batch that begins with it, is running. ``since`` is the
+    monotonic start time, and ``seconds`` the run time so far. ``limit`` is the soft time limit, and
+    ``margin`` the seconds from there to the event's own hard limit."""
+
+    queue: QueueDeclaration
+    slot: int
+    event: InFlightEvent
+    since: float
+    seconds: float
+    limit: float | None
+    margin: float | None
+
+    @property
+    def past_limit(self) -> float:
+        """Seconds since the event reached its soft time limit. Negative if it has not."""
+        return -math.inf if self.limit is None else self.seconds - self.limit
+
+    @property
+    def past_cancel(self) -> float:
+        """Seconds since the event was cancelled. Negative if it was not."""
+        return -math.inf if self.event.cancelled is None else self.since + self.seconds - self.event.cancelled.at
+
+
+class Workload:
+    """Tracks which events an executor holds, which of them run, and how many more it may get. ``on_empty`` is called
+    whenever the last event has been taken out."""
+
+    def __init__(self, on_empty: Callable[[], None]) -> None:
+        self.scoreboard = Scoreboard(new_scoreboard_file())
+        self.queues: dict[str, QueueDeclaration] = {}
+        self.events: dict[int, InFlightEvent] = {}  # by place on the scoreboard, oldest first
+        self.load: dict[str, int] = {}  # the number of these events in each queue
+        self.slots: dict[str, int] = {}  # how many of them may run at a time, for the queues that have any
+        self.overdue: set[InFlightEvent] = set()  # events past their hard time limit
+        self.excused: set[InFlightEvent] = set()  # another queue may have blocked their event loop
+        self.done: Counter[str] = Counter()  # the events that the executor has run, by queue
+        self.exclusive: set[str] = set()  # the queues whose events it has had to itself
+        self.memory = 0  # its peak usage, in bytes
+        self.has_same_broker = True  # Another database would never accept the epoch of a delivery.
+        self.is_debugged = False  # Then its events have no time limit.
+        self._on_empty = on_empty
+        self._recycling: list[QueueDeclaration] = []
+        self._memory_limit: float = math.inf  # the lowest ``recycle_memory`` of the queues
+        self._latest_place = 0
+        self._recalled: set[int] = set()
+
+    def serve(self, queues: list[QueueDeclaration]) -> None:
+        self.queues = {queue.name: queue for queue in queues}
+        self._memory_limit = min((queue.recycle_memory for queue in queues if queue.recycle_memory), default=math.inf)
+        self._recycling = [queue for queue in queues if queue.recycle_events is not None]
+        self.load = {queue.name: 0 for queue in queues}
+
+    def allowance(self, queue: QueueDeclaration) -> int:
+        """Returns how many more events of the queue the executor may get, given the limits for recycling and the size
+        of the scoreboard. A batch is never divided, so it may exceed ``recycle_events``."""
+        if self.memory and queue.policy.process_pool and self.is_over_memory(queue):
+            return 0
+        places = PLACES - 1 - len(self.events)
+        if queue.kind.is_batch and places < queue.batch_size:
+            return 0
+        return places if queue.recycle_events is None else min(places, self._left(queue))
+
+    def is_over_memory(self, queue: QueueDeclaration) -> bool:
+        return queue.recycle_memory is not None and self.memory >= queue.recycle_memory
+
+    def is_over_any_memory(self) -> bool:
+        return self.memory >= self._memory_limit
+
+    @property
+    def is_recycled(self) -> bool:
+        """Whether one of the queues has the executor replaced from time to time."""
+        return bool(self._recycling) or self._memory_limit < math.inf
+
+    def is_spent(self, ran: QueueDeclaration) -> bool:
+        """Returns whether ``recycle_events`` calls for a new executor: its finished events plus those that it holds
+        of the queue ``ran`` reach that queue's limit, or any queue has used up its own."""
+        if ran.recycle_events is not None and self.done.total() + self.load[ran.name] >= ran.recycle_events:
+            return True
+        return bool(self._recycling) and any(self._left(queue) <= 0 for queue in self._recycling)
+
+    def _left(self, queue: QueueDeclaration) -> int:
+        """Returns how many more events of the queue its ``recycle_events`` allows, counting finished and held
+        ones."""
+        assert queue.recycle_events is not None
+        if queue.policy.recycle_counts_all:
+            return queue.recycle_events - self.done.total() - len(self.events)
+        return queue.recycle_events - self.done[queue.name] - self.load[queue.name]
+
+    def assign(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> Work:
+        """Gives events of one queue places on the scoreboard, marks them as running, and returns the message that
+        starts them. The executor then runs ``slots`` of the queue's events at a time. For a batch handler they form
+        one batch."""
+        items = []
+        place, taken = self._latest_place, self.events
+        for event in events:
+            # The next free place. A slow event keeps its place, however many others come and go.
+            place = place % (PLACES - 1) + 1
+            while place in taken:
+                place = place % (PLACES - 1) + 1
+            taken[place] = event
+            event.state, event.progress, event.is_outcome_stale = (
+                InFlightState.RUNNING,
+                None,
+                False,
+            )  # it may run again
+            message, epoch = event.delivery.message, event.delivery.epoch if self.has_same_broker else ""
+            returns = event.delivery.returns
+            items.append(Item(message.id, message.body, message.headers, message.published, place, epoch, returns))
+        self._latest_place = place
+        self.scoreboard.mark_all([item.place for item in items], SENT)
+        self.load[queue] += len(items)
+        self.slots[queue] = min(slots, self.load[queue])
+        return Work(queue, items, self.slots[queue])
+
+    def take(self, places: Iterable[int]) -> list[InFlightEvent]:
+        """Removes and returns the events at these places on the scoreboard."""
+        taken = [self.events.pop(place) for place in places]
+        if self.overdue:
+            self.overdue.difference_update(taken)
+        for place in self._recalled and self._recalled - self.events.keys():
+            self._recalled.remove(place)
+            self.scoreboard.recalled[place] = False
+        for queue, group in groupby([event.delivery.queue for event in taken]):
+            self.load[queue] -= len(list(group))
+            if self.load[queue]:
+                self.slots[queue] = min(self.slots[queue], self.load[queue])
+            else:
+                del self.slots[queue]
+        if not self.events:
+            self._on_empty()
+        return taken
+
+    def take_finished(self) -> list[InFlightEvent]:
+        """Removes and returns the events that a dead executor had consumed but not yet reported."""
+        return self.take([place for place in self.events if self.scoreboard.states[place] == FINISHED])
+
+    def has_not_started(self, event: InFlightEvent) -> bool:
+        """Returns whether this executor holds the event and has not started it."""
+        return any(held is event and self.scoreboard.states[place] == SENT for place, held in self.events.items())
+
+    def is_async(self, event: InFlightEvent) -> bool:
+        return self.queues[event.delivery.queue].kind.is_async
+
+    def has_unstarted_counted(self) -> bool:
+        """Returns whether the executor has yet to start an event of a queue with ``recycle_events``."""
+        unstarted = (event for place, event in self.events.items() if self.scoreboard.states[place] == SENT)
+        return any(self.queues[event.delivery.queue].recycle_events is not None for event in unstarted)
+
+    def hold_back(self, event: InFlightEvent) -> bool:
+        """Keeps an event from starting here. Returns False if the executor does not hold it, or has started it."""
+        for place, held in self.events.items():
+            if held is event and self.scoreboard.states[place] == SENT:
+                self._forbid_start(place)
+                return self.scoreboard.states[place] == SENT
+        return False
+
+    def hold_back_all(self, queue: str, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Keeps the queue's unstarted events that ``which`` selects from starting here, and returns them."""
+        selected = []
+        for place, event in self.events.items():
+            if self.scoreboard.states[place] == SENT and event.delivery.queue == queue and which(event):
+                self._forbid_start(place)
+                selected.append(event)
+        return selected
+
+    def _forbid_start(self, place: int) -> None:
+        self._recalled.add(place)
+        self.scoreboard.recalled[place] = self.scoreboard.recalled[place] or True
+
+    def busy(self) -> list[Busy]:
+        now = time.monotonic()
+        busy = []
+        for slot in range(self.scoreboard.slots):
+            place, since = self.scoreboard.occupant(slot)
+            event = self.events.get(place)
+            if event is not None:
+                queue = self.queues[event.delivery.queue]
+                usual, margin = self._time_limits(queue, event)
+                limit = None if self.is_debugged else self.scoreboard.limit(slot, since, usual)
+                margin = self.scoreboard.margin(slot, since, margin)
+                busy.append(Busy(queue, slot, event, since, now - since, limit, margin))
+        return busy
+
+    @property
+    def loop_lag(self) -> float:
+        """The seconds by which the event loop is late. It is valid while an async event runs."""
+        return time.monotonic() - self.scoreboard.loop_due
+
+    def _time_limits(self, queue: QueueDeclaration, event: InFlightEvent) -> tuple[float | None, float | None]:
+        """Returns the event's soft time limit, and the seconds from there to its own hard limit. Either may be None.
+        A batch has the longest limits of its events."""
+        batches = self.running() if queue.kind.is_batch else ()
+        events = next((batch for batch in batches if event in batch), [event])
+        limits = {h.time_limits(member.delivery.message.headers, queue.timeout) for member in events}
+        return max(limits, key=lambda pair: [math.inf if seconds is None else seconds for seconds in pair])
+
+    def progressed(self, reports: list[tuple[str, str, Progress]]) -> None:
+        """Stores the progress that handlers have reported, each as (queue, event id, progress)."""
+        latest = {(queue, event_id): progress for queue, event_id, progress in reports}
+        for event in self.events.values():
+            key = event.delivery.queue, event.delivery.message.id
+            event.progress = latest.get(key, event.progress)
+
+    def running(self) -> list[list[InFlightEvent]]:
+        """Returns the event or batch of each busy slot. For a dead executor, these were running when it died."""
+        batches: dict[str, list[InFlightEvent]] = {}
+        alone = []
+        for place, event in self.events.items():
+            if self.scoreboard.states[place] == RUNNING:
+                if self.queues[event.delivery.queue].kind.is_batch:
+                    batches.setdefault(event.delivery.queue, []).append(event)
+                else:
+                    alone.append([event])
+        return alone + list(batches.values())
+
+    def cut_off(self) -> dict[InFlightEvent, float]:
+        """Makes the executor give back every event that does not succeed from now on. Returns the running events
+        with their run times."""
+        for place in self.events:
+            self._recalled.add(place)
+            self.scoreboard.recalled[place] = CUT_OFF
+        seconds = {busy.event: busy.seconds for busy in self.busy()}
+        return {event: seconds.get(slot[0], 0.0) for slot in self.running() for event in slot}

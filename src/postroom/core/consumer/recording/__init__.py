@@ -1,0 +1,1 @@
+"""What a consumer records about each attempt: the log, the metrics and the history."""

@@ -1,0 +1,268 @@
+"""Finds out what became of a redelivered event whose start was recorded, before it is declared lost.
+
+The broker redelivers such an *orphan* both when its consumer has died and when it has only lost its connection, and
+the event is still running. So a consumer that reconnects appends to a stream which of these events it still runs, and
+how the others have ended. The consumer that holds the orphan reads the stream, and carries out the verdict that it
+finds there. Only after ``LOST_AFTER`` seconds without a report does it count a crash.
+
+The stream has no payloads and no error messages, because ``erase`` cannot reach it.
+"""
+
+import asyncio
+import hashlib
+import logging
+import math
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from postroom.base.policy.blame import ExitCause, ExitKind
+from postroom.base.policy.verdict import Ack, Bury, Reschedule, Verdict
+from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.wire import headers as h
+from postroom.base.wire.error_info import ErrorInfo
+from postroom.base.wire.message import Headers
+from postroom.base.wire.stream import RECENT_SUFFIX, STREAM_RETENTION
+from postroom.brokers.base import Broker
+from postroom.brokers.typed_stream import Record, Stream
+from postroom.core.consumer.choice import in_short
+from postroom.core.consumer.cycle.settlement import Settlement
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recording.log import name
+from postroom.core.consumer.state.in_flight import MAX_REMEMBERED, Detached, InFlight, InFlightEvent, Mark, mark_of
+from postroom.errors import PostroomError
+
+log = logging.getLogger("postroom")
+
+STREAM: Final = "postroom.orphans" + RECENT_SUFFIX  # restricted accounts on RabbitMQ may read names with this prefix
+LOST_AFTER: Final = 60.0  # seconds without a report, counted while the consumer that holds the orphan is connected
+HEARTBEAT_INTERVAL: Final = 10.0
+REPORT_INTERVAL: Final = 1.0
+CHECK_INTERVAL: Final = 0.5
+PUBLISH_TIMEOUT: Final = 5.0
+MAX_KNOWN: Final = 200_000  # verdicts that a reader keeps
+_REPORTED_HEADERS: Final = (
+    h.ATTEMPTS,
+    h.CRASHES,
+    h.TIMEOUT_KILLS,
+    h.LAST_CRASH,
+    h.FAILED_STEP,
+    h.FIRST_FAILED,
+    h.DIED,
+    h.HOST,
+    h.BURYING,
+    h.UNRECORDED,
+)
+
+
+class Report(Struct, omit_defaults=True):
+    """An entry of the stream. It names events by ``_digest``, and has the headers that a verdict changes.
+    ``orphaned`` names the deliveries that have arrived as orphans."""
+
+    orphaned: list[str] = []
+    running: list[str] = []
+    done: list[str] = []
+    buried: dict[str, Headers] = {}
+    rescheduled: dict[str, Headers] = {}
+
+
+class OrphanReporter:
+    """Reports on the events whose deliveries this consumer has lost, if their queue ``records_starts``."""
+
+    def __init__(
+        self, broker: Broker, in_flight: InFlight, queues: Mapping[str, QueueState], is_connected: Callable[[], bool]
+    ) -> None:
+        self._broker = broker
+        self._in_flight = in_flight
+        self._queues = queues
+        self._is_connected = is_connected
+        self._tasks = BackgroundTasks()
+        self._reported: dict[Mark, Detached] = {}
+        self._reported_at = -math.inf
+        self._orphaned: list[str] = []  # the digests of orphans that are not reported yet
+        self._failing = False
+
+    def received(self, orphans: list[InFlightEvent]) -> None:
+        """Reports that these deliveries are orphans, in case this consumer loses them before it has their verdict."""
+        if len(self._orphaned) < MAX_REMEMBERED:
+            self._orphaned += [_digest(mark_of(orphan.delivery), orphan.delivery.returns) for orphan in orphans]
+        self.start()
+
+    def start(self) -> None:
+        """Starts reporting, until none of the events is running any more."""
+        if all(task.done() for task in self._tasks.running) and self._broker.other_processes:
+            self._tasks.start(self._keep_reporting())
+
+    async def finish(self) -> None:
+        """Makes one last attempt to report, if anything is left."""
+        if self._tasks.running:
+            self._tasks.cancel()
+            await self._report(self._events())
+
+    async def _keep_reporting(self) -> None:
+        while True:
+            events = self._events()
+            is_any_running = any(event.verdict is None for event in events.values())
+            if not is_any_running and not self._has_news(events):
+                return
+            await self._report(events)
+            await asyncio.sleep(REPORT_INTERVAL)
+
+    def _has_news(self, events: dict[Mark, Detached]) -> bool:
+        return bool(self._orphaned) or events != self._reported
+
+    def _events(self) -> dict[Mark, Detached]:
+        queues = {queue.name for queue in self._queues.values() if queue.declaration.policy.records_starts}
+        return self._in_flight.detached(queues) if queues else {}
+
+    async def _report(self, events: dict[Mark, Detached]) -> None:
+        """Reports the running events and the new verdicts, if anything has changed or a heartbeat is due."""
+        if not self._is_connected():  # Only the reconnection tells whether the outcomes are stale.
+            return
+        now = time.monotonic()
+        if not self._has_news(events) and now < self._reported_at + HEARTBEAT_INTERVAL:
+            return
+        report = Report(orphaned=list(self._orphaned))
+        for mark, event in events.items():
+            if event.verdict is None:
+                report.running.append(_digest(mark))
+            elif event == self._reported.get(mark):
+                continue
+            elif isinstance(event.verdict, Ack):
+                report.done.append(_digest(mark))
+            elif isinstance(event.verdict, Bury):
+                report.buried[_digest(mark)] = _without_texts(event.verdict.headers)
+            else:
+                report.rescheduled[_digest(mark, event.returns + 1)] = _without_texts(event.verdict.headers)
+        if report != Report():
+            is_published = await self._publish(report)
+            if not is_published:
+                return
+        self._reported = events
+        self._reported_at = now
+        del self._orphaned[: len(report.orphaned)]
+
+    async def _publish(self, report: Report) -> bool:
+        try:
+            await asyncio.to_thread(Stream(self._broker, STREAM, Report).append, report, PUBLISH_TIMEOUT)
+        except PostroomError as error:
+            if not self._failing:
+                text = "the stream %s cannot be written, so other workers may treat this one's tasks as lost: %s"
+                log.warning(text, STREAM, error)
+            self._failing = True
+            return False
+        self._failing = False
+        return True
+
+
+class Orphans:
+    """Holds orphans in ``Recovery.undecided`` until the stream has their verdict, or they count as lost."""
+
+    def __init__(self, broker: Broker, settlement: Settlement, queues: Mapping[str, QueueState]) -> None:
+        self._broker = broker
+        self._settlement = settlement
+        self._queues = queues
+        self._tasks = BackgroundTasks()
+        self._watching: asyncio.Task[None] | None = None
+        self._running: set[str] = set()  # the digests of events that were reported as running since the last check
+        self._verdicts: OrderedDict[str, Verdict] = OrderedDict()
+        self._orphaned: OrderedDict[str, None] = OrderedDict()
+
+    def add(self, events: list[InFlightEvent], queue: QueueState) -> None:
+        log.warning(
+            "%s may still run in a worker that has lost its connection; waiting up to %g s for its report",
+            in_short([name(event.delivery) for event in events]),
+            LOST_AFTER,
+        )
+        queue.recovery.undecided.update(dict.fromkeys(events, time.monotonic()))
+        if self._watching is None or self._watching.done():
+            self._watching = self._tasks.start(self._watch())
+
+    async def close(self) -> None:
+        self._tasks.cancel()
+        await self._tasks.wait(PUBLISH_TIMEOUT)
+
+    async def _watch(self) -> None:
+        reading = self._tasks.start(self._follow())
+        while any(queue.recovery.undecided for queue in self._queues.values()):
+            await asyncio.sleep(CHECK_INTERVAL)
+            for queue in self._queues.values():
+                for event in list(queue.recovery.undecided):
+                    self._check(event, queue)
+            self._running.clear()
+        reading.cancel()
+        self._verdicts.clear()
+        self._orphaned.clear()
+
+    def _verdict(self, mark: Mark, returns: int) -> Verdict | None:
+        """Returns the reported verdict for a delivery. That for an earlier delivery holds too if that one was an
+        orphan, because then no consumer can have started the event since."""
+        earlier_keys = [_digest(mark, number) for number in range(returns)]
+        orphaned_keys = [key for key in earlier_keys if key in self._orphaned]
+        for key in (_digest(mark), _digest(mark, returns), *reversed(orphaned_keys)):
+            if key in self._verdicts:
+                return self._verdicts[key]
+        return None
+
+    def _check(self, event: InFlightEvent, queue: QueueState) -> None:
+        mark = mark_of(event.delivery)
+        now = time.monotonic()
+        verdict = self._verdict(mark, event.delivery.returns)
+        if verdict is not None:
+            del queue.recovery.undecided[event]
+            self._settlement.ended_elsewhere(event, _with_headers_of(event, verdict))
+        elif _digest(mark) in self._running:
+            queue.recovery.undecided[event] = now
+        elif now - queue.recovery.undecided[event] >= LOST_AFTER:
+            del queue.recovery.undecided[event]
+            log.warning("%s counts as lost: no worker has reported it for %g s", name(event.delivery), LOST_AFTER)
+            self._settlement.crashed(event, ExitCause(ExitKind.CONSUMER_DIED))
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                await Stream(self._broker, STREAM, Report).follow(self._on_report, STREAM_RETENTION)
+            except PostroomError as error:
+                log.warning(
+                    "the stream %s cannot be read, so running tasks may be treated as lost: %s", STREAM, error
+                )
+            await asyncio.sleep(HEARTBEAT_INTERVAL)
+
+    def _on_report(self, record: Record[Report]) -> None:
+        report = record.value
+        self._running.update(report.running)
+        self._orphaned.update(dict.fromkeys(report.orphaned))
+        self._verdicts.update(dict.fromkeys(report.done, Ack()))
+        self._verdicts.update({key: Bury(headers) for key, headers in report.buried.items()})
+        self._verdicts.update({key: Reschedule(headers, 0.0) for key, headers in report.rescheduled.items()})
+        for known in (self._verdicts, self._orphaned):
+            while len(known) > MAX_KNOWN:
+                known.popitem(last=False)
+
+
+def _digest(mark: Mark, returns: int | None = None) -> str:
+    """Returns a short name for an event, or with ``returns`` for one of its deliveries. The verdict to run an event
+    again holds only for the next delivery: if the record of its start was lost, that consumer may have started it."""
+    return hashlib.blake2b(ascii((*mark, returns)).encode(), digest_size=8).hexdigest()
+
+
+def _without_texts(headers: Headers) -> Headers:
+    """Returns the headers that a report may have. Of an exception, only its type is left."""
+    kept: Headers = {name: headers[name] for name in _REPORTED_HEADERS if name in headers}
+    if h.LAST_ERROR in headers:
+        kept[h.LAST_ERROR] = ErrorInfo.from_stored(h.text(headers, h.LAST_ERROR)).without_details()
+    return kept
+
+
+def _with_headers_of(event: InFlightEvent, reported: Verdict) -> Verdict:
+    if isinstance(reported, Ack):
+        return reported
+    headers = h.rescheduled(event.delivery.message.headers) | reported.headers
+    if h.DIED in headers:
+        host = h.text(headers, h.HOST)
+        headers[h.REASON] = f"it failed on {host} after that worker had lost its connection; its log has the error"
+    return msgspec.structs.replace(reported, headers=headers)

@@ -1,0 +1,1 @@
+"""Watches the running consumer, and reports to checks, to its supervisor and to the log."""

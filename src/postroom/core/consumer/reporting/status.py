@@ -1,0 +1,292 @@
+"""The consumer's status reports and its health check."""
+
+import asyncio
+import socket
+import time
+from collections import Counter
+from collections.abc import Collection, Mapping
+from itertools import islice
+from typing import Final
+
+from msgspec import structs
+
+from postroom.base.policy.checks import long_after
+from postroom.base.policy.report import (
+    MAX_RUNNING,
+    ConsumerReport,
+    ExecutorReport,
+    KeyShare,
+    Occupant,
+    Running,
+    busiest,
+)
+from postroom.base.system import disks
+from postroom.base.wire.encryption import masked_json
+from postroom.base.wire.headers import name_of
+from postroom.core.consumer.cycle.deliveries import Deliveries
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.executors import Executors
+from postroom.core.consumer.processes.memory import ExecutorMemory
+from postroom.core.consumer.processes.workload import Busy
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.executor.protocol import GetStacks
+
+from .watchdog import Watchdog
+
+MAX_STACKS: Final = 5  # in a report; the longest-running events get one
+MAX_OCCUPANTS: Final = 3
+MAX_PAYLOAD: Final = 160  # bytes of a running event's payload in a report
+MAX_REASON_LENGTH: Final = 300  # characters of a startup error; the log has the full text
+STACK_AFTER: Final = 60.0  # seconds of run time after which an event's stack is reported at the latest
+CHECK_INTERVAL: Final = 1.0  # seconds between checks whether a queue is empty
+DISK_INTERVAL: Final = 10.0
+START_TIMEOUT: Final = 60.0  # seconds that an executor may take to start, before that is a problem
+
+
+class Status:
+    """Reports the state of the consumer ``name``. For ``project``, see ``queues.project``."""
+
+    def __init__(
+        self,
+        deliveries: Deliveries,
+        executors: Executors,
+        watchdog: Watchdog,
+        name: str,
+        project: list[str],
+    ) -> None:
+        self._session = deliveries.session
+        self._key_backlog = deliveries.session.key_backlog
+        self._active = deliveries.active
+        self.stopping = False
+        self.release = ""
+        self._project = project
+        self._disks: list[disks.Disk] = []
+        self._memory = ExecutorMemory(executors)
+        self._queues = deliveries.queues
+        self._holds = deliveries.holds
+        self._executors = executors
+        self._watchdog = watchdog
+        self._log = deliveries.log
+        self._name = f"{name} on {socket.gethostname()}"
+        self._room: set[str] = set()
+        self._resting: set[str] = set()  # the queues that were empty at each check since they left the active ones
+        self._checked_at = 0.0
+        self._occupants_of: dict[tuple[frozenset[int], bool], list[Occupant]] = {}  # during one call of ``reports``
+
+    async def run(self) -> None:
+        """Monitors the queues, the disks and the executors' memory for the reports, until it is cancelled."""
+        await asyncio.gather(self._watch_queues(), self._watch_disks(), self._memory.run())
+
+    async def _watch_disks(self) -> None:
+        await asyncio.sleep(CHECK_INTERVAL)  # the consumer's start comes first
+        while True:
+            self._disks = await asyncio.to_thread(disks.of_this_process)
+            await asyncio.sleep(DISK_INTERVAL)
+
+    async def _watch_queues(self) -> None:
+        """Periodically records which queues are empty, and requests the stacks of long-running handlers. A queue
+        counts as empty if its prefetch was at most half used, and not stalled, at two checks in a row."""
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL)
+            self._find_empty_queues()
+            for executor in self._executors.all:
+                if executor.accepts_events and any(self._runs_long(busy) for busy in executor.workload.busy()):
+                    executor.send(GetStacks())
+
+    def _find_empty_queues(self) -> None:
+        """Looks at the active queues. One that is empty and holds no event leaves them, and counts as empty from
+        then on."""
+        for name in (*self._watchdog.waiting, *self._session.queues_with_key_backlog()):
+            self._active.add(self._queues[name])
+        now = time.monotonic()
+        with_room = set()
+        for queue in self._active.all():
+            if queue.name in self._resting:
+                self._resting.remove(queue.name)
+                self._room.add(queue.name)
+                queue.emptied = self._checked_at
+            if not self._has_room(queue):
+                continue
+            with_room.add(queue.name)
+            if queue.name in self._room:
+                queue.emptied = now
+                if not self._in_hand(queue):
+                    self._active.remove(queue)
+                    self._resting.add(queue.name)
+        self._room = with_room
+        self._checked_at = now
+
+    def healthy(self) -> bool:
+        """Returns whether the watchdog is active and no queue is starved, so False only if a restart could help. An
+        idle consumer is healthy, even during a broker outage."""
+        return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._watchdog.waiting))
+
+    def reports(self, queues: Collection[str]) -> list[ConsumerReport]:
+        """Returns a report for each of these queues that the consumer serves."""
+        now = time.monotonic()
+        running = self._running()
+        processes = self._memory.reports()
+        self._occupants_of.clear()
+        known = [self._queues[name] for name in queues if name in self._queues]
+        served = [queue for queue in known if not queue.subscription.is_dropped or self._in_hand(queue)]
+        return [self._report(queue, now, running, processes) for queue in served]
+
+    def full_queues(self) -> list[QueueState]:
+        """Returns the queues that would run more events if they had more slots."""
+        queues = [queue for queue in self._active.all() if queue.is_subscribed and not queue.subscription.paused]
+        return [queue for queue in queues if self._bottleneck(queue, self._busy_slots(queue))]
+
+    def _busy_slots(self, queue: QueueState) -> int:
+        return sum(executor.workload.slots.get(queue.name, 0) for executor in self._executors.all)
+
+    def _running(self) -> dict[str, list[Running]]:
+        """Returns the running events by queue, including those in the quarantine and in executors with old code."""
+        found: dict[str, list[Running]] = {}
+        for executor in self._executors.all:
+            for busy in executor.workload.busy() if executor.ready else ():
+                stack = executor.stacks.latest.get(busy.event, "") if self._runs_long(busy) else ""
+                message, progress = busy.event.delivery.message, busy.event.progress
+                name = name_of(message.headers)
+                its = Running(message.id, busy.seconds, busy.limit, executor.pid, stack, progress, name)
+                found.setdefault(busy.queue.name, []).append(its)
+        return found
+
+    def _runs_long(self, busy: Busy) -> bool:
+        mean = self._queues[busy.queue.name].timing.tally.mean
+        return busy.seconds > min(STACK_AFTER, long_after(busy.limit, mean))
+
+    def _has_room(self, queue: QueueState) -> bool:
+        if self._holds.seconds_left(queue):  # Its events are not due, like delayed ones.
+            return True
+        # A consumer that receives nothing also has room, so ask the watchdog whether events are waiting.
+        if not queue.is_subscribed:
+            return False
+        wanted = queue.subscription.prefetch
+        if (backlog := self._key_backlog(queue.name)) is not None:
+            is_nothing_due = backlog.waiting <= backlog.delayed + backlog.blocked
+            return is_nothing_due and self._in_hand(queue) <= max(wanted // 2, queue.capacity.slots - 1)
+        if self._in_hand(queue) > wanted // 2 or queue.name in self._watchdog.waiting:
+            return False
+        return not queue.gate.has_postponed() and not self._is_stalled(queue)
+
+    def _is_stalled(self, queue: QueueState) -> bool:
+        """Returns whether prefetched events wait and none has ended since the last check, as in an occupied pool.
+        Events that may be waiting for their batch or at the gate do not count."""
+        if queue.is_batch or queue.gate.delays_starts or self._in_hand(queue) <= queue.capacity.slots:
+            return False
+        return time.monotonic() - (queue.timing.tally.latest or queue.timing.tally.began) > CHECK_INTERVAL
+
+    def _report(
+        self,
+        queue: QueueState,
+        now: float,
+        by_queue: Mapping[str, list[Running]],
+        processes: Mapping[ExecutorProcess, ExecutorReport],
+    ) -> ConsumerReport:
+        pool = [report for executor, report in processes.items() if queue.name in executor.workload.queues]
+        emptied = self._checked_at if queue.name in self._resting else queue.emptied
+        tally, slots = queue.timing.tally, queue.capacity.slots
+        running = sorted(by_queue.get(queue.name, []), key=lambda its: -its.seconds)[:MAX_RUNNING]
+        running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
+        backlog = self._key_backlog(queue.name)
+        limited = queue.gate.limited(backlog)
+        if limited is not None and limited.at_once and limited.most is None:
+            slots = min(slots, limited.at_once)
+        elif backlog is not None and backlog.total is not None and backlog.total.at_once:
+            slots = min(slots, backlog.total.at_once)
+        bottleneck = self._bottleneck(queue, len(by_queue.get(queue.name, ())))
+        report = ConsumerReport(
+            consumer=self._name,
+            queue=queue.name,
+            up=now - tally.began,
+            slots=slots,
+            mean=tally.mean,
+            rate=tally.rate(now),
+            done=tally.done,
+            in_hand=self._in_hand(queue),
+            quiet=None if tally.latest is None else now - tally.latest,
+            emptied=None if emptied is None else now - emptied,
+            problem=self._problem(queue, now),
+            running=running,
+            stopping=self.stopping,
+            executors=queue.subscription.executors,
+            limited=limited,
+            failures=queue.failures.report(now, self.release),
+            project=self._project,
+            release=self.release,
+            processes=pool,
+            grace=self._executors.grace,
+            busiest=queue.gate.busiest(backlog),
+            disks=self._disks,
+            payloads=self._payloads(queue, {its.event for its in running}),
+            history=self._log.history_progress(),
+            batched=self._batched(queue) if running and queue.is_batch else 0,
+            occupants=[] if running else self._occupants(queue, pool, by_queue),
+            commonest_name=self._commonest_name(queue, running),
+            bottleneck=bottleneck,
+            declared_by=queue.declaration.declared_by if bottleneck else "",
+            keys=backlog,
+            held_for=self._holds.seconds_left(queue),
+        )
+        return queue.recovery.add_to(report)
+
+    def _bottleneck(self, queue: QueueState, running: int) -> str:
+        """Returns why no more events run at a time, or "" if a slot is free or the queue's own limits decide."""
+        if queue.gate.delays_starts or queue.is_batch:
+            return queue.capacity.bottleneck if running >= queue.capacity.slots else ""
+        return queue.capacity.bottleneck if self._in_hand(queue) >= queue.capacity.slots else ""
+
+    def _occupants(
+        self, queue: QueueState, pool: list[ExecutorReport], running: Mapping[str, list[Running]]
+    ) -> list[Occupant]:
+        """Returns the queues whose running events share threads, or an event loop, with this queue."""
+        key = frozenset(executor.pid for executor in pool), queue.declaration.kind.is_async
+        if key not in self._occupants_of:
+            self._occupants_of[key] = self._find_occupants(*key, running)
+        return self._occupants_of[key]
+
+    def _find_occupants(
+        self, pool: frozenset[int], is_async: bool, running: Mapping[str, list[Running]]
+    ) -> list[Occupant]:
+        found = []
+        for name, events in running.items():
+            competes = self._queues[name].declaration.kind.is_async == is_async
+            if competes and (in_pool := [each for each in events if each.executor in pool]):
+                longest = max(in_pool, key=lambda each: each.seconds)
+                found.append(Occupant(name, len(in_pool), structs.replace(longest, stack="", progress=None)))
+        return sorted(found, key=lambda each: (-each.events, -each.longest.seconds))[:MAX_OCCUPANTS]
+
+    def _commonest_name(self, queue: QueueState, running: list[Running]) -> KeyShare | None:
+        waiting = (name_of(event.delivery.message.headers) for event in islice(queue.waiting, MAX_RUNNING))
+        return busiest(Counter([*waiting, *(each.name for each in running)]))
+
+    def _batched(self, queue: QueueState) -> int:
+        batches = (
+            batch for executor in self._executors.all if executor.ready for batch in executor.workload.running()
+        )
+        return sum(len(batch) - 1 for batch in batches if batch and batch[0].delivery.queue == queue.name)
+
+    def _payloads(self, queue: QueueState, ids: set[str]) -> dict[str, str]:
+        messages = (event.delivery.message for event in self._executors.events(queue.name)) if ids else ()
+        return {
+            each.id: masked_json(each.body)[:MAX_PAYLOAD].decode(errors="replace")
+            for each in messages
+            if each.id in ids
+        }
+
+    def _problem(self, queue: QueueState, now: float) -> str:
+        """Returns why the queue is not being consumed, or "" if it is, or if its executor may still be starting."""
+        if self.stopping or queue.subscription.is_dropped:
+            return ""
+        if self._watchdog.is_starved(queue.name):
+            return "jobs wait for it, and none has come to it for a minute"
+        if queue.subscription.executors:
+            return ""
+        *_, last = ("", *queue.cannot_start.strip().splitlines())  # the last line of a traceback is the exception
+        if last:
+            return f"its executor does not start: {last[:MAX_REASON_LENGTH]}"
+        seconds = now - queue.subscription.unserved_since
+        return f"its executor has not started for {seconds:.0f} s" if seconds > START_TIMEOUT else ""
+
+    def _in_hand(self, queue: QueueState) -> int:
+        return len(queue.waiting) + self._executors.load(queue.name)

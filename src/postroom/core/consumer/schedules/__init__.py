@@ -1,0 +1,1 @@
+"""Publishes the events of periodic jobs, once for all consumers."""

@@ -1,0 +1,162 @@
+"""The limits of a queue, as its consumer counts them."""
+
+from collections import deque
+from heapq import heappop, heappush
+from itertools import count
+
+import pytest
+
+from postroom.base.policy.key_rules import Throttle
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.brokers.session import Delivery
+from postroom.core.consumer.gates import rate_limits
+from postroom.core.consumer.gates.rate_limits import RateLimits
+from postroom.core.consumer.state.in_flight import InFlightEvent
+
+
+class Clock:
+    now = 1000.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr(rate_limits, "time", clock)
+    return clock
+
+
+def event(key: str | int = "") -> InFlightEvent:
+    return InFlightEvent(Delivery("q", Message("id", b"1", {h.LIMIT_KEY: key}, 0.0), 0, 0))
+
+
+def test_a_higher_rate_applies_at_once(clock: Clock) -> None:
+    its = RateLimits(Throttle(interval=17_280))
+    assert its.start_next([event()], [], []) is not None
+    its.change(Throttle(interval=0.6))
+    clock.now += 0.6
+    assert its.start_next([event()], [], []) is not None
+
+
+def test_a_reload_keeps_the_wait_of_a_rate_that_was_changed_and_changed_back(clock: Clock) -> None:
+    limits = RateLimits(Throttle(interval=10))
+    limits.started(event())
+    limits.change(Throttle(interval=1))
+    limits.change(Throttle(interval=10))
+    clock.now += 60
+    limits.started(event())
+    limits.change(Throttle(interval=10))
+    clock.now += 5
+    assert limits.start_next([event()], [], []) is None
+    clock.now += 5
+    assert limits.start_next([event()], [], []) is not None
+
+
+def test_foreign_events_whose_keys_are_not_text_share_one_limit(clock: Clock) -> None:
+    limits = RateLimits(Throttle(at_once=1, by_key=True))
+    assert limits.start_next([event(8)], [event(7)], []) is None
+    assert limits.start_next([event("8")], [event(7)], []) is not None
+
+
+def test_an_executor_that_starts_late_gets_no_further_events(clock: Clock) -> None:
+    """Or all of them would start when it goes on."""
+    its = RateLimits(Throttle(interval=0.01))
+    late = its.start_next([event()], [], [])
+    assert late is not None
+    for _ in range(20):
+        clock.now += 0.01
+        assert its.start_next([event()], [late], [late]) is None
+    clock.now += 0.01
+    assert its.start_next([event()], [late], []) is not None
+    assert its.start_next([event()], [late], []) is None
+
+
+def test_an_event_that_becomes_due_right_after_it_was_refused_is_tried_again(clock: Clock) -> None:
+    """Nothing else may happen that makes the consumer look at the queue."""
+    its, waiting = RateLimits(Throttle(interval=1.0)), [event()]
+    assert its.start_next([event()], [], []) is not None
+    clock.now += 0.9
+    assert its.start_next(waiting, [], []) is None
+    clock.now += 0.2
+    assert its.due_in(waiting) == 0
+    assert its.start_next(waiting, [], []) is not None
+
+
+def test_one_slow_event_sends_no_others_away(clock: Clock) -> None:
+    its = RateLimits(Throttle(at_once=1))
+    assert its.to_postpone([event() for _ in range(100)], 60.0, 1) == []
+
+
+def test_the_rate_says_how_long_events_wait_in_the_broker(clock: Clock) -> None:
+    its = RateLimits(Throttle(interval=10, by_key=True))
+    waiting = [event() for _ in range(6)]
+    assert [seconds for _, seconds in its.to_postpone(waiting, None, 4)] == [40, 50]
+
+
+@pytest.mark.parametrize(("interval", "taken"), [(0.6, 54), (0.01, 256), (60, 4)])
+def test_a_rate_for_all_leaves_later_events_in_the_queue(clock: Clock, interval: float, taken: int) -> None:
+    its = RateLimits(Throttle(interval=interval))
+    assert its.prefetch(4) == taken
+    assert its.to_postpone([event() for _ in range(taken)], None, 4) == []
+
+
+def test_nothing_is_held_for_longer_than_rabbitmq_allows(clock: Clock) -> None:
+    its = RateLimits(Throttle(interval=17_280))
+    assert [seconds for _, seconds in its.to_postpone([event(), event()], None, 4)] == [3600]
+
+
+def test_a_customer_with_very_many_leaves_room_for_others(clock: Clock) -> None:
+    its = RateLimits(Throttle(at_once=1, by_key=True))
+    waiting = [event("7") for _ in range(250)] + [event("8")]
+    put_off = its.to_postpone(waiting, None, 4)
+    assert len(put_off) == 250 - rate_limits.MAX_SHARE
+    assert {seconds <= 2 for _, seconds in put_off} == {True}
+
+
+def test_several_busy_customers_leave_room_for_others(clock: Clock) -> None:
+    waiting = [event(str(number % 4)) for number in range(rate_limits.MAX_PREFETCH)]
+    put_off = RateLimits(Throttle(at_once=1, by_key=True)).to_postpone(waiting, None, 20)
+    assert len(waiting) - len(put_off) < rate_limits.CROWDED
+
+
+def test_a_customer_with_very_many_does_not_leave_the_queue_idle(clock: Clock) -> None:
+    its, mean, slots = RateLimits(Throttle(at_once=2, by_key=True)), 0.01, 4
+    ready = deque(event("7") for _ in range(3000))
+    delayed: list[tuple[float, int, InFlightEvent]] = []
+    waiting: list[InFlightEvent] = []
+    numbers, done, began = count(), 0, clock.now
+    while done < 3000:
+        while delayed and delayed[0][0] <= clock.now:
+            ready.append(heappop(delayed)[2])
+        while ready and len(waiting) < its.prefetch(slots):
+            waiting.append(ready.popleft())
+        for each, seconds in its.to_postpone(waiting, mean, slots):
+            waiting.remove(each)
+            headers = each.delivery.message.headers
+            headers[h.PUT_OFF] = h.number(headers, h.PUT_OFF) + 1
+            heappush(delayed, (clock.now + seconds, next(numbers), each))
+        done += len(waiting[:2])
+        del waiting[:2]
+        clock.now += mean
+    assert clock.now - began < 1.2 * 3000 / 2 * mean
+
+
+def test_suspects_run_within_the_limit() -> None:
+    its = RateLimits(Throttle(at_once=2, by_key=True))
+    assert its.has_room(event("7"), [event("7"), event("8"), event("8")])
+    assert not its.has_room(event("7"), [event("7"), event("7")])
+
+
+def test_a_suspect_counts_for_the_rate_and_waits_for_it_a_moment(clock: Clock) -> None:
+    its = RateLimits(Throttle(interval=0.5))
+    its.started(event())
+    assert not its.has_room(event(), [])
+    assert its.start_next([event()], [], []) is None
+    clock.now += 0.5
+    assert its.has_room(event(), [])
+    slow = RateLimits(Throttle(interval=3600))
+    slow.started(event())
+    assert slow.has_room(event(), [])

@@ -1,0 +1,93 @@
+"""Marked events: if one ends its consumer, no other may be there to be blamed for it."""
+
+import asyncio
+from types import SimpleNamespace
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.brokers.session import Delivery
+from postroom.core.consumer.cycle.settlement import Settlement
+from postroom.core.consumer.pool.quarantine import Quarantine
+from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.state.active_queues import ActiveQueues
+from postroom.core.consumer.state.in_flight import Cancelled, InFlight
+from postroom.core.executor.protocol import QueueDeclaration
+from postroom.core.queues.options import HandlerKind
+from tests.core.consumer.queue_states import queue_state
+
+
+def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
+    sent_away = []
+
+    async def reschedule(delivery, headers, delay):
+        sent_away.append(delivery.queue)
+        return True
+
+    async def arrive_and_settle():
+        active = ActiveQueues()
+        queues = {name: queue_of(name, active) for name in ("one", "two")}
+        in_flight = InFlight()
+        settlement = Settlement(SimpleNamespace(reschedule=reschedule), in_flight, queues, Log())
+        executors = SimpleNamespace(all=[])
+        deliveries = SimpleNamespace(queues=queues, active=active, settlement=settlement, adapt=lambda queue: None)
+
+        async def arrive(name):
+            pool = SimpleNamespace(stopping=False)
+            quarantine = Quarantine(pool, [], executors, deliveries)
+            quarantine.executors = [
+                SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
+            ]
+            message = Message(name, b"{}", {h.SUSPECT: True}, 0.0)
+            quarantine.arrived(in_flight.arrived(Delivery(name, message, 0, 1)))
+
+        await arrive("one")
+        await arrive("two")  # while the first waits for others to go back
+        assert await soon(lambda: queues["one"].suspects.groups and sent_away == ["two"])
+        queues["one"].suspects.groups.clear()
+        executors.all = [SimpleNamespace(is_quarantine=True, workload=SimpleNamespace(events={1: "the first"}))]
+        await arrive("two")  # while the first runs
+        assert await soon(lambda: sent_away == ["two", "two"])
+        executors.all = []
+        await arrive("two")
+        assert await soon(lambda: queues["two"].suspects.groups)
+
+    asyncio.run(arrive_and_settle())
+
+
+def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
+    async def cancel():
+        queue = queue_of("one")
+        in_flight = InFlight()
+        settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, Log())
+        deliveries = SimpleNamespace(queues={"one": queue}, active=queue.active, settlement=settlement)
+        quarantine = Quarantine(SimpleNamespace(stopping=False), [], SimpleNamespace(all=[]), deliveries)
+        quarantine.executors = [
+            SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
+        ]
+        event = in_flight.arrived(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
+        quarantine.arrived(event)
+        settlement.cancelled(event, Cancelled(0.0, bury=False))
+        assert await soon(lambda: not queue.suspects.is_expected)
+        assert not queue.suspects.groups
+
+    asyncio.run(cancel())
+
+
+def queue_of(name, active=None):
+    queue = queue_state(
+        QueueDeclaration(
+            name=name, kind=HandlerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000
+        ),
+        active,
+    )
+    queue.subscription.is_open = True
+    return queue
+
+
+async def soon(condition):
+    """Whether this comes true within a few turns of the loop."""
+    for _ in range(20):
+        if condition():
+            return True
+        await asyncio.sleep(0)
+    return False

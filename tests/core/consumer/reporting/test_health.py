@@ -1,0 +1,61 @@
+"""A consumer can be watched from its first moment to its last."""
+
+import json
+import os
+import socket
+
+import pytest
+
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
+from tests import forked
+from tests.core.consumer.reporting.test_watchdog import status
+from tests.core.consumer.stage import ROOT, Stage
+
+
+@pytest.mark.medium
+def test_healthz_answers_during_the_import_and_while_the_broker_is_away(stage: Stage) -> None:
+    (port,) = free_ports(1)
+    (stage.folder / "gated.py").write_text("from tests.apps.acts import gate\ngate({})\nimport tests.apps.shapes\n")
+    with socket.socket() as away:
+        away.bind(("127.0.0.1", 0))  # it refuses connections
+        url, path = f"amqp://127.0.0.1:{away.getsockname()[1]}", f"{ROOT}/src:{ROOT}:{stage.folder}"
+        flags = "--app", "gated", "--queue", "plain", "--health", str(port)
+        consumer = stage.start("-m", "postroom", "process_queue", *flags, POSTROOM_BROKER=url, PYTHONPATH=path)
+        stage.until(lambda: status(port) == 200)
+        stage.open_gate()
+        stage.until(lambda: "connect" in stage.log())
+        assert status(port) == 200
+        assert stage.stop(consumer) == 0
+
+
+def test_healthz_answers_with_in_process(stage: Stage) -> None:
+    (port,) = free_ports(1)
+    stage.broker.declare("plain")
+    consumer = stage.consumer("--queue", "plain", "--in-process", "--health", str(port))
+    stage.until(lambda: status(port) == 200 and stage.broker.figures("plain").consumers == 1)
+    assert stage.stop(consumer) == 0
+
+
+@pytest.mark.slow
+def test_a_draining_consumer_is_healthy_and_its_job_is_listed(anywhere: Stage) -> None:
+    stage, (port,) = anywhere, free_ports(1)
+    stage.broker.declare("plain")
+    stage.broker.purge("plain")
+    (event,) = stage.publish("plain", {"do": "gate"})
+    old = stage.consumer("--queue", "plain", "--grace", "3600", "--health", str(port))
+    stage.until(lambda: stage.ns("begin"))
+    old.terminate()
+    stage.until(lambda: "stopping" in stage.log(old))
+    assert status(port) == 200
+
+    def running() -> list[tuple[str, bool]]:
+        done = forked.run(["-m", "postroom", "running", "plain", "--json", "--broker", stage.url], ROOT, os.environ)
+        return [(each["event"], each["stopping"]) for each in map(json.loads, done.stdout.splitlines())]
+
+    stage.until(lambda: running() == [(event, True)])
+    new = stage.consumer("--queue", "plain")
+    stage.until(lambda: "consuming" in stage.log(new))
+    stage.until(lambda: running() == [(event, True)])
+    stage.open_gate()
+    assert (old.wait(PATIENCE), stage.stop(new)) == (0, 0)

@@ -1,0 +1,219 @@
+"""A consumer to which nothing comes although events wait: it mends itself, or ends for its supervisor."""
+
+import asyncio
+import contextlib
+import http.client
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from soaks.simulator.broker import SimulatedSession
+from testbed.rabbit import RabbitNode, free_ports
+from testbed.swallow import Swallower
+from testbed.waiting import PATIENCE
+from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.stage import Stage
+
+ANEW = "none has come here for a minute: subscribing again"
+ENDS = "this worker ends with status 1"
+LOOK = 0.1  # instead of 10 s: so a minute takes 0.6 s
+
+
+def hurried(stage: Stage, *words: str, url: str | None = None, notify: str = "") -> "subprocess.Popen[bytes]":
+    """A consumer of ``plain`` that looks often."""
+    told = {"POSTROOM_BROKER": url or stage.url, "NOTIFY_SOCKET": notify, "WATCHDOG_USEC": "60000"}
+    arguments = (*words, "process_queue", "--app", "tests.apps.shapes", "--queue", "plain")
+    return stage.start("-m", "tests.core.consumer.deaf", str(LOOK), *arguments, **told)
+
+
+@pytest.mark.medium
+def test_a_consumer_whose_session_is_broken_ends(stage: Stage) -> None:
+    stage.publish("plain", {"n": 1})
+    consumer = hurried(stage, "thread")
+    assert consumer.wait(PATIENCE) == 1
+    assert "broken by a test" in stage.log(consumer)
+    stage.meant_to_stumble(consumer)
+
+
+@pytest.fixture
+def rabbit_stage(tmp_path: Path, rabbit_vhost: str) -> Iterator[Stage]:
+    its = Stage(tmp_path, rabbit_vhost)
+    its.broker.declare("plain")
+    its.broker.purge("plain")
+    yield its
+    its.end()
+
+
+@pytest.fixture
+def swallower(rabbit_node: RabbitNode) -> Iterator[Swallower]:
+    its = Swallower(rabbit_node.port)
+    yield its
+    its.close()
+
+
+@pytest.mark.slow
+@pytest.mark.rabbitmq
+def test_a_new_subscription_mends_it(rabbit_stage: Stage, swallower: Swallower) -> None:
+    consumer = hurried(rabbit_stage, url=swallower.through(rabbit_stage.url))
+    rabbit_stage.until(lambda: rabbit_stage.broker.figures("plain").consumers == 1)
+    swallower.swallowing = swallower.until_anew = True
+    rabbit_stage.publish("plain", *({"n": n} for n in range(5)))
+    rabbit_stage.until(lambda: set(rabbit_stage.ns()) == set(range(5)))
+    assert ANEW in rabbit_stage.log(consumer)
+    assert rabbit_stage.stop(consumer) == 0
+    assert rabbit_stage.broker.figures("plain").ready == 0
+
+
+@pytest.mark.slow
+@pytest.mark.rabbitmq
+def test_the_endpoint_tells_that_it_is_deaf_and_so_do_the_checks(rabbit_stage: Stage, swallower: Swallower) -> None:
+    (port,) = free_ports(1)
+    words = ("process_queue", "--app", "tests.apps.shapes", "--queue", "plain", "--health", str(port))
+    url = swallower.through(rabbit_stage.url)
+    consumer = rabbit_stage.start("-m", "tests.core.consumer.deaf", "0.5", *words, POSTROOM_BROKER=url)
+    rabbit_stage.until(lambda: status(port) == 200)
+    assert status(port, "/") == 404
+    rabbit_stage.until(lambda: rabbit_stage.broker.figures("plain").consumers == 1)
+    (report,) = rabbit_stage.broker.reports({"plain": 1}, PATIENCE)
+    assert (report.problem, report.done) == ("", 0)
+    swallower.swallowing = True
+    rabbit_stage.publish("plain", {"n": 1}, {"n": 2})
+    rabbit_stage.until(lambda: ANEW in rabbit_stage.log(consumer) and status(port) == 503)
+    swallower.swallowing = False
+
+
+def test_idle_connections_keep_no_probe_out(stage: Stage) -> None:
+    (port,) = free_ports(1)
+    consumer = stage.consumer("--queue", "plain", "--health", str(port))
+    stage.until(lambda: status(port) == 200)
+    with contextlib.ExitStack() as idle:
+        for _ in range(40):
+            idle.enter_context(socket.create_connection(("127.0.0.1", port), timeout=PATIENCE))
+        assert [status(port) for _ in range(5)] == [200] * 5
+    assert stage.stop(consumer) == 0
+
+
+def status(port: int, path: str = "/healthz") -> int:
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+    try:
+        connection.request("GET", path)
+        return connection.getresponse().status
+    except ConnectionRefusedError:
+        return 0
+    finally:
+        connection.close()
+
+
+def test_where_that_does_not_help_it_ends(simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def owed(session: SimulatedSession, queue: str) -> int:
+        return simulated.broker.figures(queue).ready
+
+    monkeypatch.setattr(SimulatedSession, "wake", lambda session: None)  # so it never delivers
+    monkeypatch.setattr(SimulatedSession, "owed", owed)
+    simulated.publish("plain", *({"n": n} for n in range(5)))
+    consumer = simulated.consumer("--queue", "plain")
+    time.sleep(59)
+    assert ANEW not in simulated.log()
+    time.sleep(2)
+    assert ANEW in simulated.log()
+    time.sleep(58)
+    assert consumer.poll() is None
+    assert consumer.wait(2) == 1
+    assert ENDS in simulated.log()
+    assert simulated.broker.figures("plain").ready == 5
+
+
+def test_it_stays_healthy_while_the_broker_hangs(simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch) -> None:
+    requests: list[str] = []
+    answers: list[bool] = []
+
+    async def owed(session: SimulatedSession, queue: str) -> int:
+        requests.append(queue)
+        await asyncio.sleep(200)
+        return 0
+
+    async def probe(systemd: object, is_healthy: Callable[[], bool]) -> None:
+        while True:
+            answers.append(is_healthy())
+            await asyncio.sleep(1)
+
+    monkeypatch.setattr(SimulatedSession, "owed", owed)
+    monkeypatch.setattr("postroom.core.consumer.reporting.systemd.Systemd.beat", probe)  # /healthz has the same check
+    consumer = simulated.consumer("--queue", "plain")
+    time.sleep(190)
+    assert len(requests) == 1
+    time.sleep(60)
+    assert len(requests) == 2
+    assert set(answers) == {True}
+    assert simulated.stop(consumer) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.rabbitmq
+def test_systemd_hears_nothing_while_it_is_deaf(rabbit_stage: Stage, swallower: Swallower) -> None:
+    name = f"postroom-test-{os.getpid()}"
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0{name}")
+        systemd.settimeout(PATIENCE)
+        swallower.swallowing = True
+        rabbit_stage.publish("plain", *({"n": n} for n in range(5)))
+        consumer = hurried(rabbit_stage, url=swallower.through(rabbit_stage.url), notify=f"@{name}")
+        heard = [(b"", 0.0)]
+        while heard[-1][0] != b"STOPPING=1":
+            heard.append((systemd.recv(100), time.monotonic()))
+            assert len(heard) < 500, rabbit_stage.log(consumer)
+    assert consumer.wait(PATIENCE) == 1
+    assert ENDS in rabbit_stage.log(consumer)
+    assert heard[1][0] == b"READY=1"
+    alive = [at for said, at in heard if said == b"WATCHDOG=1"]
+    assert len(alive) > 5
+    assert heard[-1][1] - alive[-1] > LOOK * 3
+    rabbit_stage.until(lambda: rabbit_stage.broker.figures("plain").ready == 5)
+
+
+@pytest.mark.slow
+@pytest.mark.rabbitmq
+def test_it_is_not_deaf_that_has_its_hands_full_or_is_paused(rabbit_stage: Stage) -> None:
+    """Two long jobs at two consumers, and others that wait behind them; then a pause."""
+    consumers = [hurried(rabbit_stage), hurried(rabbit_stage)]
+    rabbit_stage.publish("plain", *({"do": "gate", "n": n} for n in range(6)))
+    rabbit_stage.until(lambda: len(rabbit_stage.ns("begin")) == 2)
+    rabbit_stage.publish("plain", {"n": "the last"})
+    time.sleep(LOOK * 15)  # that nothing happens cannot be awaited
+    rabbit_stage.broker.pause("plain")
+    try:
+        rabbit_stage.until(lambda: rabbit_stage.log().count("plain is paused") == 2)
+        rabbit_stage.open_gate()
+        rabbit_stage.until(lambda: len(rabbit_stage.ns()) == 2)
+        time.sleep(LOOK * 15)
+        assert rabbit_stage.broker.figures("plain").ready == 5
+    finally:
+        rabbit_stage.broker.resume("plain")
+    rabbit_stage.until(lambda: len(rabbit_stage.ns()) == 7)
+    assert ANEW not in rabbit_stage.log()
+    assert [rabbit_stage.stop(each) for each in consumers] == [0, 0]
+
+
+def test_an_idle_queue_is_asked_about_less_often_and_is_still_watched(
+    simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests: list[str] = []
+
+    async def owed(session: SimulatedSession, queue: str) -> int:
+        requests.append(queue)
+        return simulated.broker.figures(queue).ready
+
+    monkeypatch.setattr(SimulatedSession, "wake", lambda session: None)  # so it never delivers
+    monkeypatch.setattr(SimulatedSession, "owed", owed)
+    consumer = simulated.consumer("--queue", "plain")
+    time.sleep(105)
+    assert len(requests) == 4
+    simulated.publish("plain", {"n": 1})
+    time.sleep(80)
+    assert ANEW in simulated.log()
+    assert consumer.wait(60) == 1
