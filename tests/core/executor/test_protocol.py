@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from postroom.core.executor.protocol import READ_AT_ONCE, Frames, Start, StartFailed, Up, frame, new_scoreboard_file
+from postroom.core.executor.protocol import READ_AT_ONCE, Frames, Start, StartFailed, Up, frame
+from postroom.core.executor.scoreboard import new_scoreboard_file
 from testbed.waiting import PATIENCE
 
 

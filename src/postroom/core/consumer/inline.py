@@ -20,19 +20,10 @@ from postroom.core.executor import burial
 from postroom.core.executor.async_handlers import consume_here
 from postroom.core.executor.consume import consume_batch, consume_one
 from postroom.core.executor.lifespans import Lifespans
-from postroom.core.executor.protocol import (
-    SENT,
-    Done,
-    Failed,
-    Item,
-    Logged,
-    QueueDeclaration,
-    Scoreboard,
-    UsedDatabase,
-    new_scoreboard_file,
-)
+from postroom.core.executor.protocol import Done, Failed, Item, Logged, QueueDeclaration, UsedDatabase
 from postroom.core.executor.report import OutcomeReport
 from postroom.core.executor.runner import QueueRunner
+from postroom.core.executor.scoreboard import SENT, Scoreboard, new_scoreboard_file
 from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
 from postroom.core.runtime.ending import Interest

@@ -15,8 +15,9 @@ from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.statements import StatementScope
 
 from .consume import ItemOrBatch, Opened, begin_part, end_part, items_of, marking_done
-from .protocol import RUNNING, Item, Scoreboard
+from .protocol import Item
 from .report import OutcomeReport
+from .scoreboard import RUNNING, Scoreboard
 from .slot import Slot
 from .stack import of_task
 

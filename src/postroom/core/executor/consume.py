@@ -13,9 +13,10 @@ from postroom.core.runtime.extensions import entered
 
 from .failure import asks_for_hold
 from .freeing import drop_tracebacks
-from .protocol import FINISHED, RUNNING, SENT, Item
+from .protocol import Item
 from .report import OutcomeReport
 from .runner import QueueRunner
+from .scoreboard import FINISHED, RUNNING, SENT
 from .slot import Slot
 
 log = logging.getLogger("postroom")

@@ -56,7 +56,6 @@ from .protocol import (
     QueueDeclaration,
     Ready,
     RecordBurial,
-    Scoreboard,
     Serve,
     Start,
     StartFailed,
@@ -66,6 +65,7 @@ from .protocol import (
     sender,
 )
 from .runner import QueueRunner
+from .scoreboard import Scoreboard
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 

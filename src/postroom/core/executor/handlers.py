@@ -36,7 +36,6 @@ from .protocol import (
     OutboxesDrained,
     Progressed,
     Recall,
-    Scoreboard,
     Serve,
     Stacks,
     Stop,
@@ -45,6 +44,7 @@ from .protocol import (
 )
 from .report import FLUSH_INTERVAL, OutcomeReport
 from .runner import QueueRunner
+from .scoreboard import Scoreboard
 from .slot import Slot
 from .threads import QueueThreads, ThreadPool
 

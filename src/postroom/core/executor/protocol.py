@@ -1,15 +1,13 @@
-"""All that consumer and executor share: the messages on their socket, signals, and the scoreboard in memory.
+"""The messages and signals between consumer and executor. They also share the memory of ``scoreboard.py``.
 
 A message is MessagePack behind a four-byte length. *Down* is to the executor, *up* is to the consumer.
 """
 
-import mmap
 import os
 import signal
 import socket
 import threading
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Literal
 
 import msgspec
@@ -509,158 +507,3 @@ def sender(sock: socket.socket) -> Callable[..., None]:
                 os._exit(1)
 
     return send
-
-
-# The scoreboard
-
-PLACES = 1 << 15
-"""How many events have a place on the scoreboard. Place 0 stands for no event."""
-
-SLOTS = 1 << 16
-"""More than an executor can use: it adds a slot only for a thread, or for an async event that finds none free."""
-
-CANCELLED = -1.0
-"""On the scoreboard, in the place of a time limit: the event is interrupted because it was cancelled."""
-SHUTDOWN = -2.0
-"""In the same place: the event is interrupted because the grace period of a shutdown is over."""
-
-CUT_OFF = 2
-"""In ``Scoreboard.recalled``: the event must not start, and if it runs, it is given back unless it succeeds."""
-
-SENT, RUNNING, FINISHED = 0, 1, 2
-"""An event's states: sent to the executor, and not started; being consumed; consumed."""
-
-
-class Scoreboard:
-    """Memory that consumer and executor share: the event in each slot, and the state of each event.
-
-    The executor writes an event's state before and after consuming it. If the executor dies, the consumer reads here
-    exactly which events were running, and which were consumed but not yet reported. It also reads how long each slot
-    has been busy, because all processes of a machine share the monotonic clock.
-
-    ``states`` and ``recalled`` are indexed by an event's place. The consumer sets ``recalled`` and then reads the
-    state, and the executor sets the state and then reads ``recalled``. So an event that the consumer has seen as
-    unstarted never starts.
-
-    A slot has eight numbers of 8 bytes: the place of its event (the first of a batch), and the event's start time; a
-    time limit that the executor has set for the event; and the reason why the consumer interrupts the event. Each of
-    the last two is followed by the start time for which it holds. The seventh is the margin from the executor's
-    limit to the hard one, or negative for the usual margin. The eighth is the system's id of the slot's thread. After
-    the last slot come the time at which the event loop's next timer is due, and the number of slots.
-    """
-
-    def __init__(self, fd: int, slots: int = SLOTS) -> None:
-        self.fd = fd
-        states = 64 * slots + 16
-        size = states + 2 * PLACES
-        if os.fstat(fd).st_size < size:
-            os.ftruncate(fd, size)
-        self._memory = mmap.mmap(fd, size)
-        self._dump_offset = size
-        self._lock = threading.Lock()
-        with memoryview(self._memory) as memory:
-            self.states = memory[states : states + PLACES]
-            self.recalled = memory[states + PLACES :]
-            self._places = memory[:states].cast("Q")
-            self._times = memory[:states].cast("d")
-
-    def close(self) -> None:
-        for view in (self.states, self.recalled, self._places, self._times):
-            view.release()
-        self._memory.close()
-        os.close(self.fd)
-
-    @property
-    def slots(self) -> int:
-        """How many slots the executor has added."""
-        return self._places[-1]
-
-    @property
-    def loop_due(self) -> float:
-        """The monotonic time at which the event loop should next write this value, while it runs events."""
-        return self._times[-2]
-
-    @loop_due.setter
-    def loop_due(self, moment: float) -> None:
-        self._times[-2] = moment
-
-    def add_slot(self) -> int:
-        """Returns the number of a new slot."""
-        with self._lock:
-            self._places[-1] += 1
-            return self._places[-1] - 1
-
-    def set_thread(self, slot: int, native_id: int) -> None:
-        self._places[8 * slot + 7] = native_id
-
-    def thread(self, slot: int) -> int:
-        """Returns the system's id of the thread that runs the slot's events."""
-        return self._places[8 * slot + 7]
-
-    def take_dump(self) -> str:
-        """Returns the stacks that the executor has appended to the file since the last call: see ``STACKS``."""
-        dump = os.pread(self.fd, os.fstat(self.fd).st_size - self._dump_offset, self._dump_offset)
-        self._dump_offset += len(dump)
-        return dump.decode(errors="replace")
-
-    def mark_all(self, places: Iterable[int], state: int) -> None:
-        states = self.states
-        for place in places:
-            states[place] = state
-
-    def occupy(self, slot: int, place: int) -> float:
-        """Marks the event as running in this slot. Returns its start time, in monotonic seconds."""
-        self.states[place] = RUNNING
-        now = time.monotonic()
-        # In this order: the consumer may read in between, and must never find an event with a time before it.
-        self._times[8 * slot + 1] = now
-        self._places[8 * slot] = place
-        return now
-
-    def restart(self, slot: int, limit: float | None, margin: float | None = None) -> None:
-        """Resets the start time of the slot's event to now. ``limit`` replaces its usual time limit. Together with
-        ``limit``, ``margin`` replaces the seconds from there to the hard limit."""
-        now = time.monotonic()
-        if limit is not None:
-            self._times[8 * slot + 6] = -1.0 if margin is None else margin
-            self._times[8 * slot + 2], self._times[8 * slot + 3] = limit, now
-        self._times[8 * slot + 1] = now
-
-    def limit(self, slot: int, since: float, usual: float | None) -> float | None:
-        """Returns the time limit that the executor has set for the event that started in this slot at the time
-        ``since``, or else ``usual``."""
-        return self._times[8 * slot + 2] if self._times[8 * slot + 3] == since else usual
-
-    def margin(self, slot: int, since: float, usual: float | None) -> float | None:
-        """Returns the seconds from the soft to the hard limit that the executor has set for the event that started in
-        this slot at the time ``since``, or else ``usual``."""
-        margin = self._times[8 * slot + 6]
-        return margin if self._times[8 * slot + 3] == since and margin >= 0 else usual
-
-    def vacate(self, slot: int) -> None:
-        """Marks the slot as idle. The start time stays, for a consumer that has just read the place."""
-        self._places[8 * slot] = 0
-
-    def occupant(self, slot: int) -> tuple[int, float]:
-        """Returns the place of the slot's event, or 0 if it is idle, and its start time in monotonic seconds."""
-        return self._places[8 * slot], self._times[8 * slot + 1]
-
-    def interrupt(self, slot: int, since: float, reason: float) -> None:
-        """Requests the interruption of the event that started in this slot at the time ``since``. ``reason`` is the
-        time limit that it has exceeded, or ``CANCELLED``."""
-        self._times[8 * slot + 4], self._times[8 * slot + 5] = reason, since
-
-    def interruption(self, slot: int, since: float) -> float | None:
-        """Returns the reason for interrupting the event that started in this slot at the time ``since``, if any."""
-        return self._times[8 * slot + 4] if self._times[8 * slot + 5] == since else None
-
-
-def new_scoreboard_file() -> int:
-    """Returns a file descriptor of anonymous memory, which is freed when the last process has closed it."""
-    if hasattr(os, "memfd_create"):
-        return os.memfd_create("postroom-scoreboard")
-    import tempfile  # only some systems need it
-
-    fd, path = tempfile.mkstemp(prefix="postroom-scoreboard-")
-    os.unlink(path)  # noqa: PTH108
-    return fd

@@ -20,8 +20,9 @@ from postroom.core.runtime.attempt import running
 from . import kept_log
 from .failure import Recalled
 from .freeing import drop_tracebacks
-from .protocol import CUT_OFF, FINISHED, Done, GaveBack, Item, Logged, Scoreboard, Up, UsedDatabase
+from .protocol import Done, GaveBack, Item, Logged, Up, UsedDatabase
 from .runner import QueueRunner
+from .scoreboard import CUT_OFF, FINISHED, Scoreboard
 
 MAX_BUFFERED: Final = 100
 """The most events that are reported in one message."""

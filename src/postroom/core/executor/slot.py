@@ -11,7 +11,7 @@ from postroom.core.runtime import statements
 
 from . import stack
 from .failure import Recalled
-from .protocol import CANCELLED, SHUTDOWN, Scoreboard
+from .scoreboard import CANCELLED, SHUTDOWN, Scoreboard
 from .waker import Waker, start_waker
 
 

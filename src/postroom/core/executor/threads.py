@@ -18,8 +18,9 @@ from .consume import ItemOrBatch, consume_batch, consume_one, items_of
 from .failure import Recalled
 from .handler_log import Running
 from .own_thread import OwnThread
-from .protocol import Scoreboard, Work
+from .protocol import Work
 from .report import OutcomeReport
+from .scoreboard import Scoreboard
 from .slot import Slot
 
 KEPT_THREADS: Final = 64

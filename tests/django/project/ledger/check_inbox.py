@@ -26,9 +26,10 @@ from postroom import (
 from postroom.base.databases.dialect import NOW
 from postroom.base.signals import TimeLimitReached
 from postroom.core.executor.consume import consume_one
-from postroom.core.executor.protocol import Done, Item, Scoreboard, Up, new_scoreboard_file
+from postroom.core.executor.protocol import Done, Item, Up
 from postroom.core.executor.report import OutcomeReport
 from postroom.core.executor.runner import QueueRunner
+from postroom.core.executor.scoreboard import Scoreboard, new_scoreboard_file
 from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime

@@ -15,8 +15,6 @@ from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.verdict import FailureKind
 from postroom.base.system.child_processes import python
 from postroom.core.executor.protocol import (
-    CANCELLED,
-    SHUTDOWN,
     SOFT_LIMIT,
     Down,
     DrainOutboxes,
@@ -31,6 +29,7 @@ from postroom.core.executor.protocol import (
     StartFailed,
     Stop,
 )
+from postroom.core.executor.scoreboard import CANCELLED, SHUTDOWN
 
 from .executor_socket import ExecutorSocket
 from .stacks import HandlerStacks

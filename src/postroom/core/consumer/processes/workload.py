@@ -11,16 +11,14 @@ from msgspec import Struct
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
-from postroom.core.executor.protocol import (
+from postroom.core.executor.protocol import Item, QueueDeclaration, Work
+from postroom.core.executor.scoreboard import (
     CUT_OFF,
     FINISHED,
     PLACES,
     RUNNING,
     SENT,
-    Item,
-    QueueDeclaration,
     Scoreboard,
-    Work,
     new_scoreboard_file,
 )
 

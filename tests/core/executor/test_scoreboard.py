@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from postroom.core.executor.protocol import Scoreboard, new_scoreboard_file
+from postroom.core.executor.scoreboard import Scoreboard, new_scoreboard_file
 
 
 @pytest.mark.medium

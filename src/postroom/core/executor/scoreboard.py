@@ -1,0 +1,176 @@
+"""The memory that a consumer shares with an executor. Increase ``PROTOCOL`` when its layout changes."""
+
+import mmap
+import os
+import threading
+import time
+from collections.abc import Iterable
+
+PLACES = 1 << 15
+"""How many events have a place on the scoreboard. Place 0 stands for no event."""
+
+SLOTS = 1 << 16
+"""More than an executor can use: it adds a slot only for a thread, or for an async event that finds none free."""
+
+CANCELLED = -1.0
+"""On the scoreboard, in the place of a time limit: the event is interrupted because it was cancelled."""
+SHUTDOWN = -2.0
+"""In the same place: the event is interrupted because the grace period of a shutdown is over."""
+
+CUT_OFF = 2
+"""In ``Scoreboard.recalled``: the event must not start, and if it runs, it is given back unless it succeeds."""
+
+SENT, RUNNING, FINISHED = 0, 1, 2
+"""An event's states: sent to the executor, and not started; being consumed; consumed."""
+
+# The memory begins with these fields for each slot. Each field is an integer or a float.
+_PLACE = 0  # the place of the slot's event, or of the first event of its batch
+_STARTED_AT = 1
+_LIMIT = 2  # a time limit that the executor has set
+_LIMIT_FOR = 3  # the start time of the event for which that limit and the margin hold
+_INTERRUPTION = 4  # why the consumer interrupts an event
+_INTERRUPTION_FOR = 5  # the start time of that event
+_MARGIN = 6  # the seconds from the executor's limit to the hard one, or negative for the usual margin
+_THREAD = 7  # the system's id of the slot's thread
+_FIELDS = 8
+_FIELD_BYTES = 8
+
+# These fields follow the last slot, and are counted from the end.
+_LOOP_DUE = -2
+_SLOT_COUNT = -1
+_TRAILING_FIELDS = 2
+
+
+class Scoreboard:
+    """Memory that consumer and executor share: the event in each slot, and the state of each event.
+
+    The executor writes an event's state before and after consuming it. If the executor dies, the consumer reads here
+    exactly which events were running, and which were consumed but not yet reported. It also reads how long each slot
+    has been busy, because all processes of a machine share the monotonic clock.
+
+    ``states`` and ``recalled`` are indexed by an event's place. The consumer sets ``recalled`` and then reads the
+    state, and the executor sets the state and then reads ``recalled``. So an event that the consumer has seen as
+    unstarted never starts.
+    """
+
+    def __init__(self, fd: int, slots: int = SLOTS) -> None:
+        self.fd = fd
+        states = _FIELD_BYTES * (_FIELDS * slots + _TRAILING_FIELDS)
+        size = states + 2 * PLACES
+        if os.fstat(fd).st_size < size:
+            os.ftruncate(fd, size)
+        self._memory = mmap.mmap(fd, size)
+        self._dump_offset = size
+        self._lock = threading.Lock()
+        with memoryview(self._memory) as memory:
+            self.states = memory[states : states + PLACES]
+            self.recalled = memory[states + PLACES :]
+            self._integers = memory[:states].cast("Q")
+            self._times = memory[:states].cast("d")
+
+    def close(self) -> None:
+        for view in (self.states, self.recalled, self._integers, self._times):
+            view.release()
+        self._memory.close()
+        os.close(self.fd)
+
+    @property
+    def slots(self) -> int:
+        """How many slots the executor has added."""
+        return self._integers[_SLOT_COUNT]
+
+    @property
+    def loop_due(self) -> float:
+        """The monotonic time at which the event loop should next write this value, while it runs events."""
+        return self._times[_LOOP_DUE]
+
+    @loop_due.setter
+    def loop_due(self, moment: float) -> None:
+        self._times[_LOOP_DUE] = moment
+
+    def add_slot(self) -> int:
+        """Returns the number of a new slot."""
+        with self._lock:
+            self._integers[_SLOT_COUNT] += 1
+            return self._integers[_SLOT_COUNT] - 1
+
+    def set_thread(self, slot: int, native_id: int) -> None:
+        self._integers[_FIELDS * slot + _THREAD] = native_id
+
+    def thread(self, slot: int) -> int:
+        """Returns the system's id of the thread that runs the slot's events."""
+        return self._integers[_FIELDS * slot + _THREAD]
+
+    def take_dump(self) -> str:
+        """Returns the stacks that the executor has appended to the file since the last call: see ``STACKS``."""
+        dump = os.pread(self.fd, os.fstat(self.fd).st_size - self._dump_offset, self._dump_offset)
+        self._dump_offset += len(dump)
+        return dump.decode(errors="replace")
+
+    def mark_all(self, places: Iterable[int], state: int) -> None:
+        states = self.states
+        for place in places:
+            states[place] = state
+
+    def occupy(self, slot: int, place: int) -> float:
+        """Marks the event as running in this slot. Returns its start time, in monotonic seconds."""
+        self.states[place] = RUNNING
+        now = time.monotonic()
+        # In this order: the consumer may read in between, and must never find an event with a time before it.
+        self._times[_FIELDS * slot + _STARTED_AT] = now
+        self._integers[_FIELDS * slot + _PLACE] = place
+        return now
+
+    def restart(self, slot: int, limit: float | None, margin: float | None = None) -> None:
+        """Resets the start time of the slot's event to now. ``limit`` replaces its usual time limit. Together with
+        ``limit``, ``margin`` replaces the seconds from there to the hard limit."""
+        now = time.monotonic()
+        if limit is not None:
+            self._times[_FIELDS * slot + _MARGIN] = -1.0 if margin is None else margin
+            self._times[_FIELDS * slot + _LIMIT] = limit
+            self._times[_FIELDS * slot + _LIMIT_FOR] = now
+        self._times[_FIELDS * slot + _STARTED_AT] = now
+
+    def limit(self, slot: int, since: float, usual: float | None) -> float | None:
+        """Returns the time limit that the executor has set for the event that started in this slot at the time
+        ``since``, or else ``usual``."""
+        if self._times[_FIELDS * slot + _LIMIT_FOR] == since:
+            return self._times[_FIELDS * slot + _LIMIT]
+        return usual
+
+    def margin(self, slot: int, since: float, usual: float | None) -> float | None:
+        """Returns the seconds from the soft to the hard limit that the executor has set for the event that started in
+        this slot at the time ``since``, or else ``usual``."""
+        margin = self._times[_FIELDS * slot + _MARGIN]
+        return margin if self._times[_FIELDS * slot + _LIMIT_FOR] == since and margin >= 0 else usual
+
+    def vacate(self, slot: int) -> None:
+        """Marks the slot as idle. The start time stays, for a consumer that has just read the place."""
+        self._integers[_FIELDS * slot + _PLACE] = 0
+
+    def occupant(self, slot: int) -> tuple[int, float]:
+        """Returns the place of the slot's event, or 0 if it is idle, and its start time in monotonic seconds."""
+        return self._integers[_FIELDS * slot + _PLACE], self._times[_FIELDS * slot + _STARTED_AT]
+
+    def interrupt(self, slot: int, since: float, reason: float) -> None:
+        """Requests the interruption of the event that started in this slot at the time ``since``. ``reason`` is the
+        time limit that it has exceeded, or ``CANCELLED``."""
+        self._times[_FIELDS * slot + _INTERRUPTION] = reason
+        self._times[_FIELDS * slot + _INTERRUPTION_FOR] = since
+
+    def interruption(self, slot: int, since: float) -> float | None:
+        """Returns the reason for interrupting the event that started in this slot at the time ``since``, if any."""
+        if self._times[_FIELDS * slot + _INTERRUPTION_FOR] == since:
+            return self._times[_FIELDS * slot + _INTERRUPTION]
+        return None
+
+
+def new_scoreboard_file() -> int:
+    """Returns a file descriptor of anonymous memory, which is freed when the last process has closed it."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("postroom-scoreboard")
+    import tempfile  # only some systems need it
+
+    fd, path = tempfile.mkstemp(prefix="postroom-scoreboard-")
+    os.unlink(path)  # noqa: PTH108
+    return fd
