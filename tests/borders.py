@@ -14,7 +14,8 @@ ROOT = Path(__file__).resolve().parents[1]
 PARTS = ("django.dashboard", "alembic", "celery", "django", "extensions", "flask", "live", "mount", "sqlalchemy")
 """The features and integrations. A module belongs to the first one that contains it."""
 APPS = "processors"
-EXTENSION_OF_THE_APPS = "postroom.processors.erasing"
+MAY_EXTEND = ("processors.erasing", "processors.tasks")
+"""The extension of the apps, and the backend for Django's tasks, which declares work as ``@job`` does."""
 NAMES_ANY_MODULE = {
     "postroom": "it assembles the runtime",
     "postroom.core.queues.declaring": "it compares the modules of stack frames with these names",
@@ -90,7 +91,7 @@ def violations(source):
             elif (part_of(module) or is_app) and (is_in(named, "core") or is_in(named, "brokers")):
                 yield f"{module} names {named} in a string: use postroom.extend"
         for origin, name in source.imports(module) if is_app else ():
-            is_door = origin == "postroom.extend" and module == EXTENSION_OF_THE_APPS
+            is_door = origin == "postroom.extend" and any(is_in(module, package) for package in MAY_EXTEND)
             if not (is_in(origin, APPS) or is_door or (origin in public and name in {"", *public[origin]})):
                 yield f"{module} imports {origin}.{name}, but the bundled apps may use only public names"
 

@@ -18,6 +18,7 @@ To declare a queue
     and reports mistakes with ``refuse_declaration``. A job's code is entered in ``queues_by_code``.
     ``accepts_ticks`` says whether a type of payload can have a schedule. ``declaring_function`` locates a
     declaration behind a project's own decorator. ``LimitOptions`` are the arguments of ``set_limits``.
+    ``DeclaredBy`` says what has declared a handler.
 To find a declaration
     ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``find_assignment`` and
     ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules belong to the
@@ -66,6 +67,7 @@ __all__ = [
     "Cause",
     "Chore",
     "ConsumeMiddleware",
+    "DeclaredBy",
     "Ending",
     "Erasure",
     "Extension",
@@ -151,6 +153,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from postroom.base.text.advice import DeclaredBy
     from postroom.brokers.base import Broker
     from postroom.brokers.interface.dead_letters import SweepAction
     from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
@@ -262,6 +265,7 @@ else:
             ".core.queues.discovery": ("job_modules",),
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),
+            ".base.text.advice": ("DeclaredBy",),
             ".core.queues.queue": ("LimitOptions", "Queue", "QueueLike", "QueueOptions", "Route"),
             ".core.queues.registry": ("DEFINITION", "assignments", "find_assignment", "find_queue", "find_route"),
             ".core.queues.roles": ("has_flows", "owning_queue", "role_of"),

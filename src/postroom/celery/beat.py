@@ -24,9 +24,10 @@ from kombu.utils import json
 from postroom.base.finding import Finding
 from postroom.base.schedules.schedule_times import Schedule, Tick, schedule_of
 from postroom.base.signals import Drop
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX, celery_queue
 from postroom.errors import DeclarationError
-from postroom.extend import Attempt, Broker, Extension, Handler, PlannedSchedule, assign_queue, current, current_event
+from postroom.extend import AssignQueue, Attempt, Broker, Extension, Handler, PlannedSchedule, current, current_event
 
 from .message import TaskMessage, body_of, headers_of
 from .scheduler import default_entries, publish
@@ -99,7 +100,7 @@ class Beat(Extension):
             entry.options = {"task_id": task_id, **entry.options, "headers": headers}
             publish(self._app, entry)
 
-        assign_queue(_queue(name), every=schedule)(publish_task)
+        AssignQueue(_queue(name), every=schedule)._register(publish_task, declared_by=DeclaredBy.CELERY)
         self._entries[name] = fields
 
     def before_serving(self, queues: Sequence[str]) -> None:

@@ -10,6 +10,7 @@ from celery.utils.time import rate
 
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags, Startup
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.errors import DeclarationError
@@ -83,7 +84,7 @@ class CeleryExtension(Extension):
             timeout=None,
             recycle_events=tasks or None,
             recycle_memory=int(kibibytes * 1024) if kibibytes else None,
-        )._register(run_task, companions=beat.queues())
+        )._register(run_task, companions=beat.queues(), declared_by=DeclaredBy.CELERY)
 
     def policy(self, queue: str) -> QueuePolicy | None:
         return self._policy if queue.startswith(CELERY_PREFIX) or queue in beat.queues() else None

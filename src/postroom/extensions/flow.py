@@ -10,6 +10,7 @@ from msgspec import UNSET, UnsetType, structs
 
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.system.annotations import name_after, signature, type_hint
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.values import may_contain_sets, with_sorted_sets
@@ -224,10 +225,11 @@ class DeclareFlow(AssignQueue, frozen=True):
         handler: Any = consume_async if is_async else consume
         name_after(handler, target)
         handler.__annotations__, handler.function, handler.using = {"event": payload}, target, self.using
-        handler.is_job = True
         declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
         extensions = ("flows",) if self.every is None else ("periodic_flows", "flows")
-        assignment = declaration.assignment_for(handler, extensions, (steps_queue(name), signals_queue(name)))
+        assignment = declaration.assignment_for(
+            handler, extensions, (steps_queue(name), signals_queue(name)), declared_by=DeclaredBy.JOB
+        )
         is_periodic = assignment.schedule is not None and arguments.by_name
         job = JobDefinition(declared, arguments, assignment.route, True, is_periodic, is_flow=True)
         register(structs.replace(assignment, calls=job, role=QueueRole.FLOW))
@@ -340,8 +342,7 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
     of_steps.codec = Codec(StepPayload, is_read_back=False)  # Each argument is compared by its own annotation.
     for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
     handler: Any = run_async_step if is_async else run_step
-    handler.is_job = True
-    for_steps._register(handler, extensions=("flows",), role=QueueRole.STEPS)
+    for_steps._register(handler, extensions=("flows",), role=QueueRole.STEPS, declared_by=DeclaredBy.JOB)
 
 
 def _declare_signals(given: DeclareFlow, name: str) -> None:
@@ -357,4 +358,4 @@ def _declare_signals(given: DeclareFlow, name: str) -> None:
 
     concurrency = given.concurrency and min(given.concurrency, MAX_SIGNAL_THREADS)
     for_signals = AssignQueue(of_signals, concurrency=concurrency, group=given.group, priority=given.priority)
-    for_signals._register(receive_signal, role=QueueRole.SIGNALS)
+    for_signals._register(receive_signal, role=QueueRole.SIGNALS, declared_by=DeclaredBy.POSTROOM)

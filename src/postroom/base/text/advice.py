@@ -17,6 +17,11 @@ class DeclaredBy(StrEnum):
     POSTROOM = "postroom"
     """A bundled app or an internal queue, whose options the application cannot change."""
 
+    @property
+    def is_job(self) -> bool:
+        """Whether the handler runs jobs, flows or Django's tasks, which may run beside themselves by default."""
+        return self in (DeclaredBy.JOB, DeclaredBy.SHARED_QUEUE, DeclaredBy.DJANGO_TASKS)
+
 
 TASK_OPTIONS: Final = "the backend's OPTIONS in the setting TASKS"
 

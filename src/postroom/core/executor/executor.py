@@ -343,7 +343,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
             name: JobDeclaration(job.route.version, job.route.max_attempts, job.route.backoff)
             for name, job in assignment.jobs.items()
         },
-        is_job=bool(assignment.jobs) or getattr(assignment.target, "is_job", False),
+        is_job=assignment.declared_by.is_job,
         role=assignment.role,
         declared_timeouts=declared_timeouts(assignment),
         declared_by=assignment.declared_by,

@@ -70,6 +70,7 @@ class Assignment(Struct, frozen=True):
     calls: Calls | None = None
     role: QueueRole = QueueRole.JOB
     is_timeout_declared: bool = False
+    declared_by: DeclaredBy = DeclaredBy.ASSIGN_QUEUE
 
     @property
     def queue(self) -> Queue[Any]:
@@ -89,22 +90,6 @@ class Assignment(Struct, frozen=True):
         assignments = (self, *self.jobs.values())
         defaults = {each.route: {} if each.calls is None else each.calls.defaults for each in assignments}
         return key_rules_of(self.queue, defaults)
-
-    @property
-    def declared_by(self) -> DeclaredBy:
-        """What has declared the handler, which decides the options that a message may recommend."""
-        module = self.target.__module__ or ""
-        if self.jobs:
-            return DeclaredBy.SHARED_QUEUE
-        if module.startswith("postroom.processors.tasks."):
-            return DeclaredBy.DJANGO_TASKS
-        if module.startswith("postroom.celery."):
-            return DeclaredBy.CELERY
-        if getattr(self.target, "is_job", False):
-            return DeclaredBy.JOB
-        if module.startswith("postroom."):
-            return DeclaredBy.POSTROOM
-        return DeclaredBy.BATCH_WORKER if self.kind.is_batch else DeclaredBy.ASSIGN_QUEUE
 
     @property
     def where(self) -> str:
@@ -220,10 +205,13 @@ class AssignQueue(_OtherOptions, frozen=True):
         extensions: tuple[str, ...] = (),
         companions: tuple[str, ...] = (),
         role: QueueRole = QueueRole.JOB,
+        *,
+        declared_by: DeclaredBy,
     ) -> W:
         if isinstance(self.queue, Queue | str):
             try:
-                register(structs.replace(self.assignment_for(target, extensions, companions), role=role))
+                assignment = self.assignment_for(target, extensions, companions, declared_by=declared_by)
+                register(structs.replace(assignment, role=role))
             except DeclarationError as error:
                 refuse_declaration(error)
         return target
@@ -234,6 +222,8 @@ class AssignQueue(_OtherOptions, frozen=True):
         extensions: tuple[str, ...] = (),
         companions: tuple[str, ...] = (),
         route: Route[Any] | None = None,
+        *,
+        declared_by: DeclaredBy,
     ) -> Assignment:
         """Validates this declaration for the handler ``target``, and returns its assignment without registering it. A
         queue that is only named is declared. ``route`` is that of a job on a shared queue. Raises
@@ -244,7 +234,7 @@ class AssignQueue(_OtherOptions, frozen=True):
         options = self.in_seconds()
         check_group_and_priority(queue.name, options)
         check_options(queue.name, kind, options)
-        if options.max_concurrency is not None and not getattr(target, "is_job", False):
+        if options.max_concurrency is not None and not declared_by.is_job:
             raise DeclarationError(
                 f"queue {queue.name!r}: max_concurrency is for @job and @flow, which grow by themselves; give"
                 " concurrency instead"
@@ -282,6 +272,7 @@ class AssignQueue(_OtherOptions, frozen=True):
             extensions,
             companions,
             is_timeout_declared=self.timeout is not UNSET,
+            declared_by=declared_by,
         )
 
 
@@ -303,11 +294,20 @@ class AssignHandler(AssignQueue, frozen=True):
                 )
             class_attributes.complete(target, name)
             if self.enabled:
-                return self._register(target)
+                return self._register(target, declared_by=_declared_by(target))
             _queue_for(self.queue, target)  # publishers may still use it
         except DeclarationError as error:
             refuse_declaration(error)
         return target
+
+
+def _declared_by(target: Any) -> DeclaredBy:
+    """Tells the handlers of ``assign_queue`` apart. The bundled apps call it as an application does, but no message
+    may ask the user to edit their code."""
+    kind = _kind(target)
+    if (target.__module__ or "").startswith("postroom."):
+        return DeclaredBy.POSTROOM
+    return DeclaredBy.BATCH_WORKER if kind.is_batch else DeclaredBy.ASSIGN_QUEUE
 
 
 def _with_class_attributes(declare: W) -> W:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 from postroom.base.formatting import some_of
 from postroom.base.settings import MAX_GRACE
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.core.runtime.runtime import current
 
@@ -36,8 +37,7 @@ def declared_timeouts(assignment: Assignment) -> dict[str, float]:
     timeouts = {}
     jobs = assignment.jobs or {assignment.queue.name: assignment}
     for name, job in jobs.items():
-        is_bundled = job.target.__module__.startswith("postroom.") and not getattr(job.target, "is_job", False)
-        if job.is_timeout_declared and not is_bundled:
+        if job.is_timeout_declared and job.declared_by not in (DeclaredBy.POSTROOM, DeclaredBy.CELERY):
             timeouts[name] = job.options.timeout or math.inf
     return timeouts
 

@@ -2,6 +2,7 @@
 
 from typing import Any, Final
 
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.message import Headers
 from postroom.core.runtime.runtime import current
 from postroom.errors import UnknownQueue, did_you_mean, job_is_on
@@ -73,8 +74,7 @@ def queues() -> list[Queue[Any]]:
 
 def has_jobs() -> bool:
     """Returns whether the application declares a job or a flow. The bundled apps do not count."""
-    targets = [job.target for each in assignments().values() for job in each.jobs.values() or [each]]
-    return any(getattr(each, "is_job", False) and not each.__module__.startswith("postroom.") for each in targets)
+    return any(each.declared_by in (DeclaredBy.JOB, DeclaredBy.SHARED_QUEUE) for each in assignments().values())
 
 
 def assignments() -> dict[str, Assignment]:

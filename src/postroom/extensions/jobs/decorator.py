@@ -12,6 +12,7 @@ from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Missed, Schedule
 from postroom.base.system.annotations import name_after
 from postroom.base.system.annotations import signature as signature_of
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
@@ -240,7 +241,9 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
 def _assignment_on_own_queue(name: str, payload: Any, handler: Any, options: dict[str, Any]) -> Assignment:
     of_queue = {option: value for option, value in options.items() if option in QueueOptions.__optional_keys__}
     of_handler = {option: value for option, value in options.items() if option not in of_queue}
-    return AssignQueue(Queue(name, payload, **of_queue), **of_handler).assignment_for(handler)
+    return AssignQueue(Queue(name, payload, **of_queue), **of_handler).assignment_for(
+        handler, declared_by=DeclaredBy.JOB
+    )
 
 
 def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspect.Signature:
@@ -294,7 +297,7 @@ def _handler(declared: DeclaredFunction, arguments: Arguments, is_once: bool) ->
 
     handler = consume_async if inspect.iscoroutinefunction(declared.function) else consume
     name_after(handler, declared.function)
-    vars(handler).update(is_job=True, function=declared.function)
+    vars(handler).update(function=declared.function)
     return handler
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from postroom.base.system.annotations import name_after
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import headers as h
 from postroom.errors import DeclarationError
 from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, Route, current, current_attempt
@@ -47,7 +48,7 @@ def assignment_on_shared(
     of_route = {option: value for option, value in options.items() if option in _OF_THE_JOB}
     of_handler = {option: value for option, value in options.items() if option not in _OF_THE_JOB}
     route = Route.of_job(queue, name, payload, of_route)
-    return AssignQueue(queue, **of_handler).assignment_for(handler, route=route)
+    return AssignQueue(queue, **of_handler).assignment_for(handler, route=route, declared_by=DeclaredBy.JOB)
 
 
 def add_job(job: Assignment) -> None:
@@ -155,6 +156,7 @@ def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
         extensions=extensions,
         jobs=jobs,
         calls=None,
+        declared_by=DeclaredBy.SHARED_QUEUE,
     )
 
 

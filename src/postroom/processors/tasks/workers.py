@@ -18,9 +18,9 @@ from postroom import (
     Retry,
     RetryRule,
     ShuttingDown,
-    assign_queue,
     current_event,
 )
+from postroom.extend import AssignQueue, DeclaredBy
 
 from .api import TaskContext, TaskResult, TaskResultStatus, normalize_json, task_finished, task_started
 from .calls import TaskCall
@@ -61,10 +61,11 @@ def run_task(event: TaskCall) -> None:
     task_finished.send_robust(type(task_queue.backend), task_result=result)
 
 
-run_task.is_job = True  # type: ignore[attr-defined]  # so `postroom worker` runs several tasks at a time
 for _each in task_queues.values():
     _options = {name: value for name, value in _each.backend.options.items() if name in WORKER_OPTIONS}
-    assign_queue(_each.queue, retry_rules=TaskRetryRules(_each.backend.retry_rules()), **_options)(run_task)
+    AssignQueue(_each.queue, retry_rules=TaskRetryRules(_each.backend.retry_rules()), **_options)._register(
+        run_task, declared_by=DeclaredBy.DJANGO_TASKS
+    )
 
 
 def _check_runnable(event: TaskCall) -> None:
