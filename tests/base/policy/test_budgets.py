@@ -3,25 +3,27 @@
 import pytest
 
 from postroom.base.policy import budgets
-from postroom.base.policy.budgets import Budget, Claim, Limits
+from postroom.base.policy.budgets import Budget, Limits, SlotPurpose
 from postroom.base.policy.report import Bottleneck
 
 
 def test_long_jobs_cannot_take_the_whole_reserve_and_short_ones_do_not_shut_them_out():
     budget = Budget(Bottleneck.CONNECTIONS, Limits(growth=6, long=8, first=10, urgent=11))
     budget.charge(8, is_long=True)
-    assert [budget.room(1, claim) for claim in Claim] == [-2, 0, 2, 3]
+    assert [budget.room(1, claim) for claim in SlotPurpose] == [-2, 0, 2, 3]
     budget.charge(-8, is_long=True)
     budget.charge(9, is_long=False)
-    assert [budget.room(1, claim) for claim in Claim] == [-3, 1, 1, 2]
+    assert [budget.room(1, claim) for claim in SlotPurpose] == [-3, 1, 1, 2]
 
 
 @pytest.mark.parametrize(("cost", "jobs"), [(1.0, 2), (0.93, 2), (0.5, 4), (8.0, 1)])
 def test_jobs_fill_the_cores(cost, jobs):
-    assert Budget(Bottleneck.CORES, budgets.core_limits(2, 0), is_shareable=True).room(cost, Claim.GROWTH) == jobs
+    assert (
+        Budget(Bottleneck.CORES, budgets.core_limits(2, 0), is_shareable=True).room(cost, SlotPurpose.GROWTH) == jobs
+    )
 
 
-@pytest.mark.parametrize("claim", Claim)
+@pytest.mark.parametrize("claim", SlotPurpose)
 @pytest.mark.parametrize("workers", [1, 3, 8])
 def test_workers_that_decide_at_the_same_time_leave_connections_to_the_web(workers, claim):
     share = 100 * budgets.CONNECTION_SHARES[claim]
@@ -78,5 +80,5 @@ def test_behind_a_pooler_long_jobs_without_a_transaction_leave_room_for_another_
 ):
     budget = Budget(Bottleneck.CONNECTIONS, budgets.pooler_limits(long_jobs, busy=in_transaction))
     budget.charge(long_jobs, is_long=True)
-    assert (budget.room(1, Claim.LONG) > 0) is has_room
-    assert budget.room(1, Claim.GROWTH) <= 0
+    assert (budget.room(1, SlotPurpose.LONG) > 0) is has_room
+    assert budget.room(1, SlotPurpose.GROWTH) <= 0

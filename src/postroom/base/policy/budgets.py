@@ -13,7 +13,7 @@ from .concurrency import BASE
 from .report import Bottleneck
 
 
-class Claim(IntEnum):
+class SlotPurpose(IntEnum):
     """Why a queue asks for a slot. It is the index of the limit that applies."""
 
     GROWTH = 0
@@ -27,7 +27,7 @@ class Claim(IntEnum):
 
 
 class Limits(NamedTuple):
-    """How much of a resource may be in use after each ``Claim``. ``long`` counts only queues with long jobs."""
+    """How much of a resource may be in use for each ``SlotPurpose``. ``long`` counts only queues with long jobs."""
 
     growth: float
     long: float
@@ -114,19 +114,19 @@ class Budget:
         if self._booking is not None and self._booking.queue == queue:
             self._booking = None
 
-    def room(self, cost: float, claim: Claim, queue: str = "") -> float:
-        """Returns for how many more jobs of this cost the queue's claim has room. It is negative if too many are
+    def room(self, cost: float, purpose: SlotPurpose, queue: str = "") -> float:
+        """Returns for how many more jobs of this cost the queue has room. It is negative if too many are
         running."""
-        used = self.used if self._booking is None else self.used + self._booked(self._booking, claim, queue)
-        if claim is Claim.LONG:
+        used = self.used if self._booking is None else self.used + self._booked(self._booking, purpose, queue)
+        if purpose is SlotPurpose.LONG:
             return self._jobs(min(self.limits.long - self.used_by_long, self.limits.first - used), cost)
-        return self._jobs(self.limits[claim] - used, cost)
+        return self._jobs(self.limits[purpose] - used, cost)
 
-    def _booked(self, booking: Booking, claim: Claim, queue: str) -> float:
-        if booking.queue == queue or claim is Claim.URGENT:
+    def _booked(self, booking: Booking, purpose: SlotPurpose, queue: str) -> float:
+        if booking.queue == queue or purpose is SlotPurpose.URGENT:
             return 0.0
         waits_for_long_jobs = booking.is_long and self.used_by_long + booking.amount > self.limits.long
-        return 0.0 if waits_for_long_jobs and claim is Claim.FIRST else booking.amount
+        return 0.0 if waits_for_long_jobs and purpose is SlotPurpose.FIRST else booking.amount
 
     def fair_share(self, cost: float, queues: int) -> float:
         """Returns how many jobs of this cost a queue gets if so many queues share the budget equally."""

@@ -1,7 +1,16 @@
 """How many executors a pool has, and how many slots each of its queues gets in them.
 
-A pool has one ``PoolSize``: ``declared`` by its queues, ``fixed`` by the command's flags, or ``adaptive``. The other
-modules serve the adaptive size: ``usage`` measures running jobs, ``profile`` remembers what those of a queue need,
-``resources`` has the budgets of the whole worker, ``old_jobs`` keeps the jobs from before a reload charged to them,
-and ``executor_load`` decides which jobs share a process.
+A pool has one ``PoolSize``: ``declared`` by its queues, ``fixed`` by the command's flags, or ``adaptive``.
+The adaptive size keeps a ``profile`` of each queue. ``AdaptiveSize.adjust`` coordinates its three kinds of work:
+
+Measuring
+    ``usage`` samples one executor, and ``pool_meter`` all of them. ``measurements`` accumulates a queue's samples,
+    from which its ``workload_class`` follows.
+Budgeting
+    ``resources`` has the worker's budgets, and ``pool_budgets`` those of one pool. A queue's ``account`` charges them
+    for its slots, and ``old_jobs`` for the jobs from before a reload. ``caps`` limits each queue, ``reserve`` decides
+    which gets a slot from a full budget, and ``forecast`` tells each how many slots to expect.
+Choosing executors
+    ``executor_load`` tracks what runs in one executor, ``executor_choice`` decides where a job may start, and
+    ``scaling`` decides how many executors there are.
 """

@@ -8,8 +8,9 @@ from typing import Final
 from postroom.base.databases.connections import ConnectionPool
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 
-from .profile import Company, QueueProfile
+from .profile import QueueProfile
 from .usage import UsageMeter
+from .workload_class import WorkloadClass
 
 BUSY_SHARE: Final = 0.9
 """The share of a core that the jobs in one process should use. The GIL allows at most one core."""
@@ -25,9 +26,9 @@ class ExecutorLoad:
         self.is_reserved = False
         """Whether a job that is not thread-safe needs this executor, because its model is here."""
         self.cpu = 0.0
-        self.company: Company | None = None
+        self.workload_class: WorkloadClass | None = None
         """That of its most demanding queue, or None if it is empty."""
-        self._companies: Counter[Company] = Counter()
+        self._slots_by_class: Counter[WorkloadClass] = Counter()
         self._pools = pools
         self._connections = [0] * len(pools)
         self.kept_connections = [pool.min_size for pool in pools]
@@ -42,12 +43,12 @@ class ExecutorLoad:
         for name in sorted({name for name, _ in slots.items() ^ self.slots.items()}):
             self._add(profile_of(name), slots.get(name, 0) - self.slots.get(name, 0))
         self.slots = slots.copy()
-        self.company = max(+self._companies, default=None)
+        self.workload_class = max(+self._slots_by_class, default=None)
 
     def _add(self, profile: QueueProfile, slots: int) -> None:
-        profile.hold(slots)
+        profile.account.hold(slots)
         self.cpu += slots * profile.cpu
-        self._companies[profile.company] += slots
+        self._slots_by_class[profile.workload_class] += slots
         for index, pool in enumerate(self._pools):
             if _uses(profile, pool):
                 self._connections[index] += slots

@@ -9,7 +9,7 @@ from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
 
-from .size import Bounds, Place, PoolSize, declared_bounds, declares_size, mark_preferred, spread
+from .size import Bounds, ExecutorCandidate, PoolSize, declared_bounds, declares_size, mark_preferred, spread
 
 
 class FixedSize(PoolSize):
@@ -97,7 +97,7 @@ class FixedSize(PoolSize):
         )
         return max(0, min(self._free, self._capacity - 1 - held_by_long))
 
-    def places(self, queue: QueueState) -> list[Place]:
+    def places(self, queue: QueueState) -> list[ExecutorCandidate]:
         if not self.competes(queue):  # async handlers stay together
             return super().places(queue)[: self.bounds(queue).executors]
         able = [executor for executor in self._members if executor.accepts_events]

@@ -17,9 +17,11 @@ from postroom.base.system import container
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.executor.protocol import ConnectionCount, CountConnections
 
+from .account import Charge
 from .old_jobs import OldJobs
-from .profile import Charge, Company, QueueProfile
+from .profile import Cap, QueueProfile
 from .usage import OBSERVATION
+from .workload_class import WorkloadClass
 
 log = logging.getLogger("postroom")
 
@@ -111,47 +113,60 @@ class Resources:
         """Returns whether the queue's jobs use the database, or still may. On SQLite only writing counts."""
         if self._database is DatabaseKind.NONE:
             return False
-        return self._database is DatabaseKind.UNBOUND or profile.has_connected or profile.proven_slots < 1
+        return (
+            self._database is DatabaseKind.UNBOUND
+            or profile.measurements.has_connected
+            or profile.measurements.proven_slots < 1
+        )
 
     def charges(self, profile: QueueProfile) -> list[Charge]:
         charges = []
         if profile.uses_database:
-            is_unlikely = profile.has_run_without_database and self._database is not DatabaseKind.UNBOUND
+            is_unlikely = profile.measurements.has_run_without_database and self._database is not DatabaseKind.UNBOUND
             charges.append(Charge(self._connections, 1, exempt=1 if is_unlikely else 0))
-        if profile.company < Company.ALONE and self._flags.open_files is not None:
+        if profile.workload_class < WorkloadClass.ALONE and self._flags.open_files is not None:
             charges.append(Charge(self._files, 1))
         if self._capacity == math.inf:
             return charges
         memory = self.job_size(profile)
-        if profile.may_allocate_soon:
+        if profile.measurements.may_allocate_soon:
             memory = max(memory, self.small_memory)
         if memory >= budgets.NEGLIGIBLE_MEMORY:
             charges.append(Charge(self._memory, memory))
         if profile.adapts:
-            proven = int(profile.proven_slots)
-            if profile.growth < self.small_memory:
-                proven = max(proven, budgets.slots_of_small_jobs(profile.proven_seconds, profile.observed))
+            proven = int(profile.measurements.proven_slots)
+            if profile.measurements.growth < self.small_memory:
+                proven = max(
+                    proven,
+                    budgets.slots_of_small_jobs(profile.measurements.proven_seconds, profile.measurements.observed),
+                )
             charges.append(Charge(self._unproven, 1, exempt=1 + proven))
         return charges
 
-    def caps(self, profile: QueueProfile) -> list[tuple[int, Bottleneck]]:
+    def caps(self, profile: QueueProfile) -> list[Cap]:
         """Returns the limits that hold for the queue whatever the others do."""
         caps = []
         if self._asks(DatabaseKind.SQLITE) and profile.uses_database:
             # Writers take turns, but a slow job that does not hold the lock is not waited for.
             is_unlocked = self._count.free and time.monotonic() - self._counted_at < 2 * FULL_COUNT_INTERVAL
-            slow_jobs = profile.observed if is_unlocked and not profile.has_lock_conflicts else 0
-            caps.append((1 + slow_jobs, Bottleneck.SQLITE if profile.has_connected else Bottleneck.STARTING))
-        if self._capacity < math.inf and profile.most_memory >= budgets.NEGLIGIBLE_MEMORY:
-            caps.append((max(1, int(self._memory_for_growth / profile.most_memory)), Bottleneck.MEMORY))
+            slow_jobs = (
+                profile.measurements.observed if is_unlocked and not profile.measurements.has_lock_conflicts else 0
+            )
+            caps.append(
+                Cap(1 + slow_jobs, Bottleneck.SQLITE if profile.measurements.has_connected else Bottleneck.STARTING)
+            )
+        if self._capacity < math.inf and profile.measurements.most_memory >= budgets.NEGLIGIBLE_MEMORY:
+            caps.append(
+                Cap(max(1, int(self._memory_for_growth / profile.measurements.most_memory)), Bottleneck.MEMORY)
+            )
         return caps
 
     # Memory
 
     def job_size(self, profile: QueueProfile) -> float:
         """Returns the bytes that a job of the queue has been seen to need, if need be before the latest reload."""
-        memory = profile.memory
-        if not profile.has_ended:
+        memory = profile.measurements.memory
+        if not profile.measurements.has_ended:
             memory = max(memory, self.old_jobs.job_sizes.get(profile.queue.name, 0.0))
         return min(memory, self._memory_for_growth)  # However large a job is, it can run when no other does.
 
@@ -190,20 +205,20 @@ class Resources:
         now = time.monotonic()
         if used <= max(budget, budgets.MIN_MEMORY) or now - self._warned_at < WARNING_INTERVAL:
             return
-        largest = max(profiles, key=lambda profile: profile.held * profile.memory, default=None)
-        if largest is None or largest.held * largest.memory < budgets.MIN_MEMORY:
+        largest = max(profiles, key=lambda profile: profile.account.held * profile.measurements.memory, default=None)
+        if largest is None or largest.account.held * largest.measurements.memory < budgets.MIN_MEMORY:
             return  # The memory is in another pool, which gives the warning.
         self._warned_at = now
         advice = "give the worker more memory, or correct it with --memory"
-        if largest.held > 1 and largest.adapts:
+        if largest.account.held > 1 and largest.adapts:
             advice = f"set max_concurrency= for that queue, {advice}"
-        elif largest.held > 1:
+        elif largest.account.held > 1:
             advice = f"lower concurrency= or processes= for that queue, {advice}"
         log.warning(
             "jobs exceed the memory budget: they use %.0f MB and leave %.0f MB free, probably due to %s of %s: %s",
             used / 1e6,
             max(0, self.available_memory) / 1e6,
-            counted(largest.held, "job"),
+            counted(largest.account.held, "job"),
             largest.queue.name,
             advice,
         )
@@ -226,7 +241,7 @@ class Resources:
         budget = self._connections
         interval = math.inf
         if self._asks(DatabaseKind.SQLITE):
-            if any(profile.observed and profile.uses_database and profile.adapts for profile in busy):
+            if any(profile.measurements.observed and profile.uses_database and profile.adapts for profile in busy):
                 interval = FULL_COUNT_INTERVAL
         elif self._count.is_pooled:
             if budget.used_by_long >= budget.limits.growth:

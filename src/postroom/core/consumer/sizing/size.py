@@ -28,8 +28,8 @@ class Bounds(Struct, frozen=True):
     total: int
 
 
-class Place(Struct, frozen=True):
-    """An executor that accepts events of a queue, and has ``free`` more slots for it. New slots go to the place with
+class ExecutorCandidate(Struct, frozen=True):
+    """An executor that accepts events of a queue, and has ``free`` more slots for it. New slots go to the one with
     the highest ``preference``."""
 
     executor: ExecutorProcess
@@ -129,7 +129,7 @@ class PoolSize(ABC):
         fair only among queues that compete for the same thing."""
         return 0.0
 
-    def places(self, queue: QueueState) -> list[Place]:
+    def places(self, queue: QueueState) -> list[ExecutorCandidate]:
         """Returns the executors that accept events of the queue."""
         per_executor = self._ceilings[queue.name].per_executor
         return [spread(executor, queue, per_executor) for executor in self._members if executor.accepts_events]
@@ -181,10 +181,10 @@ def declared_bounds(queue: QueueDeclaration, processes: int) -> Bounds:
     return Bounds(executors, per_executor, per_executor * executors)
 
 
-def spread(executor: ExecutorProcess, queue: QueueState, free: int) -> Place:
-    """Returns a place that is preferred if it has few slots of the queue, then many free ones, then few events."""
+def spread(executor: ExecutorProcess, queue: QueueState, free: int) -> ExecutorCandidate:
+    """Returns a candidate that ranks high if it has few slots of the queue, then many free ones, then few events."""
     workload = executor.workload
-    return Place(executor, free, (-workload.slots.get(queue.name, 0), free, -workload.load[queue.name]))
+    return ExecutorCandidate(executor, free, (-workload.slots.get(queue.name, 0), free, -workload.load[queue.name]))
 
 
 def mark_preferred(busy: Sequence[QueueState]) -> list[QueueState]:

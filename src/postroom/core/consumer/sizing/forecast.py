@@ -1,0 +1,77 @@
+"""Tells each queue how many slots it can expect, which decides how many events it prefetches."""
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+from typing import Final
+
+from postroom.base.policy.budgets import Budget, SlotPurpose
+from postroom.base.policy.report import Bottleneck
+from postroom.core.consumer.queue_state import QueueState
+
+from .profile import QueueProfile, QueueProfiles
+
+SHRINK_SECONDS: Final = 1.0
+"""How long a queue keeps slots that it can no longer expect, because each change is a request to the broker."""
+
+
+class SlotForecast:
+    """Updates the ``capacity`` of an adaptive pool's queues."""
+
+    def __init__(self, profiles: QueueProfiles) -> None:
+        self.queues_with_old_code: set[str] = set()
+        self._profiles = profiles
+        self._shrinking_since: dict[str, float] = {}
+
+    def assign_slots(self, busy_profiles: list[QueueProfile], now: float) -> list[QueueState]:
+        """Gives each active queue the slots that it can expect, and returns those whose capacity has changed."""
+        users = Counter(charge.budget for profile in busy_profiles for charge in profile.account.charges)
+        changed_queues = []
+        for name, profile in self._profiles.active.items():
+            queue = profile.queue
+            if not profile.adapts:
+                continue
+            slots, bottleneck = self._estimate_slots(profile, users)
+            if profile.is_idle(now):
+                slots = 1
+            elif slots < queue.capacity.slots and now - self._shrinking_since.setdefault(name, now) < SHRINK_SECONDS:
+                continue
+            self._shrinking_since.pop(name, None)
+            queue.capacity.bottleneck = bottleneck
+            if slots != queue.capacity.slots:
+                queue.capacity.slots = slots
+                changed_queues.append(queue)
+        return changed_queues
+
+    def count_old_code(self, with_old_code: Mapping[str, int]) -> list[QueueState]:
+        """Tells the queues how many of their events other pools hold, and returns those where that has changed."""
+        changed_queues = []
+        queues = self._profiles.served_queues
+        names = sorted(name for name in self.queues_with_old_code.union(with_old_code) if name in queues)
+        for name in names:
+            queue = queues[name]
+            old_jobs = with_old_code.get(name, 0)
+            if old_jobs != queue.capacity.with_old_code and queue.capacity.has_reserve:
+                queue.capacity.with_old_code = old_jobs
+                changed_queues.append(queue)
+        self.queues_with_old_code = {name for name in names if queues[name].capacity.with_old_code}
+        return changed_queues
+
+    def _estimate_slots(self, profile: QueueProfile, users: Counter[Budget]) -> tuple[int, Bottleneck]:
+        """Returns the slots that the queue can expect, and why no more. In each budget, these are the slots that it
+        holds plus its part of the free ones, or its fair share if that is more."""
+        cap = profile.current_cap()
+        slots = cap.limit
+        bottleneck = cap.bottleneck
+        for charge in profile.account.charges:
+            budget = charge.budget
+            queues = max(1, users[budget])
+            free = budget.room(charge.cost, SlotPurpose.GROWTH)
+            if free == math.inf:
+                continue
+            expected_slots = max(profile.account.held, charge.exempt) + math.ceil(free / queues)
+            expected_slots = max(1, expected_slots, charge.exempt + int(budget.fair_share(charge.cost, queues)))
+            if expected_slots < slots:
+                slots = expected_slots
+                bottleneck = budget.bottleneck
+        return slots, bottleneck

@@ -1,0 +1,135 @@
+"""The CPU time, memory and database use that the jobs of one queue have shown."""
+
+import math
+from typing import Final
+
+from postroom.base.policy import budgets
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.executor.protocol import Done, Failed
+
+from .usage import ASSUMED_CPU, OBSERVATION, Usage
+
+TINY_JOB: Final = 0.0005
+"""A job that takes fewer seconds waits for nothing, however idle the consumer leaves its thread."""
+BACKLOG_RATE: Final = 50
+"""The jobs a second from which a queue counts as having a backlog, even if none waits."""
+BACKLOG_SECONDS: Final = 1.0
+"""How long a queue counts as having a backlog after it was last seen with one."""
+
+
+class JobMeasurements:
+    """Combines the samples of a queue's running jobs with the outcomes of those that have ended."""
+
+    def __init__(self, queue: QueueState) -> None:
+        self._queue = queue
+        self._is_async = queue.declaration.kind.is_async
+        self.has_ended = False
+        self.has_connected = False
+        self.has_lock_conflicts = queue.declaration.once
+        """Whether its jobs cannot overlap on SQLite. One that runs ``once`` holds the lock from start to end."""
+        self.observed = 0
+        """How many of its running jobs have run for ``OBSERVATION``."""
+        self.was_observed = False
+        self.proven_slots = 0.0
+        self.proven_seconds = 0.0
+        """The total run time of the jobs that were observed and have succeeded."""
+        self.memory = 0.0
+        self.most_memory = 0.0
+        self.growth = 0.0
+        """This and the two above are decaying maxima of a ``Usage``."""
+        self._freed = 0.0  # by the latest observed job that has ended
+        self._longest = 0.0  # the run time of the oldest running job
+        self._backlog_at = -math.inf
+        self._ended_since_measured = 0
+        self._elapsed = 0.0  # this and the next three are decaying sums of a ``Usage``
+        self._seconds = 0.0
+        self._cpu_seconds = 0.0
+        self._child_cpu_seconds = 0.0
+
+    def record_usage(self, now: float, interval: float, usage: Usage) -> None:
+        """Takes a measurement of the last ``interval`` seconds."""
+        self._longest = usage.longest
+        self.observed = usage.observed
+        self.was_observed |= usage.observed > 0
+        # Short jobs do not wait here, because they are sent ahead.
+        if (usage.seconds and self._queue.waiting) or self._ended_since_measured >= BACKLOG_RATE * interval:
+            self._backlog_at = now
+        self._ended_since_measured = 0
+        # The averages span several jobs, because one may first wait and then compute.
+        decay = math.exp(-interval / max(2.0, 2 * (self._queue.timing.tally.mean or 0.0)))
+        if usage.running:
+            self.memory = max(usage.memory, self.memory * decay**0.2)
+            self.most_memory = max(usage.most_memory, self.most_memory * decay**0.2)
+            self.growth = max(usage.growth, self.growth * decay**0.2)
+        if usage.freed is not None:
+            # Two jobs in a row must agree, because a neighbour may have freed its memory at the same moment.
+            self.memory = max(self.memory, min(usage.freed, self._freed))
+            self._freed = usage.freed
+        if usage.seconds:
+            self._elapsed = self._elapsed * decay + usage.elapsed
+            self._seconds = self._seconds * decay + usage.seconds
+            self._cpu_seconds = self._cpu_seconds * decay + usage.cpu_seconds
+            self._child_cpu_seconds = self._child_cpu_seconds * decay + usage.child_cpu_seconds
+
+    def record_outcome(self, outcome: Done | Failed, held_slots: int) -> None:
+        """Counts jobs that have ended while the queue held so many slots."""
+        if isinstance(outcome, Failed) and held_slots > 1 and "database is locked" in outcome.error:
+            self.has_lock_conflicts = True
+        jobs = len(outcome.places)
+        self.has_ended = True
+        self._ended_since_measured += jobs
+        self.proven_slots = budgets.proven_slots(self.proven_slots, outcome.seconds, held_slots)
+        if isinstance(outcome, Done) and outcome.seconds / jobs >= OBSERVATION:
+            self.proven_seconds += outcome.seconds
+
+    def forget_proof(self) -> None:
+        """Discards the evidence that several jobs fit into memory together."""
+        self.proven_slots = 0.0
+        self.proven_seconds = 0.0
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether it is known if the jobs compute, or they end too quickly for that to matter."""
+        return self.has_ended or self._seconds > 0
+
+    @property
+    def may_allocate_soon(self) -> bool:
+        """Whether no job has ended, and none has run so long that it may never end."""
+        return not self.has_ended and self._longest < budgets.FIRST_JOB_SECONDS
+
+    @property
+    def has_run_without_database(self) -> bool:
+        """Whether no job has used the database, although one has ended, or an executor would have said so by now."""
+        return not self.has_connected and (self.has_ended or (self.was_observed and not self._is_async))
+
+    @property
+    def run_time(self) -> float:
+        """The mean seconds of a job, or those of the oldest running job if that is more."""
+        return max(self._queue.timing.tally.mean or 0.0, self._longest)
+
+    @property
+    def cpu_share(self) -> float:
+        """The share of a core that one running job uses."""
+        if self.has_ended and self.run_time < TINY_JOB and not self._is_async:
+            return 1.0
+        if not self._seconds:
+            return ASSUMED_CPU
+        return min(1.0, self._cpu_seconds / self._seconds)
+
+    @property
+    def cpu_seconds_per_job(self) -> float:
+        if not self.has_ended:  # The first job may have most of its work before it.
+            return self.run_time * self.cpu_share
+        if not self._elapsed:
+            return 0.0
+        return self.run_time * self._cpu_seconds / self._elapsed
+
+    @property
+    def child_cores(self) -> float:
+        """The cores that the child processes of one job use."""
+        if not self._seconds:
+            return 0.0
+        return self._child_cpu_seconds / self._seconds
+
+    def has_backlog(self, now: float) -> bool:
+        return now - self._backlog_at < BACKLOG_SECONDS
