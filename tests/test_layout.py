@@ -78,7 +78,12 @@ MECHANISM = re.compile(
     "module",
     [
         "cycle/cycle",
-        "cycle/deliveries",
+        "assembly",
+        "session/answers",
+        "session/listener",
+        "session/served_queues",
+        "session/subscriptions",
+        "pool/members",
         "pool/dispatcher",
         "pool/executor_pool",
         "inline",
@@ -103,7 +108,7 @@ def test_the_consumer_asks_the_gate_and_the_recovery_but_not_which_they_are(modu
     assert [attribute for attribute in attributes if re.search(r"\b(gate|recovery)\._", attribute)] == []
 
 
-@pytest.mark.parametrize(("group", "owner"), [("subscription", "cycle/deliveries.py"), ("capacity", "sizing")])
+@pytest.mark.parametrize(("group", "owner"), [("subscription", "session/subscriptions.py"), ("capacity", "sizing")])
 def test_each_group_of_a_queues_state_has_one_writer(group, owner):
     package = ROOT / "src/postroom/core/consumer"
     writers = set()

@@ -191,8 +191,8 @@ class Drain(InlineConsumer):
         changed = [name for name, version in versions.items() if version != self._pause_versions.get(name)]
         self._pause_versions = versions
         for name in changed:
-            if (queue := self.deliveries.queues.get(name)) is not None:
-                self.deliveries.unsubscribe(queue)
+            if (queue := self._queues.get(name)) is not None:
+                self._subscriptions.unsubscribe(queue)
                 queue.declaration = self._declaration(registry.assignments()[name])
         return bool(changed)
 
@@ -214,10 +214,10 @@ class Drain(InlineConsumer):
         is_fair = rules.fair
         if rules.key_level == TENANT and queue.fair_by is None:
             if queue.name in self._pause_versions:
-                self.deliveries.holds.local_rules.pop(queue.name, None)
+                self._holds.local_rules.pop(queue.name, None)
                 throttle = None if is_fair else Throttle(by_key=True)
             else:
-                self.deliveries.holds.local_rules[queue.name] = rules
+                self._holds.local_rules[queue.name] = rules
                 is_fair = False
         return structs.replace(rules, throttle=throttle, fair=is_fair, unique=unique, total=None, ignores_limits=True)
 

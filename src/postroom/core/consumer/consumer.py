@@ -1,29 +1,24 @@
-"""Assembles, starts and stops the consumer of one ``worker`` or ``process_queue`` command."""
+"""Starts and runs the consumer of one ``worker`` or ``process_queue`` command."""
 
 import asyncio
 import gc
 import logging
 import os
-import random
 import signal
 import sys
 import time
 from collections.abc import Callable, Collection, Coroutine
-from contextlib import suppress
 from functools import partial
-from importlib.util import find_spec
 from typing import Any, Final
 
 from msgspec import Struct
 
 from postroom.base.formatting import some_of
 from postroom.base.policy.report import ConsumerReport
-from postroom.base.policy.retry import restart_delay
 from postroom.base.policy.startup import PoolFlags
-from postroom.base.settings import default_grace, describe_app
+from postroom.base.settings import default_grace
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.endpoint import serve
-from postroom.base.system.libraries import is_library
 from postroom.base.system.source_watcher import SourceWatcher
 from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
@@ -34,18 +29,19 @@ from postroom.core.runtime.runtime import new_broker
 from postroom.errors import DeclarationError, SettingsError
 
 from .ask_broker_url import BrokerURL
+from .assembly import assemble
 from .choice import Choice, chosen, in_short, require_support
 from .cycle.burial_hooks import BurialHooks
-from .cycle.deliveries import Deliveries
+from .first_import import guess_source_folders, start_first_executor
+from .pool.executor_pool import ExecutorPool
 from .pool.placement import Placement
 from .pool.time_limits import compare_with_broker
 from .processes.announcer import Announcer
 from .processes.executor_process import ExecutorProcess
 from .processes.executors import Executors
-from .recording.log import Log, name
+from .recording.log import Log
 from .recording.metrics import MetricsWriter
 from .recording.metrics_backlog import FEW_QUEUES
-from .reporting import cut_offs
 from .reporting.backlog_log import BacklogLog
 from .reporting.health import Health
 from .reporting.other_projects import look_for_other_projects
@@ -53,13 +49,13 @@ from .reporting.status import Status
 from .reporting.systemd import Systemd
 from .reporting.unserved import look_for_unserved
 from .reporting.watchdog import Watchdog
-from .schedules.schedule_publisher import SchedulePublishers
-from .until_empty import UntilEmpty, in_time, report_slow_import
+from .shutdown import GracePeriod, Shutdown
+from .stop import Stop
+from .until_empty import in_time, report_slow_import
 
 log = logging.getLogger("postroom")
 
 SLOW_CONNECT: Final = 1.0  # seconds; if connecting takes longer, we assume that the broker was unavailable
-CLEANUP_TIMEOUT: Final = 2.0  # seconds after the grace period in which interrupted handlers can clean up
 MAX_LOGGED_QUEUES: Final = 50
 BEYOND_GRACE: Final = (
     "%s may outlast the grace period of %g s, and would then start over after a restart: raise --grace, or deploy"
@@ -137,11 +133,15 @@ async def consume(options: Options, watch: Watch) -> int:
     sources = SourceWatcher()
     try:
         if options.reload:
-            sources.add(_likely_source_folders(options.app))
+            sources.add(guess_source_folders(options.app))
         if options.health is not None:
             endpoint = await serve(options.health, {"/healthz": health.page})
         # The first executor imports the application. Then we know where the broker is.
-        importing = loop.create_task(_first_executor(executors, options, sources))
+        importing = loop.create_task(
+            start_first_executor(
+                executors, options.app, sources, reload=options.reload, until_empty=options.until_empty
+            )
+        )
         if options.until_empty:
             reporting = loop.create_task(report_slow_import(options.app))
             importing.add_done_callback(lambda _: reporting.cancel())
@@ -157,41 +157,6 @@ async def consume(options: Options, watch: Watch) -> int:
             endpoint.close()
 
 
-def _likely_source_folders(app: str) -> list[str]:
-    """Returns the folders to watch until the application has been imported, and can name its own."""
-    folders = [".", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
-    with suppress(ImportError, ValueError):
-        if spec := find_spec(app.partition(":")[0].partition(".")[0]):
-            folders += spec.submodule_search_locations or ()
-    return [folder for folder in folders if not is_library(folder)]
-
-
-async def _first_executor(
-    executors: Executors, options: Options, sources: SourceWatcher
-) -> tuple[ExecutorProcess, Declared]:
-    """Starts the first executor, and returns it with the declarations. Raises DeclarationError if the import fails,
-    unless ``reload`` lets it wait for a correction. A dead executor is restarted with backoff, except with
-    ``until_empty``."""
-    app = describe_app(options.app)
-    failures = 0
-    while True:
-        try:
-            return await executors.first()
-        except DeclarationError as error:
-            if not options.reload:
-                raise DeclarationError(f"{app} cannot be started:\n{error}") from None
-            log.error("%s cannot be started:\n%s\nwaiting for a file to be saved", app, error)
-            await sources.wait_for_save()
-            continue
-        except ChildProcessError as error:
-            if options.until_empty:
-                raise DeclarationError(f"{app} cannot be imported: {error}") from None
-            if failures == 0:
-                log.error("cannot import %s: %s; Postroom keeps trying", app, error)
-        await asyncio.sleep(restart_delay(failures, random.random()))
-        failures += 1
-
-
 class Consumer:
     """A running consumer. It is created once the first executor has reported the application's declarations."""
 
@@ -199,7 +164,7 @@ class Consumer:
         self,
         options: Options,
         executors: Executors,
-        stop: "Stop",
+        stop: Stop,
         reload_asked: asyncio.Event,
         sources: SourceWatcher,
         first: ExecutorProcess,
@@ -227,27 +192,68 @@ class Consumer:
         own_name = f"consumer {in_short([queue.name for queue in self._served])} (pid {os.getpid()})"
 
         loop = asyncio.get_running_loop()
-        consumer_log = Log(options.each, options.log.as_json, self._forward_failure)
-        self._log = consumer_log
+        self._log = Log(options.each, options.log.as_json, self._forward_failure)
         self._hooks = BurialHooks(executors, declared)
-        deliveries = self._deliveries = Deliveries(
-            self._broker, loop, own_name, consumer_log, self._hooks, executors, self._reports
+        parts = assemble(
+            self._broker, loop, own_name, self._log, self._hooks, executors=executors, report=self._reports
         )
-        self._pools = Placement(executors, deliveries, options.pool, self._choose, self._serves)
-        self._schedules = SchedulePublishers(self._broker, deliveries.missed_ticks.is_blocked)
+        self._session = parts.session
+        self._queues = parts.queues
+        self._active = parts.active
+        self._schedules = parts.schedules
+        self._until_empty = parts.until_empty
+
+        # Only a consumer with executors has the remaining parts.
+        create_pool = partial(
+            ExecutorPool,
+            executors=executors,
+            queues=parts.queues,
+            active=parts.active,
+            cycle=parts.cycle,
+            settlement=parts.settlement,
+            holds=parts.holds,
+            subscriptions=parts.subscriptions,
+            log=self._log,
+        )
+        self._pools = Placement(
+            executors, parts.queues, parts.served_queues, create_pool, options.pool, self._choose, self._serves
+        )
         self._announcer = Announcer(executors, declared.startup)
-        self._watchdog = Watchdog(deliveries, stop.give_up)
-        self._metrics = MetricsWriter(self._broker, consumer_log.metrics, self._reports_for_metrics)
-        self._status = Status(deliveries, executors, self._watchdog, own_name, declared.project)
+        self._watchdog = Watchdog(parts.session, parts.queues, parts.cycle, stop.give_up)
+        self._metrics = MetricsWriter(self._broker, self._log.metrics, self._reports_for_metrics)
+        self._status = Status(
+            session=parts.session,
+            queues=parts.queues,
+            active=parts.active,
+            holds=parts.holds,
+            log=self._log,
+            executors=executors,
+            watchdog=self._watchdog,
+            name=own_name,
+            project=declared.project,
+        )
+        self._shutdown = Shutdown(
+            broker=self._broker,
+            queues=parts.queues,
+            subscriptions=parts.subscriptions,
+            settlement=parts.settlement,
+            schedules=parts.schedules,
+            pools=self._pools,
+            executors=executors,
+            grace_period=GracePeriod(executors, stop, options.usual_grace, is_extensible=options.grace is None),
+            metrics=self._metrics,
+            log=self._log,
+            disconnect=parts.disconnect,
+        )
 
     def _reports(self, queues: Collection[str]) -> list[ConsumerReport]:
         return self._status.reports(queues)
 
     def _reports_for_metrics(self) -> list[ConsumerReport]:
         """Returns the reports of the queues that have work or have had attempts, or of all if they are few."""
-        if len(self._deliveries.queues) <= FEW_QUEUES:
-            return self._reports(self._deliveries.queues)
-        active = {queue.name for queue in self._deliveries.active.all()}
+        if len(self._queues) <= FEW_QUEUES:
+            return self._reports(self._queues)
+        active = {queue.name for queue in self._active.all()}
         return self._reports(sorted(active.union(self._log.metrics.counts)))
 
     async def run(self, systemd: Systemd, health: Health, reloads: bool, watch: Watch) -> int:
@@ -263,7 +269,7 @@ class Consumer:
     async def _run(self, systemd: Systemd, health: Health, reloads: bool, background: BackgroundTasks) -> int:
         loop = asyncio.get_running_loop()
         began = time.monotonic()
-        until_empty, connecting = self._options.until_empty, self._deliveries.session.open()
+        until_empty, connecting = self._options.until_empty, self._session.open()
         opening = loop.create_task(in_time(connecting, self._broker) if until_empty else connecting)
         if not await self._stop.unless_before(opening):
             opening.cancel()
@@ -272,7 +278,7 @@ class Consumer:
         self._keep_history(self._served)
         self._pools.start(self._first, self._declared, self._served)
         if time.monotonic() - began > SLOW_CONNECT:
-            for queue in self._deliveries.queues.values():
+            for queue in self._queues.values():
                 queue.recovery.note_outage()
         if reloads:
             loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
@@ -280,7 +286,7 @@ class Consumer:
             self._pools.reload()
         if self._declared.broker_warning:
             log.error("%s", self._declared.broker_warning)
-        log.info("%s: consuming %s", self._broker.url, some_of(sorted(self._deliveries.queues), MAX_LOGGED_QUEUES))
+        log.info("%s: consuming %s", self._broker.url, some_of(sorted(self._queues), MAX_LOGGED_QUEUES))
         dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
         if self._options.queues.only_shared and dedicated:
             log.info("these queues are dedicated, so each needs a worker of its own: %s", dedicated)
@@ -291,9 +297,9 @@ class Consumer:
             background.start(each.run())
         if self._options.pool.adapts:
             background.start(BacklogLog(self._broker, self._status.full_queues).run())
-        background.start(look_for_other_projects(self._broker, list(self._deliveries.queues), self._declared.project))
+        background.start(look_for_other_projects(self._broker, list(self._queues), self._declared.project))
         if prefixes := tuple({queue.policy.sibling_prefix for queue in self._served} - {""}):
-            background.start(look_for_unserved(self._broker, prefixes, self._deliveries.queues))
+            background.start(look_for_unserved(self._broker, prefixes, self._queues))
         self._watchdog.begin()
         health.check = self._status.healthy
         systemd.notify("READY=1")
@@ -309,7 +315,7 @@ class Consumer:
         self._status.stopping = True
         health.check = None
         background.cancel()
-        await self._drain()
+        await self._shutdown.run(self._status.release)
         self._announcer.announce("stopped")
         if not self._stop.at_once.is_set():
             await self._announcer.finish()
@@ -321,12 +327,11 @@ class Consumer:
             self._pools.reload()
 
     def _forward_failure(self, queue: str, failure: LogFailure) -> None:
-        if not self._deliveries.queues[queue].declaration.policy.logs_failures:
+        if not self._queues[queue].declaration.policy.logs_failures:
             self._executors.forward_failure(failure)
 
     async def _stop_when_empty(self) -> None:
-        until_empty = UntilEmpty(self._broker, self._deliveries, self._schedules, self._executors.drain_outboxes)
-        if problem := await until_empty.wait():
+        if problem := await self._until_empty.wait(self._executors.drain_outboxes):
             self._stop.give_up(problem)
         self._stop.asked.set()
 
@@ -339,7 +344,7 @@ class Consumer:
         queues = chosen(declared, self._options.queues)
         require_support(queues, self._broker)
         for queue in queues:
-            before = self._deliveries.queues.get(queue.name)
+            before = self._queues.get(queue.name)
             if before is None or before.gate.can_change(queue):
                 continue
             if before.declaration.ordered != queue.ordered:
@@ -353,7 +358,7 @@ class Consumer:
     def _serves(self, queues: list[QueueDeclaration]) -> None:
         """Updates the schedules, the history and the burial hooks when new executors have taken over these queues.
         Warns about time limits that exceed the broker's."""
-        compare_with_broker(queues, self._options.kill_after, self._deliveries.session.in_hand_limit)
+        compare_with_broker(queues, self._options.kill_after, self._session.in_hand_limit)
         self._compare_with_grace(queues)
         self._schedules.serve(queues)
         self._keep_history(queues)
@@ -372,133 +377,3 @@ class Consumer:
     def _keep_history(self, queues: list[QueueDeclaration]) -> None:
         self._log.keep_history(self._broker, self._declared, queues)
         self._status.release = self._declared.release
-
-    async def _drain(self) -> None:
-        """Shuts the consumer down: returns unstarted events to the broker, interrupts those that outlast the grace
-        period, and kills what is left. Then finishes settling, writes metrics and history, and disconnects."""
-        running, grace = len(self._running()), self._options.usual_grace
-        patience = "as long as it takes" if any(map(self._is_awaited, self._executors.all)) else f"up to {grace:g} s"
-        log.info(
-            "stopping: %s",
-            f"{running} running {'job has' if running == 1 else 'jobs have'} {patience} to finish"
-            if running
-            else "nothing is running",
-        )
-        self._pools.stop()
-        self._executors.is_shutting_down = True
-        unscheduled = asyncio.ensure_future(self._schedules.stop())
-        for queue in self._deliveries.queues.values():
-            self._deliveries.unsubscribe(queue)
-        for executor in self._executors.all:
-            if executor.ready:
-                executor.end(shutdown=True)
-            else:
-                executor.kill()
-        deadline = time.monotonic() + grace
-        while self._executors.all and time.monotonic() < deadline and not self._stop.at_once.is_set():
-            if all(executor.workload.is_debugged for executor in self._executors.all):
-                break  # Nobody would answer its prompt.
-            await asyncio.sleep(0.01)
-            if any(map(self._is_awaited, self._executors.all)):
-                deadline = time.monotonic() + grace
-        unfinished = self._running()
-        cut_off = cut_offs.still_running(self._executors)
-        recording = asyncio.ensure_future(cut_offs.record(self._broker, cut_off, self._status.release))
-        await self._interrupt()
-        for executor in self._executors.all:
-            executor.kill()
-        while self._executors.all:
-            await asyncio.sleep(0.005)
-        for queue in self._deliveries.queues.values():  # the events of executors that were killed
-            self._deliveries.settlement.give_back(queue.withdraw())
-        await unscheduled
-        # Retries that are still being stored get the rest of the grace period. RabbitMQ may need to create queues.
-        rest = 0.0 if self._stop.at_once.is_set() else deadline - time.monotonic()
-        await self._deliveries.settlement.finish_before_exit(max(3.0, rest))
-        await asyncio.gather(self._metrics.finish(), self._log.finish())
-        await recording
-        await self._deliveries.close()
-        if unfinished:
-            log.warning("stopped; not finished, and back in the queue: %s", in_short(unfinished))
-        else:
-            log.info("stopped")
-
-    async def _interrupt(self) -> None:
-        """Interrupts the running events, and waits up to ``CLEANUP_TIMEOUT`` for their executors to exit."""
-        busy = [executor for executor in self._executors.all if executor.ready and executor.workload.events]
-        for executor in busy:
-            for event, seconds in executor.workload.cut_off().items():
-                event.cut_off_after = seconds
-        deadline = time.monotonic() + CLEANUP_TIMEOUT
-        while (busy := [executor for executor in busy if executor.status is None]) and time.monotonic() < deadline:
-            for executor in busy:
-                executor.interrupt_for_shutdown()  # it is raised only once, but a flow may have begun another step
-            await asyncio.sleep(0.05)
-        if blocked := self._running():
-            text = "killed before their cleanup has ended, perhaps because they are blocked in a call: %s"
-            log.warning(text, in_short(blocked))
-
-    def _is_awaited(self, executor: ExecutorProcess) -> bool:
-        """Returns whether the shutdown waits for this executor without a deadline: no grace period was given, and it
-        runs an event of a queue that ``delays_shutdown``."""
-        queues = (executor.workload.queues[slot[0].delivery.queue] for slot in executor.workload.running())
-        return self._options.grace is None and any(queue.policy.delays_shutdown for queue in queues)
-
-    def _running(self) -> list[str]:
-        """Returns the queue and id of each running event, for the log. An overdue one has failed already."""
-        return [
-            name(event.delivery)
-            for executor in self._executors.all
-            for events in executor.workload.running()
-            if executor.workload.overdue.isdisjoint(events)
-            for event in events
-        ]
-
-
-class Stop:
-    """The request to shut down. ``asked`` is set for any shutdown, and ``at_once`` to skip the grace period.
-    ``failed`` is true if the consumer stops because it cannot work."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Installs handlers for the shutdown signals, and for exceptions in the event loop's callbacks."""
-        self._loop = loop
-        self.asked = asyncio.Event()
-        self.at_once = asyncio.Event()
-        self.failed = False
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):  # the last is Zulip's
-            self._loop.add_signal_handler(number, self.ask)
-        self._loop.add_signal_handler(signal.SIGQUIT, self.ask_at_once)
-        self._loop.set_exception_handler(self._raised)
-
-    def ask(self) -> None:
-        """Requests a graceful shutdown. A second call skips the grace period."""
-        if self.asked.is_set():
-            self.at_once.set()
-        self.asked.set()
-
-    def ask_at_once(self) -> None:
-        self.at_once.set()
-        self.asked.set()
-
-    def give_up(self, reason: str) -> None:
-        """Logs the reason and shuts down with status 1, so that a supervisor starts a new consumer. Does nothing if a
-        shutdown has already been requested."""
-        if not self.asked.is_set():
-            log.error("%s", reason)
-            self.failed = True
-            self.ask()
-
-    async def unless_before(self, wanted: "asyncio.Future[Any]") -> bool:
-        """Waits for ``wanted``. Returns False if a shutdown is requested first."""
-        asked = self._loop.create_task(self.asked.wait())
-        both: set[asyncio.Future[Any]] = {wanted, asked}
-        await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
-        asked.cancel()
-        return wanted.done()
-
-    def _raised(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        # This is our bug, and events may stay in flight for ever. So end, and let a supervisor start another process.
-        loop.default_exception_handler(context)
-        if "handle" in context:
-            self.failed = True
-            self.ask_at_once()

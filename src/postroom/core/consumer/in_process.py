@@ -31,8 +31,7 @@ from .processes.housekeeping_timer import HousekeepingTimer
 from .recording.log import Log
 from .recording.metrics import MetricsWriter
 from .reporting.health import Health
-from .schedules.schedule_publisher import SchedulePublishers
-from .until_empty import UntilEmpty, in_time
+from .until_empty import in_time
 
 T = TypeVar("T")
 
@@ -76,13 +75,13 @@ def run(
         wait(serve(health, {"/healthz": Health().page}))
     wait(in_time(consumer.open(serving), broker) if until_empty else consumer.open(serving))
     housekeeping = _start_housekeeping(loop)
-    schedules = SchedulePublishers(broker, consumer.deliveries.missed_ticks.is_blocked)
+    schedules = consumer.schedules
     metrics = MetricsWriter(broker, log.metrics)
     loop.call_soon_threadsafe(schedules.serve, serving)
     writing = asyncio.run_coroutine_threadsafe(metrics.run(), loop)
     emptying: Future[str] = Future()
     if until_empty:
-        waiting = UntilEmpty(broker, consumer.deliveries, schedules, _drain_outboxes).wait()
+        waiting = consumer.until_empty.wait(_drain_outboxes)
         emptying = asyncio.run_coroutine_threadsafe(waiting, loop)
         emptying.add_done_callback(lambda _: loop.call_soon_threadsafe(consumer.stop))
     announce_and_log("ready")

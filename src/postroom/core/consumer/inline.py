@@ -28,7 +28,7 @@ from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
 from postroom.core.runtime.ending import Interest
 
-from .cycle.deliveries import Deliveries
+from .assembly import assemble
 from .cycle.settlement import current_moment
 from .queue_state import QueueState
 from .recording.log import Log, name
@@ -58,8 +58,18 @@ class InlineConsumer:
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self.reports: dict[str, OutcomeReport] = {}
-        self.deliveries = Deliveries(broker, loop, "in-process", log, self, moment=moment)
-        self.settlement = self.deliveries.settlement
+        parts = assemble(broker, loop, "in-process", log, self, moment=moment)
+        self.schedules = parts.schedules
+        self.until_empty = parts.until_empty
+        self.settlement = parts.settlement
+        self._session = parts.session
+        self._queues = parts.queues
+        self._in_flight = parts.in_flight
+        self._cycle = parts.cycle
+        self._holds = parts.holds
+        self._subscriptions = parts.subscriptions
+        self._served_queues = parts.served_queues
+        self._disconnect = parts.disconnect
         self._log = log
         self._loop = loop
         self._wait = wait
@@ -75,7 +85,7 @@ class InlineConsumer:
         self._finishing: asyncio.Task[None] | None = None
 
     async def open(self, serving: list[QueueDeclaration]) -> None:
-        await self.deliveries.session.open()
+        await self._session.open()
         self.serve(serving)
 
     def run(self) -> None:
@@ -85,7 +95,7 @@ class InlineConsumer:
             while (job := self._wait(self._next())) is not None:
                 job()
         finally:
-            self._wait(self.deliveries.close())
+            self._wait(self._disconnect())
             try:
                 for report in self.reports.values():
                     report.runner.stop()
@@ -102,12 +112,12 @@ class InlineConsumer:
 
     def serve(self, serving: list[QueueDeclaration]) -> None:
         """Subscribes to these queues. Call this on the loop."""
-        self.deliveries.serve(serving)
-        new = [queue for queue in self.deliveries.queues.values() if not queue.is_subscribed]
+        self._served_queues.serve(serving)
+        new = [queue for queue in self._queues.values() if not queue.is_subscribed]
         DeclaredSize(1, is_worker=True).serve(new, [])
         for queue in new:
             queue.attach(self)
-            self.deliveries.subscribe(queue, 1)
+            self._subscriptions.subscribe(queue, 1)
 
     def feed(self) -> None:
         self._changed.set()
@@ -130,7 +140,7 @@ class InlineConsumer:
             if self._calls:
                 return self._calls.popleft()
             if not self._stopping:
-                for _, queue in sorted(self.deliveries.queues.items()):
+                for _, queue in sorted(self._queues.items()):
                     if events := self.take(queue):
                         for event in events:
                             event.state = InFlightState.RUNNING
@@ -160,11 +170,11 @@ class InlineConsumer:
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
         for events, outcome, _ in outcomes:
-            self.deliveries.cycle.settle(self.deliveries.queues[outcome.queue], events, outcome)
+            self._cycle.settle(self._queues[outcome.queue], events, outcome)
 
     async def _finish(self) -> None:
-        for queue in self.deliveries.queues.values():
-            self.deliveries.unsubscribe(queue)
+        for queue in self._queues.values():
+            self._subscriptions.unsubscribe(queue)
         await self.settlement.finish(FINISH_TIMEOUT)
         self._changed.set()
 

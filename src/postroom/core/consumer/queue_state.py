@@ -28,7 +28,7 @@ LONG_EVENT: Final = 5.0  # seconds of mean run time from which a queue's events 
 
 
 class Subscription(Struct, kw_only=True):
-    """What the consumer takes from the broker for one queue. Only ``Deliveries`` changes it."""
+    """What the consumer takes from the broker for one queue. Only ``Subscriptions`` changes it."""
 
     is_open: bool = False
     prefetch: int = 0
@@ -208,7 +208,7 @@ class QueueState:
         slots = self.capacity.slots * (self.declaration.batch_size if self.is_batch else 1)
         return slots if self.subscription.prefetch > slots else int(self.capacity.has_reserve)
 
-    def wanted(self) -> int:
+    def target_prefetch(self) -> int:
         """Returns the prefetch to request from the broker."""
         if self.declaration.prefetch is None:
             wanted = self.gate.prefetch(len(self.recovery.undecided))

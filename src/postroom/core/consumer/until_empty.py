@@ -4,7 +4,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -13,12 +13,16 @@ from msgspec import Struct
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
+from postroom.brokers.session import Session
 from postroom.errors import BrokerError
 
 from .choice import in_short
-from .cycle.deliveries import Deliveries
+from .cycle.cycle import Cycle
+from .cycle.holds import Holds
+from .cycle.settlement import Settlement
 from .queue_state import QueueState
 from .schedules.schedule_publisher import SchedulePublishers
+from .state.in_flight import InFlight
 
 log = logging.getLogger("postroom")
 
@@ -69,22 +73,37 @@ class UntilEmpty:
     the broker, and this consumer. It finishes when two checks in a row find nothing, and no event has arrived."""
 
     def __init__(
-        self, broker: Broker, deliveries: Deliveries, schedules: SchedulePublishers, drain_outboxes: DrainOutboxes
+        self,
+        *,
+        broker: Broker,
+        session: Session,
+        queues: Mapping[str, QueueState],
+        in_flight: InFlight,
+        cycle: Cycle,
+        settlement: Settlement,
+        holds: Holds,
+        schedules: SchedulePublishers,
+        is_connected: Callable[[], bool],
     ) -> None:
         self._broker = broker
-        self._deliveries = deliveries
+        self._session = session
+        self._queues = queues
+        self._in_flight = in_flight
+        self._cycle = cycle
+        self._settlement = settlement
+        self._holds = holds
         self._schedules = schedules
-        self._drain_outboxes = drain_outboxes
+        self._is_connected = is_connected
 
-    async def wait(self) -> str:
+    async def wait(self, drain_outboxes: DrainOutboxes) -> str:
         """Waits until nothing is ready or running, and returns an empty string. Returns the reason instead if the
         queues cannot be emptied, or if nothing has moved for ``PATIENCE`` seconds."""
         progressed = reported = time.monotonic()
         before: Finished | Unfinished | None = None
-        turns, ready = self._deliveries.cycle.turns, math.inf
+        turns, ready = self._cycle.turns, math.inf
         while True:
-            state, now = await self._check(), time.monotonic()
-            arrived, turns = turns != self._deliveries.cycle.turns, self._deliveries.cycle.turns
+            state, now = await self._check(drain_outboxes), time.monotonic()
+            arrived, turns = turns != self._cycle.turns, self._cycle.turns
             if isinstance(state, Finished):
                 if state == before and not arrived:
                     if state.problems:
@@ -103,7 +122,7 @@ class UntilEmpty:
             before = state
             await asyncio.sleep(CHECK_INTERVAL)
 
-    async def _check(self) -> Finished | Unfinished:
+    async def _check(self, drain_outboxes: DrainOutboxes) -> Finished | Unfinished:
         # Later ticks are left to the next run. Otherwise a handler that is slower than its schedule would never end.
         if not (late := self._schedules.catching_up()):
             await self._schedules.stop()
@@ -111,12 +130,12 @@ class UntilEmpty:
             return unfinished
         if late:
             return Unfinished(f"the schedules of {in_short(late)} have not enqueued the jobs that are due")
-        names = list(self._deliveries.queues)
+        names = list(self._queues)
         asking = "the outbox"
         try:
             async with asyncio.timeout(PATIENCE):
-                can_run = any(queue.subscription.executors for queue in self._deliveries.queues.values())
-                if can_run and (problem := await self._drain_outboxes(names)):
+                can_run = any(queue.subscription.executors for queue in self._queues.values())
+                if can_run and (problem := await drain_outboxes(names)):
                     return Unfinished(f"the outbox cannot be emptied: {problem}")
                 asking = self._broker.url
                 in_broker = await self._in_broker(names)
@@ -129,10 +148,10 @@ class UntilEmpty:
     def _in_consumer(self) -> Unfinished | None:
         """Returns the work that this consumer has yet to do, or None. An ordered event that awaits its retry does not
         count, and nor do the events behind it."""
-        deliveries, queues = self._deliveries, self._deliveries.queues.values()
-        if running := {event.delivery.queue for event in deliveries.in_flight.running()}:
+        queues = self._queues.values()
+        if running := {event.delivery.queue for event in self._in_flight.running()}:
             return Unfinished(f"jobs of {in_short(sorted(running))} are running", work=True)
-        if not deliveries.connected:
+        if not self._is_connected():
             return Unfinished(f"{self._broker.url} is unreachable")
         if starting := [
             queue.name for queue in queues if not queue.subscription.executors and not queue.cannot_start
@@ -146,12 +165,12 @@ class UntilEmpty:
             return Unfinished(f"jobs of {names} wait for a limit, a batch or an executor", work=can_start)
         if undecided := [queue.name for queue in queues if queue.recovery.undecided]:
             return Unfinished(f"jobs of {in_short(undecided)} may still run in another worker", work=True)
-        if time.monotonic() < deliveries.settlement.postponed_until + RETURN_MARGIN:
+        if time.monotonic() < self._settlement.postponed_until + RETURN_MARGIN:
             can_start = not any(queue.cannot_start and queue.subscription.executors for queue in queues)
             return Unfinished("jobs are postponed for a limit, or until they can run in isolation", work=can_start)
-        if deliveries.session.has_undelivered:
+        if self._session.has_undelivered:
             return Unfinished("jobs are being moved within the broker")
-        if tasks := deliveries.settlement.tasks.running:
+        if tasks := self._settlement.tasks.running:
             return Unfinished("retries or dead letters are being stored", ready=len(tasks))
         return None
 
@@ -159,7 +178,7 @@ class UntilEmpty:
         """Returns ``Unfinished`` if these queues have ready events that could run here. Otherwise returns
         ``Finished``, with a problem for each queue that cannot start, or is paused with ready events. Raises
         BrokerError."""
-        queues = self._deliveries.queues
+        queues = self._queues
         problems = [
             f"the handler of {name} cannot start" for name in names if not queues[name].subscription.executors
         ]
@@ -172,9 +191,9 @@ class UntilEmpty:
                 raise figures
             if figures.ready and figures.paused:
                 problems.append(f"{name} is paused and has ready jobs; to resume: postroom resume {name}")
-            elif figures.ready and (figures.held_for or self._deliveries.holds.seconds_left(queues[name])):
+            elif figures.ready and (figures.held_for or self._holds.seconds_left(queues[name])):
                 return Unfinished(f"jobs of {name} wait until the hold of a Retry has ended", work=True)
-            elif figures.ready and (backlog := self._deliveries.session.key_backlog(name)) is not None:
+            elif figures.ready and (backlog := self._session.key_backlog(name)) is not None:
                 if backlog.paused:
                     problems.append(f"{name} has ready jobs of paused keys; to list the keys: postroom limits {name}")
                 blocked = backlog.behind_retries + backlog.paused
@@ -200,4 +219,4 @@ class UntilEmpty:
             return False
         if not queue.gate.awaits_retries_below(queue.subscription.prefetch):
             return False
-        return not await self._deliveries.session.owed(queue.name)
+        return not await self._session.owed(queue.name)

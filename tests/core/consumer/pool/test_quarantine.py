@@ -29,11 +29,9 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
         in_flight = InFlight()
         settlement = Settlement(SimpleNamespace(reschedule=reschedule), in_flight, queues, Log())
         executors = SimpleNamespace(all=[])
-        deliveries = SimpleNamespace(queues=queues, active=active, settlement=settlement, adapt=lambda queue: None)
 
         async def arrive(name):
-            pool = SimpleNamespace(stopping=False)
-            quarantine = Quarantine(pool, [], executors, deliveries)
+            quarantine = create_quarantine(executors, queues, active, settlement)
             quarantine.executors = [
                 SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
             ]
@@ -59,8 +57,7 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
         queue = queue_of("one")
         in_flight = InFlight()
         settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, Log())
-        deliveries = SimpleNamespace(queues={"one": queue}, active=queue.active, settlement=settlement)
-        quarantine = Quarantine(SimpleNamespace(stopping=False), [], SimpleNamespace(all=[]), deliveries)
+        quarantine = create_quarantine(SimpleNamespace(all=[]), {"one": queue}, queue.active, settlement)
         quarantine.executors = [
             SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
         ]
@@ -71,6 +68,19 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
         assert not queue.suspects.groups
 
     asyncio.run(cancel())
+
+
+def create_quarantine(executors, queues, active, settlement):
+    return Quarantine(
+        pool=SimpleNamespace(stopping=False),
+        members=SimpleNamespace(executors=[]),
+        executors=executors,
+        queues=queues,
+        active=active,
+        settlement=settlement,
+        subscriptions=SimpleNamespace(update_prefetch=lambda queue: None),
+        log=Log(),
+    )
 
 
 def queue_of(name, active=None):

@@ -126,7 +126,7 @@ class WatchedSession(Session):
 
     def _reports(self):
         """Returns what a whole consumer would report of its running event."""
-        deliveries = [event.delivery for event in self.consumer.deliveries.in_flight.running()]
+        deliveries = [event.delivery for event in self.consumer._in_flight.running()]
         return [
             ConsumerReport(str(id(self)), queue, 0.0, 1, None, 0.0, 0, 1, None, None, running=[running])
             for queue, running in ((its.queue, Running(its.message.id, 0.0, None, 0)) for its in deliveries)
@@ -177,12 +177,12 @@ class WatchedConsumer(InlineConsumer):
         super().__init__(world.broker, loop, loop.run_until_complete, Log(prints=False))
         self.world = world
         self.offer = offer
-        self.deliveries.session.consumer = self
+        self._session.consumer = self
         current().process.on_exit.append(self._scoreboard.close)
 
     def run(self):
         self.serve([_declaration(self.offer.queue)])
-        self._wait(self.deliveries.session.receive(self.offer))
+        self._wait(self._session.receive(self.offer))
         super().run()
 
     def stop_worker(self):

@@ -7,7 +7,7 @@ in hand: it postpones those of a held key, and unsubscribes from a held queue.
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -88,7 +88,7 @@ class Holds:
         self._postpone(queue, event, seconds)
         return True
 
-    def without_recalled(self, queues: dict[str, QueueState], events: list[InFlightEvent]) -> list[InFlightEvent]:
+    def without_recalled(self, queues: Mapping[str, QueueState], events: list[InFlightEvent]) -> list[InFlightEvent]:
         """Takes the events that an executor has given back. Sends those away that a hold has recalled, and returns
         the others."""
         others = []

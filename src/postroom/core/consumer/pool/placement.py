@@ -3,14 +3,15 @@
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.startup import PoolFlags
-from postroom.core.consumer.cycle.deliveries import Deliveries
 from postroom.core.consumer.processes.blocked_loop import BLOCKS_LOOP
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors, Template, Updated
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.session.served_queues import ServedQueues
 from postroom.core.consumer.sizing.adaptive import AdaptiveSize
 from postroom.core.consumer.sizing.declared import DeclaredSize
 from postroom.core.consumer.sizing.fixed import FixedSize
@@ -20,7 +21,7 @@ from postroom.core.executor.protocol import Declared, QueueDeclaration
 from postroom.core.queues.options import DEFAULT_TIMEOUT, HandlerKind
 from postroom.errors import DeclarationError, PostroomError
 
-from .executor_pool import ExecutorPool
+from .executor_pool import CreatePool, ExecutorPool
 
 log = logging.getLogger("postroom")
 
@@ -39,14 +40,18 @@ class Placement:
     def __init__(
         self,
         executors: Executors,
-        deliveries: Deliveries,
+        queues: Mapping[str, QueueState],
+        served_queues: ServedQueues,
+        create_pool: CreatePool,
         flags: PoolFlags,
         choose: Callable[[Declared], list[QueueDeclaration]],
         served: Callable[[list[QueueDeclaration]], None],
     ) -> None:
         self._serving: list[ExecutorPool] = []
         self._executors = executors
-        self._deliveries = deliveries
+        self._queues = queues
+        self._served_queues = served_queues
+        self._create_pool = create_pool
         self._flags = flags
         self._shared_size = _shared_size(flags)
         self._resources = Resources(flags)
@@ -78,7 +83,7 @@ class Placement:
         self._resources.use_database(declared.database)
 
         def add(group: list[QueueDeclaration], size: PoolSize) -> ExecutorPool:
-            apart = ExecutorPool(group, size, split, self._executors, template, self._deliveries)
+            apart = self._create_pool(group, size, split, template)
             pools.append(apart)
             if pools is self._serving:
                 apart.serve()
@@ -182,7 +187,7 @@ class Placement:
         self._executors.discard(self._executors.template)
         self._executors.template = template
         declarations = [declaration for pool in fresh for declaration in pool.declarations]
-        self._deliveries.serve(declarations)
+        self._served_queues.serve(declarations)
         for pool in fresh:
             pool.serve()
         self._served(declarations)
@@ -232,7 +237,7 @@ class Placement:
     async def _started(self, fresh: list[ExecutorPool]) -> None:
         """Waits until the new pools have started, and raises DeclarationError if a queue cannot start. Queues that
         already failed with the old code may fail again, unless all queues did."""
-        queues = self._deliveries.queues.values()
+        queues = self._queues.values()
         could_not = {queue.name for queue in queues if not queue.subscription.executors}
         if len(could_not) == len(queues):
             could_not = set()

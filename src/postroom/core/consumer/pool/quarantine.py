@@ -21,22 +21,26 @@ event, and starts it only after it has rescheduled the others with a short delay
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Final, Protocol
 
 from postroom.base.policy.blame import Crash, ExitCause, ExitKind, blame
 from postroom.base.system import container, process_usage
-from postroom.core.consumer.cycle.deliveries import Deliveries
+from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.session.subscriptions import Subscriptions
 from postroom.core.consumer.sizing.size import PoolSize
+from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
 from postroom.core.consumer.timers import Timers
 from postroom.core.history.attempt import CUT_OFF
 
+from .members import PoolMembers
 from .suspect_slots import SuspectSlots
 
 IDLE_TIMEOUT: Final = 30.0  # seconds that the last quarantine executor waits for another suspect
@@ -52,23 +56,34 @@ class Pool(Protocol):
     @property
     def size(self) -> PoolSize: ...
     def serves(self, queue: QueueState) -> bool: ...
-    def start_one(self, is_quarantine: bool) -> ExecutorProcess: ...
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
 
 
 class Quarantine:
     """Runs a pool's suspects in separate ``executors``, which run one at a time and exist only while there are
-    suspects. ``members`` is the pool's own list of its other executors."""
+    suspects. ``members`` has the pool's other executors."""
 
     def __init__(
-        self, pool: Pool, members: list[ExecutorProcess], executors: Executors, deliveries: Deliveries
+        self,
+        pool: Pool,
+        members: PoolMembers,
+        *,
+        executors: Executors,
+        queues: Mapping[str, QueueState],
+        active: ActiveQueues[QueueState],
+        settlement: Settlement,
+        subscriptions: Subscriptions,
+        log: Log,
     ) -> None:
         self.executors: list[ExecutorProcess] = []
         self._members = members
         self._pool = pool
         self._executors = executors
-        self._deliveries = deliveries
-        self._settlement = deliveries.settlement
+        self._queues = queues
+        self._active = active
+        self._settlement = settlement
+        self._subscriptions = subscriptions
+        self._log = log
         self._timers = Timers()
         self._unrecorded: InFlightEvent | None = None  # a marked event whose start the broker has yet to record
         self._is_recording = False
@@ -141,12 +156,12 @@ class Quarantine:
         return self._settlement.wait_again(bystanders)
 
     def _isolates_suspects(self, event: InFlightEvent) -> bool:
-        return self._deliveries.queues[event.delivery.queue].recovery.isolates_suspects
+        return self._queues[event.delivery.queue].recovery.isolates_suspects
 
     def arrived(self, event: InFlightEvent) -> None:
         """Queues a suspect to run in isolation if the quarantine is free. Otherwise starts the quarantine executor,
         lowers the queue's prefetch, and postpones the suspect by up to ``MAX_POSTPONE``."""
-        queue = self._deliveries.queues[event.delivery.queue]
+        queue = self._queues[event.delivery.queue]
         event.crash = None
         if self._is_free():
             queue.expect_suspect()
@@ -156,7 +171,7 @@ class Quarantine:
             return
         self.open()
         queue.suspects.arrived()
-        self._deliveries.adapt(queue)
+        self._subscriptions.update_prefetch(queue)
         delay = random.uniform(0.1, MAX_POSTPONE)
         self._settlement.expect_back(delay)
         if not queue.gate.delay_here(event, delay):
@@ -166,7 +181,7 @@ class Quarantine:
         """Returns whether an executor is ready, and this consumer holds no other suspect of any queue."""
         if not self._idle_executors():
             return False
-        if self._deliveries.active.with_suspects():
+        if self._active.with_suspects():
             return False
         return not any(executor.is_quarantine and executor.workload.events for executor in self._executors.all)
 
@@ -184,7 +199,7 @@ class Quarantine:
 
     @property
     def is_in_use(self) -> bool:
-        return bool(self.executors or self._deliveries.active.with_suspects())
+        return bool(self.executors or self._active.with_suspects())
 
     def running(self, queue: QueueState) -> list[InFlightEvent]:
         """Returns the queue's events that the quarantine's executors hold."""
@@ -206,8 +221,9 @@ class Quarantine:
                 if group and group[0].crash is not None:
                     counts[group[0].delivery.queue] += 1
                     at_once = max(at_once, group[0].crash.at_once)
-        queues = self._deliveries.queues
-        return SuspectSlots(self._pool.size, self._members, queues, running=running, waiting=waiting, at_once=at_once)
+        return SuspectSlots(
+            self._pool.size, self._members.executors, self._queues, running=running, waiting=waiting, at_once=at_once
+        )
 
     def feed(self) -> None:
         """Starts the suspects that the limits allow in idle executors. Starts executors on demand, and ends those
@@ -245,11 +261,11 @@ class Quarantine:
         events = queue.suspects.groups.popleft()
         queue.suspects.forget(suspect)
         queue.gate.started_alone(suspect)
-        self._deliveries.log.runs_alone([event.delivery for event in events])
+        self._log.runs_alone([event.delivery for event in events])
         self._pool.run(executor, queue, events)
 
     def _with_suspects(self) -> list[QueueState]:
-        return [queue for queue in self._deliveries.active.with_suspects() if self._pool.serves(queue)]
+        return [queue for queue in self._active.with_suspects() if self._pool.serves(queue)]
 
     async def _record_start(self, event: InFlightEvent) -> None:
         await self._settlement.note_alone(event)
@@ -273,7 +289,7 @@ class Quarantine:
     def open(self) -> None:
         """Starts the first executor, unless it exists or awaits a restart, or the pool is stopping."""
         if not self.executors and "open" not in self._timers and not self._pool.stopping:
-            self.executors.append(self._pool.start_one(is_quarantine=True))
+            self.executors.append(self._members.start_for_quarantine(self.executors))
 
     def _grow(self) -> None:
         """Starts one more executor if all are still busy after a moment, in which their suspects allocate memory."""
@@ -289,7 +305,7 @@ class Quarantine:
         largest = max(process_usage.resident(executor.pid) or 0 for executor in self.executors)
         available = container.available_memory(limit=self._executors.memory_limit)
         if available is None or available >= 2 * largest:
-            self.executors.append(self._pool.start_one(is_quarantine=True))
+            self.executors.append(self._members.start_for_quarantine(self.executors))
 
     def reopen(self, delay: float) -> None:
         """Replaces a dead executor after ``delay`` seconds, if suspects are waiting."""

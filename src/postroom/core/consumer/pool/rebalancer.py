@@ -2,14 +2,16 @@
 
 import math
 import time
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
 from postroom.base.policy import prefetch
-from postroom.core.consumer.cycle.deliveries import Deliveries
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.session.subscriptions import Subscriptions
 from postroom.core.consumer.sizing.size import PoolSize
+from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.executor.protocol import Recall
 
 from .dispatcher import Dispatcher
@@ -24,16 +26,22 @@ class Rebalancer:
     """One pass over the queues of a serving pool."""
 
     def __init__(
-        self, size: PoolSize, dispatcher: Dispatcher, members: list[ExecutorProcess], deliveries: Deliveries
+        self,
+        size: PoolSize,
+        dispatcher: Dispatcher,
+        members: Sequence[ExecutorProcess],
+        active: ActiveQueues[QueueState],
+        subscriptions: Subscriptions,
     ) -> None:
         self._size = size
         self._dispatcher = dispatcher
         self._members = members
-        self._deliveries = deliveries
+        self._active = active
+        self._subscriptions = subscriptions
 
     def run(self) -> None:
         """Moves the events that wait too long."""
-        active = [queue for queue in self._deliveries.active.all() if self._dispatcher.serves(queue)]
+        active = [queue for queue in self._active.all() if self._dispatcher.serves(queue)]
         busy = [queue for queue in active if queue.waiting or self._size.held(queue)]
         running: dict[str, RunTimes] = {}
         for executor in self._members:
@@ -77,8 +85,8 @@ class Rebalancer:
         elif stalled_for > queue.timing.stall:
             queue.timing.stall = stalled_for + prefetch.HELD_SECONDS
             queue.timing.mean = max(queue.timing.mean or 0.0, stalled_for)
-            self._deliveries.adapt(queue)
-            self._deliveries.share(queue, partial(self._recall, queue))
+            self._subscriptions.update_prefetch(queue)
+            self._subscriptions.share(queue, partial(self._recall, queue))
 
     def _yield_if_full(self, queue: QueueState) -> None:
         """Leaves the queue to other consumers if its events keep waiting for a thread that other queues occupy. A
@@ -88,13 +96,13 @@ class Rebalancer:
         if is_waiting and queue.gate.owns_keys:
             is_waiting = not self._size.held(queue)
         now = time.monotonic()
-        has_yielded = queue in self._deliveries.yielded
+        has_yielded = queue in self._subscriptions.yielded
         interval = prefetch.HELD_SECONDS if has_yielded else self._size.yields_after
         if not is_waiting and not has_yielded:
             queue.timing.served_at = now
         elif now - max(queue.timing.served_at, queue.active_since) > interval:
             queue.timing.served_at = now  # The broker is asked only once in each interval.
-            self._deliveries.yield_if_shared(queue, partial(self._dispatcher.is_full_for, queue))
+            self._subscriptions.yield_if_shared(queue, partial(self._dispatcher.is_full_for, queue))
 
     def _recall(self, queue: QueueState) -> None:
         for executor in self._members:

@@ -15,6 +15,8 @@ from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.sizing.size import PoolSize
 from postroom.core.executor.protocol import QueueDeclaration
 
+from .members import PoolMembers
+
 log = logging.getLogger("postroom")
 
 
@@ -29,14 +31,12 @@ class Pool(Protocol):
     def names(self) -> list[str]: ...
     def give_away(self, reasons: dict[str, str]) -> None: ...
     def leave_shared_threads(self, reasons: dict[str, str]) -> bool: ...
-    def replace_now(self, executor: ExecutorProcess) -> None: ...
 
 
 class Separation:
-    """Separates the queues of one pool. ``members`` is the pool's own list of its executors. The methods take the
-    pool's ``size``, because the pool may replace it."""
+    """Separates the queues of one pool. The methods take the pool's ``size``, because the pool may replace it."""
 
-    def __init__(self, pool: Pool, members: list[ExecutorProcess], queues: Mapping[str, QueueState]) -> None:
+    def __init__(self, pool: Pool, members: PoolMembers, queues: Mapping[str, QueueState]) -> None:
         self._pool = pool
         self._members = members
         self._queues = queues
@@ -61,9 +61,9 @@ class Separation:
             name,
             advise(OWN_PROCESS, [queue.declaration.declared_by]),
         )
-        for member in self._members.copy():
+        for member in list(self._members.executors):
             if member.workload.done[name] or member.workload.load.get(name):
-                self._pool.replace_now(member)
+                self._members.replace_now(member)
 
     def check_loop(self, executor: ExecutorProcess, size: PoolSize) -> None:
         """Separates the executor's async queues if one of them has blocked their event loop. A pool whose size the
@@ -103,7 +103,7 @@ class Separation:
         for name in leaving:
             self._queues[name].former = executor
         pool.give_away(dict.fromkeys(leaving, BLOCKS_LOOP))
-        pool.replace_now(executor)
+        self._members.replace_now(executor)
 
     def forget(self, executor: ExecutorProcess) -> None:
         """Forgets an executor that has ended."""

@@ -34,7 +34,7 @@ _NOTHING_TO_RECORD: Final = (FailureKind.BURY, FailureKind.DROP, FailureKind.REP
 
 class SharedParts(Struct, frozen=True):
     """What all such queues of one consumer use. ``admit`` takes an event that has not started elsewhere, and
-    ``adapt`` updates a queue's prefetch. Without ``has_peers``, the broker can have no other consumer."""
+    ``update_prefetch`` updates a queue's prefetch. Without ``has_peers``, the broker can have no other consumer."""
 
     session: Session
     settlement: Settlement
@@ -43,7 +43,7 @@ class SharedParts(Struct, frozen=True):
     rates: TaskRates
     has_peers: bool
     admit: Callable[[InFlightEvent], None]
-    adapt: Callable[[QueueState], None]
+    update_prefetch: Callable[[QueueState], None]
 
 
 class AtMostOnce(Recovery):
@@ -84,7 +84,7 @@ class AtMostOnce(Recovery):
         if orphans:
             shared.orphans.add(orphans, self._queue)
             shared.reporter.received(orphans)
-            shared.adapt(self._queue)
+            shared.update_prefetch(self._queue)
 
     def divert(self, event: InFlightEvent) -> bool:
         return False

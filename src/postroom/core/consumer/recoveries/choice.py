@@ -16,7 +16,7 @@ from .task_rates import TaskRates
 
 
 class Recoveries:
-    """For ``admit`` and ``adapt``, see ``SharedParts``."""
+    """For ``admit`` and ``update_prefetch``, see ``SharedParts``."""
 
     def __init__(
         self,
@@ -27,7 +27,7 @@ class Recoveries:
         queues: Mapping[str, QueueState],
         *,
         admit: Callable[[InFlightEvent], None],
-        adapt: Callable[[QueueState], None],
+        update_prefetch: Callable[[QueueState], None],
         is_connected: Callable[[], bool],
     ) -> None:
         self._in_flight = in_flight
@@ -39,7 +39,7 @@ class Recoveries:
             rates=TaskRates(),
             has_peers=broker.other_processes,
             admit=admit,
-            adapt=adapt,
+            update_prefetch=update_prefetch,
         )
 
     def for_queue(self, queue: QueueState) -> Recovery:

@@ -23,12 +23,15 @@ from postroom.base.policy.report import (
 from postroom.base.system import disks
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.headers import name_of
-from postroom.core.consumer.cycle.deliveries import Deliveries
+from postroom.brokers.session import Session
+from postroom.core.consumer.cycle.holds import Holds
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.processes.memory import ExecutorMemory
 from postroom.core.consumer.processes.workload import Busy
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.executor.protocol import GetStacks
 
 from .watchdog import Watchdog
@@ -48,25 +51,30 @@ class Status:
 
     def __init__(
         self,
-        deliveries: Deliveries,
+        *,
+        session: Session,
+        queues: Mapping[str, QueueState],
+        active: ActiveQueues[QueueState],
+        holds: Holds,
+        log: Log,
         executors: Executors,
         watchdog: Watchdog,
         name: str,
         project: list[str],
     ) -> None:
-        self._session = deliveries.session
-        self._key_backlog = deliveries.session.key_backlog
-        self._active = deliveries.active
+        self._session = session
+        self._key_backlog = session.key_backlog
+        self._active = active
         self.stopping = False
         self.release = ""
         self._project = project
         self._disks: list[disks.Disk] = []
         self._memory = ExecutorMemory(executors)
-        self._queues = deliveries.queues
-        self._holds = deliveries.holds
+        self._queues = queues
+        self._holds = holds
         self._executors = executors
         self._watchdog = watchdog
-        self._log = deliveries.log
+        self._log = log
         self._name = f"{name} on {socket.gethostname()}"
         self._room: set[str] = set()
         self._resting: set[str] = set()  # the queues that were empty at each check since they left the active ones

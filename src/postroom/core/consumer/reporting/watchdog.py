@@ -4,10 +4,11 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
-from postroom.core.consumer.cycle.deliveries import Deliveries
+from postroom.brokers.session import Session
+from postroom.core.consumer.cycle.cycle import Cycle
 from postroom.core.consumer.queue_state import QueueState
 from postroom.errors import BrokerError
 
@@ -31,10 +32,12 @@ class Watchdog:
     alarm.
     """
 
-    def __init__(self, deliveries: Deliveries, give_up: Callable[[str], None]) -> None:
-        self._session = deliveries.session
-        self._deliveries = deliveries
-        self._queues = deliveries.queues
+    def __init__(
+        self, session: Session, queues: Mapping[str, QueueState], cycle: Cycle, give_up: Callable[[str], None]
+    ) -> None:
+        self._session = session
+        self._queues = queues
+        self._cycle = cycle
         self._give_up = give_up
         self._checks: dict[str, int] = {}  # by queue: checks in a row that found undelivered events
         self.waiting: set[str] = set()
@@ -70,8 +73,8 @@ class Watchdog:
     def _next_queues(self) -> list[str]:
         """Returns the queues to ask about in this check, and forgets the doubts about those that have delivered."""
         self._round += 1
-        busy = self._deliveries.cycle.arrivals
-        self._deliveries.cycle.arrivals = set()
+        busy = self._cycle.arrivals
+        self._cycle.arrivals = set()
         fallen_silent = sorted(self._busy - busy)[:MAX_QUESTIONS]
         self._busy = busy
         self.waiting -= busy
@@ -94,7 +97,7 @@ class Watchdog:
         name = queue.name
         owed = await self._owed(queue)
         checks = self._checks.get(name, 0)
-        if not owed or name in self._deliveries.cycle.arrivals:
+        if not owed or name in self._cycle.arrivals:
             self.waiting.discard(name)
             # We shall know whether a new subscription has helped when events wait again.
             self._checks[name] = MAX_CHECKS if checks >= MAX_CHECKS else 0

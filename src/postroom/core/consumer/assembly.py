@@ -1,0 +1,140 @@
+"""Creates and connects the parts that every consumer has, with or without executors."""
+
+import asyncio
+from collections.abc import Callable, Collection, Coroutine, Mapping
+from typing import Any
+
+from msgspec import Struct
+
+from postroom.base.policy.report import ConsumerReport
+from postroom.base.policy.verdict import Moment
+from postroom.brokers.base import Broker
+from postroom.brokers.session import Session
+
+from .cycle.cycle import Cycle
+from .cycle.holds import Holds
+from .cycle.hook_calls import Hooks
+from .cycle.missed_ticks import MissedTicks
+from .cycle.settlement import Settlement, current_moment
+from .processes.executors import Executors
+from .queue_state import QueueState
+from .recording.log import Log
+from .recoveries.choice import Recoveries
+from .schedules.schedule_publisher import SchedulePublishers
+from .session.answers import Answers
+from .session.listener import SessionListener
+from .session.served_queues import ServedQueues
+from .session.subscriptions import Subscriptions
+from .state.active_queues import ActiveQueues
+from .state.in_flight import InFlight
+from .until_empty import UntilEmpty
+
+
+class Parts(Struct, frozen=True, kw_only=True):
+    """The result of ``assemble``. The caller takes what it needs, and neither keeps this nor passes it on, so that
+    each class names its collaborators in its signature."""
+
+    session: Session
+    queues: Mapping[str, QueueState]
+    active: ActiveQueues[QueueState]
+    in_flight: InFlight
+    cycle: Cycle
+    settlement: Settlement
+    holds: Holds
+    subscriptions: Subscriptions
+    served_queues: ServedQueues
+    schedules: SchedulePublishers
+    until_empty: UntilEmpty
+    disconnect: Callable[[], Coroutine[Any, Any, None]]
+
+
+def assemble(
+    broker: Broker,
+    loop: asyncio.AbstractEventLoop,
+    name: str,
+    log: Log,
+    hooks: Hooks,
+    *,
+    executors: Executors | None = None,
+    report: Callable[[Collection[str]], list[ConsumerReport]] = lambda queues: [],
+    moment: Callable[[], Moment] = current_moment,
+) -> Parts:
+    """Returns the parts of the consumer ``name``, whose session is not open yet. ``executors`` is None if handlers
+    run in this process. ``report`` answers status requests. ``hooks`` and ``moment`` are for the ``Settlement``."""
+    queues: dict[str, QueueState] = {}
+    active = ActiveQueues[QueueState]()
+    in_flight = InFlight()
+    listener = SessionListener()
+    session = broker.session(loop, listener, name)
+    settlement = Settlement(session, in_flight, queues, log, hooks, moment)
+
+    # The holds and the subscriptions call each other, so these functions look the subscriptions up later.
+    holds = Holds(
+        session,
+        settlement,
+        executors,
+        unsubscribe=lambda queue: subscriptions.stop_taking(queue),
+        subscribe=lambda queue: subscriptions.update_prefetch(queue),
+    )
+    subscriptions: Subscriptions = Subscriptions(
+        session=session, active=active, settlement=settlement, holds=holds, executors=executors
+    )
+    missed_ticks = MissedTicks(queues, settlement, executors.load if executors else lambda _: 0)
+    cycle = Cycle(queues, active, in_flight, settlement, missed_ticks, holds)
+    recoveries = Recoveries(
+        broker,
+        session,
+        settlement,
+        in_flight,
+        queues,
+        admit=cycle.admit,
+        update_prefetch=subscriptions.update_prefetch,
+        is_connected=lambda: listener.is_connected,
+    )
+    served_queues = ServedQueues(
+        broker=broker, queues=queues, active=active, cycle=cycle, subscriptions=subscriptions, recoveries=recoveries
+    )
+    answers = Answers(queues=queues, in_flight=in_flight, settlement=settlement, executors=executors, report=report)
+    listener.attach(
+        session=session,
+        queues=queues,
+        in_flight=in_flight,
+        cycle=cycle,
+        settlement=settlement,
+        holds=holds,
+        subscriptions=subscriptions,
+        recoveries=recoveries,
+        answers=answers,
+    )
+
+    schedules = SchedulePublishers(broker, missed_ticks.is_blocked)
+    until_empty = UntilEmpty(
+        broker=broker,
+        session=session,
+        queues=queues,
+        in_flight=in_flight,
+        cycle=cycle,
+        settlement=settlement,
+        holds=holds,
+        schedules=schedules,
+        is_connected=lambda: listener.is_connected,
+    )
+
+    async def disconnect() -> None:
+        await recoveries.close()  # This reports the outcomes that the consumer could not settle.
+        await session.close()
+
+    return Parts(
+        session=session,
+        queues=queues,
+        active=active,
+        in_flight=in_flight,
+        cycle=cycle,
+        settlement=settlement,
+        holds=holds,
+        subscriptions=subscriptions,
+        served_queues=served_queues,
+        schedules=schedules,
+        until_empty=until_empty,
+        disconnect=disconnect,
+    )

@@ -1,0 +1,244 @@
+"""Starts, retires and replaces the executors of one pool."""
+
+import logging
+import random
+from collections.abc import Callable, Sequence
+from itertools import count
+from typing import Any, Protocol
+
+from postroom.base.policy.retry import restart_delay
+from postroom.core.consumer.processes.executor_process import ExecutorProcess
+from postroom.core.consumer.processes.executors import Executors, Template
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.sizing.size import PoolSize
+from postroom.core.consumer.timers import Timers
+from postroom.core.executor.protocol import Declared, QueueDeclaration
+
+log = logging.getLogger("postroom")
+
+
+class Pool(Protocol):
+    """The part of ``ExecutorPool`` that ``PoolMembers`` uses."""
+
+    declarations: list[QueueDeclaration]
+    stopping: bool
+
+    @property
+    def names(self) -> list[str]: ...
+    @property
+    def processes(self) -> int: ...
+    @property
+    def size(self) -> PoolSize: ...
+    def serve_in(self, executor: ExecutorProcess) -> None: ...
+    def feed(self) -> None: ...
+
+
+class PoolMembers:
+    """Owns the *members* of a pool, which are its executors outside the quarantine. A *retiring* member no longer
+    counts towards the pool's size, but may work until its successor is ready.
+
+    ``executors`` always has the current members, for others to read. Each executor that is started here reports to
+    ``on_message`` and ``on_exit``.
+    """
+
+    def __init__(
+        self,
+        pool: Pool,
+        all_executors: Executors,
+        template: Template,
+        *,
+        on_message: Callable[[ExecutorProcess, Any], None],
+        on_exit: Callable[[ExecutorProcess, int], None],
+    ) -> None:
+        self._pool = pool
+        self._all_executors = all_executors
+        self._template = template
+        self._on_message = on_message
+        self._on_exit = on_exit
+        self._members: list[ExecutorProcess] = []
+        self.executors: Sequence[ExecutorProcess] = self._members
+        self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
+        self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # A value waits for the exit of its key.
+        self._failures = 0
+        self._start_failed = False
+        self._timers = Timers()
+
+    @property
+    def accepts_events(self) -> bool:
+        return any(executor.accepts_events for executor in self._members)
+
+    def can_run(self, queue: QueueState) -> bool:
+        """Returns whether an executor accepts events of the queue. A retiring one may have used its allowance."""
+        for executor in self._members:
+            if not executor.accepts_events:
+                continue
+            if executor not in self._retiring or executor.workload.allowance(queue.declaration) > 0:
+                return True
+        return False
+
+    @property
+    def _lacks_executors(self) -> bool:
+        return len(self._members) - len(self._retiring) < self._pool.processes
+
+    @property
+    def _is_process_pool(self) -> bool:
+        return any(queue.policy.process_pool for queue in self._pool.declarations)
+
+    # Starting
+
+    def start(self, first: ExecutorProcess | None = None) -> None:
+        """Starts the missing executors, unless the pool is stopping. Adopts ``first``, an executor that has already
+        imported the application."""
+        if self._pool.stopping:
+            return
+        if first is not None and first.status is None:
+            first.listen(self._on_message, self._on_exit, self._pool.feed)
+            self._members.append(first)
+            self._pool.serve_in(first)
+        while self._lacks_executors:
+            self._members.append(self._start_executor())
+
+    def start_for_quarantine(self, others: Sequence[ExecutorProcess]) -> ExecutorProcess:
+        """Starts an executor that does not become a member. Its index also differs from those of ``others``."""
+        return self._start_executor(is_quarantine=True, others=others)
+
+    def _start_executor(
+        self, *, is_quarantine: bool = False, others: Sequence[ExecutorProcess] = ()
+    ) -> ExecutorProcess:
+        # After a failed start the application is imported again, because its files may have been corrected.
+        imports_again = self._start_failed
+        queues = None
+        if self._template.has_main and self._is_process_pool:
+            imports_again = False
+        elif self._template.has_main:
+            # These queues must neither repeat the startup of the main process nor share its connections.
+            imports_again = self._start_failed or self._template.is_unsafe
+            queues = self._pool.names
+        template = None if imports_again else self._template
+        executor = self._all_executors.start(template, is_quarantine=is_quarantine, queues=queues)
+        taken = {member.index for member in self._members if member not in self._retiring}
+        taken.update(other.index for other in others)
+        executor.index = next(index for index in count() if index not in taken)
+        executor.listen(self._on_message, self._on_exit, self._pool.feed)
+        return executor
+
+    def put_to_work(self, executor: ExecutorProcess, declared: Declared) -> None:
+        """Has a new executor serve, unless it must replace the main process or wait for its predecessor."""
+        if self._all_executors.has_other_broker(declared):
+            log.warning("a new executor has other broker settings than this worker: restart the worker")
+            executor.workload.has_same_broker = False
+        if executor.process is not None and not self._pool.stopping:
+            if not executor.is_quarantine and self._all_executors.make_main(executor, declared, self._template):
+                log.warning("the main process had ended, so the application was imported and started again")
+                self._members.remove(executor)
+                self.start()
+                return
+            if not self._start_failed and (declared.startup.main_process or not self._template.has_main):
+                self._all_executors.make_template(executor, declared, self._template)
+        predecessor = self._find_predecessor(executor)
+        if predecessor is None:
+            self._pool.serve_in(executor)
+        else:
+            self._successors[predecessor] = executor
+            self._retiring[predecessor] = True
+            self.end_replaced()
+
+    def _find_predecessor(self, executor: ExecutorProcess) -> ExecutorProcess | None:
+        """Returns the retiring executor that must exit first, because it may hold a port or a device that belongs to
+        their index. One that runs several events at a time is not awaited, since a long one would stall the rest."""
+        is_serial = self._pool.size.threads == 1 and not any(queue.kind.is_async for queue in self._pool.declarations)
+        if executor.is_quarantine or not is_serial or not self._is_process_pool:
+            return None
+        return next((retiring for retiring in self._retiring if retiring.index == executor.index), None)
+
+    # Retiring
+
+    def recycle_if_due(self, executor: ExecutorProcess, queue: QueueState) -> None:
+        """Replaces the executor if it has reached a ``recycle_events`` or ``recycle_memory`` limit. It works within
+        its ``allowance`` until the new one is ready. A spent quarantine executor just ends when it is idle."""
+        if self._pool.stopping or executor in self._retiring:
+            self.end_replaced()
+            return
+        spent = executor.workload.is_spent(queue.declaration)
+        if executor.is_quarantine:
+            if spent and not executor.workload.events:
+                executor.end()
+        elif spent or (executor.workload.memory and executor.workload.is_over_any_memory()):
+            self._retire(executor)
+
+    def replace_now(self, executor: ExecutorProcess) -> None:
+        """Has the executor finish its running events and exit, and starts another one meanwhile."""
+        executor.end()
+        if executor not in self._retiring:
+            self._retire(executor)
+
+    def replace_if_stopping(self, executor: ExecutorProcess) -> None:
+        """Starts the successor of a member that only finishes its running events."""
+        needs_no_successor = executor.killed or executor.is_quarantine or executor in self._retiring
+        if executor.stopping and not needs_no_successor:
+            self._retire(executor)  # The pool's other events need not wait for its end.
+
+    def _retire(self, executor: ExecutorProcess) -> None:
+        self._retiring[executor] = False
+        self.start()
+
+    def note_successor_ready(self) -> None:
+        """Lets the retiring members end, because a new one has become ready."""
+        self._retiring = dict.fromkeys(self._retiring, True)
+        self.end_replaced()
+
+    def end_replaced(self) -> None:
+        """Ends each retiring executor whose successor is ready, unless it has yet to start an event of a queue with
+        ``recycle_events``."""
+        for executor, has_successor in self._retiring.items():
+            if has_successor and not executor.stopping and not executor.workload.has_unstarted_counted():
+                executor.end()
+
+    def end_surplus(self) -> None:
+        """Ends idle members while the pool has more than its size asks for."""
+        serving = [
+            executor for executor in self._members if executor.accepts_events and executor not in self._retiring
+        ]
+        idle = [executor for executor in reversed(serving) if not executor.workload.events]
+        surplus = max(0, len(serving) - self._pool.size.processes)
+        for executor in idle[:surplus]:
+            self._retiring[executor] = True  # It needs no successor.
+            executor.end()
+
+    def end_all(self) -> None:
+        """Has each member finish its running events and exit."""
+        for executor in self._members:
+            executor.end()
+
+    # Replacing those that have exited
+
+    def remove(self, executor: ExecutorProcess) -> None:
+        """Forgets a member that has exited. A successor that has waited for this begins to serve."""
+        self._members.remove(executor)
+        self._retiring.pop(executor, None)
+        successor = self._successors.pop(executor, None)
+        if successor is not None and not successor.stopping:
+            self._pool.serve_in(successor)
+
+    def start_missing_later(self) -> None:
+        """Starts the missing members after the backoff."""
+        if self._lacks_executors:
+            self._timers.at(f"start {len(self._members)}", self.choose_backoff(), self.start)
+
+    def choose_backoff(self) -> float:
+        """Returns the seconds to wait before the next start, which grow with each failure in a row."""
+        if not self._failures:
+            return 0.0
+        return restart_delay(self._failures, random.random())
+
+    def note_failed_start(self) -> None:
+        self._failures += 1
+        self._start_failed = True
+
+    def note_unused_death(self) -> None:
+        """Notes that an executor has died before it ran any event, so the next one may die too."""
+        self._failures += 1
+
+    def note_successful_start(self) -> None:
+        self._failures = 0
+        self._start_failed = False

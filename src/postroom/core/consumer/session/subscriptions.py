@@ -1,0 +1,158 @@
+"""Subscribes to queues, and keeps the prefetch of each at about one second of work."""
+
+import logging
+import time
+from collections.abc import Callable
+
+from postroom.brokers.session import Session
+from postroom.core.consumer.cycle.holds import Holds
+from postroom.core.consumer.cycle.settlement import Settlement
+from postroom.core.consumer.processes.executors import Executors
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.state.active_queues import ActiveQueues
+from postroom.errors import BrokerError
+
+log = logging.getLogger("postroom")
+
+
+class Subscriptions:
+    """The only writer of each ``queue.subscription``. ``executors`` is None if handlers run in this process."""
+
+    def __init__(
+        self,
+        *,
+        session: Session,
+        active: ActiveQueues[QueueState],
+        settlement: Settlement,
+        holds: Holds,
+        executors: Executors | None,
+    ) -> None:
+        self._session = session
+        self._active = active
+        self._settlement = settlement
+        self._holds = holds
+        self._executors = executors
+        self.yielded: dict[QueueState, None] = {}  # left to other consumers, until this one has a thread for them
+
+    def subscribe(self, queue: QueueState, executors: int) -> None:
+        """Subscribes to the queue, which so many ``executors`` can serve."""
+        queue.subscription.executors = executors
+        self._active.add(queue)
+        self.yielded.pop(queue, None)
+        self.update_prefetch(queue)
+
+    def unsubscribe(self, queue: QueueState) -> None:
+        """Unsubscribes from the queue, and returns its waiting events to the broker."""
+        if queue.subscription.executors:
+            queue.subscription.unserved_since = time.monotonic()
+        queue.subscription.executors = 0
+        self.yielded.pop(queue, None)
+        self.stop_taking(queue)
+
+    def stop_taking(self, queue: QueueState) -> None:
+        """Like ``unsubscribe``, but the queue keeps its executors, so ``update_prefetch`` can subscribe again."""
+        self._active.add(queue)
+        # The session reports neither a pause nor its end until the next subscription.
+        queue.subscription.paused = False
+        self._holds.forget(queue)
+        if queue.is_subscribed:
+            queue.subscription.is_open = False
+            queue.subscription.prefetch = 0
+            self._session.unsubscribe(queue.name)
+        self._settlement.give_back(queue.withdraw())
+
+    def update_prefetch(self, queue: QueueState) -> None:
+        """Updates the queue's prefetch at the broker, and then offers surplus events to other consumers. Does nothing
+        if the queue has no executors, or if the change is too small to be worth a request."""
+        if not queue.subscription.executors or queue in self.yielded or self._holds.keeps_queue(queue):
+            return
+        target = queue.target_prefetch()
+        current = queue.subscription.prefetch
+        gate = queue.gate
+        demand = gate.wanted_demand()
+        # With a lower prefetch than this, a slot would stay idle.
+        needed = queue.capacity.slots + queue.capacity.with_old_code
+        needed += len(queue.recovery.undecided) + queue.held_suspects
+        exact = gate.needs_exact_prefetch or current < min(target, needed)
+        is_worth_it = (
+            not queue.is_subscribed
+            or target >= 2 * current
+            or target <= current // 2
+            or (exact and target != current)
+        )
+        if not is_worth_it and (demand is None or not gate.must_announce(demand)):
+            return
+        queue.subscription.is_open = True
+        queue.subscription.prefetch = target
+        gate.demand = demand
+        self._session.subscribe(queue.name, target, demand, beyond=queue.urgent_beyond)
+        # Each redelivery counts against an event, so none is returned while there are suspects.
+        if queue.waiting and gate.may_have_surplus(target, current) and not queue.suspects.are_recent:
+            self.share(queue)
+
+    # Leaving events to other consumers
+
+    def share(self, queue: QueueState, recall: Callable[[], None] | None = None) -> None:
+        """Starts a task that returns the events beyond the prefetch to the broker and calls ``recall``, if the queue
+        has other consumers. A sole consumer keeps its events, because returned events would be delivered after newer
+        ones, unless they regain their position, behind other tenants that may be waiting."""
+        if recall is not None or len(queue.waiting) > self._room(queue):
+            self._settlement.tasks.start(self._share(queue, recall))
+
+    async def _share(self, queue: QueueState, recall: Callable[[], None] | None) -> None:
+        try:
+            shared = queue.gate.returns_in_place or await self._session.shared(queue.name)
+        except BrokerError:  # the session repairs and logs its connection itself
+            return
+        if shared:
+            self._settlement.give_back(queue.excess(self._room(queue)))
+            if recall is not None:
+                recall()
+
+    def yield_if_shared(self, queue: QueueState, is_full: Callable[[], bool]) -> None:
+        """Starts a task that stops taking the queue's events and returns the waiting ones, if another consumer takes
+        them and this one ``is_full`` by then. If no other consumer does, it takes them again, so one always stays."""
+        self._settlement.tasks.start(self._yield_if_shared(queue, is_full))
+
+    async def _yield_if_shared(self, queue: QueueState, is_full: Callable[[], bool]) -> None:
+        try:
+            shared = await self._session.shared(queue.name)
+        except BrokerError:  # the session repairs and logs its connection itself
+            return
+        if not shared:
+            self.take_again(queue)
+        elif queue.subscription.executors and is_full():
+            self.yielded[queue] = None
+            self.stop_taking(queue)
+
+    def take_again(self, queue: QueueState) -> None:
+        """Subscribes again to a queue that was left to other consumers."""
+        if queue in self.yielded:
+            del self.yielded[queue]
+            self.update_prefetch(queue)
+
+    def _room(self, queue: QueueState) -> int:
+        """Returns how many events may wait in this process: the prefetch minus the events in executors."""
+        return max(0, queue.subscription.prefetch - (self._executors.load(queue.name) if self._executors else 0))
+
+    # Queues that a reload removes or brings back
+
+    def drop(self, queue: QueueState) -> None:
+        """Unsubscribes from a queue that this consumer no longer serves."""
+        if not queue.subscription.is_dropped:
+            text = "this worker no longer serves %s; to see whether jobs wait there: postroom queues %s"
+            log.info(text, queue.name, queue.name)
+        queue.subscription.is_dropped = True
+        self.unsubscribe(queue)
+
+    def keep(self, queue: QueueState) -> None:
+        """Notes that this consumer serves the queue, even if it has been dropped before."""
+        queue.subscription.is_dropped = False
+
+    # Pauses and holds that the broker reports
+
+    def note_paused(self, queue: QueueState) -> None:
+        queue.subscription.paused = True
+
+    def note_resumed(self, queue: QueueState) -> None:
+        queue.subscription.paused = False

@@ -1,0 +1,165 @@
+"""Shuts a consumer down, and gives its running events time to finish."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final
+
+from postroom.brokers.base import Broker
+
+from .choice import in_short
+from .cycle.settlement import Settlement
+from .pool.placement import Placement
+from .processes.executor_process import ExecutorProcess
+from .processes.executors import Executors
+from .queue_state import QueueState
+from .recording.log import Log, name
+from .recording.metrics import MetricsWriter
+from .reporting import cut_offs
+from .schedules.schedule_publisher import SchedulePublishers
+from .session.subscriptions import Subscriptions
+from .stop import Stop
+
+log = logging.getLogger("postroom")
+
+CLEANUP_TIMEOUT: Final = 2.0  # seconds after the grace period in which interrupted handlers can clean up
+
+
+class GracePeriod:
+    """The ``seconds`` that running events get at a shutdown. If it ``is_extensible``, it lasts as long as an event of
+    a queue that ``delays_shutdown`` runs."""
+
+    def __init__(self, executors: Executors, stop: Stop, seconds: float, *, is_extensible: bool) -> None:
+        self._executors = executors
+        self._stop = stop
+        self._seconds = seconds
+        self._is_extensible = is_extensible
+        self._deadline = 0.0
+
+    def describe(self) -> str:
+        if any(map(self._is_awaited, self._executors.all)):
+            return "as long as it takes"
+        return f"up to {self._seconds:g} s"
+
+    async def wait(self) -> None:
+        """Begins the period, and waits until it is over or all executors have exited."""
+        self._deadline = time.monotonic() + self._seconds
+        while self._executors.all and time.monotonic() < self._deadline and not self._stop.at_once.is_set():
+            if all(executor.workload.is_debugged for executor in self._executors.all):
+                break  # Nobody would answer its prompt.
+            await asyncio.sleep(0.01)
+            if any(map(self._is_awaited, self._executors.all)):
+                self._deadline = time.monotonic() + self._seconds
+
+    @property
+    def seconds_left(self) -> float:
+        if self._stop.at_once.is_set():
+            return 0.0
+        return self._deadline - time.monotonic()
+
+    def _is_awaited(self, executor: ExecutorProcess) -> bool:
+        """Returns whether the shutdown waits for this executor without a deadline."""
+        queues = (executor.workload.queues[slot[0].delivery.queue] for slot in executor.workload.running())
+        return self._is_extensible and any(queue.policy.delays_shutdown for queue in queues)
+
+
+class Shutdown:
+    """Stops the parts of a consumer that has executors."""
+
+    def __init__(
+        self,
+        *,
+        broker: Broker,
+        queues: Mapping[str, QueueState],
+        subscriptions: Subscriptions,
+        settlement: Settlement,
+        schedules: SchedulePublishers,
+        pools: Placement,
+        executors: Executors,
+        grace_period: GracePeriod,
+        metrics: MetricsWriter,
+        log: Log,
+        disconnect: Callable[[], Coroutine[Any, Any, None]],
+    ) -> None:
+        self._broker = broker
+        self._queues = queues
+        self._subscriptions = subscriptions
+        self._settlement = settlement
+        self._schedules = schedules
+        self._pools = pools
+        self._executors = executors
+        self._grace_period = grace_period
+        self._metrics = metrics
+        self._log = log
+        self._disconnect = disconnect
+
+    async def run(self, release: str) -> None:
+        """Shuts the consumer down: returns unstarted events to the broker, interrupts those that outlast the grace
+        period, and kills what is left. Then finishes settling, writes metrics and history, and disconnects.
+        ``release`` is recorded with the events that are cut off."""
+        self._log_start()
+        self._pools.stop()
+        self._executors.is_shutting_down = True
+        unscheduled = asyncio.ensure_future(self._schedules.stop())
+        for queue in self._queues.values():
+            self._subscriptions.unsubscribe(queue)
+        for executor in self._executors.all:
+            if executor.ready:
+                executor.end(shutdown=True)
+            else:
+                executor.kill()
+        await self._grace_period.wait()
+        unfinished = self._name_running_events()
+        cut_off = cut_offs.still_running(self._executors)
+        recording = asyncio.ensure_future(cut_offs.record(self._broker, cut_off, release))
+        await self._interrupt()
+        for executor in self._executors.all:
+            executor.kill()
+        while self._executors.all:
+            await asyncio.sleep(0.005)
+        for queue in self._queues.values():  # the events of executors that were killed
+            self._settlement.give_back(queue.withdraw())
+        await unscheduled
+        # Retries that are still being stored get the rest of the grace period. RabbitMQ may need to create queues.
+        await self._settlement.finish_before_exit(max(3.0, self._grace_period.seconds_left))
+        await asyncio.gather(self._metrics.finish(), self._log.finish())
+        await recording
+        await self._disconnect()
+        if unfinished:
+            log.warning("stopped; not finished, and back in the queue: %s", in_short(unfinished))
+        else:
+            log.info("stopped")
+
+    def _log_start(self) -> None:
+        job_count = len(self._name_running_events())
+        summary = "nothing is running"
+        if job_count:
+            jobs_have = "job has" if job_count == 1 else "jobs have"
+            summary = f"{job_count} running {jobs_have} {self._grace_period.describe()} to finish"
+        log.info("stopping: %s", summary)
+
+    async def _interrupt(self) -> None:
+        """Interrupts the running events, and waits up to ``CLEANUP_TIMEOUT`` for their executors to exit."""
+        busy = [executor for executor in self._executors.all if executor.ready and executor.workload.events]
+        for executor in busy:
+            for event, seconds in executor.workload.cut_off().items():
+                event.cut_off_after = seconds
+        deadline = time.monotonic() + CLEANUP_TIMEOUT
+        while (busy := [executor for executor in busy if executor.status is None]) and time.monotonic() < deadline:
+            for executor in busy:
+                executor.interrupt_for_shutdown()  # it is raised only once, but a flow may have begun another step
+            await asyncio.sleep(0.05)
+        if blocked := self._name_running_events():
+            text = "killed before their cleanup has ended, perhaps because they are blocked in a call: %s"
+            log.warning(text, in_short(blocked))
+
+    def _name_running_events(self) -> list[str]:
+        """Returns the queue and id of each running event, for the log. An overdue one has failed already."""
+        return [
+            name(event.delivery)
+            for executor in self._executors.all
+            for events in executor.workload.running()
+            if executor.workload.overdue.isdisjoint(events)
+            for event in events
+        ]
