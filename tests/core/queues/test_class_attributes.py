@@ -117,3 +117,38 @@ def test_a_disabled_worker_declares_only_its_queue(postroom: Room) -> None:
     assert "off" not in registry.assignments()
     with pytest.raises(DeclarationError, match="instead of is_test_queue, pass enabled="):
         assign_queue("noop", is_test_queue=True)(Single)
+
+
+def start_handler(room: Room, base: type, attributes: dict[str, Any], **given: Any) -> None:
+    options_of(base, attributes, **given)
+    queue_json_publish("links", 1)
+    room.drain()
+
+
+@pytest.mark.parametrize("base", [Single, Batch])
+@pytest.mark.parametrize(
+    "hook", ["setup", "timer_expired", "do_consume", "consume_wrapper", "_handle_consume_exception"]
+)
+def test_a_hook_of_zulip_is_not_skipped_in_silence(base, hook, postroom, caplog) -> None:
+    start_handler(postroom, base, {hook: lambda self: 1 / 0})
+    assert f"queue 'links': Postroom never calls Links.{hook}; " in caplog.text
+
+
+@pytest.mark.parametrize("attribute", ["batch_size", "sleep_delay", "MAX_CONSUME_SECONDS", "PREFETCH"])
+def test_an_option_on_the_instance_is_not_ignored_in_silence(attribute, postroom, caplog) -> None:
+    start_handler(postroom, Batch, {"__init__": lambda self: setattr(self, attribute, 7)})
+    assert f"Postroom ignores self.{attribute} = 7" in caplog.text
+
+
+def test_a_constructor_does_not_miss_worker_num_in_silence(postroom, caplog, monkeypatch) -> None:
+    monkeypatch.setenv("POSTROOM_WORKER_NUM", "2")
+    numbers = []
+    start_handler(postroom, Single, {"__init__": lambda self, worker_num=None: numbers.append(worker_num)})
+    assert numbers == [None]
+    assert "does not pass worker_num to Links.__init__" in caplog.text
+
+
+def test_a_class_that_loses_nothing_gets_no_warning(postroom, caplog) -> None:
+    methods = {"start": lambda self: self.setup(), "setup": lambda self: setattr(self, "batch_size", 7)}
+    start_handler(postroom, Batch, methods, batch_size=7)
+    assert not caplog.text

@@ -24,7 +24,7 @@ from postroom.base.wire.event import event_of
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import encoded
 from postroom.core.queues.assign import Assignment
-from postroom.core.queues.class_attributes import name_instance
+from postroom.core.queues.class_attributes import name_instance, warn_about_ignored
 from postroom.core.queues.options import HandlerKind
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.ending import Cause, Ending, Interest
@@ -82,6 +82,7 @@ class QueueRunner:
             name_instance(self._instance, name)
             consume = self._instance.consume_batch if self.kind.is_batch else self._instance.consume
             self._set_up(self._instance.start)
+            warn_about_ignored(self._instance, name, self.options)
         if to_sync is not None and self.kind.is_async:
             consume = to_sync(consume)
             self.kind = HandlerKind.BATCH if self.kind.is_batch else HandlerKind.FUNCTION

@@ -1,4 +1,5 @@
-"""The attributes by which Zulip's worker classes set their options, and those that such classes expect to have."""
+"""The attributes by which Zulip's worker classes set their options, those that such classes expect to have, and
+the warnings for those that have no effect."""
 
 import inspect
 import os
@@ -7,10 +8,25 @@ from types import CodeType
 from typing import Any, Final
 from weakref import WeakSet
 
+from postroom.base.system.annotations import signature
+
 from .handler_classes import BatchWorker, Worker
+from .options import Options
 
 WORKER_NUM: Final = "POSTROOM_WORKER_NUM"
 """The variable that passes ``process_queue --worker_num`` to the executors."""
+
+_USE_ZULIP: Final = "import the base class and assign_queue from postroom.zulip"
+_USE_MIDDLEWARE: Final = "move its code to an @around_consume function"
+_HOOKS: Final = {
+    "setup": f"call it in start, or {_USE_ZULIP}",
+    "timer_expired": f"catch TimeLimitReached, or {_USE_ZULIP}",
+    "do_consume": _USE_MIDDLEWARE,
+    "consume_wrapper": _USE_MIDDLEWARE,
+    "consume_single_event": _USE_MIDDLEWARE,
+    "_handle_consume_exception": "move its code to an @around_consume or @on_buried function",
+}
+"""The methods that Zulip calls and the core does not, with the remedy for each."""
 
 _named: Final[WeakSet[type]] = WeakSet()  # the classes whose ``queue_name`` is Postroom's
 
@@ -59,12 +75,14 @@ def options_of(target: Any, given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _names_used(target: type) -> Iterator[str]:
-    """Yields the attributes and global names that the methods of the class and of its bases mention."""
+    """Yields the attributes and global names that the methods of the class and of its bases mention. A method's own
+    name does not count, because an override mentions it to call ``super``."""
     for base in target.__mro__:
-        for member in vars(base).values():
+        for member_name, member in vars(base).items():
             function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
             if inspect.isfunction(function):
-                yield from _names_in(getattr(inspect.unwrap(function), "__code__", function.__code__))
+                code = getattr(inspect.unwrap(function), "__code__", function.__code__)
+                yield from (name for name in _names_in(code) if name != member_name)
 
 
 def _names_in(code: CodeType) -> Iterator[str]:
@@ -100,3 +118,59 @@ def name_instance(instance: object, queue: str) -> None:
 
 def _has_our_name(target: type) -> bool:
     return next((base in _named for base in target.__mro__ if "queue_name" in vars(base)), False)
+
+
+def warn_about_ignored(handler: object, queue: str, options: Options) -> None:
+    """Logs a warning for each part of a started handler that Zulip would use, and that has no effect here. A handler
+    that only adapts the application's object has that in ``__wrapped__``."""
+    import logging  # Every command imports this module, and must start fast.
+
+    instance = vars(handler).get("__wrapped__", handler)
+    for warning in (
+        *_find_uncalled_hooks(handler, instance),
+        *_find_late_options(handler, instance, options),
+        *_find_unserved_shard(handler, instance, queue),
+    ):
+        logging.getLogger("postroom").warning("queue %r: %s", queue, warning)
+
+
+def _find_uncalled_hooks(handler: object, instance: object) -> Iterator[str]:
+    hooks = [hook for hook in _HOOKS if callable(getattr(type(instance), hook, None))]
+    if not hooks:
+        return
+    called = {*_names_used(type(handler)), *_names_used(type(instance))}
+    for hook in hooks:
+        if hook not in called:
+            yield f"Postroom never calls {type(instance).__qualname__}.{hook}; {_HOOKS[hook]}"
+
+
+def _find_late_options(handler: object, instance: object, options: Options) -> Iterator[str]:
+    in_effect = {"MAX_CONSUME_SECONDS": options.timeout, "PREFETCH": options.prefetch}
+    if isinstance(handler, BatchWorker):
+        in_effect.update(batch_size=options.batch_size, sleep_delay=options.batch_seconds)
+    for attribute, effective_value in in_effect.items():
+        value = vars(instance).get(attribute, effective_value)
+        if isinstance(value, int | float | None) and value != effective_value:
+            yield (
+                f"Postroom ignores self.{attribute} = {value}, because it reads the options before it creates an "
+                f"instance; set {attribute} on the class {type(instance).__qualname__}"
+            )
+
+
+def _find_unserved_shard(handler: object, instance: object, queue: str) -> Iterator[str]:
+    class_name = type(instance).__qualname__
+    if WORKER_NUM in os.environ and "worker_num" in _parameters_of_constructor(handler):
+        yield f"Postroom does not pass worker_num to {class_name}.__init__; read self.worker_num, or {_USE_ZULIP}"
+    shard = vars(instance).get("queue_name")
+    if isinstance(shard, str) and shard != queue:
+        yield (
+            f"{class_name} sets self.queue_name to {shard!r}, but still consumes {queue!r}; to serve a shard, add "
+            f'@assign_queue("{shard}") to the class, and run process_queue --queue_name={shard} without --worker_num'
+        )
+
+
+def _parameters_of_constructor(handler: object) -> list[str]:
+    constructor = type(handler).__init__
+    if not inspect.isfunction(constructor):
+        return []
+    return list(signature(constructor).parameters)
