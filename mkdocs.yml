@@ -145,6 +145,7 @@ nav:
       - "API: status": reference/api/status.md
       - "API: flows": reference/api/flows.md
       - "API: queues": reference/api/queues.md
+      - "API: Zulip's names": reference/api/zulip.md
       - "API: live events": reference/api/live.md
       - "API: setup and testing": reference/api/setup.md
       - Commands: reference/commands.md

@@ -11,7 +11,18 @@ from pathlib import Path
 from tests.public_interface import FOR_PROGRAMS, FOR_USERS, listed
 
 ROOT = Path(__file__).resolve().parents[1]
-PARTS = ("django.dashboard", "alembic", "celery", "django", "extensions", "flask", "live", "mount", "sqlalchemy")
+PARTS = (
+    "django.dashboard",
+    "alembic",
+    "celery",
+    "django",
+    "extensions",
+    "flask",
+    "live",
+    "mount",
+    "sqlalchemy",
+    "zulip",
+)
 """The features and integrations. A module belongs to the first one that contains it."""
 APPS = "processors"
 MAY_EXTEND = ("processors.erasing", "processors.tasks")

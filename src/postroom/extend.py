@@ -58,6 +58,7 @@ __all__ = [
     "AssignQueue",
     "Assignment",
     "Attempt",
+    "BatchWorker",
     "Bridge",
     "Broker",
     "Browsed",
@@ -99,6 +100,7 @@ __all__ = [
     "Transactions",
     "Uncommitted",
     "Waker",
+    "Worker",
     "acancel_event",
     "accepts_ticks",
     "aqueue_json_publish",
@@ -194,6 +196,7 @@ if TYPE_CHECKING:
     from postroom.core.queues.dead_letter import on_buried
     from postroom.core.queues.declaring import declares, declaring_function, refuse_declaration
     from postroom.core.queues.discovery import job_modules
+    from postroom.core.queues.handler_classes import BatchWorker, Worker
     from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
     from postroom.core.queues.project import is_own_package
     from postroom.core.queues.queue import LimitOptions, Queue, QueueLike, QueueOptions, Route
@@ -263,6 +266,7 @@ else:
             ".core.queues.dead_letter": ("on_buried",),
             ".core.queues.declaring": ("declares", "declaring_function", "refuse_declaration"),
             ".core.queues.discovery": ("job_modules",),
+            ".core.queues.handler_classes": ("BatchWorker", "Worker"),
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),
             ".base.text.advice": ("DeclaredBy",),

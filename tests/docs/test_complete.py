@@ -71,7 +71,7 @@ def undocumented(function: Any, owner: object) -> set[str]:
     return set(inspect.signature(function).parameters) - documented(function, owner) - {"self", *with_own_test}
 
 
-@pytest.mark.parametrize("module", ["", ".alembic", ".flask", ".live", ".mount", ".sqlalchemy", ".testing"])
+@pytest.mark.parametrize("module", ["", ".alembic", ".flask", ".live", ".mount", ".sqlalchemy", ".testing", ".zulip"])
 def test_every_public_name_has_a_directive(module: str) -> None:
     shown = [resolve_name(path) for path in DIRECTIVES]
     public = resolve_name(f"postroom{module}")

@@ -88,6 +88,8 @@ NAMES: Final = _by_guess(
         "@job, which needs no application object, and configure(broker=…)": "Postroom Celery Huey App Broker",
         "from postroom.errors import JobFailed": "JobFailed",
         "from postroom.errors import ResultTimeout": "ResultTimeout",
+        "from postroom.zulip import …": "QueueProcessingWorker LoopQueueProcessingWorker InterruptConsumeError "
+        "WorkerTimeoutError retry_event queue_event_on_commit queue_json_publish_rollback_unsafe",
     }
 )
 """The names in the package ``postroom``."""

@@ -22,6 +22,7 @@ _DECLARE: Final = (
     "postroom.extensions.calls.",
     "postroom.extensions.jobs.",
     "postroom.extensions.schedules",
+    "postroom.zulip",
 )
 
 

@@ -1,0 +1,212 @@
+"""Processors that are written for Zulip, and import from ``postroom.zulip``."""
+
+import pytest
+
+from postroom import Queue
+from postroom.errors import DeclarationError
+from postroom.zulip import (
+    InterruptConsumeError,
+    LoopQueueProcessingWorker,
+    QueueProcessingWorker,
+    assign_queue,
+    queue_json_publish,
+    retry_event,
+)
+from testbed.waiting import PATIENCE
+from tests.project import Project, eventually
+
+pytestmark = pytest.mark.usefixtures("own_registry")
+
+
+class Idle(QueueProcessingWorker):
+    def consume(self, event): ...
+
+
+def test_a_processor_gets_worker_num_and_is_set_up_before_it_starts(postroom, monkeypatch, caplog):
+    monkeypatch.setenv("POSTROOM_WORKER_NUM", "2")
+    calls = []
+
+    @assign_queue("links", True, is_test_queue=True)
+    class Links(QueueProcessingWorker):
+        def __init__(self, threaded, disable_timeout, worker_num):
+            super().__init__(threaded, disable_timeout, worker_num)
+            calls.append(worker_num)
+
+        def setup(self):
+            super().setup()
+            calls.append("setup")
+
+        def start(self):
+            calls.append("start")
+            super().start()
+
+        def consume(self, event):
+            calls.append((self.queue_name, self.MAX_CONSUME_SECONDS, event))
+
+    queue_json_publish(queue_name="links", event={"id": 1})
+    postroom.drain()
+    assert calls == [2, "setup", "start", ("links", 30, {"id": 1})]
+    assert not caplog.text
+
+
+def test_retry_event_gives_up_after_three_retries(postroom):
+    tries, abandoned = [], []
+
+    @assign_queue("mail")
+    class Mail(QueueProcessingWorker):
+        def consume(self, event):
+            tries.append(event.get("failed_tries"))
+            retry_event(self.queue_name, event, abandoned.append)
+
+    queue_json_publish("mail", {})
+    postroom.drain()
+    assert (tries, abandoned) == ([None, 1, 2, 3], [{"failed_tries": 4}])
+
+
+@pytest.mark.parametrize(("error", "expected"), [(InterruptConsumeError, [2, 1]), (ValueError, [2, 1, 1, 1])])
+def test_a_failed_batch_runs_again_but_an_interrupted_one_does_not(postroom, error, expected):
+    sizes = []
+    Queue("activity", max_attempts=1)
+
+    @assign_queue("activity")
+    class Activity(LoopQueueProcessingWorker):
+        batch_size = 2
+
+        def consume_batch(self, events):
+            sizes.append(len(events))
+            raise error
+
+    for _ in range(3):
+        queue_json_publish("activity", {})
+    postroom.drain(raises=False)
+    assert sizes == expected
+
+
+def test_each_queue_of_a_class_has_an_instance_with_its_name(postroom):
+    names = []
+
+    @assign_queue("push_shard1")
+    @assign_queue("push_shard2")
+    @assign_queue("push_shard3", enabled=False)
+    class Push(Idle):
+        def __init__(self):
+            super().__init__()
+            names.append(self.queue_name)
+
+    for number in (1, 2, 3):
+        queue_json_publish(f"push_shard{number}", {})
+    postroom.drain()
+    assert sorted(names) == ["push_shard1", "push_shard2"]
+
+
+def test_what_has_no_effect_gets_a_warning(postroom, monkeypatch, caplog):
+    monkeypatch.setenv("POSTROOM_WORKER_NUM", "2")
+
+    @assign_queue("push")
+    class Push(Idle):
+        def __init__(self, worker_num=None):
+            self.queue_name += f"_shard{worker_num}"
+            self.PREFETCH = 5
+
+        def do_consume(self, consume, events):
+            super().do_consume(consume, events)
+
+    queue_json_publish("push", {})
+    postroom.drain()
+    hook, option, shard = caplog.messages
+    assert "Push.do_consume" in hook
+    assert "self.PREFETCH = 5" in option
+    assert '@assign_queue("push_shard2")' in shard
+
+
+@pytest.mark.parametrize("target", [QueueProcessingWorker, LoopQueueProcessingWorker, dict, print])
+def test_only_a_complete_processor_is_accepted(target):
+    with pytest.raises(DeclarationError, match="must be a QueueProcessingWorker with consume"):
+        assign_queue("links")(target)
+
+
+def test_a_second_processor_is_reported_at_the_applications_line():
+    assign_queue("links")(Idle)
+    with pytest.raises(DeclarationError, match=r"test_zulip\.Idle at \S+test_zulip\.py:\d+ cannot be a second"):
+        assign_queue("links")(Idle)
+
+
+SLOW_PROCESSORS = """
+import time
+from postroom import Queue
+from postroom.zulip import *
+
+def note(*words):
+    with open("notes", "a") as file:
+        file.write(" ".join(map(str, words)) + "\\n")
+
+def work_forever():
+    while True:
+        time.sleep(0.01)
+
+Queue("failing", max_attempts=2, backoff=0.01)
+Queue("batch", max_attempts=1)
+
+@assign_queue("failing")
+class Failing(QueueProcessingWorker):
+    MAX_CONSUME_SECONDS = 0.2
+
+    def consume(self, event):
+        try:
+            work_forever()
+        except WorkerTimeoutError as error:
+            note(error)
+            raise
+
+@assign_queue("dropping")
+class Dropping(Failing):
+    def timer_expired(self, limit, events, signal, frame):
+        note("dropping", limit, events, self.worker_num)
+        raise InterruptConsumeError
+
+@assign_queue("batch")
+class Batch(LoopQueueProcessingWorker):
+    MAX_CONSUME_SECONDS = 0.2
+    batch_size = 5000
+    sleep_delay = 0
+
+    def consume_batch(self, events):
+        work_forever()
+
+    def timer_expired(self, limit, events, signal, frame):
+        note("batch", events)
+
+    def stop(self):
+        open("stopped", "w").close()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("selection", ["--all", "--queue_name={}"])
+@pytest.mark.parametrize(
+    ("queue", "notes", "dead"),
+    [
+        ("failing", ["the processor of failing is over its limit of 0.2 s"] * 2, 1),
+        ("dropping", ["dropping 0.2 [{}] 2"], 0),
+        ("batch", ["batch [{}]"], 1),
+    ],
+)
+def test_the_processor_decides_what_its_time_limit_does(tmp_path, selection, queue, notes, dead):
+    project = Project(tmp_path, f"sqlite:///{tmp_path}/queues.db")
+    (tmp_path / "shop/workers.py").write_text(SLOW_PROCESSORS)
+    project.ok("publish", queue, "{}")
+
+    def has_ended():
+        figures = project.look(queue)
+        return not (figures.ready or figures.in_hand or figures.delayed)
+
+    worker = project.start("process_queue", selection.format(queue), "--worker_num=2")
+    try:
+        eventually(has_ended, worker)
+    finally:
+        worker.terminate()
+        worker.communicate(timeout=PATIENCE)
+    assert (tmp_path / "notes").read_text().splitlines() == notes
+    assert project.look(queue).dead == dead
+    if queue == "batch":
+        assert (tmp_path / "stopped").exists()
