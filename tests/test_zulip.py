@@ -3,7 +3,7 @@
 import pytest
 
 from postroom import Queue
-from postroom.errors import DeclarationError
+from postroom.errors import DeclarationError, UnknownQueue
 from postroom.zulip import (
     InterruptConsumeError,
     LoopQueueProcessingWorker,
@@ -129,6 +129,14 @@ def test_a_second_processor_is_reported_at_the_applications_line():
     assign_queue("links")(Idle)
     with pytest.raises(DeclarationError, match=r"test_zulip\.Idle at \S+test_zulip\.py:\d+ cannot be a second"):
         assign_queue("links")(Idle)
+
+
+def test_publishing_to_a_queue_that_has_not_moved_names_the_cure(postroom):
+    with pytest.raises(UnknownQueue, match=r'declare it with Queue\("notify_tornado"\)'):
+        queue_json_publish("notify_tornado", {})
+    Queue("notify_tornado")
+    queue_json_publish("notify_tornado", {})
+    assert postroom.published("notify_tornado") == [{}]
 
 
 SLOW_PROCESSORS = """

@@ -18,6 +18,7 @@ from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
 from postroom.errors import PostroomError
 from postroom.operate.events.cancel import purge_dead_letters, purge_queue
+from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import application_for, broker_for, broker_with_queue
 from .errors import UsageError
@@ -46,7 +47,9 @@ def run(args: Any) -> int:
         broker = broker_for(args)
         queues = _existing(broker)
     else:
-        broker = broker_with_queue(args)
+        broker = broker_for(args)
+        if args.dead or not broker.has_foreign_queue(args.name):
+            require_queue(broker, args.name)
         queues = {args.name: broker.figures(args.name)}
     noun = "dead letter" if args.dead else "job"
     there = sum(each.dead if args.dead else each.ready + (each.delayed or 0) for each in queues.values())

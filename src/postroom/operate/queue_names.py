@@ -72,6 +72,8 @@ def require_queue(broker: Broker, queue: str) -> None:
     groups = declared_groups()
     if queue in groups:
         raise UnknownQueue(f"{queue!r} is a group: name one of its queues, which postroom queues {queue} lists")
+    if broker.has_foreign_queue(queue):
+        raise UnknownQueue(f'another program has created the queue {queue!r}; to use it, declare Queue("{queue}")')
     with_job = [name for name, assignment in registry.assignments().items() if queue in assignment.jobs]
     hint = job_is_on(queue, with_job) or did_you_mean(queue, [*names, *groups])
     raise UnknownQueue(f"there is no queue {queue!r}{hint}")

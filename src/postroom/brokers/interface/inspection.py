@@ -85,6 +85,11 @@ class Inspection(DeadLetters):
         """Returns whether the queue exists, also without ``lists_queues``. Raises BrokerError."""
         return queue in self.queues()
 
+    def has_foreign_queue(self, queue: str) -> bool:
+        """Returns whether another program has created this queue, and Postroom has not used it yet. Raises
+        BrokerError."""
+        return False
+
     @abstractmethod
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
         """Returns the metrics of several queues over one connection, with an error for each queue that has none. They

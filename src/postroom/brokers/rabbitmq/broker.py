@@ -150,6 +150,9 @@ class RabbitMQBroker(Broker):
     def has_queue(self, queue: str) -> bool:
         return self._request(deletion.has_queue, queue)
 
+    def has_foreign_queue(self, queue: str) -> bool:
+        return self._request(deletion.has_foreign_queue, queue)
+
     def queues(self) -> list[str]:
         return self._ask_management(lambda management: management.queues()) or []
 

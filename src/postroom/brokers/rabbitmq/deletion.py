@@ -12,9 +12,23 @@ from .declaring import flush
 
 async def has_queue(connection: Connection, queue: str) -> bool:
     """Recognises a queue by its dead-letter queue, which shards, delay queues and other programs' queues lack."""
-    if queue.isprintable() and len(queue.encode()) <= topology.MAX_NAME_SIZE:
-        with suppress(NotPermitted):
-            return await connection.counts(topology.dead(queue)) is not None
+    return _is_valid(queue) and await _exists(connection, topology.dead(queue))
+
+
+async def has_foreign_queue(connection: Connection, queue: str) -> bool:
+    """Implements ``Broker.has_foreign_queue``."""
+    if not _is_valid(queue) or topology.is_internal(queue):
+        return False
+    return await _exists(connection, queue) and not await has_queue(connection, queue)
+
+
+def _is_valid(queue: str) -> bool:
+    return queue.isprintable() and 0 < len(queue.encode()) <= topology.MAX_NAME_SIZE
+
+
+async def _exists(connection: Connection, name: str) -> bool:
+    with suppress(NotPermitted):
+        return await connection.counts(name) is not None
     return False
 
 

@@ -21,6 +21,7 @@ from postroom.errors import BrokerError
 
 from . import adopted, delays
 from .amqp.connection import ChannelClosed, Connection, NotFound, NotPermitted
+from .amqp.names import SEPARATOR
 from .declaring import QUORUM, Declaration, DeclarationConflict, declare_all, exchange, probably_exists
 from .declaring import queue as declared
 
@@ -81,6 +82,12 @@ def queue_of(name: str) -> str:
     name = name.removeprefix(URGENT)
     queue, _, number = name.rpartition(f".{SHARDS}.")
     return queue if queue and number.isdecimal() else name
+
+
+def is_internal(name: str) -> bool:
+    """Returns whether Postroom uses such a name for a part of a queue, for itself, or in another namespace."""
+    is_part = queue_of(name) != name or name.endswith((DEAD_SUFFIX, members("")))
+    return is_part or is_stream(name) or name.startswith(f"{EXCHANGE}.") or SEPARATOR in name
 
 
 def urgent(target: str) -> str:

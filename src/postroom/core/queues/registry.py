@@ -48,7 +48,10 @@ def _of_shared_job(name: str) -> Route[Any]:
     found: list[Route[Any]] = [assignment.jobs[name].route for assignment in assigned if name in assignment.jobs]
     if len(found) == 1:
         return found[0]
-    hint = job_is_on(name, [route.name for route in found]) or did_you_mean(name, list(current().registry.queues))
+    hint = job_is_on(name, [route.name for route in found])
+    if not hint:
+        remedy = f'if another program consumes it, declare it with Queue("{name}")'
+        hint = f"{did_you_mean(name, list(current().registry.queues))} ({remedy})"
     raise UnknownQueue(f"no queue {name!r} is declared{hint}")
 
 

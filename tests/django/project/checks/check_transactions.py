@@ -14,7 +14,7 @@ from django.http import HttpRequest, HttpResponse
 from django.test import Client, TestCase, TransactionTestCase, override_settings
 from django.urls import path
 
-from postroom import job, queue_json_publish
+from postroom import job, queue_json_publish, zulip
 from postroom.errors import OutboxError, PostroomError
 from postroom.testing import PostroomMixin
 from postroom.testing.room import Room
@@ -327,3 +327,15 @@ def test_the_transaction_of_a_test_holds_no_result_back(postroom: Room, db: None
         inner = increment.enqueue(1)
     assert (increment.result(inner), increment.result(increment.enqueue(2))) == (2, 3)
     assert async_to_sync(increment.aresult)(increment.enqueue(3)) == 4
+
+
+@committing
+def test_only_zulips_queue_event_on_commit_is_rolled_back(postroom: Room) -> None:
+    with transaction.atomic():
+        zulip.queue_event_on_commit("invites", {"email": "rolled-back@x"})
+        zulip.queue_json_publish_rollback_unsafe("invites", {"email": "unsafe@x"})
+        zulip.queue_json_publish("invites", {"email": "older@x"})
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        zulip.queue_event_on_commit("invites", {"email": "committed@x"})
+    assert [each.email for each in postroom.published("invites")] == ["unsafe@x", "older@x", "committed@x"]
