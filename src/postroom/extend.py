@@ -5,7 +5,8 @@ broker or running event, or to make it a method of a type that is here already.
 
 To attach to the core
     Subclass ``Extension``, whose hooks get or return an ``Attempt``, a ``Handler``, a ``CancelRequest``, an
-    ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` or a ``PlannedSchedule``. A
+    ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` with its
+    ``PoolRequest``, or a ``PlannedSchedule``. A
     ``Builtin`` says when it is loaded, and a ``Chore`` deletes what has expired. ``ConsumeMiddleware`` is an
     extension that surrounds each attempt with a context manager.
 To reach the process's state
@@ -80,6 +81,7 @@ __all__ = [
     "MissingQueue",
     "OutboxDatabase",
     "PlannedSchedule",
+    "PoolRequest",
     "PublishOptions",
     "Queue",
     "QueueLike",
@@ -209,7 +211,15 @@ if TYPE_CHECKING:
     from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox, Uncommitted
     from postroom.core.runtime.ending import Cause, Ending, Interest
     from postroom.core.runtime.erasure import Erasure
-    from postroom.core.runtime.extension import CancelRequest, Chore, Extension, Handler, PlannedSchedule, QueuePolicy
+    from postroom.core.runtime.extension import (
+        CancelRequest,
+        Chore,
+        Extension,
+        Handler,
+        PlannedSchedule,
+        PoolRequest,
+        QueuePolicy,
+    )
     from postroom.core.runtime.extensions import Builtin
     from postroom.core.runtime.handler_loop import await_on_loop
     from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings
@@ -285,6 +295,7 @@ else:
                 "Extension",
                 "Handler",
                 "PlannedSchedule",
+                "PoolRequest",
                 "QueuePolicy",
             ),
             ".core.runtime.extensions": ("Builtin",),

@@ -14,7 +14,7 @@ from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.errors import DeclarationError
-from postroom.extend import AssignQueue, Ending, Extension, Interest, QueuePolicy, current
+from postroom.extend import AssignQueue, Ending, Extension, Interest, PoolRequest, QueuePolicy, current
 
 from . import backend_extension, beat, endings
 from .doctor import Doctor
@@ -139,11 +139,19 @@ class CeleryExtension(Extension):
 
     @property
     def _policy(self) -> QueuePolicy:
-        lifecycle = self._lifecycle
+        """The preset that makes a consumer run tasks as Celery's worker does."""
+        pool = PoolRequest()
+        if self._lifecycle is not None:
+            pool = PoolRequest(processes=self._lifecycle.concurrency, threads=self._lifecycle.threads)
         return QueuePolicy(
-            process_pool=True,
-            pool_size=None if lifecycle is None else lifecycle.concurrency,
-            pool_threads=None if lifecycle is None else lifecycle.threads,
+            requested_pool=pool,
+            stays_in_pool=True,
+            may_take_last_thread=True,
+            needs_main_process=True,
+            awaits_predecessor=True,
+            stops_at_memory_limit=True,
+            reuses_interrupted_thread=True,
+            ticks_may_overlap=True,  # An event of beat only publishes a task.
             recycle_counts_all=True,
             delays_shutdown=True,
             records_starts=True,

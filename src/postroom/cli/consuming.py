@@ -148,10 +148,12 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
     from postroom.base.policy.startup import PoolFlags
     from postroom.base.system.container import allow_open_files, cores
     from postroom.core.consumer.consumer import Options, consume
+    from postroom.core.consumer.planning.presets import PROCESS_QUEUE, WORKER
 
-    grace = default_grace(is_worker) if args.grace is None else args.grace
+    preset = WORKER if is_worker else PROCESS_QUEUE
+    grace = preset.grace if args.grace is None else args.grace
     kill_after = min(KILL_AFTER, grace) if args.kill_after is None else args.kill_after
-    pool = PoolFlags(args.processes, args.threads, args.concurrency, cores(), is_worker)
+    pool = PoolFlags(args.processes, args.threads, args.concurrency, cores())
     if is_worker:
         pool = structs.replace(pool, memory=args.memory, connections=args.connections)
         if args.max_concurrency is not None:
@@ -169,6 +171,7 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
         log=style,
         kill_after=kill_after,
         pool=pool,
+        preset=preset,
         forks=not args.no_fork,
         until_empty=args.until_empty,
         reload=is_worker and args.reload,

@@ -8,16 +8,14 @@ from .concurrency import DEFAULT_CEILING
 
 
 class PoolFlags(Struct, frozen=True):
-    """The flags of ``process_queue`` that size its pool, or None for those not given, and its number of ``cores``.
-    ``adapts`` is true for ``postroom worker``. Its ``memory``, in bytes, and its ``connections`` override what it
-    finds. ``max_concurrency`` is the ceiling of the jobs that declare none. ``open_files`` is the limit of each
-    process, if jobs could reach it."""
+    """The command's flags that size its pools, or None for those not given, and its number of ``cores``.
+    ``memory``, in bytes, and ``connections`` override what the consumer finds. ``max_concurrency`` is the ceiling of
+    the jobs that declare none. ``open_files`` is the limit of each process, if jobs could reach it."""
 
     processes: int | None = None
     threads: int | None = None
     concurrency: int | None = None
     cores: int = 1
-    adapts: bool = False
     memory: int | None = None
     connections: int | None = None
     max_concurrency: int = DEFAULT_CEILING
@@ -30,8 +28,8 @@ class Startup(Struct):
     queues: list[str] = []
     """The queues to serve. It is empty if the command names none."""
     main_process: Literal["parent", "executor"] | None = None
-    """The role of the process that has imported the application, if the queues with ``process_pool`` depend on what
-    it has started. As their ``parent`` it runs no events, and forks their executors whether or not that seems safe.
+    """The role of the process that has imported the application, for the queues with ``needs_main_process``.
+    As their ``parent`` it runs no events, and forks their executors whether or not that seems safe.
     Otherwise it is their only ``executor``. In both roles it calls ``on_consumer``."""
     announces: bool = False
     """``on_consumer`` must be called."""

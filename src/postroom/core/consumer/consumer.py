@@ -16,7 +16,6 @@ from msgspec import Struct
 from postroom.base.formatting import some_of
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.startup import PoolFlags
-from postroom.base.settings import default_grace
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.system.endpoint import serve
 from postroom.base.system.source_watcher import SourceWatcher
@@ -33,6 +32,7 @@ from .assembly import assemble
 from .choice import Choice, chosen, in_short, require_support
 from .cycle.burial_hooks import BurialHooks
 from .first_import import guess_source_folders, start_first_executor
+from .planning.presets import Preset
 from .pool.executor_pool import ExecutorPool
 from .pool.placement import Placement
 from .pool.time_limits import compare_with_broker
@@ -84,13 +84,14 @@ class Options(Struct, frozen=True):
     log: LogStyle
     kill_after: float
     pool: PoolFlags
+    preset: Preset
     forks: bool
     until_empty: bool = False
     reload: bool = False
 
     @property
     def usual_grace(self) -> float:
-        return default_grace(self.pool.adapts) if self.grace is None else self.grace
+        return self.preset.grace if self.grace is None else self.grace
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -125,6 +126,7 @@ async def consume(options: Options, watch: Watch) -> int:
         named,
         options.pool,
         is_development=options.reload,
+        finds_database=options.preset.budgets_connections,
     )
     executors = Executors(
         start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED)
@@ -216,7 +218,14 @@ class Consumer:
             log=self._log,
         )
         self._pools = Placement(
-            executors, parts.queues, parts.served_queues, create_pool, options.pool, self._choose, self._serves
+            executors,
+            parts.queues,
+            parts.served_queues,
+            create_pool,
+            options.pool,
+            options.preset,
+            self._choose,
+            self._serves,
         )
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(parts.session, parts.queues, parts.cycle, stop.give_up)
@@ -295,7 +304,7 @@ class Consumer:
         gc.set_threshold(10_000, 10, 10)
         for each in (self._watchdog, self._status, self._metrics):
             background.start(each.run())
-        if self._options.pool.adapts:
+        if self._options.preset.logs_backlogs:
             background.start(BacklogLog(self._broker, self._status.full_queues).run())
         background.start(look_for_other_projects(self._broker, list(self._queues), self._declared.project))
         if prefixes := tuple({queue.policy.sibling_prefix for queue in self._served} - {""}):

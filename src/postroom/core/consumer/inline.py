@@ -30,9 +30,10 @@ from postroom.core.runtime.ending import Interest
 
 from .assembly import assemble
 from .cycle.settlement import current_moment
+from .planning.planner import plan_inline
 from .queue_state import QueueState
 from .recording.log import Log, name
-from .sizing.declared import DeclaredSize
+from .sizing.size import PoolSize
 from .state.in_flight import InFlightEvent, InFlightState
 
 log = logging.getLogger("postroom")
@@ -114,7 +115,8 @@ class InlineConsumer:
         """Subscribes to these queues. Call this on the loop."""
         self._served_queues.serve(serving)
         new = [queue for queue in self._queues.values() if not queue.is_subscribed]
-        DeclaredSize(1, is_worker=True).serve(new, [])
+        plan = plan_inline([queue.declaration for queue in new])
+        PoolSize(plan).serve(new, [])
         for queue in new:
             queue.attach(self)
             self._subscriptions.subscribe(queue, 1)

@@ -119,8 +119,8 @@ class QueueState:
     @property
     def has_long_events(self) -> bool:
         """Whether the queue's events average ``LONG_EVENT`` or more, or have a time limit above the default, or none.
-        Always false for a queue with ``process_pool``."""
-        if self.declaration.policy.process_pool:  # it may use the whole pool
+        Always false for a queue with ``may_take_last_thread``."""
+        if self.declaration.policy.may_take_last_thread:
             return False
         timeout = self.declaration.timeout
         long_limit = self.timing.had_long_limit or timeout is None or timeout > DEFAULT_TIMEOUT

@@ -16,9 +16,8 @@ from typing import Any, Final
 from msgspec import structs
 
 from postroom.base import exception_text
-from postroom.base.databases.connections import DatabaseKind
 from postroom.base.policy.report import ConsumerMoment
-from postroom.base.policy.startup import PoolFlags, Startup
+from postroom.base.policy.startup import Startup
 from postroom.base.system.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.base.system.threads import patched_by_gevent
 from postroom.core.publish.messages import tick_headers
@@ -38,6 +37,7 @@ from .database_server import database_kind
 from .freeing import share_one_heap
 from .handlers import Handlers, Started
 from .lifespans import Lifespans
+from .main_thread import suggests_main_thread
 from .own_thread import OwnThread
 from .protocol import (
     PROTOCOL,
@@ -115,7 +115,9 @@ def work(channel: "Channel", declared: Declared, start: Start, log: handler_log.
     current_loop.set(loop := HandlerLoop())
     with closing(loop), ExitStack() as stops:
         started, serve = _started(chain([message], channel.inbox), channel, log, stops)
-        if declared.startup.main_process == "executor" and any(runner.policy.process_pool for runner, _ in started):
+        if declared.startup.main_process == "executor" and any(
+            runner.policy.needs_main_process for runner, _ in started
+        ):
             announce_and_log("ready")
             channel.inbox = _announcing_shutdown(channel.inbox, stops)
         if serve is not None:
@@ -249,7 +251,9 @@ def start_up(start: Start) -> Declared:
     extensions.awaits_startup = False
     for extension in extensions.select(Extension.on_startup):
         extension.on_startup(startup, start.pool)
-    declared = _declare(startup, start.pool)
+    declared = _declare(startup)
+    if start.finds_database:
+        declared.database = database_kind()
     for extension in extensions.select(Extension.before_serving):
         extension.before_serving(startup.queues or list(registry.assignments()))
     if start.finds_unimported:
@@ -261,7 +265,7 @@ def start_up(start: Start) -> Declared:
     return declared
 
 
-def _declare(startup: Startup, pool: PoolFlags) -> Declared:
+def _declare(startup: Startup) -> Declared:
     configured, extensions = settings(), current().extensions
     for extension in extensions.select(Extension.declare):
         for name in startup.queues:
@@ -285,7 +289,6 @@ def _declare(startup: Startup, pool: PoolFlags) -> Declared:
         release=configured.release or "",
         history=configured.history_options,
         has_burial_listeners=bool(burial.observers(Interest.DEAD_LETTERS)),
-        database=database_kind() if pool.adapts else DatabaseKind.NONE,
     )
 
 
@@ -343,7 +346,6 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
             name: JobDeclaration(job.route.version, job.route.max_attempts, job.route.backoff)
             for name, job in assignment.jobs.items()
         },
-        is_job=assignment.declared_by.is_job,
         role=assignment.role,
         declared_timeouts=declared_timeouts(assignment),
         declared_by=assignment.declared_by,
@@ -399,7 +401,8 @@ def _started(
         channel.send(Starting(""))
         if not reasons:
             return [started[name] for name in message.queues], message
-        channel.send(Unable(reasons))
+        may_need_main_thread = [name for name, reason in reasons.items() if suggests_main_thread(reason)]
+        channel.send(Unable(reasons, may_need_main_thread))
         if not started:
             break
     return [], None

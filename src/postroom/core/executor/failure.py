@@ -10,7 +10,7 @@ from postroom.base.policy.verdict import FailureKind
 from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry, TooLate
 from postroom.base.wire.error_info import ErrorInfo
 
-from .main_thread import needs_main_thread
+from .main_thread import needs_main_thread, suggests_main_thread
 from .protocol import Failed
 
 
@@ -79,7 +79,9 @@ def failure(
             queue=queue,
             places=[place],
         )
-        failed.needs_main_thread = kind is FailureKind.FAILED and needs_main_thread(error)
+        if kind is FailureKind.FAILED:
+            failed.needs_main_thread = needs_main_thread(error)
+            failed.may_need_main_thread = suggests_main_thread(f"{failed.error}\n{trace}")
         if isinstance(error, Retry) and error.hold and after > 0:
             failed.hold = "queue" if error.hold == "queue" else True
         return failed

@@ -66,11 +66,10 @@ class Handlers:
         self, started: list[Started], serve: Serve, scoreboard: Scoreboard, send: Callable[..., None]
     ) -> None:
         self._started = started
-        self._is_adaptive = serve.is_adaptive
-        self._main = OwnThread(None) if serve.threads == 1 or serve.is_adaptive else None
+        self._reports_database_use = serve.reports_database_use
+        self._main = OwnThread(None) if serve.threads == 1 or serve.offers_main_thread else None
         self._pool = ThreadPool(scoreboard, serve.threads, self._main, on_refusal=self._wake_reporter)
-        # Celery's tasks stay in the kind of pool that the application has chosen.
-        self._movable = {runner.name for runner, _ in started if serve.is_shared and not runner.policy.process_pool}
+        self._movable = {runner.name for runner, _ in started if serve.is_shared and not runner.policy.stays_in_pool}
         self._directory = thread_safety.WorkingDirectory(self._movable, self._claim_process, self._warn)
         self._intake = threading.Lock()
         self._accepts_events = True
@@ -113,7 +112,7 @@ class Handlers:
         self._warn_of_hazards()
         event.listen_to_progress(self._note_progress)
         maintenance: list[Callable[[], None]] = []
-        if self._is_adaptive and any(runner.has_database for runner, _ in self._started):
+        if self._reports_database_use and any(runner.has_database for runner, _ in self._started):
             maintenance.append(self._report_database_use)
         maintenance += [each for runner, _ in self._started for each in runner.maintenance]
         if maintenance:

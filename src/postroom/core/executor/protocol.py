@@ -45,7 +45,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 28
+PROTOCOL = 29
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -55,7 +55,8 @@ class Start(Struct, tag=1, array_like=True):
     """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
     consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``.
     ``queues`` are those that the command names, if it names any. ``finds_unimported`` asks for
-    ``Declared.unimported``. ``is_development`` asks for ``Declared.source_folders``, and for support of debuggers."""
+    ``Declared.unimported``. ``is_development`` asks for ``Declared.source_folders``, and for support of debuggers.
+    ``finds_database`` asks for ``Declared.database``."""
 
     app: str
     flags: dict[str, str]
@@ -68,6 +69,7 @@ class Start(Struct, tag=1, array_like=True):
     pool: PoolFlags = PoolFlags()
     finds_unimported: bool = False
     is_development: bool = False
+    finds_database: bool = False
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -83,7 +85,7 @@ class JobDeclaration(Struct, frozen=True, array_like=True):
 
 class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     """The options of a queue and its handler, as the consumer needs them. If jobs share the queue, ``jobs`` has
-    their own. ``is_job`` is true for a job, a flow or a task of Django, which may run beside itself."""
+    their own."""
 
     name: str
     kind: HandlerKind
@@ -98,7 +100,6 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     search_by: tuple[str, ...] = ()
     keep_details: bool = False
     jobs: dict[str, JobDeclaration] | None = None
-    is_job: bool = False
     tick_headers: Headers = msgspec.field(default_factory=dict)
     role: QueueRole | None = None  # None from an executor of release 0.5 or earlier
     declared_timeouts: dict[str, float] = msgspec.field(default_factory=dict)  # by the names of its jobs
@@ -114,9 +115,8 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
 
     @property
     def forbids_overlap(self) -> bool:
-        """Whether it is periodic, and has not asked to run beside itself. This does not apply to an entry of Celery's
-        beat, whose event only publishes a task."""
-        if self.schedule is None or self.policy.process_pool:
+        """Whether it is periodic, and has not asked to run beside itself."""
+        if self.schedule is None or self.policy.ticks_may_overlap:
             return False
         return not allows_overlap(self.concurrency, self.processes, self.keys)
 
@@ -175,21 +175,24 @@ class Starting(Struct, tag=28, array_like=True):
 
 class Unable(Struct, tag=13, array_like=True):
     """Up, after Serve: the handlers of these queues cannot start, and why. If the other queues' handlers have
-    started, the executor waits for a Serve that names only those."""
+    started, the executor waits for a Serve that names only those. ``may_need_main_thread`` names the queues whose
+    errors suggest that."""
 
     reasons: dict[str, str]
+    may_need_main_thread: list[str] = []
 
 
 class Serve(Struct, tag=4, array_like=True):
     """Down: the queues that this executor serves, the most threads that their synchronous handlers share, and its
     number in its pool. ``is_shared`` means that a queue which is not thread-safe can be moved away from the others.
-    ``is_adaptive`` means that the pool sizes itself, and that a ``Work`` may ask for the main thread."""
+    ``PoolPlan`` explains the last two fields."""
 
     queues: list[str]
     threads: int | None
     index: int = 0
     is_shared: bool = False
-    is_adaptive: bool = False
+    offers_main_thread: bool = False
+    reports_database_use: bool = False
 
 
 class Fork(Struct, tag=19, array_like=True):
@@ -334,13 +337,15 @@ class Done(Struct, tag=7, array_like=True):
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
     the error because the handler was not on the main thread. ``memory`` is as in ``Done``. With ``hold``, the event's
-    key or queue waits for ``after`` seconds too."""
+    key or queue waits for ``after`` seconds too. ``may_need_main_thread`` means that the error only suggests
+    such a need."""
 
     queue: str
     places: list[int]
     needs_main_thread: bool = False
     memory: int = 0
     hold: bool | Literal["queue"] = False
+    may_need_main_thread: bool = False
 
 
 class Stop(Struct, tag=9, array_like=True):

@@ -59,7 +59,7 @@ class OutcomeReport:
         """How many events of the queue may run at a time in this process."""
         self.is_over_memory = False
         """Whether this process must start no further event of the queue, because of its ``recycle_memory``."""
-        self._memory_limit = runner.options.recycle_memory if runner.policy.process_pool else None
+        self._memory_limit = runner.options.recycle_memory if runner.policy.stops_at_memory_limit else None
         self._peak = 0
         self.runner = runner
         self.scoreboard = scoreboard

@@ -37,7 +37,7 @@ class Slot:
         self._armed = False
         self._fired: BaseException | None = None
         self._cancelled: EventCancelled | ShuttingDown | None = None
-        self._error: type[BaseException] | None = TimeLimitReached
+        self._error: Callable[[str], BaseException] | None = TimeLimitReached
         self.interrupt: Callable[[], None] | None = None
         """Cancels the task of an async handler. Without it, the exception is raised in the handler's thread."""
         self.stack: Callable[[], str] = lambda: stack.of_thread(self._thread)
@@ -75,7 +75,7 @@ class Slot:
         self,
         limit: float | None = None,
         margin: float | None = None,
-        error: type[BaseException] | None = TimeLimitReached,
+        error: Callable[[str], BaseException] | None = TimeLimitReached,
     ) -> None:
         """Starts the time limit again, with ``limit`` seconds instead of the usual ones. At the limit, ``error`` is
         raised in the handler unless it is None, and ``margin`` seconds later the executor is killed."""

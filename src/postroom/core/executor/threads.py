@@ -220,7 +220,7 @@ class QueueThreads:
         """Whether the handler always runs one event at a time, by its declaration or by default."""
         concurrency = self._report.runner.options.concurrency
         if concurrency is None:
-            return self._pool.main is None  # An executor whose size adapts always offers its main thread.
+            return self._pool.main is None  # An executor of elastic queues always offers its main thread.
         return concurrency == 1
 
     def put(self, work: Work) -> None:
@@ -290,7 +290,7 @@ class QueueThreads:
             self._pool.replace(thread, self)
             idle_threads.free_thread_locals_soon()
             return True
-        if not self._report.runner.policy.process_pool:
+        if not self._report.runner.policy.reuses_interrupted_thread:
             thread.is_usable = False
         return False
 

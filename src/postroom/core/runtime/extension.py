@@ -79,18 +79,36 @@ class PlannedSchedule(Struct):
     origin: str = ""
 
 
+class PoolRequest(Struct, frozen=True, kw_only=True):
+    """The pool that an extension asks the planner for. The largest request of the pool's queues holds."""
+
+    processes: int | None = None
+    """The number of single-threaded executors, by default one for each core."""
+    threads: int | None = None
+    """If set, the pool is one executor with so many threads, whatever size the command gives it."""
+
+
 class QueuePolicy(Struct, frozen=True, kw_only=True):
     """How a consumer runs a queue, beyond the options of ``assign_queue``. Only an extension can set these
     properties. Each is independent of the others, and the defaults are those of an ordinary queue."""
 
-    process_pool: bool = False
-    """The queue shares one pool of single-threaded executors with the other queues that have this property, unless
-    the command sizes the pool. It may occupy the whole pool, however long its events take. An executor gets no
-    event beyond its ``recycle_memory``, and its successor starts to serve only after it has exited."""
-    pool_size: int | None = None
-    """The number of executors in that pool, by default one for each core. The largest size of its queues holds."""
-    pool_threads: int | None = None
-    """If set, that pool is one executor with so many threads, whatever size the command gives it."""
+    requested_pool: PoolRequest | None = None
+    """The queue shares one pool with the others that request one. If the command gives a size, all queues
+    share it."""
+    stays_in_pool: bool = False
+    """The queue is not moved if an event turns out not to be thread-safe, or if its start kills an executor."""
+    may_take_last_thread: bool = False
+    """The queue may occupy a whole pool, however long its events take."""
+    needs_main_process: bool = False
+    """Its executors are the process of ``Startup.main_process``, or forks of it."""
+    awaits_predecessor: bool = False
+    """A single-threaded executor starts to serve only after the one that it replaces has exited."""
+    stops_at_memory_limit: bool = False
+    """An executor starts no event beyond ``recycle_memory``, even while its successor is not ready."""
+    reuses_interrupted_thread: bool = False
+    """A thread on which an event was interrupted runs further events if it cannot be replaced."""
+    ticks_may_overlap: bool = False
+    """Its schedule publishes an event even if the previous one is unfinished."""
     recycle_counts_all: bool = False
     """``recycle_events`` counts the events of all queues in an executor, not only those of this queue."""
     delays_shutdown: bool = False

@@ -2,13 +2,22 @@
 
 from ast import literal_eval
 
+from postroom.base.policy.startup import PoolFlags
 from postroom.base.schedules.schedule_times import Schedule
 from postroom.base.text.advice import DeclaredBy
+from postroom.core.consumer.planning.planner import plan_queues
+from postroom.core.consumer.planning.presets import PROCESS_QUEUE, WORKER
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
-from postroom.core.runtime.extension import QueuePolicy
+from postroom.core.runtime.extension import PoolRequest, QueuePolicy
 
-CELERY = {"declared_by": DeclaredBy.CELERY, "timeout": None}
+
+def celery(**size):
+    policy = QueuePolicy(requested_pool=PoolRequest(**size), ticks_may_overlap=True)
+    return {"declared_by": DeclaredBy.CELERY, "timeout": None, "policy": policy}
+
+
+PRESETS = {"worker": WORKER, "process_queue": PROCESS_QUEUE}
 EVERY_MINUTE = Schedule(seconds=60)
 HANDLERS = {
     "job": {},
@@ -23,10 +32,10 @@ HANDLERS = {
     "batch": {"declared_by": DeclaredBy.BATCH_WORKER, "kind": HandlerKind.BATCH},
     "async batch": {"declared_by": DeclaredBy.BATCH_WORKER, "kind": HandlerKind.ASYNC_BATCH},
     "bundled app": {"declared_by": DeclaredBy.POSTROOM},
-    "Celery": {**CELERY, "policy": QueuePolicy(process_pool=True)},
-    "Celery beat": {**CELERY, "policy": QueuePolicy(process_pool=True), "schedule": EVERY_MINUTE},
-    "Celery with 5 processes": {**CELERY, "policy": QueuePolicy(process_pool=True, pool_size=5)},
-    "Celery with 5 threads": {**CELERY, "policy": QueuePolicy(process_pool=True, pool_size=5, pool_threads=5)},
+    "Celery": celery(),
+    "Celery beat": {**celery(), "schedule": EVERY_MINUTE},
+    "Celery with 5 processes": celery(processes=5),
+    "Celery with 5 threads": celery(processes=5, threads=5),
 }
 
 
@@ -37,5 +46,12 @@ def declare(description):
     for assignment in assignments:
         option, value = assignment.split("=")
         options[option] = literal_eval(value)
-    options["is_job"] = options["declared_by"] in (DeclaredBy.JOB, DeclaredBy.SHARED_QUEUE, DeclaredBy.DJANGO_TASKS)
     return QueueDeclaration(name=description, max_attempts=1, backoff=1, max_crashes=1, max_bytes=100, **options)
+
+
+def plan(command, descriptions):
+    """Returns the pools that a command such as "worker --threads 3" has for these queues, on four cores."""
+    name, *words = command.split()
+    flags = {flag[2:].replace("-", "_"): int(value) for flag, value in zip(words[::2], words[1::2], strict=True)}
+    queues = [declare(description) for description in descriptions]
+    return plan_queues(queues, PoolFlags(cores=4, **flags), PRESETS[name])

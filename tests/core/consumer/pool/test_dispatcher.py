@@ -12,6 +12,9 @@ from hypothesis import strategies as st
 
 from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
+from postroom.core.consumer.planning.bounds import plan_fixed_pool
+from postroom.core.consumer.planning.plan import PoolReason
+from postroom.core.consumer.planning.presets import PROCESS_QUEUE
 from postroom.core.consumer.pool.dispatcher import Dispatcher
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.sizing.fixed import FixedSize
@@ -26,13 +29,17 @@ class Pool:
     """Runs as many events of a queue in each executor as the dispatcher's latest message allows."""
 
     def __init__(self, size, workers):
-        self.size, self.now, self.loop = size, 0.0, asyncio.new_event_loop()
+        self.now, self.loop = 0.0, asyncio.new_event_loop()
         self.queues, self.seconds = [], {}
         active = ActiveQueues()
         for number, (seconds, options) in enumerate(workers):
             common = {"kind": HandlerKind.FUNCTION, "max_attempts": 1, "backoff": 1, "max_crashes": 1, "max_bytes": 9}
             self.queues.append(queue_state(QueueDeclaration(name=f"q{number}", **common | options), active))
             self.seconds[f"q{number}"] = seconds
+        group = [(queue.declaration, PoolReason.DEFAULT) for queue in self.queues]
+        size = self.size = FixedSize(
+            plan_fixed_pool(group, PROCESS_QUEUE, processes=size.processes, threads=size.threads)
+        )
         self.members = [self.executor() for _ in range(size.processes)]
         size.serve(self.queues, self.members)
         self.dispatcher = Dispatcher(size, self.queues, active, SimpleNamespace(), self.run, None)
@@ -42,7 +49,7 @@ class Pool:
     def executor(self):
         executor = ExecutorProcess(1.0, self.loop)
         executor.send = lambda work: self.received(executor, work) if hasattr(work, "items") else None
-        executor.serve([queue.declaration for queue in self.queues], self.size.threads)
+        executor.serve([queue.declaration for queue in self.queues], self.size.plan.threads)
         executor.ready = True
         return executor
 
@@ -87,7 +94,7 @@ class Pool:
         self.loop.close()
 
 
-sizes = st.builds(FixedSize, st.integers(1, 3), st.integers(1, 4), st.just(False))
+sizes = st.builds(SimpleNamespace, processes=st.integers(1, 3), threads=st.integers(1, 4))
 durations = st.sampled_from([0.001, 0.004, 0.05, 1.0])
 options = st.fixed_dictionaries(
     {
@@ -100,7 +107,7 @@ steps = st.lists(st.tuples(st.integers(0, 4), st.integers(1, 40), st.integers(0,
 
 
 def check(pool):
-    assert all(pool.threads(executor) <= pool.size.threads for executor in pool.members)
+    assert all(pool.threads(executor) <= pool.size.plan.threads for executor in pool.members)
     for queue in pool.queues:
         declared, running = queue.declaration, [pool.running[executor, queue.name] for executor in pool.members]
         if declared.concurrency or declared.processes:
@@ -109,12 +116,12 @@ def check(pool):
         elif declared.kind == HandlerKind.CLASS:
             each, most = 1, pool.size.processes
         else:
-            each = most = pool.size.processes * pool.size.threads
+            each = most = pool.size.processes * pool.size.plan.threads
         assert max(running) <= each
         assert sum(running) <= most
         if queue.waiting and sum(running) < most and declared.kind != HandlerKind.ASYNC:
             for executor, its in zip(pool.members, running, strict=True):
-                assert its == each or pool.threads(executor) == pool.size.threads, "a thread is idle"
+                assert its == each or pool.threads(executor) == pool.size.plan.threads, "a thread is idle"
 
 
 @pytest.mark.slow

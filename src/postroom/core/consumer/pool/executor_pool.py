@@ -10,6 +10,7 @@ from postroom.base.policy.verdict import FailureKind
 from postroom.core.consumer.cycle.cycle import Cycle
 from postroom.core.consumer.cycle.holds import Holds
 from postroom.core.consumer.cycle.settlement import Settlement
+from postroom.core.consumer.planning.plan import Move, MoveReason
 from postroom.core.consumer.processes.blocked_loop import CHECK_INTERVAL
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors, Template
@@ -17,7 +18,6 @@ from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import Log
 from postroom.core.consumer.recording.log import name as event_name
 from postroom.core.consumer.session.subscriptions import Subscriptions
-from postroom.core.consumer.sizing.declared import DeclaredSize
 from postroom.core.consumer.sizing.size import PoolSize
 from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
@@ -56,8 +56,9 @@ from .time_limits import TimeLimits
 
 log = logging.getLogger("postroom")
 
-Split = Callable[[list[QueueDeclaration], dict[str, str]], None]
-CreatePool = Callable[[list[QueueDeclaration], PoolSize, Split, Template], "ExecutorPool"]
+Split = Callable[[list[QueueDeclaration], dict[str, Move]], None]
+SizeForMainThread = Callable[[QueueDeclaration], PoolSize]
+CreatePool = Callable[[PoolSize, Split, SizeForMainThread, Template], "ExecutorPool"]
 """Creates a pool that is connected to the other parts of its consumer."""
 
 
@@ -65,15 +66,15 @@ class ExecutorPool:
     """The executors for a group of queues, plus those of its quarantine while there are suspects.
 
     ``start`` starts the executors, and ``serve`` begins to take events. ``starts`` follows the starts of their
-    handlers. If only some handlers cannot start, the pool passes their queues and errors to ``split``, and continues
-    with the rest.
+    handlers. The pool passes the queues that must leave it to ``split``, and continues with the rest. If its last
+    queue needs the main thread, it gets a new size from ``size_for_main_thread``.
     """
 
     def __init__(
         self,
-        declarations: list[QueueDeclaration],
         size: PoolSize,
         split: Split,
+        size_for_main_thread: SizeForMainThread,
         template: Template,
         *,
         executors: Executors,
@@ -85,12 +86,13 @@ class ExecutorPool:
         subscriptions: Subscriptions,
         log: Log,
     ) -> None:
-        self.declarations = declarations
+        self.declarations = size.plan.declarations
         self.starts = HandlerStarts(self, queues)
         self.serving = False
         self.stopping = False
         self._size = size
         self._split = split
+        self._size_for_main_thread = size_for_main_thread
         self._executors = executors
         self._queues = queues
         self._active = active
@@ -136,13 +138,9 @@ class ExecutorPool:
     def size(self) -> PoolSize:
         return self._size
 
-    @property
-    def is_adaptive(self) -> bool:
-        return self._size.is_adaptive
-
-    def has_chosen_pool(self, name: str) -> bool:
-        """Returns whether the application chooses the kind of pool for this queue, so it is never moved."""
-        return any(queue.name == name and queue.policy.process_pool for queue in self.declarations)
+    def must_keep(self, name: str) -> bool:
+        """Returns whether the queue's policy keeps it in this pool."""
+        return any(queue.name == name and queue.policy.stays_in_pool for queue in self.declarations)
 
     # Starting and stopping
 
@@ -153,11 +151,17 @@ class ExecutorPool:
 
     def serve_in(self, executor: ExecutorProcess) -> None:
         """Tells the executor what to serve. If one thread is enough, its handlers get the main thread."""
+        plan = self._size.plan
         is_single = len(self.declarations) == 1 and self._size.ceiling(self.declarations[0]).per_executor == 1
-        if is_single or (executor.is_quarantine and self._size.threads):
+        if is_single or (executor.is_quarantine and plan.threads):
             executor.serve(self.declarations, 1)
         else:
-            executor.serve(self.declarations, self._size.threads, self._size.is_adaptive)
+            executor.serve(
+                self.declarations,
+                plan.threads,
+                offers_main_thread=plan.offers_main_thread,
+                reports_database_use=plan.reports_database_use,
+            )
 
     def _dispatcher_for(self, declarations: list[QueueDeclaration]) -> Dispatcher:
         def later(queue: QueueState, seconds: float) -> None:
@@ -206,7 +210,7 @@ class ExecutorPool:
 
     def _received(self, executor: ExecutorProcess, message: Any) -> None:
         match message:
-            case Failed() if executor.may_lack_main_thread(message) and not self.has_chosen_pool(message.queue):
+            case Failed() if executor.may_lack_main_thread(message) and not self.must_keep(message.queue):
                 self._move_to_main_thread(executor, message)
             case Failed(kind=FailureKind.FAILED) if (
                 executor.workload.events[message.places[0]] in executor.workload.excused
@@ -259,8 +263,8 @@ class ExecutorPool:
                 if not executor.is_quarantine and not self.stopping:
                     self._size.became_ready(executor, pools)
                 self._became_ready(executor)
-            case Unable(reasons) if not self.stopping:
-                self.starts.unable(executor, reasons)
+            case Unable() if not self.stopping:
+                self.starts.unable(executor, message)
             case StartFailed(outdated=True):
                 executor.end()
                 self._executors.on_update()
@@ -307,31 +311,31 @@ class ExecutorPool:
         if self.serving and not was_subscribed:
             self._subscribe()
 
-    def leave_shared_threads(self, reasons: dict[str, str]) -> bool:
-        """Gives each queue in ``reasons`` its own executors. If no other queue remains, the last one keeps this pool,
-        with the size that it has declared. Returns False if there is nothing to change."""
-        if len(self.declarations) == 1 and self._size.threads is None:
+    def leave_shared_threads(self, names: list[str]) -> bool:
+        """Gives each of these queues its own executors, because it needs the main thread. If no other queue remains,
+        the last one keeps this pool, with a new size. Returns False if there is nothing to change."""
+        if len(self.declarations) == 1 and self._size.plan.threads is None:
             return False
-        leaving = dict(list(reasons.items())[: len(self.declarations) - 1])
+        leaving = names[: len(self.declarations) - 1]
         if leaving:
-            self.give_away(leaving)
-        if len(leaving) < len(reasons):
+            self.give_away(dict.fromkeys(leaving, Move(MoveReason.NEEDS_MAIN_THREAD)))
+        if len(leaving) < len(names):
             self._size.stop()
-            self._size = DeclaredSize(self.declarations[0].processes or 1, self._size.is_worker)
+            self._size = self._size_for_main_thread(self.declarations[0])
             self._members.end_all()
             if self.serving:
                 self.serve()
         return True
 
-    def give_away(self, reasons: dict[str, str]) -> None:
-        """Moves the queues named in ``reasons`` to other pools, and recalls their unstarted events."""
-        given = [declaration for declaration in self.declarations if declaration.name in reasons]
-        self.declarations = [declaration for declaration in self.declarations if declaration.name not in reasons]
+    def give_away(self, moves: dict[str, Move]) -> None:
+        """Moves the queues named in ``moves`` to other pools, and recalls their unstarted events."""
+        given = [declaration for declaration in self.declarations if declaration.name in moves]
+        self.declarations = [declaration for declaration in self.declarations if declaration.name not in moves]
         if self.serving:
             self._dispatcher = self._dispatcher_for(self.declarations)
-        self._split(given, reasons)
+        self._split(given, moves)
         for executor in self._all_executors():
-            for name in reasons:
+            for name in moves:
                 if executor.workload.load.get(name):
                     executor.send(Recall(name))
 
@@ -398,7 +402,7 @@ class ExecutorPool:
     def _assign(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int) -> None:
         """Buffers events for the executor, which then runs ``slots`` of the queue's events at a time. Also
         schedules the checks of time limits, and recycles the executor if that is due."""
-        is_lone = self._size.is_adaptive and not executor.workload.events
+        is_lone = self._size.plan.offers_main_thread and not executor.workload.events
         work = executor.workload.assign(queue.name, events, slots)
         work.is_exclusive = self._size.is_exclusive(queue)
         work.on_main_thread = is_lone or work.is_exclusive

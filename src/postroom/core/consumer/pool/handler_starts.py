@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final, Protocol
 
-from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.text.advice import OWN_EXECUTOR, advise
 from postroom.core.consumer.choice import in_short
+from postroom.core.consumer.planning.plan import Move, MoveReason
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.timers import Timers
-from postroom.core.executor.protocol import QueueDeclaration
+from postroom.core.executor.protocol import QueueDeclaration, Unable
 
 log = logging.getLogger("postroom")
 
@@ -28,10 +28,10 @@ class Pool(Protocol):
 
     @property
     def names(self) -> list[str]: ...
-    def has_chosen_pool(self, name: str) -> bool: ...
+    def must_keep(self, name: str) -> bool: ...
     def serve_in(self, executor: ExecutorProcess) -> None: ...
-    def give_away(self, reasons: dict[str, str]) -> None: ...
-    def leave_shared_threads(self, reasons: dict[str, str]) -> bool: ...
+    def give_away(self, moves: dict[str, Move]) -> None: ...
+    def leave_shared_threads(self, names: list[str]) -> bool: ...
 
 
 class HandlerStarts:
@@ -68,25 +68,28 @@ class HandlerStarts:
     def died(self, executor: ExecutorProcess, reason: str) -> None:
         """Treats the death as an error of the handler that was starting, or of all handlers if none was."""
         name = executor.starting
-        if not name or self._pool.has_chosen_pool(name):
+        if not name or self._pool.must_keep(name):
             self.failed(dict.fromkeys(self._pool.names, reason))
         elif name in self._pool.names:  # Otherwise the queue has already moved.
             if executor.is_quarantine or len(self._pool.names) == 1:
                 self.failed({name: reason})
             else:
-                self._pool.give_away({name: reason})
+                self._pool.give_away({name: Move(MoveReason.CANNOT_START, reason)})
 
-    def unable(self, executor: ExecutorProcess, reasons: dict[str, str]) -> None:
+    def unable(self, executor: ExecutorProcess, message: Unable) -> None:
         """Moves the queues whose handlers cannot start to other pools, and has the executor serve the rest. Ends the
         executor if no queue remains, or if it is the quarantine executor."""
-        reasons = {name: reason for name, reason in reasons.items() if name in self._pool.names}
+        reasons = {name: reason for name, reason in message.reasons.items() if name in self._pool.names}
+        misplaced = [name for name in reasons if name in message.may_need_main_thread]
         if not executor.is_quarantine and len(reasons) != len(self._pool.names):
-            self._pool.give_away(reasons)
+            moves = {name: Move(MoveReason.CANNOT_START, error) for name, error in reasons.items()}
+            for name in misplaced:
+                moves[name] = Move(MoveReason.NEEDS_MAIN_THREAD)
+            self._pool.give_away(moves)
             self._pool.serve_in(executor)
             return
         executor.end()
         # Handlers that need the main thread can start in their own executor. The last one keeps this pool.
-        misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
         if misplaced and executor.shared and not executor.is_quarantine:
             has_moved = self._pool.leave_shared_threads(misplaced)
             if has_moved:

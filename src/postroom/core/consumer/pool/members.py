@@ -81,8 +81,8 @@ class PoolMembers:
         return len(self._members) - len(self._retiring) < self._pool.processes
 
     @property
-    def _is_process_pool(self) -> bool:
-        return any(queue.policy.process_pool for queue in self._pool.declarations)
+    def _needs_main_process(self) -> bool:
+        return any(queue.policy.needs_main_process for queue in self._pool.declarations)
 
     # Starting
 
@@ -108,7 +108,7 @@ class PoolMembers:
         # After a failed start the application is imported again, because its files may have been corrected.
         imports_again = self._start_failed
         queues = None
-        if self._template.has_main and self._is_process_pool:
+        if self._template.has_main and self._needs_main_process:
             imports_again = False
         elif self._template.has_main:
             # These queues must neither repeat the startup of the main process nor share its connections.
@@ -146,8 +146,10 @@ class PoolMembers:
     def _find_predecessor(self, executor: ExecutorProcess) -> ExecutorProcess | None:
         """Returns the retiring executor that must exit first, because it may hold a port or a device that belongs to
         their index. One that runs several events at a time is not awaited, since a long one would stall the rest."""
-        is_serial = self._pool.size.threads == 1 and not any(queue.kind.is_async for queue in self._pool.declarations)
-        if executor.is_quarantine or not is_serial or not self._is_process_pool:
+        queues = self._pool.declarations
+        is_serial = self._pool.size.plan.threads == 1 and not any(queue.kind.is_async for queue in queues)
+        awaits_predecessor = any(queue.policy.awaits_predecessor for queue in queues)
+        if executor.is_quarantine or not is_serial or not awaits_predecessor:
             return None
         return next((retiring for retiring in self._retiring if retiring.index == executor.index), None)
 

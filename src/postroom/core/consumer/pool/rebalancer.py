@@ -65,7 +65,7 @@ class Rebalancer:
             sent_ahead = executor.workload.load[queue.name] - slots
             if not sent_ahead or len(run_times) < slots:
                 continue
-            if not self._size.threads and slots >= total:
+            if not self._size.plan.threads and slots >= total:
                 continue  # The events could run nowhere else, and no other queue needs their threads.
             expected_run_time = queue.timing.mean or 0.0
             shortest_run_time = min(run_times)

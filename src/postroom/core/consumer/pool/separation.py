@@ -8,7 +8,8 @@ from itertools import chain
 from typing import Protocol
 
 from postroom.base.text.advice import OWN_EXECUTOR, OWN_PROCESS, advise
-from postroom.core.consumer.processes.blocked_loop import BLOCKS_LOOP, BlockedLoop
+from postroom.core.consumer.planning.plan import Move, MoveReason
+from postroom.core.consumer.processes.blocked_loop import BlockedLoop
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.workload import Busy
 from postroom.core.consumer.queue_state import QueueState
@@ -29,8 +30,8 @@ class Pool(Protocol):
 
     @property
     def names(self) -> list[str]: ...
-    def give_away(self, reasons: dict[str, str]) -> None: ...
-    def leave_shared_threads(self, reasons: dict[str, str]) -> bool: ...
+    def give_away(self, moves: dict[str, Move]) -> None: ...
+    def leave_shared_threads(self, names: list[str]) -> bool: ...
 
 
 class Separation:
@@ -52,7 +53,7 @@ class Separation:
             return
         is_isolated = size.isolate(queue)
         if not is_isolated:
-            has_moved = self._pool.leave_shared_threads({name: "its handler needs the main thread"})
+            has_moved = self._pool.leave_shared_threads([name])
             if not has_moved:
                 executor.end()  # It is the pool's only queue, so it will have the next executor to itself.
             return
@@ -68,7 +69,7 @@ class Separation:
     def check_loop(self, executor: ExecutorProcess, size: PoolSize) -> None:
         """Separates the executor's async queues if one of them has blocked their event loop. A pool whose size the
         command has given is never split."""
-        if not executor.shared or executor.is_quarantine or not size.splits_blocked_loops:
+        if not executor.shared or executor.is_quarantine or not size.plan.splits_blocked_loops:
             return
         workload = executor.workload
         if not any(workload.queues[name].kind.is_async for name in workload.slots):
@@ -102,7 +103,7 @@ class Separation:
         leaving = own_names[: len(pool.declarations) - 1]  # The pool keeps at least one queue.
         for name in leaving:
             self._queues[name].former = executor
-        pool.give_away(dict.fromkeys(leaving, BLOCKS_LOOP))
+        pool.give_away(dict.fromkeys(leaving, Move(MoveReason.BLOCKS_LOOP)))
         self._members.replace_now(executor)
 
     def forget(self, executor: ExecutorProcess) -> None:

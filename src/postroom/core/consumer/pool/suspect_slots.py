@@ -60,10 +60,10 @@ class SuspectSlots:
         """Yields each limit that applies to the queue, with the names of the busy queues that share it."""
         size = self._size
         yield size.ceiling(queue.declaration).total, [queue.name]
-        if size.threads and not size.is_adaptive and not queue.declaration.kind.is_async:
+        if size.plan.shared_slots is not None and not queue.declaration.kind.is_async:
             busy = {*self.running, *self.waiting, *self._in_pool}
             on_threads = [name for name in busy if not self._queues[name].declaration.kind.is_async]
-            yield size.processes * size.threads, on_threads
+            yield size.plan.shared_slots, on_threads
 
 
 def _total(counts: Counter[str], names: Collection[str]) -> int:

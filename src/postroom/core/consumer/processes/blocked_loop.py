@@ -12,7 +12,6 @@ from postroom.core.consumer.state.in_flight import InFlightEvent
 from .executor_process import ExecutorProcess
 from .workload import Busy
 
-BLOCKS_LOOP: Final = "its job was running while the shared event loop was blocked"
 CHECK_INTERVAL: Final = 0.1  # seconds between a pool's checks of the executors that have events
 MAX_LATE: Final = 0.05  # seconds by which a timer of a healthy loop may be late
 MAX_BLOCKED: Final = 1.0  # seconds without interruption

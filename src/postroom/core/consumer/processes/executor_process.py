@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from msgspec import ValidationError
 
-from postroom.base.policy.main_thread import wants_main_thread
 from postroom.base.policy.verdict import FailureKind
 from postroom.base.system.child_processes import python
 from postroom.core.executor.protocol import (
@@ -108,15 +107,23 @@ class ExecutorProcess:
             return False
         if failed.queue in self.workload.exclusive:
             return False
-        return failed.needs_main_thread or wants_main_thread(f"{failed.error}\n{failed.traceback}")
+        return failed.needs_main_thread or failed.may_need_main_thread
 
-    def serve(self, queues: list[QueueDeclaration], threads: int | None, is_adaptive: bool = False) -> None:
+    def serve(
+        self,
+        queues: list[QueueDeclaration],
+        threads: int | None,
+        *,
+        offers_main_thread: bool = False,
+        reports_database_use: bool = False,
+    ) -> None:
         """Tells the executor which queues to serve, as ``Serve`` describes. It replies with ``Ready`` or
         ``Unable``."""
         self.workload.serve(queues)
         self.shared = self.shared or (threads != 1 and (threads is not None or len(queues) > 1))
         names = [queue.name for queue in queues]
-        self.send(Serve(names, threads, self.index, self.shared and not self.is_quarantine, is_adaptive))
+        is_shared = self.shared and not self.is_quarantine
+        self.send(Serve(names, threads, self.index, is_shared, offers_main_thread, reports_database_use))
 
     def interrupt(self, busy: Busy) -> None:
         """Raises EventCancelled in the slot's handler if its event was cancelled, or is overdue and had its start

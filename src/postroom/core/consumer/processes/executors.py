@@ -58,7 +58,7 @@ class Template:
         self.process: ExecutorProcess | None = None
         self.is_impossible = False  # the reason has been logged
         self.has_main = False  # an extension has asked for a main process, in either role
-        self.is_unsafe = False  # only the queues with ``process_pool`` are written for a fork of it
+        self.is_unsafe = False  # only the queues with ``needs_main_process`` are written for a fork of it
 
     @property
     def is_alive(self) -> bool:

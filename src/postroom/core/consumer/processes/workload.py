@@ -79,7 +79,7 @@ class Workload:
     def allowance(self, queue: QueueDeclaration) -> int:
         """Returns how many more events of the queue the executor may get, given the limits for recycling and the size
         of the scoreboard. A batch is never divided, so it may exceed ``recycle_events``."""
-        if self.memory and queue.policy.process_pool and self.is_over_memory(queue):
+        if self.memory and queue.policy.stops_at_memory_limit and self.is_over_memory(queue):
             return 0
         places = PLACES - 1 - len(self.events)
         if queue.kind.is_batch and places < queue.batch_size:

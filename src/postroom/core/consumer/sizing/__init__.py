@@ -1,6 +1,6 @@
 """How many executors a pool has, and how many slots each of its queues gets in them.
 
-A pool has one ``PoolSize``: ``declared`` by its queues, ``fixed`` by the command's flags, or ``adaptive``.
+A pool has one ``PoolSize``, which stays within the planner's bounds: the plain ``size``, ``fixed`` or ``adaptive``.
 The adaptive size keeps a ``profile`` of each queue. ``AdaptiveSize.adjust`` coordinates its three kinds of work:
 
 Measuring

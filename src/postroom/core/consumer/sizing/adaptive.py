@@ -1,4 +1,4 @@
-"""The size of a pool of ``postroom worker``, which follows its jobs.
+"""The size of a pool that follows its jobs.
 
 A queue gets a slot if three things allow it:
 
@@ -11,10 +11,9 @@ import time
 from collections.abc import Mapping, Sequence
 
 from postroom.base.databases.connections import ConnectionPool
-from postroom.base.policy import budgets
 from postroom.base.policy.budgets import SlotPurpose
-from postroom.base.policy.report import Bottleneck
 from postroom.base.wire import headers as h
+from postroom.core.consumer.planning.plan import Bounds, PoolPlan
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
@@ -30,7 +29,7 @@ from .profile import QueueProfile, QueueProfiles
 from .reserve import ReserveAccess, is_next_job_urgent
 from .resources import Resources
 from .scaling import ProcessScaler
-from .size import Bounds, ExecutorCandidate, PoolSize, declared_bounds, is_elastic, mark_preferred
+from .size import ExecutorCandidate, PoolSize, mark_preferred
 from .workload_class import WorkloadClass
 
 
@@ -38,16 +37,11 @@ class AdaptiveSize(PoolSize):
     """Begins with one executor. Jobs that declare no size get as many slots as help them. Other queues keep the size
     that they declare, and are charged to the same budgets."""
 
-    threads: int
     yields_after = 3.0  # with many queues, a turn takes seconds to come in every worker
-    is_adaptive = True
 
-    def __init__(self, queues: Sequence[QueueDeclaration], resources: Resources) -> None:
-        super().__init__(1, is_worker=True)
+    def __init__(self, plan: PoolPlan, resources: Resources) -> None:
+        super().__init__(plan)
         self._resources = resources
-        self._cores = resources.cores
-        declared = [self.ceiling(queue).total for queue in queues if not is_elastic(queue)]
-        self.threads = int(budgets.THREADS.urgent) + sum(total for total in declared if total > 1)
         self._loads: dict[ExecutorProcess, ExecutorLoad] = {}  # Only this class adds and removes executors.
         self._profiles = QueueProfiles(self._create_profile)
         self._meter = PoolMeter(self._loads, self._profiles, resources)
@@ -58,27 +52,20 @@ class AdaptiveSize(PoolSize):
         self._scaler = ProcessScaler(self._loads, self._chooser, resources.cores)
         self._has_adjusted = False
 
-    # What follows from the declarations
+    # What follows from the plan
 
-    def ceiling(self, queue: QueueDeclaration) -> Bounds:
-        if not is_elastic(queue):
-            return declared_bounds(queue, queue.processes or 1)
-        total = queue.max_concurrency or self._resources.max_concurrency
-        per_executor = min(total, queue.recycle_events or total) if queue.thread_safe else 1
-        return Bounds(self._cores, per_executor, total)
-
-    def first_bottleneck(self, queue: QueueDeclaration) -> Bottleneck:
-        return Bottleneck.STARTING if is_elastic(queue) else Bottleneck.DECLARED
+    def _is_elastic(self, name: str) -> bool:
+        return self.plan.queues[name].is_elastic
 
     def at_once(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
         """Counts only the queues that declare several slots. The others stay within the pool by themselves."""
-        declared = [queue for queue in queues if not is_elastic(queue) and self.ceiling(queue).total > 1]
+        declared = [queue for queue in queues if not self._is_elastic(queue.name) and self.ceiling(queue).total > 1]
         return super().at_once(declared, pool)
 
     def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
         super().serve(queues, members)
         for queue in queues:
-            if is_elastic(queue.declaration):
+            if self._is_elastic(queue.name):
                 queue.capacity.slots = 1
                 queue.capacity.has_reserve = True
         self._profiles.serve(queues)
@@ -96,7 +83,7 @@ class AdaptiveSize(PoolSize):
         profile = self._profiles.activate(queue.name)
         ceiling = profile.ceiling
         per_executor = 1 if profile.workload_class >= WorkloadClass.ALONE else ceiling.per_executor
-        if not profile.adapts:
+        if not profile.is_elastic:
             return Bounds(ceiling.executors, per_executor, ceiling.total)
         total = min(profile.cap.limit, profile.concurrency.slots(time.monotonic()))
         if queue.declaration.max_concurrency is not None:
@@ -112,7 +99,7 @@ class AdaptiveSize(PoolSize):
         return 0 if profile is None else profile.account.held
 
     def competes(self, queue: QueueState) -> bool:
-        return is_elastic(queue.declaration) or self._ceilings[queue.name].total == 1
+        return self._is_elastic(queue.name) or self._ceilings[queue.name].total == 1
 
     def free_for(self, queue: QueueState) -> int:
         profile = self._profiles.activate(queue.name)
@@ -151,7 +138,7 @@ class AdaptiveSize(PoolSize):
         return self._chooser.find_candidates(profile, self._scaler.shortage_since)
 
     def is_exclusive(self, queue: QueueState) -> bool:
-        return queue.capacity.needs_own_process or not queue.declaration.thread_safe
+        return queue.capacity.needs_own_process or self.plan.queues[queue.name].is_exclusive
 
     # What the pool reports
 
@@ -249,7 +236,7 @@ class AdaptiveSize(PoolSize):
     # What a queue's slots cost
 
     def _create_profile(self, queue: QueueState) -> QueueProfile:
-        profile = QueueProfile(queue, self.ceiling(queue.declaration))
+        profile = QueueProfile(queue, self.plan.queues[queue.name])
         self._update_costs_and_caps([profile], time.monotonic())
         return profile
 

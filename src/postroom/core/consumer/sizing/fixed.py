@@ -3,73 +3,24 @@
 import math
 from collections.abc import Mapping, Sequence
 
-from postroom.base.policy.report import Bottleneck
+from postroom.core.consumer.planning.plan import PoolPlan
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.options import HandlerKind
 
-from .size import Bounds, ExecutorCandidate, PoolSize, declared_bounds, declares_size, mark_preferred, spread
+from .size import ExecutorCandidate, PoolSize, mark_preferred, spread
 
 
 class FixedSize(PoolSize):
-    """Each slot of a synchronous handler takes one of the ``threads`` of an executor. A queue that declares no size
-    may use the whole pool, but queues with long events never take its last free thread.
+    """Each slot of a synchronous handler takes one of the ``threads`` of an executor. Queues with long events
+    never take the pool's last free thread."""
 
-    Under ``postroom worker``, a handler that is no job and declares no size runs one event at a time."""
-
-    threads: int
-    splits_blocked_loops = False
-
-    def __init__(self, processes: int, threads: int, is_worker: bool) -> None:
-        super().__init__(processes, is_worker)
-        self.threads = threads
-        self._capacity = processes * threads
+    def __init__(self, plan: PoolPlan) -> None:
+        super().__init__(plan)
+        assert plan.threads is not None
+        self._threads = plan.threads
+        self._capacity = plan.processes * plan.threads
         self._competing: dict[str, QueueState] = {}
         self._free = self._capacity
-
-    def fitted(self, queues: Sequence[QueueDeclaration]) -> "FixedSize":
-        """Returns a size like this one, without the processes that these queues could never use."""
-        usable = sum(self.ceiling(queue).total for queue in queues if not queue.kind.is_async)
-        loops = max((self.ceiling(queue).executors for queue in queues if queue.kind.is_async), default=0)
-        processes = min(self.processes, max(usable, loops))
-        if usable:
-            return FixedSize(processes, self.threads, self.is_worker)
-        # Async handlers use no threads, but the pool's number of them is their default concurrency.
-        return FixedSize(processes, self._capacity // processes, self.is_worker)
-
-    def ceiling(self, queue: QueueDeclaration) -> Bounds:
-        bounds = self._share_of_pool(queue)
-        most = queue.max_concurrency or bounds.total
-        return Bounds(min(bounds.executors, most), min(bounds.per_executor, most), min(bounds.total, most))
-
-    def _share_of_pool(self, queue: QueueDeclaration) -> Bounds:
-        declared = declared_bounds(queue, self.processes)
-        is_open = self._leaves_open(queue)
-        if queue.kind.is_async:  # it needs no threads
-            if not is_open or queue.kind.is_batch:
-                return declared
-            return Bounds(declared.executors, self._capacity, self._capacity * declared.executors)
-        if is_open:
-            # Each executor has one instance of a class, which need not be thread-safe.
-            per_executor = self.threads if queue.kind == HandlerKind.FUNCTION else 1
-            total = per_executor * self.processes
-        else:
-            per_executor = declared.per_executor
-            total = per_executor * (queue.processes or 1)
-        # A recycled executor lives until its events are done, so each of them would otherwise cost a process.
-        per_executor = min(per_executor, self.threads, queue.recycle_events or per_executor)
-        return Bounds(min(total, self.processes), per_executor, min(total, per_executor * self.processes))
-
-    def first_bottleneck(self, queue: QueueDeclaration) -> Bottleneck:
-        if self.ceiling(queue).total == queue.max_concurrency:
-            return Bottleneck.CEILING
-        return Bottleneck.POOL if self._leaves_open(queue) else Bottleneck.DECLARED
-
-    def _leaves_open(self, queue: QueueDeclaration) -> bool:
-        if declares_size(queue) or queue.runs_serially:
-            return False
-        return queue.is_job or queue.policy.process_pool or not self.is_worker
 
     def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
         super().serve(queues, members)
@@ -101,7 +52,7 @@ class FixedSize(PoolSize):
         if not self.competes(queue):  # async handlers stay together
             return super().places(queue)[: self.bounds(queue).executors]
         able = [executor for executor in self._members if executor.accepts_events]
-        return [spread(executor, queue, self.threads - self._busy_threads(executor)) for executor in able]
+        return [spread(executor, queue, self._threads - self._busy_threads(executor)) for executor in able]
 
     def adjust(self, lag: float, with_old_code: Mapping[str, int]) -> list[QueueState]:
         """Gives each busy queue the slots that it can expect: those that it holds plus the free ones, or its fair

@@ -29,7 +29,7 @@ class SlotForecast:
         changed_queues = []
         for name, profile in self._profiles.active.items():
             queue = profile.queue
-            if not profile.adapts:
+            if not profile.is_elastic:
                 continue
             slots, bottleneck = self._estimate_slots(profile, users)
             if profile.is_idle(now):

@@ -10,12 +10,12 @@ from msgspec import Struct
 from postroom.base.policy.concurrency import BASE, ConcurrencyLimit
 from postroom.base.policy.report import Bottleneck
 from postroom.base.policy.verdict import FailureKind
+from postroom.core.consumer.planning.plan import QueuePlan
 from postroom.core.consumer.queue_state import LONG_EVENT, QueueState
 from postroom.core.executor.protocol import Done, Failed
 
 from .account import BudgetAccount
 from .measurements import JobMeasurements
-from .size import Bounds, is_elastic
 from .usage import Usage
 from .workload_class import WorkloadClass, classify_jobs
 
@@ -38,14 +38,14 @@ class QueueProfile:
     Executors are charged by ``workload_class``, ``cpu`` and ``uses_database``. Change these only while the account
     holds no slot, so that a refund equals its charge."""
 
-    def __init__(self, queue: QueueState, ceiling: Bounds) -> None:
+    def __init__(self, queue: QueueState, plan: QueuePlan) -> None:
         self.queue = queue
-        self.ceiling = ceiling
+        self.ceiling = plan.bounds
         self.is_async = queue.declaration.kind.is_async
-        self.adapts = is_elastic(queue.declaration)
-        self.is_exempt = not self.adapts and ceiling.total > 1
+        self.is_elastic = plan.is_elastic
+        self.is_exempt = not self.is_elastic and plan.bounds.total > 1
         """Whether it has asked for several slots. It gets them whatever the budgets say."""
-        self.concurrency = ConcurrencyLimit(ceiling.total)
+        self.concurrency = ConcurrencyLimit(plan.bounds.total)
         self.cap = Cap(1, Bottleneck.STARTING)
         """The most slots that it could use if it had the worker to itself, and why."""
         self.process_cap = Cap(1, Bottleneck.STARTING)
@@ -97,7 +97,7 @@ class QueueProfile:
         if isinstance(outcome, Failed) and outcome.kind not in (FailureKind.FAILED, FailureKind.RETRY):
             return
         self.measurements.record_outcome(outcome, self.account.held)
-        if self.adapts:
+        if self.is_elastic:
             jobs = len(outcome.places)
             if self.account.held >= self.concurrency.slots(now):
                 self.concurrency.filled()
@@ -105,7 +105,7 @@ class QueueProfile:
 
     def classify(self, now: float, *, is_exclusive: bool) -> None:
         """Derives from the measurements how the jobs use the CPU, and whether they are long."""
-        declares_threads = not self.adapts and self.ceiling.per_executor > 1
+        declares_threads = not self.is_elastic and self.ceiling.per_executor > 1
         self.workload_class, self.cpu = classify_jobs(
             self.measurements, now, is_exclusive=is_exclusive, declares_threads=declares_threads
         )
@@ -113,7 +113,7 @@ class QueueProfile:
 
     def current_cap(self) -> Cap:
         """Returns how many jobs may run if the other queues leave room for them, and why no more."""
-        if not self.adapts:
+        if not self.is_elastic:
             return Cap(self.ceiling.total, Bottleneck.DECLARED)
         if self.cap.limit < self.concurrency.limit:
             return self.cap

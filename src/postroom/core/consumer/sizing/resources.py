@@ -43,7 +43,6 @@ class Resources:
 
     def __init__(self, flags: PoolFlags) -> None:
         self.cores = flags.cores
-        self.max_concurrency = flags.max_concurrency
         self.available_memory = math.inf
         self._memory = Budget(Bottleneck.MEMORY)
         self.old_jobs = OldJobs(self._memory)
@@ -133,7 +132,7 @@ class Resources:
             memory = max(memory, self.small_memory)
         if memory >= budgets.NEGLIGIBLE_MEMORY:
             charges.append(Charge(self._memory, memory))
-        if profile.adapts:
+        if profile.is_elastic:
             proven = int(profile.measurements.proven_slots)
             if profile.measurements.growth < self.small_memory:
                 proven = max(
@@ -210,7 +209,7 @@ class Resources:
             return  # The memory is in another pool, which gives the warning.
         self._warned_at = now
         advice = "give the worker more memory, or correct it with --memory"
-        if largest.account.held > 1 and largest.adapts:
+        if largest.account.held > 1 and largest.is_elastic:
             advice = f"set max_concurrency= for that queue, {advice}"
         elif largest.account.held > 1:
             advice = f"lower concurrency= or processes= for that queue, {advice}"
@@ -241,7 +240,9 @@ class Resources:
         budget = self._connections
         interval = math.inf
         if self._asks(DatabaseKind.SQLITE):
-            if any(profile.measurements.observed and profile.uses_database and profile.adapts for profile in busy):
+            if any(
+                profile.measurements.observed and profile.uses_database and profile.is_elastic for profile in busy
+            ):
                 interval = FULL_COUNT_INTERVAL
         elif self._count.is_pooled:
             if budget.used_by_long >= budget.limits.growth:

@@ -1,31 +1,19 @@
 """What a pool asks of its size."""
 
-# ruff: noqa: B027 - most sizes ignore most reports
-
 import logging
-from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.prefetch import HELD_SECONDS
-from postroom.base.policy.report import Bottleneck
 from postroom.core.consumer.choice import in_short
+from postroom.core.consumer.planning.plan import Bounds, PoolPlan
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
 
 log = logging.getLogger("postroom")
-
-
-class Bounds(Struct, frozen=True):
-    """How many events of a queue may run at a time: ``per_executor`` in one executor, and ``total`` in the pool. It
-    runs in at most ``executors`` of them. A batch counts as one event."""
-
-    executors: int
-    per_executor: int
-    total: int
 
 
 class ExecutorCandidate(Struct, frozen=True):
@@ -37,35 +25,28 @@ class ExecutorCandidate(Struct, frozen=True):
     preference: tuple[float, ...]
 
 
-class PoolSize(ABC):
+class PoolSize:
     """The size of one pool, which should have so many ``processes`` at present. Only a size assigns ``slots`` and
-    ``bottleneck`` to a queue. ``is_worker`` is true for ``postroom worker``, and false for ``process_queue``."""
+    ``bottleneck`` to a queue.
 
-    threads: int | None = None
-    """The most threads that the synchronous handlers of an executor share, or None if each queue has its own."""
-    splits_blocked_loops = True
-    """Whether an async queue that blocks the shared event loop may get another pool."""
+    This class gives each queue the bounds of the ``plan``, whatever the other queues do. Its subclasses make the
+    queues compete."""
+
     yields_after = HELD_SECONDS
     """The seconds for which a queue's events wait for a slot, before the queue is left to other consumers."""
-    is_adaptive = False
-    """Whether the pool may start executors at any time, and runs an event that is alone in one on its main thread."""
 
-    def __init__(self, processes: int, is_worker: bool) -> None:
-        self.processes = processes
-        self.is_worker = is_worker
+    def __init__(self, plan: PoolPlan) -> None:
+        self.plan = plan
+        self.processes = plan.processes
         self._queues: Sequence[QueueState] = ()
         self._members: Sequence[ExecutorProcess] = ()
         self._ceilings: dict[str, Bounds] = {}
 
-    # What follows from the declarations
+    # What follows from the plan
 
-    @abstractmethod
     def ceiling(self, queue: QueueDeclaration) -> Bounds:
-        """Returns the most events of the queue that can ever run at a time in a pool of this size."""
-
-    @abstractmethod
-    def first_bottleneck(self, queue: QueueDeclaration) -> Bottleneck:
-        """Returns what limits the queue's concurrency before anything has been measured."""
+        """Returns the most events of the queue that can ever run at a time in this pool."""
+        return self.plan.queues[queue.name].bounds
 
     def compare_with(self, pools: list[ConnectionPool], queues: Sequence[QueueDeclaration]) -> None:
         """Warns about each pool of database connections that is too small for the events of these queues that one
@@ -83,7 +64,7 @@ class PoolSize(ABC):
             self.ceiling(queue).per_executor for queue in queues if pool.for_plain and not queue.kind.is_async
         )
         tasks = sum(self.ceiling(queue).per_executor for queue in queues if pool.for_async and queue.kind.is_async)
-        return min(threads, self.threads or threads) + tasks
+        return min(threads, self.plan.threads or threads) + tasks
 
     def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
         """Gives these queues their first slots. ``members`` is the pool's own list of its executors."""
@@ -92,7 +73,7 @@ class PoolSize(ABC):
         self._ceilings = {queue.name: self.ceiling(queue.declaration) for queue in queues}
         for queue in queues:
             queue.capacity.slots = self._ceilings[queue.name].total
-            queue.capacity.bottleneck = self.first_bottleneck(queue.declaration)
+            queue.capacity.bottleneck = self.plan.queues[queue.name].bottleneck
             queue.capacity.with_old_code = 0
             queue.capacity.has_reserve = False
             queue.capacity.is_preferred = False
@@ -174,13 +155,6 @@ class PoolSize(ABC):
         """Notes that the pool takes no more events with this size."""
 
 
-def declared_bounds(queue: QueueDeclaration, processes: int) -> Bounds:
-    """Returns the bounds that the queue declares, within so many processes."""
-    per_executor = queue.concurrency or 1
-    executors = min(queue.processes or 1, processes)
-    return Bounds(executors, per_executor, per_executor * executors)
-
-
 def spread(executor: ExecutorProcess, queue: QueueState, free: int) -> ExecutorCandidate:
     """Returns a candidate that ranks high if it has few slots of the queue, then many free ones, then few events."""
     workload = executor.workload
@@ -198,12 +172,3 @@ def mark_preferred(busy: Sequence[QueueState]) -> list[QueueState]:
             queue.capacity.is_preferred = is_preferred
             changed.append(queue)
     return changed
-
-
-def declares_size(queue: QueueDeclaration) -> bool:
-    return queue.concurrency is not None or queue.processes is not None
-
-
-def is_elastic(queue: QueueDeclaration) -> bool:
-    """Returns whether ``postroom worker`` chooses the queue's concurrency: it is a job that leaves that open."""
-    return queue.is_job and not declares_size(queue) and not queue.runs_serially

@@ -4,9 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from postroom.base.policy.startup import PoolFlags
-from postroom.core.consumer.pool import placement
-from tests.core.consumer.planning.declarations import declare
+from tests.core.consumer.planning.declarations import plan
 
 
 def read_tables():
@@ -20,24 +18,16 @@ def read_tables():
 
 def describe_plans(command, queues):
     """Returns the row of each queue, if one consumer serves them all."""
-    name, *words = command.split()
-    given = {flag[2:].replace("-", "_"): int(value) for flag, value in zip(words[::2], words[1::2], strict=True)}
-    flags = PoolFlags(cores=4, adapts=name == "worker", **given)
-    planner = object.__new__(placement.Placement)
-    planner._flags, planner._need_main_thread = flags, set()
-    planner._shared_size, planner._resources = placement._shared_size(flags), placement.Resources(flags)
     rows = {}
-    for number, (group, size) in enumerate(planner._groups([declare(queue) for queue in queues]), start=1):
-        sizing = type(size).__name__.removesuffix("Size").lower()
-        for queue in group:
-            bounds = size.ceiling(queue)
-            rows[queue.name] = [
-                queue.name,
+    for number, pool in enumerate(plan(command, queues), start=1):
+        for name, queue in pool.queues.items():
+            rows[name] = [
+                name,
                 str(number),
-                f"{sizing} {size.processes}x{size.threads or '-'}",
-                "exclusive" if size.is_adaptive and not queue.thread_safe else "-",
-                f"{bounds.total} ({bounds.executors}x{bounds.per_executor})",
-                size.first_bottleneck(queue).value,
+                f"{pool.sizing} {pool.processes}x{pool.threads or '-'}",
+                "exclusive" if queue.is_exclusive else "-",
+                f"{queue.bounds.total} ({queue.bounds.executors}x{queue.bounds.per_executor})",
+                queue.bottleneck.value,
             ]
     return [rows[queue] for queue in queues]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.base.policy.main_thread import wants_main_thread
+from postroom.core.executor.main_thread import suggests_main_thread
 
 FRAME = 'Traceback (most recent call last):\n  File "work.py", line 7, in work\n    {}\n'
 
@@ -19,5 +19,5 @@ FRAME = 'Traceback (most recent call last):\n  File "work.py", line 7, in work\n
         ("", False),
     ],
 )
-def test_wants_main_thread(error: str, wants: bool) -> None:
-    assert wants_main_thread(error) is wants
+def test_suggests_main_thread(error: str, wants: bool) -> None:
+    assert suggests_main_thread(error) is wants

@@ -1,0 +1,148 @@
+"""Calculates how many events of each queue may run at a time, for each way of sizing a pool."""
+
+from collections.abc import Sequence
+
+from postroom.base.policy import budgets
+from postroom.base.policy.report import Bottleneck
+from postroom.base.policy.startup import PoolFlags
+from postroom.core.executor.protocol import QueueDeclaration
+from postroom.core.queues.options import HandlerKind
+
+from .plan import Bounds, MoveReason, PoolPlan, PoolReason, QueuePlan, Sizing
+from .presets import Preset
+
+PlacedQueue = tuple[QueueDeclaration, PoolReason | MoveReason]
+"""A queue, and why it is in its pool."""
+
+
+def plan_declared_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes: int) -> PoolPlan:
+    """Plans a pool in which each queue gets the size that it declares."""
+    plans = {}
+    for queue, reason in group:
+        bottleneck = Bottleneck.DECLARED
+        if is_job_without_size(queue):
+            bottleneck = preset.serial_job_bottleneck
+        plans[queue.name] = QueuePlan(queue, reason, _get_declared_bounds(queue, processes), bottleneck)
+    return PoolPlan(queues=plans, sizing=Sizing.DECLARED, processes=processes)
+
+
+def plan_adaptive_pool(group: Sequence[PlacedQueue], flags: PoolFlags) -> PoolPlan:
+    """Plans a pool that measures the jobs without a size, and gives the other queues what they declare."""
+    plans = {}
+    threads = int(budgets.THREADS.urgent)
+    for queue, reason in group:
+        is_elastic = is_job_without_size(queue)
+        if is_elastic:
+            bounds = _get_elastic_bounds(queue, flags)
+            bottleneck = Bottleneck.STARTING
+        else:
+            bounds = _get_declared_bounds(queue, queue.processes or 1)
+            bottleneck = Bottleneck.DECLARED
+            if bounds.total > 1:  # It gets its threads whatever the budget says.
+                threads += bounds.total
+        plans[queue.name] = QueuePlan(
+            queue, reason, bounds, bottleneck, is_elastic=is_elastic, is_exclusive=not queue.thread_safe
+        )
+    return PoolPlan(
+        queues=plans,
+        sizing=Sizing.ADAPTIVE,
+        processes=1,
+        threads=threads,
+        may_grow=True,
+        offers_main_thread=True,
+        reports_database_use=True,
+    )
+
+
+def plan_fixed_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes: int, threads: int) -> PoolPlan:
+    """Plans a pool whose queues share so many processes, with so many threads in each."""
+    plans = {}
+    for queue, reason in group:
+        fills_pool = _fills_pool(queue, preset)
+        share = _get_share(queue, processes, threads, fills_pool=fills_pool)
+        limit = queue.max_concurrency or share.total
+        bounds = Bounds(min(share.executors, limit), min(share.per_executor, limit), min(share.total, limit))
+        if bounds.total == queue.max_concurrency:
+            bottleneck = Bottleneck.CEILING
+        elif fills_pool:
+            bottleneck = Bottleneck.POOL
+        else:
+            bottleneck = Bottleneck.DECLARED
+        plans[queue.name] = QueuePlan(queue, reason, bounds, bottleneck)
+    return PoolPlan(
+        queues=plans,
+        sizing=Sizing.FIXED,
+        processes=processes,
+        threads=threads,
+        shared_slots=processes * threads,
+        splits_blocked_loops=False,
+    )
+
+
+def plan_fitted_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes: int, threads: int) -> PoolPlan:
+    """Plans a fixed pool without those of the processes that its queues could never use."""
+    usable_threads = 0
+    usable_loops = 0
+    for plan in plan_fixed_pool(group, preset, processes=processes, threads=threads).queues.values():
+        if plan.declaration.kind.is_async:
+            usable_loops = max(usable_loops, plan.bounds.executors)
+        else:
+            usable_threads += plan.bounds.total
+    usable_processes = min(processes, max(usable_threads, usable_loops))
+    if not usable_threads:
+        # Async handlers use no threads, but the pool's number of them is their default concurrency.
+        threads = processes * threads // usable_processes
+    return plan_fixed_pool(group, preset, processes=usable_processes, threads=threads)
+
+
+def is_job_without_size(queue: QueueDeclaration) -> bool:
+    return queue.declared_by.is_job and not _has_size(queue)
+
+
+def _has_size(queue: QueueDeclaration) -> bool:
+    return queue.concurrency is not None or queue.processes is not None or queue.runs_serially
+
+
+def _fills_pool(queue: QueueDeclaration, preset: Preset) -> bool:
+    """Returns whether the queue may use the whole of a fixed pool."""
+    if _has_size(queue):
+        return False
+    if queue.declared_by.is_job or queue.policy.requested_pool is not None:
+        return True
+    return not preset.only_jobs_fill_pools
+
+
+def _get_declared_bounds(queue: QueueDeclaration, processes: int) -> Bounds:
+    """Returns the bounds that the queue declares, within so many processes."""
+    per_executor = queue.concurrency or 1
+    executors = min(queue.processes or 1, processes)
+    return Bounds(executors, per_executor, per_executor * executors)
+
+
+def _get_elastic_bounds(queue: QueueDeclaration, flags: PoolFlags) -> Bounds:
+    total = queue.max_concurrency or flags.max_concurrency
+    if not queue.thread_safe:
+        return Bounds(flags.cores, 1, total)
+    return Bounds(flags.cores, min(total, queue.recycle_events or total), total)
+
+
+def _get_share(queue: QueueDeclaration, processes: int, threads: int, *, fills_pool: bool) -> Bounds:
+    """Returns the part of a fixed pool that the queue may use, apart from its ``max_concurrency``."""
+    declared_bounds = _get_declared_bounds(queue, processes)
+    if queue.kind.is_async:  # It needs no threads.
+        if not fills_pool or queue.kind.is_batch:
+            return declared_bounds
+        slots = processes * threads
+        return Bounds(declared_bounds.executors, slots, slots * declared_bounds.executors)
+    if not fills_pool:
+        per_executor = declared_bounds.per_executor
+        total = per_executor * (queue.processes or 1)
+    elif queue.kind is HandlerKind.FUNCTION:
+        per_executor = threads
+        total = threads * processes
+    else:  # Each executor has one instance of a class, which need not be thread-safe.
+        per_executor = 1
+        total = processes
+    # A recycled executor lives until its events are done, so each of them would otherwise cost a process.
+    per_executor = min(per_executor, threads, queue.recycle_events or per_executor)
+    return Bounds(min(total, processes), per_executor, min(total, per_executor * processes))

@@ -1,0 +1,152 @@
+"""Decides which queues share a pool, and how each pool is sized."""
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from enum import IntEnum, auto
+
+from postroom.base.policy.startup import PoolFlags
+from postroom.core.executor.protocol import QueueDeclaration
+from postroom.core.queues.options import DEFAULT_TIMEOUT, HandlerKind
+
+from .bounds import (
+    PlacedQueue,
+    is_job_without_size,
+    plan_adaptive_pool,
+    plan_declared_pool,
+    plan_fitted_pool,
+    plan_fixed_pool,
+)
+from .plan import MoveReason, PoolPlan, PoolReason, Sizing
+from .presets import WORKER, Preset
+
+
+class PoolKind(IntEnum):
+    """The kinds of pools, in the order in which they start. Only ``OWN`` exists more than once in a plan."""
+
+    REQUESTED = auto()
+    SHARED = auto()
+    SHARED_ASYNC = auto()
+    SINGLE_THREADED = auto()
+    OWN = auto()
+
+
+def plan_queues(
+    queues: Sequence[QueueDeclaration], flags: PoolFlags, preset: Preset, *, need_main_thread: Collection[str] = ()
+) -> list[PoolPlan]:
+    """Returns the pools of a consumer that serves these queues, in the order in which they start.
+    ``need_main_thread`` names the queues that have already been moved for that reason."""
+    mixes_events = _fixed_pool_mixes_events(queues, flags)
+    groups: defaultdict[PoolKind, list[PlacedQueue]] = defaultdict(list)
+    reason: PoolReason | MoveReason
+    for queue in queues:
+        if queue.policy.requested_pool is not None and not _has_fixed_size(flags):
+            kind, reason = PoolKind.REQUESTED, PoolReason.REQUESTED
+        elif queue.name in need_main_thread:
+            kind, reason = PoolKind.OWN, MoveReason.NEEDS_MAIN_THREAD
+        elif _has_fixed_size(flags) or preset.default_sizing is Sizing.ADAPTIVE:
+            kind, reason = _place_with_shared_threads(queue, is_only=len(queues) == 1, mixes_events=mixes_events)
+        else:
+            kind, reason = _place_with_declared_threads(queue)
+        groups[kind].append((queue, reason))
+
+    pools = []
+    for kind in sorted(groups):
+        if kind is PoolKind.OWN:
+            for queue, reason in groups[kind]:
+                pools.append(_plan_own_pool(queue, reason, flags, preset))
+        else:
+            pools.append(_plan_shared_pool(groups[kind], flags, preset))
+    return pools
+
+
+def plan_move(
+    queues: Sequence[QueueDeclaration], reason: MoveReason, flags: PoolFlags, preset: Preset
+) -> list[PoolPlan]:
+    """Returns the new pools for queues that leave one pool. Only those that cannot start stay together."""
+    if queues and reason is MoveReason.CANNOT_START:
+        return [_plan_shared_pool([(queue, reason) for queue in queues], flags, preset)]
+    return [_plan_own_pool(queue, reason, flags, preset) for queue in queues]
+
+
+def plan_inline(queues: Sequence[QueueDeclaration]) -> PoolPlan:
+    """Returns the plan of a consumer that runs the handlers in its own process."""
+    return plan_declared_pool([(queue, PoolReason.DEFAULT) for queue in queues], WORKER, processes=1)
+
+
+def _has_fixed_size(flags: PoolFlags) -> bool:
+    return bool(flags.processes or flags.concurrency or flags.threads)
+
+
+def _fixed_pool_mixes_events(queues: Sequence[QueueDeclaration], flags: PoolFlags) -> bool:
+    """Returns whether the flags give a pool in which one executor may run several events at a time."""
+    if not _has_fixed_size(flags):
+        return False
+    threads = flags.threads or 1
+    return threads > 1 or any(queue.kind.is_async for queue in queues)
+
+
+def _get_requested_threads(queues: Sequence[QueueDeclaration]) -> int:
+    """Returns the most threads that the policy of any of these queues requests, or 0."""
+    requests = [queue.policy.requested_pool for queue in queues]
+    return max((request.threads or 0 for request in requests if request is not None), default=0)
+
+
+def _place_with_shared_threads(
+    queue: QueueDeclaration, *, is_only: bool, mixes_events: bool
+) -> tuple[PoolKind, PoolReason]:
+    """Places a queue of a consumer whose main pool is fixed or adaptive."""
+    if queue.dedicated and not is_only:
+        return PoolKind.OWN, PoolReason.DEDICATED
+    if queue.thread_safe:
+        return PoolKind.SHARED, PoolReason.DEFAULT
+    if queue.kind is not HandlerKind.FUNCTION:  # It may have a thread or an event loop of its own.
+        return PoolKind.OWN, PoolReason.NOT_THREAD_SAFE
+    if mixes_events:
+        return PoolKind.SINGLE_THREADED, PoolReason.NOT_THREAD_SAFE
+    return PoolKind.SHARED, PoolReason.DEFAULT  # That pool runs each of its events alone in an executor.
+
+
+def _place_with_declared_threads(queue: QueueDeclaration) -> tuple[PoolKind, PoolReason]:
+    """Lets a queue share an executor only if it loses little when an event of another queue kills that."""
+    if queue.dedicated:
+        return PoolKind.OWN, PoolReason.DEDICATED
+    if not queue.thread_safe:
+        return PoolKind.OWN, PoolReason.NOT_THREAD_SAFE
+    if (queue.processes or 1) > 1 or (queue.concurrency or 1) > 1:
+        return PoolKind.OWN, PoolReason.CONCURRENT
+    if queue.timeout is None or queue.timeout > DEFAULT_TIMEOUT:
+        return PoolKind.OWN, PoolReason.LONG_TIMEOUT
+    if queue.kind.is_async:
+        return PoolKind.SHARED_ASYNC, PoolReason.ASYNC
+    return PoolKind.SHARED, PoolReason.DEFAULT
+
+
+def _plan_shared_pool(group: Sequence[PlacedQueue], flags: PoolFlags, preset: Preset) -> PoolPlan:
+    queues = [queue for queue, _reason in group]
+    requested_threads = _get_requested_threads(queues)
+    if requested_threads:
+        return plan_fixed_pool(group, preset, processes=1, threads=requested_threads)
+    if _has_fixed_size(flags):
+        processes = flags.processes or flags.concurrency or flags.cores
+        threads = flags.threads or 1
+        if not any(queue.thread_safe for queue in queues):
+            threads = 1
+        return plan_fitted_pool(group, preset, processes=processes, threads=threads)
+    requests = [queue.policy.requested_pool for queue in queues if queue.policy.requested_pool is not None]
+    if requests:
+        processes = max(request.processes or flags.cores for request in requests)
+        return plan_fixed_pool(group, preset, processes=processes, threads=1)
+    if preset.default_sizing is Sizing.ADAPTIVE:
+        return plan_adaptive_pool(group, flags)
+    return plan_declared_pool(group, preset, processes=1)
+
+
+def _plan_own_pool(
+    queue: QueueDeclaration, reason: PoolReason | MoveReason, flags: PoolFlags, preset: Preset
+) -> PoolPlan:
+    group = [(queue, reason)]
+    # Under a fixed size, only a dedicated queue has asked for processes beside it.
+    may_grow = preset.default_sizing is Sizing.ADAPTIVE and (queue.dedicated or not _has_fixed_size(flags))
+    if may_grow and is_job_without_size(queue) and reason is not MoveReason.NEEDS_MAIN_THREAD:
+        return plan_adaptive_pool(group, flags)
+    return plan_declared_pool(group, preset, processes=queue.processes or 1)
