@@ -165,7 +165,7 @@ def _find_unserved_shard(handler: object, instance: object, queue: str) -> Itera
     if isinstance(shard, str) and shard != queue:
         yield (
             f"{class_name} sets self.queue_name to {shard!r}, but still consumes {queue!r}; to serve a shard, add "
-            f'@assign_queue("{shard}") to the class, and run process_queue --queue_name={shard} without --worker_num'
+            f'@assign_queue("{shard}") to the class, and pass --queue_name={shard} without --worker_num'
         )
 
 
