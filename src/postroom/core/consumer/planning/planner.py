@@ -81,7 +81,7 @@ def _fixed_pool_mixes_events(queues: Sequence[QueueDeclaration], flags: PoolFlag
     """Returns whether the flags give a pool in which one executor may run several events at a time."""
     if not _has_fixed_size(flags):
         return False
-    threads = flags.threads or 1
+    threads = _get_requested_threads(queues) or flags.threads or 1
     return threads > 1 or any(queue.kind.is_async for queue in queues)
 
 

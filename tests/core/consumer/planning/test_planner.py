@@ -1,0 +1,149 @@
+"""The planner's reasons, its table in the manual, and that nothing below it decides by command or API."""
+
+import ast
+from pathlib import Path
+
+import pytest
+
+from postroom.base.policy.startup import PoolFlags
+from postroom.core.consumer.planning.plan import MoveReason, PoolReason, Sizing
+from postroom.core.consumer.planning.planner import plan_move, plan_queues
+from postroom.core.consumer.planning.presets import WORKER
+from tests.core.consumer.planning.declarations import declare, plan
+from tests.core.consumer.simulated import under_worker
+
+ROOT = Path(__file__).resolve().parents[4]
+
+COMMANDS = ["worker", "worker --processes 2 --threads 3", "process_queue", "process_queue --processes 2 --threads 3"]
+MANUAL_ROWS = {
+    "a job, flow or Django task": "job",
+    "an async job": "async job",
+    "a scheduled job": "scheduled job",
+    "`max_concurrency=4`": "job, max_concurrency=4",
+    "`concurrency=4, processes=2`": "job, concurrency=4, processes=2",
+    "`timeout=600`": "job, timeout=600",
+    "`dedicated=True`": "job, dedicated=True",
+    "`thread_safe=False`": "job, thread_safe=False",
+    "an `assign_queue` function": "function",
+    "a `Worker` class": "class",
+    "Celery's tasks, with `prefork`": "Celery",
+}
+
+MODE_NAMES = {
+    *("is_worker", "adapts", "is_adaptive", "process_pool", "is_job", "requested_pool", "CELERY_PREFIX"),
+    *("WORKER", "PROCESS_QUEUE", "default_sizing", "only_jobs_fill_pools", "default_grace"),
+}
+"""Names that reveal the command or the API."""
+MODE_EXPRESSIONS = (
+    "declared_by",
+    "DeclaredBy",
+    "preset",
+    "__module__",
+    "Sizing",
+    "AdaptiveSize",
+    "FixedSize",
+    "DeclaredSize",
+)
+"""These may be passed on, for example to word some advice, but not be compared."""
+
+
+@pytest.mark.parametrize(
+    ("command", "queue", "reason"),
+    [
+        ("worker", "job", PoolReason.DEFAULT),
+        ("worker", "Celery", PoolReason.REQUESTED),
+        ("worker", "job, dedicated=True", PoolReason.DEDICATED),
+        ("worker --threads 3", "job, thread_safe=False", PoolReason.NOT_THREAD_SAFE),
+        ("process_queue", "async job", PoolReason.ASYNC),
+        ("process_queue", "job, concurrency=2", PoolReason.CONCURRENT),
+        ("process_queue", "job, timeout=None", PoolReason.LONG_TIMEOUT),
+    ],
+)
+def test_the_plan_says_why_a_queue_is_in_its_pool(command, queue, reason):
+    assert find_pool(command, queue).queues[queue].reason is reason
+
+
+@pytest.mark.parametrize(
+    ("reason", "sizings"),
+    [
+        (MoveReason.CANNOT_START, [Sizing.ADAPTIVE]),
+        (MoveReason.BLOCKS_LOOP, [Sizing.ADAPTIVE, Sizing.ADAPTIVE]),
+        (MoveReason.NEEDS_MAIN_THREAD, [Sizing.DECLARED, Sizing.DECLARED]),
+    ],
+)
+def test_the_reason_for_a_move_decides_the_new_pools(reason, sizings):
+    pools = plan_move([declare("job"), declare("async job")], reason, PoolFlags(), WORKER)
+    assert [pool.sizing for pool in pools] == sizings
+
+
+def test_a_queue_that_needed_the_main_thread_keeps_its_pool_after_a_reload():
+    queues = [declare("job")]
+    moved_pools = plan_move(queues, MoveReason.NEEDS_MAIN_THREAD, PoolFlags(), WORKER)
+    assert plan_queues(queues, PoolFlags(), WORKER, need_main_thread={"job"}) == moved_pools
+
+
+@pytest.mark.parametrize("command", ["worker", "process_queue"])
+def test_a_job_that_is_not_thread_safe_stays_off_the_threads_of_celery(command):
+    pool = find_pool(f"{command} --concurrency 5", "job, thread_safe=False", neighbour="Celery with 5 threads")
+    assert pool.threads == 1
+
+
+@under_worker
+def test_a_verbose_worker_logs_its_plan(simulated):
+    simulated.consumer("plain", "--verbose")
+    line = "plain runs up to 64 at a time, in a pool of adaptive size: nothing sets it apart"
+    simulated.until(lambda: line in simulated.log())
+
+
+def test_the_manual_has_the_planners_answers():
+    assert format_table() in (ROOT / "docs/how-to/consumers.md").read_text()
+
+
+@pytest.mark.medium
+def test_nothing_below_the_planner_asks_for_the_command_or_the_api():
+    core = ROOT / "src/postroom/core"
+    questions = []
+    for path in [*core.glob("consumer/**/*.py"), *core.glob("executor/*.py")]:
+        if path.parent.name == "planning" or path == core / "consumer/choice.py":  # That selects the planner's input.
+            continue
+        for node in ast.walk(ast.parse(path.read_text())):
+            if asks_for_mode(node):
+                questions.append(f"{path.relative_to(core)}:{node.lineno}: {ast.unparse(node)}")
+    assert questions == []
+
+
+def find_pool(command, queue, neighbour="Django task"):
+    return next(pool for pool in plan(command, [queue, neighbour]) if queue in pool.queues)
+
+
+def format_table():
+    lines = ["| declaration | " + " | ".join(f"`{command}`" for command in COMMANDS) + " |", "|---|---|---|---|---|"]
+    for label, queue in MANUAL_ROWS.items():
+        cells = [format_cell(command, queue) for command in COMMANDS]
+        lines.append(f"| {label} | {' | '.join(cells)} |")
+    return "\n".join(lines) + "\n\n"
+
+
+def format_cell(command, queue):
+    pool = find_pool(command, queue)
+    queue_plan = pool.queues[queue]
+    text = str(queue_plan.bounds.total)
+    if queue_plan.is_elastic:
+        text = f"up to {text}"
+    if queue_plan.is_exclusive or len(pool.queues) == 1:
+        text += ", apart"
+    return text
+
+
+def asks_for_mode(node):
+    match node:
+        case ast.Name(id=name) | ast.Attribute(attr=name) | ast.arg(arg=name) | ast.Constant(value=str(name)):
+            return name in MODE_NAMES
+        case (
+            ast.Compare()
+            | ast.MatchValue()
+            | ast.Call(func=ast.Name(id="isinstance") | ast.Attribute(attr="startswith"))
+        ):
+            source = ast.unparse(node)
+            return any(expression in source for expression in MODE_EXPRESSIONS)
+    return False
