@@ -5,10 +5,9 @@ broker or running event, or to make it a method of a type that is here already.
 
 To attach to the core
     Subclass ``Extension``, whose hooks get or return an ``Attempt``, a ``Handler``, a ``CancelRequest``, an
-    ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` with its
-    ``PoolRequest``, or a ``PlannedSchedule``. A
-    ``Builtin`` says when it is loaded, and a ``Chore`` deletes what has expired. ``ConsumeMiddleware`` is an
-    extension that surrounds each attempt with a context manager.
+    ``Ending`` with its ``Cause``, an ``Interest``, an ``Erasure``, a ``QueuePolicy`` with its ``PoolRequest``, or a
+    ``PlannedSchedule``. A ``Builtin`` says when it is loaded, and a ``Chore`` deletes what has expired.
+    ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
 To reach the process's state
     ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
     broker. ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop`` lets a

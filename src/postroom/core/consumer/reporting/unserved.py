@@ -6,7 +6,6 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
-from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
@@ -27,8 +26,9 @@ async def look_for_unserved(broker: Broker, prefixes: tuple[str, ...], served: C
         with suppress(BrokerError):  # the session logs an outage
             waiting = await asyncio.to_thread(_unserved, broker, prefixes, set(served))
             for name in sorted(waiting - warned):
-                celery_name = name.removeprefix(CELERY_PREFIX)
-                log.warning("tasks wait in %s, which has no worker: start postroom worker -Q %s", name, celery_name)
+                prefix = next(prefix for prefix in prefixes if name.startswith(prefix))
+                short_name = name.removeprefix(prefix)
+                log.warning("tasks wait in %s, which has no worker: start postroom worker -Q %s", name, short_name)
             warned = waiting
         await asyncio.sleep(INTERVAL)
 
