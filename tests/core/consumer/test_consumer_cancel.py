@@ -27,7 +27,9 @@ def test_a_running_event_is_cancelled_and_not_tried_again(stage: Stage, queue: s
     assert stage.ns("begin") == [1, 2]
     assert stage.dead(queue) == []
     assert f"{queue} {event} dropped: it was cancelled after" in stage.log(consumer)
-    assert len({effect["pid"] for effect in stage.effects("begin")}) == 1
+    # The one thread of a serial queue can only be replaced together with its process.
+    assert len({effect["pid"] for effect in stage.effects("begin")}) == (2 if queue == "plain" else 1)
+    assert "killed" not in stage.log(consumer)
     assert not stage.broker.cancel(queue, event, running=True)
 
 
