@@ -15,6 +15,8 @@ from typing import Any
 import griffe
 from pymdownx.slugs import slugify
 
+from postroom.core.queues.option_table import DEFAULTS
+
 REFERENCE = Path(__file__).parent.parent / "docs" / "reference"
 
 CALLED_CLASSES = {
@@ -121,7 +123,7 @@ class Copier:
                 for each in section.value:
                     each.annotation = plain(each.annotation or source.all_members[each.name].annotation)
             elif isinstance(section, griffe.DocstringSectionOtherParameters):
-                section.title = "Options:"
+                section.title = f"{section.title or 'Options'}:"
                 types = self.package[OPTION_TYPES[name]].all_members
                 for option in section.value:
                     option.annotation = plain(types[option.name].annotation)
@@ -153,6 +155,9 @@ def parameters(source: Any) -> list[griffe.Parameter]:
     """Returns the parameters of a function or a class. Those of a class without ``__init__`` are its fields."""
     if source.is_function or "__init__" in source.all_members:
         found = [(each, each.kind, each.default) for each in source.parameters]
+        if source.name == "Queue":  # Its last parameter is ``**options``.
+            options = source.package["core.queues.queue.QueueOptions"].members.values()
+            found[-1:] = [(each, griffe.ParameterKind.keyword_only, repr(DEFAULTS[each.name])) for each in options]
     else:
         kinds = griffe.ParameterKind
         fields = {name: each for base in reversed([source, *source.mro()]) for name, each in base.members.items()}
@@ -171,10 +176,8 @@ def parameters(source: Any) -> list[griffe.Parameter]:
 
 def value(source: Any, name: str, default: Any) -> str | None:
     """Returns a default as text, with the value of a constant in place of its name."""
-    if str(default) == "UNSET" and name == "timeout":  # a declared timeout is told from the default one
-        default = source.package["core.queues.options.Options.timeout"].value
-    elif str(default) == "UNSET":  # an option that a flow passes on to its queue only if it is given
-        default = source.package["Queue"].parameters[name].default
+    if str(default) == "UNSET" or str(default).startswith(("DEFAULTS[", "Options().")):
+        return repr(DEFAULTS[name])
     if isinstance(default, griffe.ExprName) and default.name.isupper():
         default = source.modules_collection[default.canonical_path].value
     return None if default is None else str(default)

@@ -13,7 +13,10 @@ To reach the process's state
     broker. ``current_attempt`` and the variable ``running`` have the caller's attempt. ``await_on_loop`` lets a
     synchronous handler await something.
 To declare a queue
-    ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``, and ``register`` stores it. A job's function has
+    ``OPTIONS`` defines each option with its ``Scope``, and ``option_names`` lists those of an ``Api``. Their typed
+    signatures are ``QueueOptions`` and ``HandlerDecorator``. ``resolve_queue`` finds or declares a handler's queue.
+    ``inherit_options`` and ``merge_jobs`` are for shared queues, whose errors end in ``USE_A_GROUP``. From a parsed
+    ``Specification``, ``make_assignment`` makes an ``Assignment``, which ``register`` stores. A job's function has
     the attribute ``DEFINITION``. A function that declares on the application's behalf is marked with ``declares``,
     and reports mistakes with ``refuse_declaration``. A job's code is entered in ``queues_by_code``.
     ``accepts_ticks`` says whether a type of payload can have a schedule. ``declaring_function`` locates a
@@ -54,8 +57,10 @@ from postroom.base.system.lazy import lazy_names
 
 __all__ = [
     "DEFINITION",
+    "OPTIONS",
+    "USE_A_GROUP",
+    "Api",
     "ApplicationDatabase",
-    "AssignQueue",
     "Assignment",
     "Attempt",
     "BatchWorker",
@@ -74,6 +79,7 @@ __all__ = [
     "Extension",
     "Figures",
     "Handler",
+    "HandlerDecorator",
     "Inbox",
     "Interest",
     "LimitOptions",
@@ -92,7 +98,9 @@ __all__ = [
     "ResultsTable",
     "Route",
     "Runtime",
+    "Scope",
     "Source",
+    "Specification",
     "StatementScope",
     "StatementWatch",
     "Stream",
@@ -126,16 +134,20 @@ __all__ = [
     "find_route",
     "has_flows",
     "in_callers_transaction",
+    "inherit_options",
     "is_own_package",
     "job_modules",
     "join_transaction",
     "joins_at_call",
+    "make_assignment",
+    "merge_jobs",
     "message_of",
     "messages_of",
     "nearest_priority",
     "new_broker",
     "new_message",
     "on_buried",
+    "option_names",
     "owning_queue",
     "queue_json_publish",
     "queues_by_code",
@@ -143,6 +155,7 @@ __all__ = [
     "refuse_declaration",
     "register",
     "relay_of_process",
+    "resolve_queue",
     "role_of",
     "running",
     "send",
@@ -193,16 +206,27 @@ if TYPE_CHECKING:
         send_messages,
     )
     from postroom.core.publish.uncommitted import uncommitted
-    from postroom.core.queues.assign import Assignment, AssignQueue, accepts_ticks, assign_queue, register
+    from postroom.core.queues.assign import (
+        Assignment,
+        HandlerDecorator,
+        accepts_ticks,
+        assign_queue,
+        make_assignment,
+        register,
+        resolve_queue,
+    )
     from postroom.core.queues.dead_letter import on_buried
     from postroom.core.queues.declaring import declares, declaring_function, refuse_declaration
     from postroom.core.queues.discovery import job_modules
     from postroom.core.queues.handler_classes import BatchWorker, Worker
+    from postroom.core.queues.merging import USE_A_GROUP, inherit_options, merge_jobs
     from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
+    from postroom.core.queues.option_table import OPTIONS, Api, Scope, option_names
     from postroom.core.queues.project import is_own_package
     from postroom.core.queues.queue import LimitOptions, Queue, QueueLike, QueueOptions, Route
     from postroom.core.queues.registry import DEFINITION, assignments, find_assignment, find_queue, find_route
     from postroom.core.queues.roles import has_flows, owning_queue, role_of
+    from postroom.core.queues.specification import Specification
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
     from postroom.core.relay.sources import Source, sources
@@ -271,7 +295,15 @@ else:
                 "send_messages",
             ),
             ".core.publish.uncommitted": ("uncommitted",),
-            ".core.queues.assign": ("AssignQueue", "Assignment", "accepts_ticks", "assign_queue", "register"),
+            ".core.queues.assign": (
+                "HandlerDecorator",
+                "make_assignment",
+                "resolve_queue",
+                "Assignment",
+                "accepts_ticks",
+                "assign_queue",
+                "register",
+            ),
             ".core.queues.dead_letter": ("on_buried",),
             ".core.queues.declaring": ("declares", "declaring_function", "refuse_declaration"),
             ".core.queues.discovery": ("job_modules",),
@@ -279,6 +311,9 @@ else:
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),
             ".base.text.advice": ("DeclaredBy",),
+            ".core.queues.merging": ("USE_A_GROUP", "inherit_options", "merge_jobs"),
+            ".core.queues.option_table": ("OPTIONS", "Api", "Scope", "option_names"),
+            ".core.queues.specification": ("Specification",),
             ".core.queues.queue": ("LimitOptions", "Queue", "QueueLike", "QueueOptions", "Route"),
             ".core.queues.registry": ("DEFINITION", "assignments", "find_assignment", "find_queue", "find_route"),
             ".core.queues.roles": ("has_flows", "owning_queue", "role_of"),

@@ -29,6 +29,7 @@ NOT_DRAWN = {
     "max_bytes": "publishers refuse a larger payload, so no consumer would get one",
     "version": "simulated processes share their modules, so all have the same version",
     "upgrade": "as for version",
+    "expires": "it is only the default of a publish's own expires",
     "debounce_max": "each drawn debounce has its default, which takes the same path",
     "total_rate": "the reference model of the lines draws it",
     "group": "it selects queues, and the checker expects every consumer to serve all",

@@ -27,7 +27,20 @@ from postroom.base.signals import Drop
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX, celery_queue
 from postroom.errors import DeclarationError
-from postroom.extend import AssignQueue, Attempt, Broker, Extension, Handler, PlannedSchedule, current, current_event
+from postroom.extend import (
+    Api,
+    Attempt,
+    Broker,
+    Extension,
+    Handler,
+    PlannedSchedule,
+    Specification,
+    current,
+    current_event,
+    make_assignment,
+    register,
+    resolve_queue,
+)
 
 from .message import TaskMessage, body_of, headers_of
 from .scheduler import default_entries, publish
@@ -100,7 +113,9 @@ class Beat(Extension):
             entry.options = {"task_id": task_id, **entry.options, "headers": headers}
             publish(self._app, entry)
 
-        AssignQueue(_queue(name), every=schedule)._register(publish_task, declared_by=DeclaredBy.CELERY)
+        queue = resolve_queue(_queue(name), publish_task)
+        specification = Specification.parse(Api.CELERY, f"queue {queue.name!r}", {"every": schedule})
+        register(make_assignment(queue, publish_task, specification, DeclaredBy.CELERY))
         self._entries[name] = fields
 
     def before_serving(self, queues: Sequence[str]) -> None:

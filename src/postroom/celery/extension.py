@@ -10,16 +10,15 @@ from celery.utils.time import rate
 
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags, Startup
-from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.errors import DeclarationError
-from postroom.extend import AssignQueue, Ending, Extension, Interest, PoolRequest, QueuePolicy, current
+from postroom.extend import Ending, Extension, Interest, PoolRequest, QueuePolicy, current
 
 from . import backend_extension, beat, endings
 from .doctor import Doctor
 from .message import TaskMessage
-from .queues import declared, names, queue_of
+from .queues import assign_tasks, names, queue_of
 from .revocations import Revocations
 
 if TYPE_CHECKING:
@@ -75,16 +74,16 @@ class CeleryExtension(Extension):
             self._runner.run(message)
 
         conf = self.app.conf
-        declared(queue)._keep_history(conf.get("postroom_search_by", ()), conf.get("postroom_keep_details", False))
         tasks, kibibytes = conf.worker_max_tasks_per_child, conf.worker_max_memory_per_child
         if self._lifecycle is not None:
             tasks, kibibytes = self._lifecycle.limits_per_child
-        AssignQueue(
-            declared(queue),
-            timeout=None,
-            recycle_events=tasks or None,
-            recycle_memory=int(kibibytes * 1024) if kibibytes else None,
-        )._register(run_task, companions=beat.queues(), declared_by=DeclaredBy.CELERY)
+        options = {
+            "search_by": conf.get("postroom_search_by", ()),
+            "keep_details": conf.get("postroom_keep_details", False),
+            "recycle_events": tasks or None,
+            "recycle_memory": int(kibibytes * 1024) if kibibytes else None,
+        }
+        assign_tasks(queue, run_task, options, companions=beat.queues())
 
     def policy(self, queue: str) -> QueuePolicy | None:
         return self._policy if queue.startswith(CELERY_PREFIX) or queue in beat.queues() else None

@@ -1,7 +1,7 @@
 """The Postroom queues that stand for Celery's."""
 
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from typing import Any, Final
 
@@ -9,9 +9,20 @@ from celery import Celery
 from celery.app.routes import MapRoute
 from kombu.common import Broadcast
 
+from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.message import MAX_BODY_BYTES
 from postroom.base.wire.reserved_names import celery_queue
-from postroom.extend import Queue, current
+from postroom.errors import DeclarationError
+from postroom.extend import (
+    Api,
+    Queue,
+    Specification,
+    current,
+    make_assignment,
+    refuse_declaration,
+    register,
+    resolve_queue,
+)
 
 from .message import TaskMessage
 
@@ -39,6 +50,24 @@ def declared(name: str) -> Queue[TaskMessage]:
                 Queue(name, TaskMessage, max_attempts=most, max_crashes=most, backoff=1, max_bytes=MAX_BODY_BYTES)
     queue: Queue[TaskMessage] = queues[name]
     return queue
+
+
+def assign_tasks(
+    name: str, handler: Callable[[TaskMessage], None], options: Mapping[str, Any], companions: tuple[str, ...]
+) -> None:
+    """Gives a queue the handler of Celery's tasks, with the options that Celery's settings stand for."""
+    queue = declared(name)
+    try:
+        # Each task has its own time limits.
+        specification = Specification.parse(Api.CELERY, f"queue {name!r}", options).replace(timeout=None)
+        queue.set_history(specification)
+        register(
+            make_assignment(
+                resolve_queue(queue, handler), handler, specification, DeclaredBy.CELERY, companions=companions
+            )
+        )
+    except DeclarationError as error:
+        refuse_declaration(error)
 
 
 def names(app: Celery) -> list[str]:

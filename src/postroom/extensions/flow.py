@@ -9,24 +9,29 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack
 from msgspec import UNSET, UnsetType, structs
 
 from postroom.base.policy.retry_rule import RetryRule
-from postroom.base.system.annotations import name_after, signature, type_hint
+from postroom.base.system.annotations import name_after, signature, type_hint, unreadable_annotations
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.values import may_contain_sets, with_sorted_sets
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
 from postroom.extend import (
-    AssignQueue,
+    OPTIONS,
+    Api,
+    HandlerDecorator,
     LimitOptions,
     Queue,
-    QueueOptions,
+    Scope,
+    Specification,
     accepts_ticks,
     current_attempt,
     declares,
     declaring_function,
     find_queue,
+    make_assignment,
     refuse_declaration,
     register,
+    resolve_queue,
 )
 
 from .calls.arguments import FlowArguments, NamedArguments, SingleArgument, payload_type
@@ -72,7 +77,7 @@ class FlowFunction(Observed[R_co], Protocol[RunType_contra, P, R_co]):
     async def aset_limits(self, **options: Unpack[LimitOptions]) -> None: ...
 
 
-class DeclareFlow(AssignQueue, frozen=True):
+class DeclareFlow(HandlerDecorator, frozen=True):
     """Makes the decorated function a flow, which is a durable workflow. Write ``@flow``, or ``@flow(…)`` with
     options.
 
@@ -96,6 +101,8 @@ class DeclareFlow(AssignQueue, frozen=True):
             ``{CardDeclined: RetryRule(max_attempts=1)}``.
         max_crashes: A flow or a parallel step fails permanently after it has crashed this many processes.
         timeout: The seconds that one attempt of a step may take, or None for no limit.
+        expires: The seconds after its delay at which a call that has not begun is discarded. A call's own ``expires``
+            replaces them. A flow that has begun does not expire.
         keep_results: The seconds for which the result is kept. The default is 7 days.
         using: The alias of Django's database for ``Run.once``.
         every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one flow,
@@ -135,14 +142,14 @@ class DeclareFlow(AssignQueue, frozen=True):
         order_by: It is refused, because a flow is enqueued again whenever it resumes.
         unique_by: It is refused too. To start only one flow for a key, give it a ``job_id``.
         once: True is refused: use ``Run.once`` instead.
-        batch_size: It has no effect on a flow.
+        batch_size: It has no effect on a flow, and the declaration warns of that.
         batch_seconds: It has no effect either.
 
     Raises:
         DeclarationError: The function cannot be a flow, or an option is invalid.
     """
 
-    called = "flow"
+    api = Api.FLOW
 
     queue: Queue[Any] | str = ""
     name: str | None = None
@@ -163,6 +170,10 @@ class DeclareFlow(AssignQueue, frozen=True):
     unique_by: UnsetType = UNSET
     total_limit: int | UnsetType | None = UNSET
     total_rate: str | UnsetType | None = UNSET
+    expires: float | timedelta | UnsetType | None = UNSET
+
+    def __post_init__(self) -> None:
+        self.check_queue(self.queue)
 
     def __call__(self, target: Callable[Concatenate[RunType, P], R]) -> FlowFunction[RunType, P, R]:
         target = function_to_declare(target)
@@ -173,19 +184,18 @@ class DeclareFlow(AssignQueue, frozen=True):
                     self.queue.name if isinstance(self.queue, Queue) else self.queue or self.name or target.__name__
                 )
                 arguments, payload = _parameters(name, target, is_periodic=self.every is not None)
-                queue = self._queue(name, arguments, payload)
-                structs.replace(self, queue=queue)._declare(name, target, arguments, payload)
+                specification = self.specify(name)
+                queue = self._queue(name, specification, arguments, payload)
+                structs.replace(self, queue=queue)._declare(name, specification, target, arguments, payload)
             except DeclarationError as error:
                 refuse_declaration(error)
         return cast(FlowFunction[RunType, P, R], target)
 
-    def _queue(self, name: str, arguments: FlowArguments, payload: Any) -> Queue[Any] | str:
+    def _queue(
+        self, name: str, specification: Specification, arguments: FlowArguments, payload: Any
+    ) -> Queue[Any] | str:
         """Declares the flow's queue if it has been given options of ``Queue``. Raises DeclarationError."""
-        options = {
-            option: getattr(self, option)
-            for option in sorted(QueueOptions.__optional_keys__)
-            if getattr(self, option, UNSET) is not UNSET
-        }
+        options = specification.select(Scope.QUEUE)
         if not options:
             return self.queue or name
         if isinstance(self.queue, Queue):
@@ -196,19 +206,27 @@ class DeclareFlow(AssignQueue, frozen=True):
             options = arguments.translate(options)
         return Queue(name, payload, **options)
 
-    def _declare(self, name: str, target: Callable[..., Any], arguments: FlowArguments, payload: Any) -> None:
+    def _declare(
+        self,
+        name: str,
+        specification: Specification,
+        target: Callable[..., Any],
+        arguments: FlowArguments,
+        payload: Any,
+    ) -> None:
         declared = DeclaredFunction(target)
         is_async = _is_async(target)
         # A retry cannot fix these errors. It can fix FlowChanged, because old and new code run during a deploy.
         rules = dict.fromkeys((DeclarationError, StepFailed, WrongPayload), RetryRule(max_attempts=1))
-        rules |= {} if self.retry_rules is None else self.retry_rules
+        rules |= specification["retry_rules"] or {}
 
         @cache
         def definition() -> Definition:
-            options = self.in_seconds()
-            kept = DEFAULT_RETENTION if options.keep_results is None else options.keep_results
+            retention = specification["keep_results"]
+            if retention is None:
+                retention = DEFAULT_RETENTION
             steps = find_queue(steps_queue(name))
-            return Definition(job, steps, rules, self.using, kept, options.timeout, is_async, arguments)
+            return Definition(job, steps, rules, self.using, retention, specification["timeout"], is_async, arguments)
 
         def replay(call: Callable[..., Any], run: Any, event: Any) -> Any:
             if may_contain_sets(definition().queue.codec.type):
@@ -225,16 +243,22 @@ class DeclareFlow(AssignQueue, frozen=True):
         handler: Any = consume_async if is_async else consume
         name_after(handler, target)
         handler.__annotations__, handler.function, handler.using = {"event": payload}, target, self.using
-        declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
-        extensions = ("flows",) if self.every is None else ("periodic_flows", "flows")
-        assignment = declaration.assignment_for(
-            handler, extensions, (steps_queue(name), signals_queue(name)), declared_by=DeclaredBy.JOB
+        # A flow applies these two options itself, so the executor must not.
+        for_executor = specification.replace(using=None, keep_results=None)
+        assignment = make_assignment(
+            resolve_queue(self.queue, handler),
+            handler,
+            for_executor.replace(retry_rules=rules),
+            DeclaredBy.JOB,
+            extensions=("flows",) if self.every is None else ("periodic_flows", "flows"),
+            companions=(steps_queue(name), signals_queue(name)),
+            role=QueueRole.FLOW,
         )
         is_periodic = assignment.schedule is not None and arguments.by_name
         job = JobDefinition(declared, arguments, assignment.route, True, is_periodic, is_flow=True)
-        register(structs.replace(assignment, calls=job, role=QueueRole.FLOW))
-        _declare_steps(self, name, is_async, definition)
-        _declare_signals(self, name)
+        register(structs.replace(assignment, calls=job))
+        _declare_steps(for_executor, name, is_async, definition)
+        _declare_signals(specification, name)
         add_methods(job)
 
 
@@ -256,7 +280,7 @@ def _also_without_parentheses(declare: Callable[P, DeclareFlow]) -> _Decorator[P
     return cast(_Decorator[P], declaring)
 
 
-flow = _also_without_parentheses(declares("flow")(DeclareFlow))
+flow = _also_without_parentheses(declares(Api.FLOW)(DeclareFlow))
 
 
 def _check(given: DeclareFlow, target: Any) -> None:
@@ -264,17 +288,11 @@ def _check(given: DeclareFlow, target: Any) -> None:
     name = getattr(target, "__qualname__", repr(target))
     if not inspect.isfunction(target) or inspect.isasyncgenfunction(target) or inspect.isgeneratorfunction(target):
         raise DeclarationError(f"{name} cannot be a flow: write a function, def {name}(run: Run, …)")
-    if given.once:
-        raise DeclarationError(f"flow {name} has once=True: call its steps by run.once instead")
     if given.queue and given.name is not None:
         raise DeclarationError(f"flow {name} has a queue of its own, whose name it takes: leave out name=")
     queue = given.queue
-    has_keyed_queue = isinstance(queue, Queue) and (queue.order is not None or queue.unique)
-    if has_keyed_queue or given.order_by or given.unique_by:
-        raise DeclarationError(
-            f"flow {name} cannot have order_by or unique_by, because it is enqueued again each time that it "
-            "resumes. To start only one flow for a key, enqueue it with with_options(job_id=…)"
-        )
+    if isinstance(queue, Queue):
+        Specification.parse(Api.FLOW, f"the queue of flow {name}", queue.specification.given)
     if _is_async(target) and not inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is Run:
         raise DeclarationError(
             f"flow {name} is a synchronous function with an async decorator, so nothing would await its steps: "
@@ -309,7 +327,7 @@ def _parameters(name: str, target: Callable[..., Any], is_periodic: bool) -> tup
     try:
         payload = type_hint(target, next(iter(after_run.parameters), ""))
     except NameError as error:
-        raise DeclarationError(f"the annotations of {what} cannot be read: {error}") from error
+        raise unreadable_annotations(what, error) from error
     has_default = any(parameter.default is not parameter.empty for parameter in parameters)
     if is_periodic and has_default and not accepts_ticks(payload):
         # Only a payload of named arguments can leave the argument out, as a schedule must.
@@ -317,11 +335,12 @@ def _parameters(name: str, target: Callable[..., Any], is_periodic: bool) -> tup
     return SingleArgument(name, after_run), payload
 
 
-def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Callable[[], Definition]) -> None:
+def _declare_steps(
+    specification: Specification, name: str, is_async: bool, definition: Callable[[], Definition]
+) -> None:
     """Declares the queue and the handler for a flow's parallel steps."""
     queue = find_queue(name)
-    inherited = ("max_attempts", "backoff", "max_crashes", "max_bytes", "keep_details", "priorities")
-    limits = {option: getattr(queue, option) for option in inherited}
+    limits = {option: value for option, value in queue.specification.given.items() if OPTIONS[option].for_steps}
 
     def run_step(event: StepPayload) -> Any:
         attempt = current_attempt()
@@ -340,12 +359,14 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
     of_steps: Queue[Any] = Queue(steps_queue(name), StepPayload, **limits)
     of_steps.inherits_tenants = queue.counted_by is not None
     of_steps.codec = Codec(StepPayload, is_read_back=False)  # Each argument is compared by its own annotation.
-    for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
-    handler: Any = run_async_step if is_async else run_step
-    for_steps._register(handler, extensions=("flows",), role=QueueRole.STEPS, declared_by=DeclaredBy.JOB)
+    for_steps = Specification(specification.select(Scope.HANDLER)).replace(retry_rules=specification["retry_rules"])
+    handler = run_async_step if is_async else run_step
+    register(
+        make_assignment(of_steps, handler, for_steps, DeclaredBy.JOB, extensions=("flows",), role=QueueRole.STEPS)
+    )
 
 
-def _declare_signals(given: DeclareFlow, name: str) -> None:
+def _declare_signals(specification: Specification, name: str) -> None:
     """Declares the queue and the handler for a flow's notifications, timeouts and cancellations."""
     max_bytes = find_queue(name).max_bytes
     # With the field's name, consumers would also order the signals that are published without a key.
@@ -356,6 +377,7 @@ def _declare_signals(given: DeclareFlow, name: str) -> None:
     def receive_signal(event: Signal) -> None:
         signals.receive(name, current_attempt().messages[0], event)
 
-    concurrency = given.concurrency and min(given.concurrency, MAX_SIGNAL_THREADS)
-    for_signals = AssignQueue(of_signals, concurrency=concurrency, group=given.group, priority=given.priority)
-    for_signals._register(receive_signal, role=QueueRole.SIGNALS, declared_by=DeclaredBy.POSTROOM)
+    for_signals = Specification({"group": specification["group"], "priority": specification["priority"]})
+    if specification["concurrency"] is not None:
+        for_signals = for_signals.replace(concurrency=min(specification["concurrency"], MAX_SIGNAL_THREADS))
+    register(make_assignment(of_signals, receive_signal, for_signals, DeclaredBy.POSTROOM, role=QueueRole.SIGNALS))

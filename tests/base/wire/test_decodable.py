@@ -158,5 +158,7 @@ def test_a_name_that_is_not_defined_is_a_wrong_declaration() -> None:
     class Later:
         number: "NoSuchType"  # type: ignore[name-defined] # noqa: F821
 
-    with pytest.raises(DeclarationError, match=r"Later cannot be a payload type: name 'NoSuchType' is not defined; "):
+    with pytest.raises(
+        DeclarationError, match=r"payload type .*Later cannot be read: name 'NoSuchType' is not defined; "
+    ):
         Codec(Later)

@@ -354,7 +354,9 @@ def test_once() -> None:
 
 
 def test_an_annotation_that_names_nothing() -> None:
-    with pytest.raises(DeclarationError, match=r"what .*work consumes cannot be read .*'NoSuchType' is not defined"):
+    with pytest.raises(
+        DeclarationError, match=r"annotations of .*work cannot be read: .*'NoSuchType' is not defined"
+    ):
 
         @assign_queue("vague")
         def work(event: "NoSuchType") -> None: ...  # type: ignore[name-defined] # noqa: F821
@@ -412,7 +414,10 @@ def test_a_unique_event_cannot_be_skipped_as_known() -> None:
         ({"once": "yes"}, "once is 'yes'; give True or False"),
         ({"steady": "30"}, "steady is '30'; give seconds for a warning"),
         ({"burst": 30}, "burst is 30; give seconds for a warning"),
-        ({"retry_rules": {ValueError: RetryRule("3")}}, "max_attempts after ValueError is '3'; give a whole number"),  # type: ignore[arg-type]
+        (
+            {"retry_rules": {ValueError: RetryRule("3")}},
+            "retry_rules: max_attempts after ValueError is '3'; give a whole number",
+        ),  # type: ignore[arg-type]
         ({"every": cron(5)}, "cron(5): write a text"),  # type: ignore[arg-type]
         ({"every": [5]}, "every=[5]: write"),
     ],

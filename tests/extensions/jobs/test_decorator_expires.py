@@ -52,3 +52,23 @@ def test_a_call_is_retried_until_it_expires(postroom, options, call, expected_ru
 def test_a_wrong_value_is_refused(expires):
     with pytest.raises(DeclarationError, match=r"'poll': expires is .*; give seconds"):
         job("poll", expires=expires)(lambda: None)
+
+
+@pytest.mark.parametrize("way", ["enqueue", "schedule"])
+@pytest.mark.parametrize(("expires", "expected_steps"), [(1e-6, []), (600, ["first", "second"])])
+def test_a_flow_expires_only_before_it_begins(postroom, way, expires, expected_steps):
+    options, call, _ = CALLS[way]
+    steps = []
+
+    def note(step: str) -> None:
+        steps.append(step)
+
+    @flow(expires=expires, **options)
+    def poll(run) -> None:
+        run.step(note, "first")
+        run.sleep(1200)
+        run.step(note, "second")
+
+    call(poll)
+    postroom.drain(raises=False)
+    assert steps == expected_steps

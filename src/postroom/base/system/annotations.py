@@ -11,6 +11,8 @@ from collections.abc import Callable
 from types import SimpleNamespace, UnionType
 from typing import Annotated, Any, ForwardRef, TypeVar, Union, get_args, get_origin, get_type_hints
 
+from postroom.errors import DeclarationError
+
 F = TypeVar("F", bound=Callable[..., Any])
 
 if sys.version_info >= (3, 14):
@@ -123,3 +125,11 @@ def alternatives(annotation: Any) -> list[Any]:
     if get_origin(annotation) in (Union, UnionType):
         return [member for part in get_args(annotation) for member in alternatives(part)]
     return [annotation]
+
+
+def unreadable_annotations(what: str, error: NameError) -> DeclarationError:
+    """Returns the error for annotations that name something that does not exist at run time."""
+    return DeclarationError(
+        f"the annotations of {what} cannot be read: {error}; they are read when it is declared, so import what "
+        "they name outside `if TYPE_CHECKING`"
+    )

@@ -33,7 +33,7 @@ OWN_EXECUTOR: Final = {
 }
 OWN_PROCESS: Final = {
     **dict.fromkeys(_DECORATED, "Declare such jobs with thread_safe=False, which runs each alone in a process"),
-    DeclaredBy.DJANGO_TASKS: f'For Django\'s tasks, add "dedicated": True and "concurrency": 1 to {TASK_OPTIONS}',
+    DeclaredBy.DJANGO_TASKS: f'For Django\'s tasks, add "thread_safe": False to {TASK_OPTIONS}',
 }
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, TypeVar, Union, cast, get_args, get_orig
 
 import msgspec
 
+from postroom.base.system.annotations import unreadable_annotations
 from postroom.base.system.libraries import imported
 from postroom.errors import DeclarationError, WrongPayload
 
@@ -203,10 +204,7 @@ class Codec(Generic[P]):
             hint = union_hint(str(error))
             raise DeclarationError(f"{name_of(type)} cannot be a payload type: {error}{hint}") from error
         except NameError as error:
-            raise DeclarationError(
-                f"{name_of(type)} cannot be a payload type: {error}; annotations are read when the queue is "
-                "declared, so what they name must be imported outside `if TYPE_CHECKING`"
-            ) from error
+            raise unreadable_annotations(f"the payload type {name_of(type)}", error) from error
 
     def encode(self, queue: str, payload: Any) -> bytes:
         """Returns the payload as JSON. A mapping is accepted for any type that has fields. Raises WrongPayload,

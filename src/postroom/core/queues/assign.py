@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, ClassVar, Protocol, TypeVar, cast, get_args, get_origin
 
 from msgspec import UNSET, Struct, UnsetType, structs
@@ -11,8 +11,8 @@ from msgspec import UNSET, Struct, UnsetType, structs
 from postroom.base.policy.key_rules import KeyRules
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.schedules.schedule_times import Missed, Schedule, Tick, schedule_of
-from postroom.base.system.annotations import signature, type_hint, without_metadata
-from postroom.base.system.durations import Duration, in_seconds
+from postroom.base.system.annotations import signature, type_hint, unreadable_annotations, without_metadata
+from postroom.base.system.durations import Duration
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import Codec, mentions_pydantic, name_of
@@ -25,8 +25,10 @@ from . import class_attributes
 from .declaring import SourceLine, declares, here, refuse_declaration
 from .handler_classes import BatchWorker, Worker
 from .key_sources import key_rules_of
-from .options import DEFAULT_TIMEOUT, HandlerKind, Options, check_group_and_priority, check_options, check_retry_rules
+from .option_table import OPTIONS, Api, Scope
+from .options import HandlerKind, Options, handler_options
 from .queue import Queue, Route
+from .specification import Specification
 
 W = TypeVar("W", bound=Callable[..., Any])
 
@@ -55,11 +57,12 @@ class Assignment(Struct, frozen=True):
     """A handler and how it is run. ``extensions`` names the built-in extensions that it needs. ``companions`` are
     queues that a consumer of this one serves too. If jobs share the queue, ``jobs`` has their own assignments.
     ``options`` then covers them all, and ``target`` calls the one that the event names. ``calls`` is set for a job or
-    a flow."""
+    a flow. ``specification`` has the options of both queue and handler, and ``options`` is made from it."""
 
     route: Route[Any]
     target: Any
     kind: HandlerKind
+    specification: Specification
     options: Options
     retry_rules: Mapping[type[Exception], RetryRule]
     place: SourceLine
@@ -69,7 +72,6 @@ class Assignment(Struct, frozen=True):
     jobs: "Mapping[str, Assignment]" = {}
     calls: Calls | None = None
     role: QueueRole = QueueRole.JOB
-    is_timeout_declared: bool = False
     declared_by: DeclaredBy = DeclaredBy.ASSIGN_QUEUE
 
     @property
@@ -97,8 +99,10 @@ class Assignment(Struct, frozen=True):
         return f"{self.target.__module__}.{self.target.__qualname__}"
 
 
-class _OtherOptions(Options, frozen=True, kw_only=True):
-    """Adds the options that are not sent to the consumer in this form."""
+class HandlerDecorator(Options, frozen=True, kw_only=True):
+    """The part of the typed signature that ``assign_queue`` and ``flow`` have in common."""
+
+    api: ClassVar[Api]
 
     timeout: Duration | UnsetType | None = UNSET  # type: ignore[assignment]
     batch_seconds: Duration = 1.0  # type: ignore[assignment]
@@ -109,8 +113,32 @@ class _OtherOptions(Options, frozen=True, kw_only=True):
     missed: Missed = "latest"
     retry_rules: Mapping[type[Exception], RetryRule] | None = None
 
+    def specify(self, queue: str) -> Specification:
+        """Parses the options that the decorator was given for this queue. Raises DeclarationError."""
+        defaults = _signature_defaults(type(self))
+        options = {name: getattr(self, name) for name in defaults if getattr(self, name) is not defaults[name]}
+        return Specification.parse(self.api, f"queue {queue!r}", options)
 
-class AssignQueue(_OtherOptions, frozen=True):
+    def check_queue(self, queue: object) -> None:
+        if isinstance(queue, Queue | str):
+            return
+        # It is mostly the handler itself, under an ``@assign_queue`` without parentheses.
+        name = getattr(queue, "__qualname__", repr(queue))
+        message = (
+            f"{self.api} was given {name}, which is not a queue: write @{self.api}(QUEUE) above the handler, with a "
+            "Queue or the name of one"
+        )
+        refuse_declaration(DeclarationError(message))
+
+
+@cache
+def _signature_defaults(decorator: Callable[[str], HandlerDecorator]) -> dict[str, Any]:
+    """Returns the value that each option has in a decorator that was not given it."""
+    fields = structs.asdict(decorator(""))
+    return {name: value for name, value in fields.items() if name in OPTIONS}
+
+
+class AssignHandler(HandlerDecorator, frozen=True):
     """Assigns the decorated handler to a queue. Each queue has one handler.
 
     The handler is a ``Worker`` or ``BatchWorker`` subclass, or a function of one event. Each may be async.
@@ -175,112 +203,14 @@ class AssignQueue(_OtherOptions, frozen=True):
     SQLAlchemy, but not with Django, which has no async transactions. Requests are refused.
     """
 
-    called: ClassVar[str] = "assign_queue"
+    api = Api.ASSIGN_QUEUE
 
     queue: Queue[Any] | str
-
-    def __post_init__(self) -> None:
-        if not isinstance(self.queue, Queue | str):
-            # Mostly the handler itself, under an ``@assign_queue`` without parentheses.
-            name = getattr(self.queue, "__qualname__", repr(self.queue))
-            why = (
-                f"{self.called} was given {name}, which is not a queue: write @{self.called}(QUEUE) above the"
-                " handler, "
-            )
-            refuse_declaration(DeclarationError(f"{why}with a Queue or the name of one"))
-
-    def in_seconds(self) -> Options:
-        """Returns the options for the consumer, with seconds in the place of each ``timedelta``."""
-        values: dict[str, Any] = {name: in_seconds(getattr(self, name)) for name in Options.__struct_fields__}
-        if self.timeout is UNSET:
-            values["timeout"] = DEFAULT_TIMEOUT
-        for name in ("burst", "steady"):
-            if isinstance(values[name], tuple | list):
-                values[name] = tuple(map(in_seconds, values[name]))
-        return Options(**values)
-
-    def _register(
-        self,
-        target: W,
-        extensions: tuple[str, ...] = (),
-        companions: tuple[str, ...] = (),
-        role: QueueRole = QueueRole.JOB,
-        *,
-        declared_by: DeclaredBy,
-    ) -> W:
-        if isinstance(self.queue, Queue | str):
-            try:
-                assignment = self.assignment_for(target, extensions, companions, declared_by=declared_by)
-                register(structs.replace(assignment, role=role))
-            except DeclarationError as error:
-                refuse_declaration(error)
-        return target
-
-    def assignment_for(
-        self,
-        target: Any,
-        extensions: tuple[str, ...] = (),
-        companions: tuple[str, ...] = (),
-        route: Route[Any] | None = None,
-        *,
-        declared_by: DeclaredBy,
-    ) -> Assignment:
-        """Validates this declaration for the handler ``target``, and returns its assignment without registering it. A
-        queue that is only named is declared. ``route`` is that of a job on a shared queue. Raises
-        DeclarationError."""
-        kind = _kind(target)
-        route = route or _queue_for(self.queue, target)
-        queue = route.queue
-        options = self.in_seconds()
-        check_group_and_priority(queue.name, options)
-        check_options(queue.name, kind, options)
-        if options.max_concurrency is not None and not declared_by.is_job:
-            raise DeclarationError(
-                f"queue {queue.name!r}: max_concurrency is for @job and @flow, which grow by themselves; give"
-                " concurrency instead"
-            )
-        rules = {} if self.retry_rules is None else self.retry_rules
-        check_retry_rules(queue.name, rules)
-        if queue.order is not None and kind.is_batch:
-            raise DeclarationError(
-                f"queue {queue.name!r} has order_by, and a batch handler runs many jobs of a key at once: "
-                "use a Worker, or a function"
-            )
-        if (queue.has_keys or queue.priorities) and kind.is_batch:
-            raise DeclarationError(
-                f"queue {queue.name!r} has a limit, a rate, unique_by, fair_by or priorities, which are for single "
-                "jobs: use a Worker, or a function"
-            )
-        if route.unique and self.once:
-            raise DeclarationError(
-                f"queue {queue.name!r} has unique_by, and once=True skips jobs whose id is known: the skipped one "
-                "could have replaced another that must run. Use one of the two"
-            )
-        schedule = None if self.every is None else _schedule(queue, self.every, self.missed)
-        if options.once:
-            extensions += ("once",)
-        if options.keep_results is not None:
-            extensions += ("results",)
-        return Assignment(
-            route,
-            target,
-            kind,
-            options,
-            rules,
-            here(),
-            schedule,
-            extensions,
-            companions,
-            is_timeout_declared=self.timeout is not UNSET,
-            declared_by=declared_by,
-        )
-
-
-class AssignHandler(AssignQueue, frozen=True):
-    __doc__ = AssignQueue.__doc__
-
     enabled: bool = True
     is_test_queue: bool = False
+
+    def __post_init__(self) -> None:
+        self.check_queue(self.queue)
 
     def __call__(self, target: W) -> W:
         if not isinstance(self.queue, Queue | str):
@@ -294,8 +224,11 @@ class AssignHandler(AssignQueue, frozen=True):
                 )
             class_attributes.complete(target, name)
             if self.enabled:
-                return self._register(target, declared_by=_declared_by(target))
-            _queue_for(self.queue, target)  # publishers may still use it
+                declared_by = _declared_by(target)
+                queue = resolve_queue(self.queue, target)
+                register(make_assignment(queue, target, self.specify(name), declared_by))
+            else:
+                resolve_queue(self.queue, target)  # publishers may still use it
         except DeclarationError as error:
             refuse_declaration(error)
         return target
@@ -327,7 +260,62 @@ def _with_class_attributes(declare: W) -> W:
     return cast(W, declaring)
 
 
-assign_queue = declares("assign_queue")(_with_class_attributes(AssignHandler))
+assign_queue = declares(Api.ASSIGN_QUEUE)(_with_class_attributes(AssignHandler))
+
+
+def make_assignment(
+    route: Route[Any],
+    target: Any,
+    specification: Specification,
+    declared_by: DeclaredBy,
+    *,
+    extensions: tuple[str, ...] = (),
+    companions: tuple[str, ...] = (),
+    role: QueueRole = QueueRole.JOB,
+) -> Assignment:
+    """Merges a handler's options with those of its route, validates the result, and returns the assignment without
+    registering it. Every API calls this. Raises DeclarationError."""
+    queue = route.queue
+    kind = _kind(target)
+    specification = specification.replace(**route.specification.select(Scope.QUEUE))
+    options = handler_options(queue.name, kind, specification)
+    if kind.is_batch:
+        _check_queue_allows_batches(queue)
+    schedule = None
+    if specification["every"] is not None:
+        schedule = _schedule(queue, specification["every"], specification["missed"])
+    if options.once:
+        extensions += ("once",)
+    if options.keep_results is not None:
+        extensions += ("results",)
+    rules = specification["retry_rules"]
+    return Assignment(
+        route=route,
+        target=target,
+        kind=kind,
+        specification=specification,
+        options=options,
+        retry_rules={} if rules is None else rules,
+        place=here(),
+        schedule=schedule,
+        extensions=extensions,
+        companions=companions,
+        role=role,
+        declared_by=declared_by,
+    )
+
+
+def _check_queue_allows_batches(queue: Queue[Any]) -> None:
+    if queue.order is not None:
+        raise DeclarationError(
+            f"queue {queue.name!r} has order_by, and a batch handler runs many jobs of a key at once: "
+            "use a Worker, or a function"
+        )
+    if queue.has_keys or queue.priorities:
+        raise DeclarationError(
+            f"queue {queue.name!r} has a limit, a rate, unique_by, fair_by or priorities, which are for single "
+            "jobs: use a Worker, or a function"
+        )
 
 
 def accepts_ticks(payload: Any) -> bool:
@@ -424,7 +412,7 @@ def _check_arguments(called: Any, *event: None) -> None:
         ) from None
 
 
-def _queue_for(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
+def resolve_queue(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
     """Returns the handler's queue, and declares it if only a new name is given. A queue without a payload type gets
     the handler's. Raises DeclarationError if the payload types of queue and handler differ."""
     wanted = _payload_type(target)
@@ -451,10 +439,7 @@ def _payload_type(target: Any) -> Any:
         try:
             annotated = type_hint(target, first, include_extras=True)
         except NameError as error:
-            raise DeclarationError(
-                f"what {target.__qualname__} consumes cannot be read from its annotations: {error}; they are read "
-                "when it is assigned, so what they name must be imported outside `if TYPE_CHECKING`"
-            ) from error
+            raise unreadable_annotations(target.__qualname__, error) from error
         # The metadata of a pydantic type, such as the discriminator of a union, says how to decode it.
         return annotated if mentions_pydantic(annotated) else without_metadata(annotated)
     for cls in target.__mro__:

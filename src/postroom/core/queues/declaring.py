@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from types import FrameType, FunctionType, ModuleType, UnionType
+from types import FrameType, FunctionType, ModuleType
 from typing import Any, Final, TypeVar, cast
 
 from msgspec import Struct
@@ -15,6 +15,8 @@ from msgspec import Struct
 from postroom.base.system.annotations import signature
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
+
+from .option_table import OPTIONS, Api
 
 _DECLARE: Final = (
     "postroom.core.queues.",
@@ -98,25 +100,14 @@ def _line_of(frame: FrameType) -> SourceLine:
     return SourceLine(frame.f_code.co_filename, frame.f_lineno, module if imported else None)
 
 
-def expect(
-    queue: str, option: str, value: object, kinds: type | UnionType, wanted: str, least: float | None = None
-) -> None:
-    """Raises DeclarationError if the ``value`` of a queue's option is not an instance of ``kinds``, or is a number
-    below ``least``. ``wanted`` describes a valid value in the message."""
-    if not isinstance(value, kinds):
-        raise DeclarationError(f"queue {queue!r}: {option} is {value!r}; give {wanted}")
-    if least is not None and isinstance(value, int | float) and not value >= least:
-        raise DeclarationError(f"queue {queue!r}: {option} is {value}, it must be at least {least}")
-
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 _options: dict[str, frozenset[str]] = {}
 """The options of each declaring function, such as ``Queue`` and ``assign_queue``, by its name."""
 
 
-def declares(what: str) -> Callable[[F], F]:
-    """Returns a decorator for the declaring function whose public name is ``what``. If that function is given an
+def declares(what: Api) -> Callable[[F], F]:
+    """Returns a decorator for the declaring function of the API ``what``. If that function is given an
     option of another declaring function or another task queue, the DeclarationError says what to write instead."""
 
     def decorate(declare: F) -> F:
@@ -135,11 +126,14 @@ def declares(what: str) -> Callable[[F], F]:
     return decorate
 
 
-def _hint(what: str, option: str, value: object) -> str | None:
+def _hint(what: Api, option: str, value: object) -> str | None:
     """Returns advice to append to the error for an option that the declaring function ``what`` lacks, or None if
     nothing is known about the option."""
     from postroom.base.text.guesses import caveat, option_hint, our_option, spelling_of_option  # for mistakes only
 
+    definition = OPTIONS.get(option)
+    if definition is not None and what in definition.refusals:
+        return f": {definition.refusals[what]}"
     ours, own = our_option(option) or option, _options[what]
     if ours == "name" and "queue" in own:
         return f": give the name first, as in @{what}({value!r:.80})"
@@ -148,7 +142,8 @@ def _hint(what: str, option: str, value: object) -> str | None:
         return option_hint(option, own) if spelling_of_option(option) else None
     given = f"{ours}={value!r:.80}" if ours == option else f"{ours}=…"
     or_job = f", or to @job(queue=…, {given})" if what == "Queue" else ""
-    return f": that belongs to {other}(…, {given}){or_job}{caveat(option)}"
+    reason = "" if definition is None else f", because {definition.refusal(what)}"
+    return f": that belongs to {other}(…, {given}){or_job}{reason}{caveat(option)}"
 
 
 def refuse_declaration(error: DeclarationError) -> None:

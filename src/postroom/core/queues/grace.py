@@ -37,7 +37,7 @@ def declared_timeouts(assignment: Assignment) -> dict[str, float]:
     timeouts = {}
     jobs = assignment.jobs or {assignment.queue.name: assignment}
     for name, job in jobs.items():
-        if job.is_timeout_declared and job.declared_by not in (DeclaredBy.POSTROOM, DeclaredBy.CELERY):
+        if "timeout" in job.specification.given and job.declared_by not in (DeclaredBy.POSTROOM, DeclaredBy.CELERY):
             timeouts[name] = job.options.timeout or math.inf
     return timeouts
 

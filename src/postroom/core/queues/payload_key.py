@@ -34,13 +34,8 @@ class PayloadKey:
             self._fields = (by,)
         elif callable(by):
             self._function = by
-        elif isinstance(by, tuple | list) and by and all(isinstance(name, str) for name in by):
-            self._fields = tuple(by)
         else:
-            raise DeclarationError(
-                f"queue {queue!r}: {option} is {by!r}; give a field's name, a tuple of names, or a function of the "
-                "payload"
-            )
+            self._fields = tuple(by)
         self.name: str = ",".join(self._fields) if self._fields else getattr(by, "__qualname__", type(by).__name__)
         """The name of the fields or the function."""
         self.check(payload)

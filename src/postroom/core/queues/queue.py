@@ -5,8 +5,9 @@ always run. A rate starts afresh when the queue's options change, after a purge,
 a crash or failover of PostgreSQL. Batch handlers cannot have limits, ``fair_by``, ``unique_by`` or ``priorities``.
 """
 
+import inspect
 import re
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
 from typing import (
     TYPE_CHECKING,
@@ -23,27 +24,26 @@ from typing import (
     overload,
 )
 
-from postroom.base.policy.controls import RATE_EXAMPLES, interval_of
+from postroom.base.policy.controls import interval_of
 from postroom.base.policy.key_rules import UNLIMITED, Keep, Limits, Throttle, Uniqueness
 from postroom.base.system.annotations import coroutine_function
-from postroom.base.system.durations import in_seconds
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
-from postroom.base.wire.message import MAX_BODY_BYTES, MAX_DELAY, Message
+from postroom.base.wire.message import Message
 from postroom.base.wire.secret import SET_A_KEY
 from postroom.core.runtime.runtime import current
-from postroom.errors import DeclarationError, WrongPayload
+from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
-from .declaring import SourceLine, calling_line, declares, expect, here, refuse_declaration
+from .declaring import SourceLine, calling_line, declares, here, refuse_declaration
+from .option_table import DEFAULTS, Api, option_names
 from .payload_key import KeyOption, PayloadKey, check_field
+from .specification import Specification
 
 P = TypeVar("P")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
-MAX_SEARCH_FIELDS: Final = 10
 DEBOUNCE_MAX_FACTOR: Final = 10
-INHERITED_OPTIONS: Final = ("max_attempts", "backoff", "version", "upgrade")
-UNIQUENESS_OPTIONS: Final = ("unique_by", "keep", "debounce", "debounce_max")
 
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}")
@@ -55,6 +55,7 @@ class QueueOptions(TypedDict, Generic[P], total=False):
     max_attempts: int
     backoff: float | timedelta
     max_crashes: int
+    expires: float | timedelta | None
     max_bytes: int
     version: int
     upgrade: Callable[[Any, int], Any] | None
@@ -99,40 +100,31 @@ class Route(Generic[P]):
 
     limit_sender: ClassVar[LimitSender]
 
-    def __init__(
-        self,
-        queue: "Queue[Any]",
-        job: str,
-        max_attempts: int,
-        backoff: float | timedelta,
-        version: int,
-        upgrade: Callable[[Any, int], Any] | None,
-    ) -> None:
+    def __init__(self, queue: "Queue[Any]", job: str, specification: Specification) -> None:
         self.queue = queue
         self.name: str = queue.name
         """The name of the queue."""
         self.job = job
-        self.max_attempts = max_attempts
-        self.backoff = in_seconds(backoff)
-        self.version = version
-        self.upgrade = upgrade
+        self.specification = specification
+        self.max_attempts: int = specification["max_attempts"]
+        self.backoff: float = specification["backoff"]
+        self.version: int = specification["version"]
+        self.upgrade: Callable[[Any, int], Any] | None = specification["upgrade"]
         self.codec: Codec[P] = Codec(Any)
         self.unique_by: PayloadKey | None = None
         self.uniqueness: Uniqueness | None = None
-        self.expires = 0.0
+        self.expires: float = specification["expires"] or 0.0
         """The seconds after its due time at which an event expires by default, or 0 for never."""
 
     @staticmethod
-    def of_job(queue: "Queue[Any]", job: str, payload: Any, options: Mapping[str, Any]) -> "Route[Any]":
-        """Returns the route of a job on a shared queue. Its ``options``, such as its retries and its version, replace
-        those of the queue. Raises DeclarationError."""
+    def of_job(queue: "Queue[Any]", job: str, payload: Any, specification: Specification) -> "Route[Any]":
+        """Returns the route of a job on a shared queue. Raises DeclarationError."""
         if not _NAME.fullmatch(job):
             raise DeclarationError(f"{job!r} cannot name a job: use up to 100 letters, digits, '_', '.' and '-'")
-        inherited = {option: options.get(option, getattr(queue, option)) for option in INHERITED_OPTIONS}
-        route: Route[Any] = Route(queue, job, **inherited)
-        route._check_retries_and_version()
+        route: Route[Any] = Route(queue, job, specification)
+        route._check_version()
         route.codec = Codec(payload)
-        route._set_uniqueness(**{option: options[option] for option in UNIQUENESS_OPTIONS if option in options})
+        route._set_uniqueness()
         for key in route.keys:
             key.check(payload)
         route._warn_without_key()
@@ -232,36 +224,19 @@ class Route(Generic[P]):
         """Returns whether the event's payload has an older version."""
         return self.version > 1 and _version_of(event) < self.version
 
-    def set_expiry(self, expires: float | timedelta | None) -> None:
-        """Validates and sets ``expires``. Raises DeclarationError."""
-        self.expires = _seconds(self.label, "expires", expires)
-
-    def _check_retries_and_version(self) -> None:
-        name = self.name
-        self.max_attempts = _whole_number(name, "max_attempts", self.max_attempts)
-        self.version = _whole_number(name, "version", self.version)
-        expect(name, "backoff", self.backoff, int | float, "seconds, such as 5", least=0)
-        if self.upgrade is not None and not callable(self.upgrade):
-            raise DeclarationError(
-                f"queue {name!r}: upgrade is {self.upgrade!r}; give a function of data and version"
-            )
+    def _check_version(self) -> None:
         if self.version > 1 and self.upgrade is None:
             raise DeclarationError(
-                f"queue {name!r} is at version {self.version}: give upgrade=, which turns older jobs into it"
+                f"queue {self.name!r} is at version {self.version}: give upgrade=, which turns older jobs into it"
             )
 
-    def _set_uniqueness(
-        self,
-        unique_by: KeyOption[Any] | None = None,
-        keep: Keep = "latest",
-        debounce: float | timedelta | None = None,
-        debounce_max: float | timedelta | None = None,
-    ) -> None:
+    def _set_uniqueness(self) -> None:
         """Validates and sets ``unique_by`` and the options that go with it. Raises DeclarationError."""
         name = self.label
-        if keep not in ("latest", "first"):
-            raise DeclarationError(f'queue {name!r}: keep is {keep!r}; give "latest" or "first"')
-        quiet, longest = _seconds(name, "debounce", debounce), _seconds(name, "debounce_max", debounce_max)
+        unique_by = self.specification["unique_by"]
+        keep = self.specification["keep"]
+        quiet = self.specification["debounce"] or 0.0
+        longest = self.specification["debounce_max"]
         if longest and not 0 < quiet <= longest:
             raise DeclarationError(
                 f"queue {name!r}: debounce_max needs a debounce of at most {longest:g} s, "
@@ -288,6 +263,18 @@ class Route(Generic[P]):
             logging.getLogger("postroom").warning(text, self.label, SET_A_KEY)
 
 
+def _show_options(constructor: F) -> F:
+    """Lets ``help`` and ``inspect.signature`` show each option of ``Queue`` in the place of ``**options``."""
+    signature = inspect.signature(constructor)
+    *parameters, _ = signature.parameters.values()
+    for name, annotation in QueueOptions.__annotations__.items():
+        parameters.append(
+            inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=DEFAULTS[name], annotation=annotation)
+        )
+    vars(constructor)["__signature__"] = signature.replace(parameters=parameters)
+    return constructor
+
+
 class Queue(Route[P]):
     """A queue for payloads of one type. Creating it registers it, and opens no connection.
 
@@ -304,6 +291,8 @@ class Queue(Route[P]):
             up to an hour. The actual delay is random, between 0 and this maximum.
         max_crashes: An event becomes a dead letter after it has crashed this many executors. A kill at the time limit
             counts only towards ``max_attempts``.
+        expires: The seconds after which an event is discarded instead of started or retried. They begin after its
+            delay and ``debounce_max``. An ``expires`` of the publish replaces them.
         max_bytes: A larger payload is refused by a publish, and buried if another program has published it. The
             default is 1 MiB, and the maximum 16 MiB.
         version: The version of the payload. An event without a version has version 1, and one with a newer version
@@ -338,37 +327,30 @@ class Queue(Route[P]):
     def __init__(self, name: str, payload: type[P], **options: Unpack[QueueOptions[P]]) -> None: ...
     @overload
     def __init__(self: "Queue[Any]", name: str, payload: Any = ..., **options: Unpack[QueueOptions[Any]]) -> None: ...
-    @declares("Queue")
-    def __init__(
-        self,
-        name: str,
-        payload: Any = Any,
-        *,
-        max_attempts: int = 10,
-        backoff: float | timedelta = 5.0,
-        max_crashes: int = 3,
-        max_bytes: int = 1 << 20,
-        version: int = 1,
-        upgrade: Callable[[Any, int], Any] | None = None,
-        order_by: KeyOption[Any] | None = None,
-        limit: int | None = None,
-        rate: str | None = None,
-        limit_by: KeyOption[Any] | None = None,
-        total_limit: int | None = None,
-        total_rate: str | None = None,
-        unique_by: KeyOption[Any] | None = None,
-        keep: Keep = "latest",
-        debounce: float | timedelta | None = None,
-        debounce_max: float | timedelta | None = None,
-        fair_by: KeyOption[Any] | None = None,
-        priorities: bool = False,
-        search_by: str | Sequence[str] = (),
-        keep_details: bool = False,
-    ) -> None:
+    @declares(Api.QUEUE)
+    @_show_options
+    def __init__(self, name: str, payload: Any = Any, **options: Any) -> None:
+        for option in options:
+            if option not in option_names(Api.QUEUE):
+                hint = did_you_mean(option, option_names(Api.QUEUE))
+                raise TypeError(f"Queue.__init__() got an unexpected keyword argument {option!r}{hint}")
+        try:
+            specification = Specification.parse(Api.QUEUE, f"queue {name!r}", options)
+        except DeclarationError as error:
+            refuse_declaration(error)
+            self._set_attributes(name, Specification())  # The import goes on, to find further mistakes.
+            return
+        self._set_attributes(name, specification)
+        try:
+            self._declare(payload)
+        except DeclarationError as error:
+            refuse_declaration(error)
+
+    def _set_attributes(self, name: str, specification: Specification) -> None:
         self.name = name
-        super().__init__(self, "", max_attempts, backoff, version, upgrade)
-        self.max_crashes = max_crashes
-        self.max_bytes = max_bytes
+        super().__init__(self, "", specification)
+        self.max_crashes: int = specification["max_crashes"]
+        self.max_bytes: int = specification["max_bytes"]
         self.order: PayloadKey | None = None
         self.throttle: Throttle | None = None
         self.total: Limits | None = None
@@ -377,7 +359,7 @@ class Queue(Route[P]):
         self.fair_by: PayloadKey | None = None
         self.inherits_tenants = False
         """Whether the events are the steps of a flow with ``limit_by``. They take turns if the broker can do that."""
-        self.priorities = priorities
+        self.priorities: bool = specification["priorities"]
         self.search_by: tuple[str, ...] = ()
         self.keep_details = False
         self.is_shared = False
@@ -385,32 +367,38 @@ class Queue(Route[P]):
         self.is_implied = False
         """Whether ``@job(queue=…)`` has declared the queue, because it was given only a name."""
         self.place = here()
-        try:
-            self._check()
-            self.codec = Codec(payload)
-            self._keep_history(search_by, keep_details)
-            self.order = None if order_by is None else PayloadKey(name, "order_by", order_by, payload)
-            self._set_uniqueness(unique_by, keep, debounce, debounce_max)
-            limits = _limits_of(name, limit, rate)
-            self._set_keys(limit_by, fair_by, unique_by, limits)
-            self._set_declared_limits(limits, _limits_of(name, total_limit, total_rate, prefix="total_"))
-            self._check_priorities()
-            declared = current().registry.queues
-            known = declared.get(name)
-            if known is not None and known.place.conflicts_with(self.place):
-                if known.is_implied:
-                    raise _only_named(name, self.place, known.place)
-                raise DeclarationError(
-                    f"queue {name!r} is declared twice, at {known.place} and at {self.place}; "
-                    "import the one Queue, or give the other queue or job another name"
-                )
-        except DeclarationError as error:
-            refuse_declaration(error)
-        else:
-            declared[name] = self
-            if limit_by is None:
-                self._warn_of_limits_per_unique_key(limit, rate)
-            self._warn_without_key()
+
+    def _declare(self, payload: Any) -> None:
+        """Checks the options against each other and the type of the payload, and registers the queue. Raises
+        DeclarationError."""
+        options = self.specification
+        self._check_name()
+        self._check_version()
+        self.codec = Codec(payload)
+        self.set_history(options)
+        if options["order_by"] is not None:
+            self.order = PayloadKey(self.name, "order_by", options["order_by"], payload)
+        self._set_uniqueness()
+        limits = _make_limits(options["limit"], options["rate"])
+        self._set_keys(options["limit_by"], options["fair_by"], options["unique_by"], limits)
+        self._set_declared_limits(limits, _make_limits(options["total_limit"], options["total_rate"]))
+        self._check_priorities()
+        self._register()
+        if options["limit_by"] is None:
+            self._warn_of_limits_per_unique_key(options["limit"], options["rate"])
+        self._warn_without_key()
+
+    def _register(self) -> None:
+        queues = current().registry.queues
+        namesake = queues.get(self.name)
+        if namesake is not None and namesake.place.conflicts_with(self.place):
+            if namesake.is_implied:
+                raise _only_named(self.name, self.place, namesake.place)
+            raise DeclarationError(
+                f"queue {self.name!r} is declared twice, at {namesake.place} and at {self.place}; "
+                "import the one Queue, or give the other queue or job another name"
+            )
+        queues[self.name] = self
 
     def check_named_by_job(self) -> None:
         """Raises DeclarationError if the job that is being declared gives only this queue's name, and the ``Queue``
@@ -430,27 +418,22 @@ class Queue(Route[P]):
 
         enqueue_in = enqueue_at = enqueue_call = enqueue_job = enqueue
 
-    def _check(self) -> None:
+    def _check_name(self) -> None:
         name = self.name
         if not isinstance(name, str) or not _NAME.fullmatch(name) or name.endswith((".dead", ".stream")):
             raise DeclarationError(
                 f"{name!r} cannot name a queue: use up to 100 letters, digits, '_', '.' and '-', "
                 "and do not end in '.dead' or '.stream'"
             )
-        self.max_crashes = _whole_number(name, "max_crashes", self.max_crashes)
-        self.max_bytes = _whole_number(name, "max_bytes", self.max_bytes)
-        if self.max_bytes > MAX_BODY_BYTES:
-            raise DeclarationError(
-                f"queue {name!r}: max_bytes is {self.max_bytes}, and {MAX_BODY_BYTES} is the most that every broker "
-                "carries; store large data elsewhere and pass a reference"
-            )
-        self._check_retries_and_version()
 
-    def _keep_history(self, search_by: object, keep_details: object) -> None:
-        """Validates and sets ``search_by`` and ``keep_details``. Raises DeclarationError."""
-        if not isinstance(keep_details, bool):
-            raise DeclarationError(f"queue {self.name!r}: keep_details is {keep_details!r}; give True or False")
-        self.search_by, self.keep_details = _paths_of(self.name, search_by, self.payload), keep_details
+    def set_history(self, specification: Specification) -> None:
+        """Sets ``search_by`` and ``keep_details``. Raises DeclarationError if the payload lacks one of the fields."""
+        # The paths have the names in the JSON. Only dataclasses and TypedDicts are sure to use the same.
+        if hasattr(self.payload, "__dataclass_fields__") or is_typeddict(self.payload):
+            for path in {*specification["search_by"]} - {"."}:
+                check_field(self.name, "search_by", path.partition(".")[0], self.payload)
+        self.search_by = specification["search_by"]
+        self.keep_details = specification["keep_details"]
 
     def _set_keys(
         self,
@@ -509,7 +492,6 @@ class Queue(Route[P]):
         )
 
     def _check_priorities(self) -> None:
-        expect(self.name, "priorities", self.priorities, bool, "True or False")
         if self.priorities and self.order is not None:
             raise DeclarationError(
                 f"queue {self.name!r} has order_by, whose jobs cannot overtake each other: leave out priorities"
@@ -541,52 +523,10 @@ def _only_named(name: str, queue: SourceLine, job: SourceLine) -> DeclarationErr
     )
 
 
-def _paths_of(queue: str, search_by: object, payload: Any) -> tuple[str, ...]:
-    """Returns a queue's ``search_by`` as a tuple of paths. Raises DeclarationError if it is malformed, or names a
-    field that a dataclass or TypedDict payload lacks."""
-    paths = [search_by] if isinstance(search_by, str) else search_by
-    if (
-        not isinstance(paths, list | tuple)
-        or len(paths) > MAX_SEARCH_FIELDS
-        or not all(isinstance(path, str) and (path == "." or all(path.split("."))) for path in paths)
-    ):
-        raise DeclarationError(
-            f"queue {queue!r}: search_by is {search_by!r}; give up to {MAX_SEARCH_FIELDS} fields of the payload, "
-            'such as ["order", "customer.email"]'
-        )
-    # The paths have the names in the JSON. Only those of dataclasses and TypedDicts are sure to be the attributes'.
-    if hasattr(payload, "__dataclass_fields__") or is_typeddict(payload):
-        for path in {*paths} - {"."}:
-            check_field(queue, "search_by", path.partition(".")[0], payload)
-    return tuple(paths)
-
-
 def _version_of(event: Message) -> int:
     return max(1, h.number(event.headers, h.VERSION, 1))
 
 
-def _whole_number(queue: str, option: str, value: float) -> int:
-    """Returns an option's value as an integer from 1, also if it is written like 1e6. Raises DeclarationError."""
-    if isinstance(value, float) and value.is_integer():
-        value = int(value)
-    expect(queue, option, value, int, "a whole number", least=1)
-    return int(value)
-
-
-def _seconds(queue: str, option: str, value: float | timedelta | None) -> float:
-    """Returns an option's seconds, or 0 for None. Raises DeclarationError."""
-    seconds = in_seconds(value)
-    if seconds is None:
-        return 0.0
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_DELAY:
-        raise DeclarationError(f"queue {queue!r}: {option} is {value!r}; give seconds or a timedelta, such as 30")
-    return float(seconds)
-
-
-def _limits_of(queue: str, limit: int | None, rate: str | None, *, prefix: str = "") -> Limits:
-    """Validates the options ``limit`` and ``rate``, whose names begin with ``prefix``. Raises DeclarationError."""
-    expect(queue, f"{prefix}limit", limit, int | None, "a whole number", least=1)
-    interval = 0.0 if rate is None else interval_of(rate)
-    if interval is None:
-        raise DeclarationError(f"queue {queue!r}: {prefix}rate is {rate!r}; write {RATE_EXAMPLES}")
-    return Limits(limit or 0, interval)
+def _make_limits(limit: int | None, rate: str | None) -> Limits:
+    interval = None if rate is None else interval_of(rate)
+    return Limits(limit or 0, interval or 0.0)

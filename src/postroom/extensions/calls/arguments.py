@@ -13,7 +13,7 @@ import msgspec
 
 from postroom.base.signals import Bury, NeedsNewerCode
 from postroom.base.system.annotations import signature as signature_of
-from postroom.base.system.annotations import type_hint
+from postroom.base.system.annotations import type_hint, unreadable_annotations
 from postroom.base.text.guesses import argument_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import arguments_type, decoded_by_pydantic, union_hint
@@ -75,13 +75,6 @@ def payload_fields(what: str, function: Callable[..., Any], signature: inspect.S
         name: annotations[name] if parameter.default is parameter.empty else NotRequired[annotations[name]]
         for name, parameter in parameters.items()
     }
-
-
-def unreadable_annotations(what: str, error: NameError) -> DeclarationError:
-    return DeclarationError(
-        f"the annotations of {what} cannot be read: {error}; they are read when it is declared, so import what "
-        "they name outside `if TYPE_CHECKING`"
-    )
 
 
 def checked_type(what: str, function: Callable[..., Any], fields: Mapping[str, Any]) -> Any:

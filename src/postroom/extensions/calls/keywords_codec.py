@@ -5,11 +5,11 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final, NotRequired, Required, get_args, get_origin
 
-from postroom.base.system.annotations import annotated_fields
+from postroom.base.system.annotations import annotated_fields, unreadable_annotations
 from postroom.base.wire.codec import Codec, arguments_type
 from postroom.base.wire.secret import mentions_secret
 
-from .arguments import SHAPES, checked_type, fields_in, payload_fields, unreadable_annotations
+from .arguments import SHAPES, checked_type, fields_in, payload_fields
 
 MAX_CACHED_CODECS: Final = 256
 

@@ -176,7 +176,9 @@ def holds(stored: Stored, lease: str) -> bool:
 def template(event: Message) -> Message:
     """Returns the copy of an event from which wake-ups are made. It has no past failures and no runner, and unless it
     is a request no expiry, because the flow has begun."""
-    obsolete = (h.RUNNER, h.GENERATION, h.PUT_OFF) + (() if h.REPLY_TO in event.headers else (h.DEADLINE,))
+    obsolete = (h.RUNNER, h.GENERATION, h.PUT_OFF, h.LIFETIME) + (
+        () if h.REPLY_TO in event.headers else (h.DEADLINE,)
+    )
     headers = {name: value for name, value in h.revived(event.headers).items() if name not in obsolete}
     return Message(event.id, event.body, headers, event.published)
 

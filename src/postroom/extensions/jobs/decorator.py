@@ -17,12 +17,16 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
 from postroom.extend import (
-    Assignment,
-    AssignQueue,
+    OPTIONS,
+    Api,
     LimitOptions,
     Queue,
     QueueOptions,
+    Scope,
+    Specification,
     declaring_function,
+    make_assignment,
+    option_names,
     refuse_declaration,
     register,
     running,
@@ -48,7 +52,6 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     priority: int
     queue: Queue[Any] | str | None
     timeout: float | timedelta | None
-    expires: float | timedelta | None
     concurrency: int | None
     processes: int | None
     max_concurrency: int | None
@@ -111,14 +114,7 @@ def job(name: Any = None, **options: Any) -> Any:
     Args:
         name: The name of the job and of its own queue, by default that of the function.
 
-    Other Parameters:
-        group: Says which workers run the job: ``postroom worker low`` serves the group ``"low"``, and ``--exclude
-            low`` everything else. The job keeps its own queue and all its options.
-        priority: How important this job is beside other jobs, from -2 to 2. The default is 0. A full worker gives
-            most starts to the higher ones, and starves none. A call's ``priority`` only orders the job's own queue.
-        queue: A ``Queue`` or a name. The job shares that queue with others, and has none of its own. The jobs share
-            the queue's limits, which you give to the ``Queue``, and their ``concurrency``. Each keeps its own time
-            limit, retries, version, ``unique_by``, ``once`` and ``keep_results``. They cannot have ``every``.
+    Other Parameters: Retries and timeouts
         max_attempts: The job becomes a dead letter after this many failed attempts, including crashes. The default is
             10.
         backoff: The longest delay before the first retry. It doubles with each retry, up to an hour, and the actual
@@ -132,13 +128,24 @@ def job(name: Any = None, **options: Any) -> Any:
             seconds later. The default is 300.
         expires: The seconds after which a call is discarded instead of started or retried. They begin after its
             delay and ``debounce_max``. A call's own ``expires`` replaces them. By default, calls do not expire.
-        keep_results: The seconds for which the job's result, which must be JSON, and its output are kept: in the
-            broker, or with RabbitMQ in the application's database. By default they are not kept.
+
+    Other Parameters: Workers and queues
+        group: Says which workers run the job: ``postroom worker low`` serves the group ``"low"``, and ``--exclude
+            low`` everything else. The job keeps its own queue and all its options.
+        priority: How important this job is beside other jobs, from -2 to 2. The default is 0. A full worker gives
+            most starts to the higher ones, and starves none. A call's ``priority`` only orders the job's own queue.
+        queue: A ``Queue`` or a name. The job shares that queue with others, and has none of its own. The jobs share
+            the queue's limits, which you give to the ``Queue``, and their ``concurrency``. Each keeps its own time
+            limit, retries, version, ``unique_by``, ``once`` and ``keep_results``. They cannot have ``every``.
+
+    Other Parameters: Schedules
         every: A schedule: ``"5m"`` (s, m, h, d), seconds, or the result of ``cron``. Each time enqueues one job,
             however many workers run, and after a crash perhaps twice with the same id. Each parameter needs a
             default. By default, runs do not overlap.
         missed: What is enqueued for the times when no worker ran: a job for the ``"latest"``, which is the default,
             one for ``"all"`` of them (up to 1,000), or ``"none"``.
+
+    Other Parameters: Limits and order
         limit: How many jobs may run at the same time, on all workers together.
         rate: How many jobs may start on all workers together, evenly spread, as in ``"100/m"`` (s, m, h, d).
         limit_by: A key, such as the customer, to which ``limit`` and ``rate`` apply separately. The keys take turns.
@@ -149,6 +156,8 @@ def job(name: Any = None, **options: Any) -> Any:
         priorities: The calls may have any ``priority``. A key or a limit allows that anyway.
         order_by: A key. Jobs with the same key run one at a time, in the order in which they were enqueued. The later
             ones wait while a failed job is retried. It cannot be combined with ``unique_by``.
+
+    Other Parameters: Duplicates
         unique_by: A key. Of the waiting jobs with the same key, only one runs. Without ``limit_by``, the key also
             applies to ``rate`` and ``limit``, and the declaration warns of that.
         keep: Which job of a ``unique_by`` key runs: the ``"latest"`` of those that wait, which is the default, or the
@@ -158,6 +167,8 @@ def job(name: Any = None, **options: Any) -> Any:
         once: Runs the job in a transaction of Django or SQLAlchemy that records its id for 7 days, so that its writes
             to that database take effect exactly once. It cannot be combined with ``unique_by``.
         using: The alias of Django's database for ``once``, if it is not the default one.
+
+    Other Parameters: Concurrency and processes
         max_concurrency: The most jobs that one worker runs at once, up to 1,000. ``postroom worker`` grows to it
             while that helps, within its budgets. The default is its ``--max-concurrency``, or 64. It cannot be
             combined with ``concurrency`` or ``processes``.
@@ -166,7 +177,8 @@ def job(name: Any = None, **options: Any) -> Any:
             job at a time. If you give only one of the two, the other is 1.
         processes: How many of a worker's processes run these jobs, up to 256. See ``concurrency``.
         thread_safe: False runs each job alone in its process, and a plain function on the main thread. Use it for
-            pyplot, ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1.
+            pyplot, ``os.environ`` and other state of the whole process. It excludes ``concurrency`` above 1. On a
+            shared queue it applies to all jobs, and overrides another job's ``concurrency`` with a warning.
         dedicated: The queue shares no process with others, and gets its own program in the files of ``postroom
             deploy``.
         prefetch: How many jobs a worker holds. By default it holds about one second of work, up to 500 jobs, but at
@@ -174,11 +186,17 @@ def job(name: Any = None, **options: Any) -> Any:
         recycle_events: A worker replaces a process that runs this job after this many jobs, including those of other
             queues. Use it for code that leaks memory.
         recycle_memory: A worker replaces such a process when it uses this many bytes of memory.
+
+    Other Parameters: Arguments
         version: The version of the arguments, 1 at first. A job with a newer version waits for a worker with newer
             code.
         upgrade: ``upgrade(data, version)`` converts the parsed JSON of an older version's arguments. It is required
             if ``version`` is above 1.
         max_bytes: ``enqueue`` refuses arguments whose JSON is larger. It is 1 MiB by default, and at most 16 MiB.
+
+    Other Parameters: Results, history and monitoring
+        keep_results: The seconds for which the job's result, which must be JSON, and its output are kept: in the
+            broker, or with RabbitMQ in the application's database. By default they are not kept.
         search_by: Up to 10 arguments or their fields by which finished jobs can be found in the history, as in
             ``["order", "customer.email"]``.
         keep_details: The history also keeps the arguments, the log lines and the traceback of each attempt.
@@ -221,12 +239,13 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     declared = DeclaredFunction(function)
     handler = _handler(declared, arguments, is_once=bool(options.get("once")))
     shared = options.get("queue")
-    own_options = {option: value for option, value in options.items() if option not in ("queue", "expires")}
     if shared is None:
-        assignment = _assignment_on_own_queue(name, payload, handler, own_options)
+        specification = Specification.parse(Api.JOB, f"queue {name!r}", options)
+        queue = Queue(name, payload, **specification.select(Scope.QUEUE))
+        assignment = make_assignment(queue, handler, specification, DeclaredBy.JOB)
     else:
-        assignment = assignment_on_shared(shared, name, payload, handler, own_options)
-    assignment.route.set_expiry(options.get("expires"))
+        specification = Specification.parse(Api.JOB, f"job {name!r}", options)
+        assignment = assignment_on_shared(shared, name, payload, handler, specification)
     if codec is not None:
         assignment.route.codec = codec
     definition = JobDefinition(declared, arguments, assignment.route, bool(options), is_periodic)
@@ -236,14 +255,6 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     else:
         add_job(assignment)
     return definition
-
-
-def _assignment_on_own_queue(name: str, payload: Any, handler: Any, options: dict[str, Any]) -> Assignment:
-    of_queue = {option: value for option, value in options.items() if option in QueueOptions.__optional_keys__}
-    of_handler = {option: value for option, value in options.items() if option not in of_queue}
-    return AssignQueue(Queue(name, payload, **of_queue), **of_handler).assignment_for(
-        handler, declared_by=DeclaredBy.JOB
-    )
 
 
 def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspect.Signature:
@@ -257,7 +268,10 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
         )
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise DeclarationError(f"{what} is a generator, so calling it would run nothing: remove its yield")
-    check_names(what, options, JobOptions, DeclarationError)
+    for option in options:
+        if option in OPTIONS and option not in option_names(Api.JOB):
+            raise DeclarationError(f"{what} has no option {option!r}: {OPTIONS[option].refusal(Api.JOB)}")
+    check_names(what, options, option_names(Api.JOB), DeclarationError)
     signature = signature_of(function)
     required = [
         name

@@ -1,6 +1,6 @@
 """The methods with which a job or a flow is started."""
 
-from collections.abc import Coroutine, Iterable, Mapping
+from collections.abc import Collection, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypedDict, Unpack
@@ -129,7 +129,7 @@ class Enqueuer(Generic[P]):
             connection: Outside Django, the DB-API connection, or SQLAlchemy's Connection or Session, whose
                 transaction to join. After ``postroom.sqlalchemy.bind``, the default is the session that is open here.
         """
-        check_names(f"job {self._name!r}: with_options", options, EnqueueOptions, PostroomError)
+        check_names(f"job {self._name!r}: with_options", options, EnqueueOptions.__annotations__, PostroomError)
         changes: dict[str, Any] = dict(options)
         if "job_id" in changes:
             if "event_id" in changes:
@@ -181,9 +181,8 @@ def add_methods(definition: JobDefinition) -> None:
         attributes.setdefault(method, partial(_refuse_method, definition.function.__name__, method))
 
 
-def check_names(what: str, options: Mapping[str, Any], known: type, error: type[PostroomError]) -> None:
-    """Raises ``error`` for an option that the TypedDict ``known`` does not have, and suggests one that it has."""
-    names = [*known.__required_keys__, *sorted(known.__optional_keys__)]  # type: ignore[attr-defined]
+def check_names(what: str, options: Mapping[str, Any], names: Collection[str], error: type[PostroomError]) -> None:
+    """Raises ``error`` for an option that is not among ``names``, and suggests one that is."""
     mistakes = [f"no option {name!r}{option_hint(name, names)}" for name in options if name not in names]
     if mistakes:
         sentences = [each if each.endswith("?") else f"{each}." for each in mistakes[:-1]]

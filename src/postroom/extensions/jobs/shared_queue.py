@@ -8,9 +8,9 @@ An event's id ends in its job's name, so two jobs may use the same ``job_id``. A
 does not know waits for newer code, and uses none of the queue's ``rate``.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from msgspec import structs
 
@@ -18,37 +18,29 @@ from postroom.base.system.annotations import name_after
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import headers as h
 from postroom.errors import DeclarationError
-from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, Route, current, current_attempt
-
-_OF_THE_JOB: Final = (
-    "max_attempts",
-    "backoff",
-    "version",
-    "upgrade",
-    "unique_by",
-    "keep",
-    "debounce",
-    "debounce_max",
+from postroom.extend import (
+    USE_A_GROUP,
+    Assignment,
+    Queue,
+    Route,
+    Specification,
+    current,
+    current_attempt,
+    inherit_options,
+    make_assignment,
+    merge_jobs,
 )
-"""The options of ``Queue`` that each job may set for itself."""
-_PER_EVENT: Final = ("timeout", "once", "keep_results")
-"""The options of a handler in which the jobs of a queue may differ. The others describe the executors."""
-_NOT_INHERITED: Final = ("group", "priority")
-"""Each job must give these options itself, so that one job's declaration never moves or demotes another."""
-_USE_A_GROUP: Final = "If the queue only says which workers run the job, write group= instead of queue="
-_DEFAULTS: Final = AssignQueue("").in_seconds()
 
 
 def assignment_on_shared(
-    shared: object, name: str, payload: Any, handler: Any, options: Mapping[str, Any]
+    shared: object, name: str, payload: Any, handler: Any, specification: Specification
 ) -> Assignment:
     """Returns the assignment of a job on a shared queue, without registering it. Raises DeclarationError."""
     queue = _queue(shared, name)
-    _check_options(queue, name, options)
-    of_route = {option: value for option, value in options.items() if option in _OF_THE_JOB}
-    of_handler = {option: value for option, value in options.items() if option not in _OF_THE_JOB}
-    route = Route.of_job(queue, name, payload, of_route)
-    return AssignQueue(queue, **of_handler).assignment_for(handler, route=route, declared_by=DeclaredBy.JOB)
+    specification = inherit_options(queue, name, specification)
+    _check_can_share(queue, name, specification)
+    route = Route.of_job(queue, name, payload, specification)
+    return make_assignment(route, handler, specification, DeclaredBy.JOB)
 
 
 def add_job(job: Assignment) -> None:
@@ -81,16 +73,11 @@ def _named(name: str) -> Queue[Any]:
     return queue
 
 
-def _check_options(queue: Queue[Any], job: str, options: Mapping[str, Any]) -> None:
+def _check_can_share(queue: Queue[Any], job: str, specification: Specification) -> None:
     what = f"job {job!r} shares the queue {queue.name!r}"
-    for option in options.keys() & QueueOptions.__optional_keys__ - {*_OF_THE_JOB}:
+    if specification["every"] is not None:
         raise DeclarationError(
-            f"{what}, so {option} applies to all its jobs: write Queue({queue.name!r}, {option}=…), and pass that. "
-            f"{_USE_A_GROUP}"
-        )
-    if options.get("every") is not None:
-        raise DeclarationError(
-            f"{what}, and a schedule needs a queue of its own. {_USE_A_GROUP}. Otherwise schedule another job that "
+            f"{what}, and a schedule needs a queue of its own. {USE_A_GROUP}. Otherwise schedule another job that "
             "enqueues this one"
         )
     if queue.unique:
@@ -109,7 +96,7 @@ def _other_jobs(known: Assignment | None, job: Assignment) -> dict[str, Assignme
     if not known.jobs:
         raise DeclarationError(
             f"queue {queue!r} has a handler already, {known.where} at {known.place}, so job {name!r} cannot share "
-            f"it: declare a Queue, and give it as queue= to each job. {_USE_A_GROUP}"
+            f"it: declare a Queue, and give it as queue= to each job. {USE_A_GROUP}"
         )
     if (same := known.jobs.get(name)) is not None and same.place.conflicts_with(job.place):
         raise DeclarationError(
@@ -121,36 +108,21 @@ def _other_jobs(known: Assignment | None, job: Assignment) -> dict[str, Assignme
         if each.kind.is_async != job.kind.is_async:
             raise DeclarationError(
                 f"the jobs {its!r} and {name!r} share the queue {queue!r}, so both must be async, or neither. "
-                f"{_USE_A_GROUP}"
+                f"{USE_A_GROUP}"
             )
-        for option in _NOT_INHERITED:
-            if getattr(each.options, option) != getattr(job.options, option):
-                raise DeclarationError(
-                    f"the jobs {its!r} and {name!r} share the queue {queue!r}, so give both the same {option}. "
-                    f"{_USE_A_GROUP}"
-                )
     return others
 
 
 def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
     first = next(iter(jobs.values()))
-    each = [job.options for job in jobs.values()]
-    timeouts = [its.timeout for its in each if its.timeout is not None]
-    of_executors = [option for option in first.options.__struct_fields__ if option not in _PER_EVENT]
-    options = structs.replace(
-        first.options,
-        **{option: _common(queue, option, jobs) for option in of_executors},
-        timeout=max(timeouts) if len(timeouts) == len(each) else None,
-        once=any(its.once for its in each),
-        keep_results=max((its.keep_results for its in each if its.keep_results is not None), default=None),
-    )
-    options.check_size(queue.name)
+    specification, options = merge_jobs(queue, first.kind, {name: job.specification for name, job in jobs.items()})
     extensions = tuple(dict.fromkeys(name for job in jobs.values() for name in job.extensions))
     handler = _dispatcher(partial(_select, jobs, options.timeout), first)
     return structs.replace(
         first,
         route=queue,
         target=handler,
+        specification=specification,
         options=options,
         retry_rules={},
         extensions=extensions,
@@ -158,25 +130,6 @@ def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
         calls=None,
         declared_by=DeclaredBy.SHARED_QUEUE,
     )
-
-
-def _common(queue: Queue[Any], option: str, jobs: dict[str, Assignment]) -> Any:
-    """Returns the value that the jobs have given to an option of the executors, or else its default. Raises
-    DeclarationError if their values differ."""
-    default = getattr(_DEFAULTS, option)
-    # A job that runs once without ``using`` has chosen the default database.
-    given = [
-        (name, value)
-        for name, job in jobs.items()
-        if (value := getattr(job.options, option)) != default or (option == "using" and job.options.once)
-    ]
-    for name, value in given:
-        if value != given[0][1]:
-            raise DeclarationError(
-                f"the jobs of queue {queue.name!r} share its {option}, and {given[0][0]!r} gives {given[0][1]!r} "
-                f"while {name!r} gives {value!r}: give the same value, or give it to only one of them. {_USE_A_GROUP}"
-            )
-    return given[0][1] if given else default
 
 
 def _dispatcher(select: Callable[[], Callable[[Any], Any]], first: Assignment) -> Callable[[Any], Any]:

@@ -14,6 +14,11 @@ from django.utils import timezone
 
 from postroom import RetryRule, queue_json_publish
 from postroom.django.toolkit import did_you_mean
+from postroom.extend import (
+    OPTIONS,
+    Api,
+    option_names,
+)
 from postroom.processors.durations import as_seconds
 
 from .api import (
@@ -26,7 +31,7 @@ from .api import (
     task_enqueued,
 )
 from .calls import TaskCall, queue_for
-from .options import OPTIONS, PostroomTask
+from .options import PostroomTask
 
 log = logging.getLogger(__name__)
 
@@ -41,10 +46,9 @@ class PostroomBackend(BaseTaskBackend):
     """A task backend that publishes each task as an event. In a transaction, the event and the stored result are part
     of it.
 
-    Its OPTIONS are ``keep_results`` in seconds, ``retry_rules``, and the arguments of ``Queue`` and ``assign_queue``
-    that ``QUEUE_OPTIONS`` and ``WORKER_OPTIONS`` list. They apply to all its queues. ``retry_rules`` may give
-    exceptions by their dotted paths, because settings cannot import models. A task may override some options: see
-    ``PostroomTask``."""
+    Its OPTIONS are those of a job that have a meaning for tasks, and apply to all its queues. ``retry_rules`` may
+    give exceptions by their dotted paths, because settings cannot import models. A task may override some options:
+    see ``PostroomTask``."""
 
     task_class = PostroomTask
     supports_defer = True
@@ -78,12 +82,20 @@ class PostroomBackend(BaseTaskBackend):
         queue = queue_for(self.alias, task.queue_name, task.priority)
         call = TaskCall(task.module_path, result.args, result.kwargs, task.priority, task.run_after)
         delay = max(0.0, (task.run_after - now).total_seconds()) if task.run_after else 0.0
+        expires = getattr(task, "expires", None)
+        if expires is not None:
+            expires = delay + as_seconds(expires)
         with transaction.atomic(router.db_for_write(StoredResult)) if self.keep > 0 else nullcontext():
             name, timeout = task.module_path[-MAX_NAME_LENGTH:], getattr(task, "timeout", None)
-            set_fields(result, id=queue_json_publish(queue, call, delay=delay, timeout=timeout, name=name))
+            event_id = queue_json_publish(queue, call, delay=delay, expires=expires, timeout=timeout, name=name)
+            set_fields(result, id=event_id)
             save(result, self.keep, new=True)
         task_enqueued.send_robust(type(self), task_result=result)
         return result
+
+    def accepted_options(self) -> dict[str, Any]:
+        """Returns the OPTIONS that a backend takes. ``check`` reports the others."""
+        return {name: value for name, value in self.options.items() if name in option_names(Api.TASK_BACKEND)}
 
     def retry_rules(self) -> dict[type[Exception], RetryRule]:
         """Returns the option ``retry_rules``, with dotted paths resolved to exception classes. Raises ImportError or
@@ -124,8 +136,11 @@ class PostroomBackend(BaseTaskBackend):
             yield f"has wrong retry_rules: {error}", hint
         for name in self.options:
             if name not in OPTIONS:
-                what = f"has an unknown option {name!r}{did_you_mean(str(name), OPTIONS)}"
+                what = f"has an unknown option {name!r}{did_you_mean(str(name), option_names(Api.TASK_BACKEND))}"
                 yield what, "Correct it: it has no effect."
+            elif name not in option_names(Api.TASK_BACKEND):
+                reason = OPTIONS[name].refusal(Api.TASK_BACKEND)
+                yield f"cannot have {name}: {reason}.", "Remove it: it has no effect."
 
 
 class EagerBackend(ImmediateBackend):

@@ -1,6 +1,7 @@
 """The options that ``@task`` passes on to its backend, in Django 6.1 and in the package ``django-tasks``.
 
-Django's own backends refuse them. A task that a schedule in the database starts has the backend's ``timeout``.
+Django's own backends refuse them. A task that a schedule in the database starts has the backend's ``timeout`` and
+``expires``.
 """
 
 from collections.abc import Iterator, Mapping
@@ -11,31 +12,15 @@ from typing import Any, Final, Self
 
 from postroom import RetryRule
 from postroom.django.toolkit import did_you_mean
+from postroom.errors import DeclarationError
+from postroom.extend import (
+    OPTIONS,
+    Api,
+    Specification,
+    option_names,
+)
 
 from .api import InvalidTask, Task
-
-QUEUE_OPTIONS: Final = (
-    "backoff",
-    "keep_details",
-    "limit",
-    "max_attempts",
-    "max_bytes",
-    "max_crashes",
-    "rate",
-    "search_by",
-)
-WORKER_OPTIONS: Final = (
-    "concurrency",
-    "dedicated",
-    "max_concurrency",
-    "processes",
-    "recycle_events",
-    "recycle_memory",
-    "timeout",
-)
-OPTIONS: Final = ("keep_results", "retry_rules", *QUEUE_OPTIONS, *WORKER_OPTIONS)
-"""The options of a backend, which apply to all of its queues."""
-TASK_OPTIONS: Final = ("backoff", "max_attempts", "retry_rules", "timeout")
 
 Rules = Mapping[type[Exception], RetryRule]
 
@@ -47,39 +32,26 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
     max_attempts: int | None = None
     backoff: float | timedelta | None = None
     timeout: float | timedelta | None = None
+    expires: float | timedelta | None = None
     retry_rules: Rules = field(default_factory=dict, hash=False)
 
     def __new__(cls, **given: Any) -> Self:
         for name in given.keys() - {each.name for each in fields(cls)}:
-            hint = did_you_mean(name, TASK_OPTIONS)
+            hint = did_you_mean(name, option_names(Api.TASK))
             if name in OPTIONS:
-                hint = ": it applies to whole queues, so give it in the backend's OPTIONS in the setting TASKS"
+                hint = f": {OPTIONS[name].refusal(Api.TASK)}"
             raise InvalidTask(f"@task has no option {name!r}{hint}")
         return object.__new__(cls)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        what = f"task {self.module_path}"
-        timeout = self.timeout.total_seconds() if isinstance(self.timeout, timedelta) else self.timeout
-        if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):
-            raise InvalidTask(f"{what}: timeout is {self.timeout!r}; give more than 0 seconds")
-        if not isinstance(self.retry_rules, Mapping) or not all(map(_is_rule, self.retry_rules.items())):
-            raise InvalidTask(
-                f"{what}: retry_rules is {self.retry_rules!r}; write {{ValueError: RetryRule(max_attempts=1)}}"
-            )
-        for each in (RetryRule(self.max_attempts, self.backoff), *self.retry_rules.values()):
-            if each.max_attempts is not None and not (isinstance(each.max_attempts, int) and each.max_attempts >= 1):
-                raise InvalidTask(f"{what}: max_attempts is {each.max_attempts!r}; give a whole number from 1")
-            if each.backoff is not None and not (
-                isinstance(each.backoff, int | float) and 0 <= each.backoff <= 86_400
-            ):
-                raise InvalidTask(f"{what}: backoff is {each.backoff!r}; give 0 to 86400 seconds")
-
-
-def _is_rule(item: tuple[object, object]) -> bool:
-    """Returns whether an item of ``retry_rules`` pairs an exception class with a RetryRule."""
-    kind, rule = item
-    return isinstance(kind, type) and issubclass(kind, Exception) and isinstance(rule, RetryRule)
+        options = {name: getattr(self, name) for name in option_names(Api.TASK) if getattr(self, name) is not None}
+        try:
+            specification = Specification.parse(Api.TASK, f"task {self.module_path}", options)
+        except DeclarationError as error:
+            raise InvalidTask(str(error)) from None
+        object.__setattr__(self, "max_attempts", specification.given.get("max_attempts"))
+        object.__setattr__(self, "retry_rules", specification.given.get("retry_rules", {}))
 
 
 running_task: Final[ContextVar[object]] = ContextVar("postroom_task", default=None)

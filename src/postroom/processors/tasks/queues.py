@@ -6,11 +6,14 @@ from django.core.exceptions import SuspiciousOperation
 
 from postroom import Queue
 from postroom.errors import WrongPayload
+from postroom.extend import (
+    OPTIONS,
+    Scope,
+)
 
 from .api import task_backends
 from .backend import PostroomBackend
 from .calls import TaskCall, queue_for
-from .options import QUEUE_OPTIONS
 from .results import check_arguments, import_task
 
 
@@ -31,7 +34,9 @@ def _declare_queues() -> dict[str, TaskQueue]:
         backend = task_backends[alias]
         if not isinstance(backend, PostroomBackend):
             continue
-        options = {name: value for name, value in backend.options.items() if name in QUEUE_OPTIONS}
+        options = {
+            name: value for name, value in backend.accepted_options().items() if OPTIONS[name].scope is Scope.QUEUE
+        }
         for name in sorted(backend.queues):
             for priority in (0, 1, -1):
                 queue = Queue(queue_for(alias, name, priority), TaskCall, **options)

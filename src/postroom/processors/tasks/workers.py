@@ -20,12 +20,20 @@ from postroom import (
     ShuttingDown,
     current_event,
 )
-from postroom.extend import AssignQueue, DeclaredBy
+from postroom.errors import DeclarationError
+from postroom.extend import (
+    Api,
+    DeclaredBy,
+    Specification,
+    make_assignment,
+    refuse_declaration,
+    register,
+)
 
 from .api import TaskContext, TaskResult, TaskResultStatus, normalize_json, task_finished, task_started
 from .calls import TaskCall
 from .models import StoredResult
-from .options import WORKER_OPTIONS, TaskRetryRules, running_task
+from .options import TaskRetryRules, running_task
 from .queues import TaskQueue, task_queues
 from .results import (
     check_arguments,
@@ -61,11 +69,19 @@ def run_task(event: TaskCall) -> None:
     task_finished.send_robust(type(task_queue.backend), task_result=result)
 
 
-for _each in task_queues.values():
-    _options = {name: value for name, value in _each.backend.options.items() if name in WORKER_OPTIONS}
-    AssignQueue(_each.queue, retry_rules=TaskRetryRules(_each.backend.retry_rules()), **_options)._register(
-        run_task, declared_by=DeclaredBy.DJANGO_TASKS
-    )
+def _assign(task_queue: TaskQueue) -> None:
+    queue, backend = task_queue.queue, task_queue.backend
+    options = backend.accepted_options() | {"retry_rules": TaskRetryRules(backend.retry_rules())}
+    try:
+        specification = Specification.parse(Api.TASK_BACKEND, f"queue {queue.name!r}", options)
+        # The backend stores the results itself, so the executor must not.
+        register(make_assignment(queue, run_task, specification.replace(keep_results=None), DeclaredBy.DJANGO_TASKS))
+    except DeclarationError as error:
+        refuse_declaration(error)
+
+
+for _task_queue in task_queues.values():
+    _assign(_task_queue)
 
 
 def _check_runnable(event: TaskCall) -> None:

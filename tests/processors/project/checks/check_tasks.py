@@ -20,6 +20,7 @@ from postroom.base.policy.report import Bottleneck
 from postroom.base.text.advice import OWN_EXECUTOR, OWN_PROCESS, DeclaredBy, advise
 from postroom.base.wire.headers import TIMEOUT
 from postroom.core.queues import registry
+from postroom.core.queues.option_table import Api, option_names
 from postroom.core.runtime.runtime import broker
 from postroom.operate.events.cancel import cancel_waiting_event, purge_queue
 from postroom.processors.email.queues import emails
@@ -34,7 +35,6 @@ from postroom.processors.tasks.api import (
     task_started,
 )
 from postroom.processors.tasks.models import StoredResult
-from postroom.processors.tasks.options import OPTIONS
 from postroom.processors.tasks.queues import task_queues
 from tests.cleaning import clean_up
 
@@ -384,8 +384,8 @@ def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
 @pytest.mark.parametrize(("options", "said"), [
     ({"rate": "1/s"}, "give it in the backend's OPTIONS"),
     ({"max_atempts": 1}, "did you mean 'max_attempts'"),
-    ({"max_attempts": 0}, "give a whole number from 1"),
-    ({"timeout": "1m"}, "give more than 0 seconds"),
+    ({"max_attempts": 0}, "max_attempts is 0, it must be at least 1"),
+    ({"timeout": "1m"}, "timeout is '1m'; give seconds"),
     ({"backoff": -1}, "give 0 to 86400 seconds"),
     ({"retry_rules": {KeyError: 1}}, "write {ValueError: RetryRule"),
 ])  # fmt: skip
@@ -417,6 +417,6 @@ def test_messages_recommend_only_options_of_the_backend() -> None:
     texts += [advise(OWN_EXECUTOR, [kind]), advise(OWN_PROCESS, [kind])]
     for text in texts:
         options = set(re.findall(r'(\w+)(?:=|":)', text))
-        assert options <= set(OPTIONS)
+        assert options <= set(option_names(Api.TASK_BACKEND))
         assert ("setting TASKS" in text) == bool(options)
     assert kinds[emails.name] is DeclaredBy.POSTROOM

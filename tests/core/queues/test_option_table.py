@@ -1,0 +1,76 @@
+"""Holds the typed signatures against the table. ``check_option_table.py`` crosses the options with the APIs."""
+
+import inspect
+import re
+
+import msgspec
+import pytest
+
+from postroom import Queue, assign_queue, flow, job
+from postroom.core.queues.option_table import DEFAULTS, OPTIONS, Api, Scope, option_names
+from postroom.core.queues.options import Options
+from postroom.errors import DeclarationError
+from postroom.extend import find_assignment
+from postroom.extensions.jobs.decorator import JobOptions
+from tests.option_examples import EXAMPLES
+
+
+@pytest.mark.parametrize(
+    ("api", "function", "other_parameters"),
+    [
+        (Api.QUEUE, Queue, {"name", "payload"}),
+        (Api.ASSIGN_QUEUE, assign_queue, {"enabled", "is_test_queue", "max_concurrency"}),
+        (Api.FLOW, flow, {"name", "order_by", "unique_by", "once", "batch_size", "batch_seconds"}),
+    ],
+)
+def test_a_signature_has_the_options_and_defaults_of_the_table(api, function, other_parameters):
+    """The refused options among ``other_parameters`` stay, because released programs may pass their defaults."""
+    parameters = inspect.signature(function).parameters
+    assert parameters.keys() - other_parameters == set(option_names(api))
+    for name in set(option_names(api)) - {"queue"}:
+        assert parameters[name].default in (DEFAULTS[name], msgspec.UNSET)
+        assert f" {name}: " in function.__doc__
+
+
+def test_the_typed_options_of_job_are_those_of_the_table():
+    assert JobOptions.__optional_keys__ == set(option_names(Api.JOB))
+
+
+def test_the_consumer_gets_each_option_of_the_handler():
+    defaults = {name: option.default for name, option in OPTIONS.items() if option.scope is Scope.HANDLER}
+    assert msgspec.structs.asdict(Options()) == defaults
+
+
+def test_each_option_has_an_example():
+    assert EXAMPLES.keys() == OPTIONS.keys()
+
+
+def test_the_help_of_job_begins_with_retries_and_timeouts():
+    assert re.findall("Other Parameters: (.+)", job.__doc__)[0] == "Retries and timeouts"
+
+
+@pytest.mark.parametrize("name", sorted(set(option_names(Api.JOB)) - {"missed"}))
+def test_a_value_of_the_wrong_type_is_refused(name):
+    with pytest.raises(DeclarationError, match=rf"'report': {name}\b"):
+        job("report", **{name: object()})(lambda: None)
+
+
+@pytest.mark.parametrize("name", sorted(set(Options.__struct_fields__) & set(option_names(Api.JOB))))
+def test_the_consumer_can_decode_each_merged_option(name):
+    for job_name in ("first", "second"):
+        job(job_name, queue="reports", **{"once": True, name: EXAMPLES[name]})(lambda: None)
+    encoded = msgspec.msgpack.encode(find_assignment("reports").options)
+    assert getattr(msgspec.msgpack.decode(encoded, type=Options), name) == EXAMPLES[name]
+
+
+@pytest.mark.parametrize(
+    ("decorator", "options", "warning"),
+    [
+        (assign_queue, {"batch_size": 5}, "batch_size has no effect"),
+        (job, {"missed": "all"}, "missed has no effect"),
+        (flow, {"keep_results": 0}, "keep_results is 0 s"),
+    ],
+)
+def test_a_released_mistake_loads_with_a_warning(decorator, options, warning, caplog):
+    decorator("report", **options)(lambda argument: None)
+    assert caplog.text.count(warning) == 1

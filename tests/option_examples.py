@@ -1,0 +1,68 @@
+"""A valid value other than the default for each option in ``core/queues/option_table.py``."""
+
+from postroom import RetryRule
+
+
+def upgrade(data, version):
+    return data
+
+
+KEY = "task"
+"""A field that the payload must have. That of Django's tasks has it."""
+
+EXAMPLES = {
+    "max_attempts": 7,
+    "backoff": 2.5,
+    "retry_rules": {KeyError: RetryRule(max_attempts=2)},
+    "max_crashes": 5,
+    "timeout": 45,
+    "expires": 600,
+    "group": "slow",
+    "priority": 1,
+    "queue": "elsewhere",
+    "every": "1h",
+    "missed": "all",
+    "limit": 3,
+    "rate": "100/s",
+    "limit_by": KEY,
+    "total_limit": 4,
+    "total_rate": "200/s",
+    "fair_by": KEY,
+    "priorities": True,
+    "order_by": KEY,
+    "unique_by": KEY,
+    "keep": "first",
+    "debounce": 1,
+    "debounce_max": 2,
+    "once": True,
+    "using": "default",
+    "max_concurrency": 6,
+    "concurrency": 4,
+    "processes": 2,
+    "thread_safe": False,
+    "dedicated": True,
+    "prefetch": 200,
+    "recycle_events": 50,
+    "recycle_memory": 512e6,
+    "batch_size": 20,
+    "batch_seconds": 0.5,
+    "version": 2,
+    "upgrade": upgrade,
+    "max_bytes": 1e6,
+    "keep_results": 3600,
+    "search_by": (KEY,),
+    "keep_details": True,
+    "burst": (10, 20),
+    "steady": (1, 2),
+}
+
+PREREQUISITES = {
+    "missed": ("every",),
+    "limit_by": ("limit",),
+    "keep": ("unique_by",),
+    "debounce": ("unique_by",),
+    "debounce_max": ("unique_by", "debounce"),
+    "using": ("once",),
+    "version": ("upgrade",),
+}
+"""The other options that an option needs, where the API takes them."""

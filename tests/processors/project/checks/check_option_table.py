@@ -1,0 +1,175 @@
+"""Crosses every option with every API. This runs in the Django project, because two of the APIs are Django's."""
+
+import re
+from contextlib import contextmanager
+from dataclasses import fields
+from itertools import product
+from unittest.mock import patch
+
+import django
+import pytest
+from django.test import override_settings
+from msgspec import structs
+from site_ import tasks
+
+from postroom import BatchWorker, Queue, assign_queue, flow, job
+from postroom.core.executor.executor import declaration_of
+from postroom.core.queues.option_table import OPTIONS, Api, option_names
+from postroom.core.runtime import runtime
+from postroom.errors import DeclarationError
+from postroom.extensions import flow as flow_module
+from postroom.processors.tasks import backend as backend_module
+from postroom.processors.tasks import queues, workers
+from postroom.processors.tasks.api import InvalidTask, Task, task_backends
+from postroom.processors.tasks.options import PostroomTask, TaskRetryRules, running_task
+from tests.option_examples import EXAMPLES, PREREQUISITES
+
+
+@contextmanager
+def own_runtime():
+    previous = runtime.swap(runtime.current().copy())
+    try:
+        yield
+    finally:
+        runtime.swap(previous)
+
+
+def observe(queue):
+    """Returns what the consumer, the executor and the publishers act on. It does not read the specification."""
+    assignment = runtime.current().registry.assignments[queue]
+    return structs.asdict(declaration_of(assignment)) | {
+        "queue": queue,
+        "rules": dict(assignment.retry_rules),
+        "expires": assignment.route.expires,
+        "version": assignment.route.version,
+        "upgrade": assignment.route.upgrade,
+    }
+
+
+def declare_job(name, options):
+    @job(**options)
+    def crossed(task: str = "") -> None: ...
+
+    return observe(crossed.queue.name)
+
+
+def declare_flow(name, options):
+    with patch.object(flow_module, "_declare_steps", wraps=flow_module._declare_steps) as declare_steps:
+
+        @flow(**options)
+        def crossed(run, task: str = "", number: int = 0) -> None: ...
+
+    definition = declare_steps.call_args.args[-1]()
+    return observe(crossed.queue.name) | {"using": definition.using, "keep_results": definition.keep_results}
+
+
+def declare_queue(name, options):
+    assign_queue(Queue("crossed", **options))(lambda event: None)
+    return observe("crossed")
+
+
+def declare_handler(name, options):
+    class Batch(BatchWorker):
+        def consume_batch(self, events): ...
+
+    options = {"queue": "crossed", **options}
+    assign_queue(**options)(Batch if name.startswith("batch_") else lambda event: None)
+    return observe(options["queue"])
+
+
+def declare_backend(name, options):
+    with override_settings(
+        TASKS={"crossed": {"BACKEND": "postroom.processors.tasks.PostroomBackend", "OPTIONS": options}}
+    ):
+        backend = task_backends["crossed"]
+        for error in backend.check():
+            raise DeclarationError(error.msg)
+        for task_queue in queues._declare_queues().values():
+            workers._assign(task_queue)
+    return observe("tasks.crossed.default") | {"keep_results": backend.keep}
+
+
+def declare_task(name, options):
+    if django.VERSION[:2] == (6, 0):
+        pytest.skip("Django 6.0 passes no options to a task")
+    if name == "priority":
+        pytest.skip("Django's own argument has this name")
+    task = tasks.task(**options)(tasks.add.func)
+    with patch.object(backend_module, "queue_json_publish", wraps=backend_module.queue_json_publish) as publish:
+        task.enqueue(1)
+    token = running_task.set(task)
+    rules = dict(TaskRetryRules({}))
+    running_task.reset(token)
+    return {**publish.call_args.kwargs, "rules": rules}
+
+
+def declare_celery(name, options):
+    celery = pytest.importorskip("celery")
+    from postroom.celery.beat import Beat
+    from postroom.celery.extension import CeleryExtension
+    from postroom.celery.queues import assign_tasks
+
+    app = celery.Celery(set_as_current=False, fixups=[])
+    app.conf.update(
+        postroom_search_by=options.pop("search_by", ()),
+        postroom_keep_details=options.pop("keep_details", False),
+        worker_max_tasks_per_child=options.pop("recycle_events", None),
+        worker_max_memory_per_child=options.pop("recycle_memory", 0) / 1024,
+    )
+    if options.pop("every", None):
+        app.conf.beat_schedule = {"crossed": {"task": "crossed", "schedule": 3600}}
+        Beat(app)
+    elif options:  # No setting stands for these.
+        assign_tasks("celery.crossed", lambda message: None, options, companions=())
+    else:
+        CeleryExtension(app).declare("celery.crossed")
+    (queue,) = (queue for queue in runtime.current().registry.assignments if "crossed" in queue)
+    return observe(queue)
+
+
+DECLARE = {
+    Api.JOB: declare_job,
+    Api.FLOW: declare_flow,
+    Api.QUEUE: declare_queue,
+    Api.ASSIGN_QUEUE: declare_handler,
+    Api.TASK_BACKEND: declare_backend,
+    Api.TASK: declare_task,
+    Api.CELERY: declare_celery,
+}
+
+
+@pytest.mark.usefixtures("postroom", "db")
+@pytest.mark.parametrize(("api", "name"), list(product(Api, OPTIONS)))
+def test_an_option_takes_effect_or_the_api_says_why_not(api, name, caplog):
+    def declare(*names):
+        with own_runtime():
+            return DECLARE[api](name, {each: EXAMPLES[each] for each in names})
+
+    reason = OPTIONS[name].refusal(api)
+    if reason is None:
+        others = [other for other in PREREQUISITES.get(name, ()) if other in option_names(api)]
+        effect = declare(name, *others)
+        assert effect != declare(*others)
+        assert declare(*others) == declare(*others)
+        if name in effect:
+            assert effect[name] == EXAMPLES[name]
+        assert not caplog.text
+    elif api in OPTIONS[name].ignored_by:
+        assert declare(name) == declare()
+        assert reason in caplog.text
+    else:
+        with pytest.raises((DeclarationError, InvalidTask), match=re.escape(reason)):
+            declare(name)
+
+
+def test_the_fields_of_a_task_are_its_options():
+    own_fields = {field.name for field in fields(PostroomTask)} - {field.name for field in fields(Task)}
+    assert own_fields == set(option_names(Api.TASK))
+
+
+@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0 passes no options to a task")
+def test_an_expired_task_fails_without_running(postroom, db):
+    result = tasks.task(expires=1e-6)(tasks.add.func).enqueue(1)
+    postroom.drain(raises=False)
+    result.refresh()
+    assert (result.status, result.attempts) == ("FAILED", 0)
