@@ -168,8 +168,14 @@ class Failing(QueueProcessingWorker):
 
 @assign_queue("dropping")
 class Dropping(Failing):
+    def consume(self, event):
+        try:
+            time.sleep(100)
+        except Exception as error:
+            note(error)
+
     def timer_expired(self, limit, events, signal, frame):
-        note("dropping", limit, events, self.worker_num)
+        note("dropping", limit, events, self.worker_num, frame.f_code.co_name)
         raise InterruptConsumeError
 
 @assign_queue("batch")
@@ -195,7 +201,7 @@ class Batch(LoopQueueProcessingWorker):
     ("queue", "notes", "dead"),
     [
         ("failing", ["the processor of failing is over its limit of 0.2 s"] * 2, 1),
-        ("dropping", ["dropping 0.2 [{}] 2"], 0),
+        ("dropping", ["dropping 0.2 [{}] 2 consume"], 0),
         ("batch", ["batch [{}]"], 1),
     ],
 )

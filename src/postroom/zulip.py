@@ -143,11 +143,13 @@ def assign_queue(
     Raises:
         DeclarationError: The class is not a complete processor, or the queue has a handler already.
     """
-    declare = extend.assign_queue(queue_name, enabled=enabled)
 
     def decorate(processor_class: ProcessorClass) -> ProcessorClass:
         is_processor = inspect.isclass(processor_class) and issubclass(processor_class, QueueProcessingWorker)
         if is_processor and not inspect.isabstract(processor_class):
+            # A call such as ``time.sleep`` can only be interrupted on the main thread, and a kill would skip the hook.
+            may_share_process = not _overrides_timer(processor_class)
+            declare = extend.assign_queue(queue_name, enabled=enabled, thread_safe=may_share_process)
             declare(_make_handler_class(processor_class))
             processor_class.queue_name = queue_name
         else:
@@ -204,6 +206,18 @@ def retry_event(
         failure_processor(event)
 
 
+def _overrides_timer(processor_class: type[QueueProcessingWorker]) -> bool:
+    return processor_class.timer_expired is not QueueProcessingWorker.timer_expired
+
+
+def _find_interrupted_frame(error: BaseException) -> FrameType | None:
+    """Returns the innermost frame outside Postroom, whose signal handler may have raised the error."""
+    for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
+        if not frame.f_globals.get("__name__", "").startswith("postroom."):
+            return frame
+    return None
+
+
 def _make_handler_class(processor_class: type[QueueProcessingWorker]) -> type:
     """Returns a handler class with the processor's name, and with those of its attributes that set options."""
     base: type = _EventAdapter
@@ -252,7 +266,7 @@ class _Adapter:
 
     def _run_within_limit(self, consume: Callable[[], Any], events: list[Any], limit: float | None) -> Any:
         def make_timeout_error(message: str) -> BaseException:
-            if self.processor_class.timer_expired is QueueProcessingWorker.timer_expired:
+            if not _overrides_timer(self.processor_class):
                 return WorkerTimeoutError(self.queue_name, self.seconds_per_event, len(events))
             return TimeLimitReached(message)  # No ``except Exception`` keeps this one from reaching the override.
 
@@ -261,8 +275,8 @@ class _Adapter:
                 extend.current_attempt().restart_time_limit(limit, None, make_timeout_error)
             return consume()
         except TimeLimitReached as error:
-            frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-            self.__wrapped__.timer_expired(self.seconds_per_event, events, signal.SIGALRM, frames[-1])
+            frame = _find_interrupted_frame(error)
+            self.__wrapped__.timer_expired(self.seconds_per_event, events, signal.SIGALRM, frame)
             raise
 
 
