@@ -147,7 +147,7 @@ def assign_queue(
     def decorate(processor_class: ProcessorClass) -> ProcessorClass:
         is_processor = inspect.isclass(processor_class) and issubclass(processor_class, QueueProcessingWorker)
         if is_processor and not inspect.isabstract(processor_class):
-            # A call such as ``time.sleep`` can only be interrupted on the main thread, and a kill would skip the hook.
+            # Only the main thread can be interrupted in ``time.sleep``, and a kill would skip the hook.
             may_share_process = not _overrides_timer(processor_class)
             declare = extend.assign_queue(queue_name, enabled=enabled, thread_safe=may_share_process)
             declare(_make_handler_class(processor_class))
