@@ -75,7 +75,7 @@ class Problem(Struct, frozen=True):
         """The page that shows more, relative to the dashboard's first page."""
         if self.state in (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN):
             return "schedules/"
-        if self.state is CheckState.MEMORY_GROWS:
+        if self.state in (CheckState.MEMORY_GROWS, CheckState.OLD_CODE):
             return "consumers/"
         if not self.queue:
             return ""

@@ -44,6 +44,7 @@ class CheckState(enum.StrEnum):
     STUCK = "stuck"
     FAILING = "failing"
     NEEDS_NEWER_CODE = "needs-newer-code"
+    OLD_CODE = "old-code"
     NO_CONSUMERS = "no-consumers"
     NO_QUEUE = "no-queue"
     NOT_CONSUMING = "not-consuming"

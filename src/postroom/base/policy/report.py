@@ -189,6 +189,13 @@ class HistoryProgress(Struct, frozen=True):
     written: int = 0
 
 
+class OldCode(Struct, frozen=True):
+    """A consumer was asked to reload ``seconds`` ago, and has kept its old code. ``cause`` says why, in one line."""
+
+    seconds: float
+    cause: str
+
+
 class ConsumerReport(Struct, frozen=True):
     """One consumer's status for one queue. Times are in seconds. None means never, or not known yet."""
 
@@ -228,6 +235,7 @@ class ConsumerReport(Struct, frozen=True):
         None  # on request, the ids of the events that it holds and the ticks it has delayed
     )
     declared_by: str = ""  # a ``DeclaredBy``, possibly of a later release, while there is a ``bottleneck``
+    old_code: OldCode | None = None  # always None from a consumer of release 0.7 or earlier
 
     @property
     def started(self) -> int:

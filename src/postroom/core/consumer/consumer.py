@@ -238,6 +238,7 @@ class Consumer:
             log=self._log,
             executors=executors,
             watchdog=self._watchdog,
+            reload_state=self._pools.reload_state,
             name=own_name,
             project=declared.project,
         )

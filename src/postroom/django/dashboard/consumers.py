@@ -93,6 +93,8 @@ def _consumer(name: str, reports: list[ConsumerReport]) -> dict[str, Any]:
     executors = {each.pid: each for report in reports for each in report.processes}.values()
     sizes = [each.memory for each in executors if each.memory is not None]
     remarks = sorted({report.problem for report in reports if report.problem})
+    if any(report.old_code for report in reports):
+        remarks.append("a reload has left it on the old code")
     running = sum(report.started for report in reports)
     rate = sum(report.rate for report in reports)
     if remarks:

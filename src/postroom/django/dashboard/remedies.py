@@ -20,6 +20,7 @@ _OF_CONSUMERS: Final = (
     CheckState.NO_QUEUE,
     CheckState.NOT_CONSUMING,
     CheckState.NEEDS_NEWER_CODE,
+    CheckState.OLD_CODE,
     CheckState.OTHER_PROJECT,
     CheckState.STARTING,
     CheckState.STOPPING,

@@ -46,6 +46,7 @@ REPORTED: Final = {
         *_UNSERVED,
         *_NOT_WORKING,
         CheckState.NO_ANSWER,
+        CheckState.OLD_CODE,
         CheckState.OTHER_PROJECT,
         CheckState.OFTEN_FAILING,
         CheckState.MEMORY_GROWS,

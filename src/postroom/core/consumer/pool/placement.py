@@ -18,6 +18,7 @@ from postroom.core.consumer.sizing.adaptive import AdaptiveSize
 from postroom.core.consumer.sizing.fixed import FixedSize
 from postroom.core.consumer.sizing.resources import Resources
 from postroom.core.consumer.sizing.size import PoolSize
+from postroom.core.consumer.state.reload_state import ReloadState
 from postroom.core.executor.protocol import Declared, QueueDeclaration
 from postroom.errors import DeclarationError, PostroomError
 
@@ -54,6 +55,7 @@ class Placement:
         self._resources = Resources(flags)
         self._choose = choose
         self._served = served
+        self.reload_state = ReloadState()
         self._reloading: asyncio.Task[None] | None = None
         self._need_main_thread: set[str] = set()
 
@@ -159,6 +161,7 @@ class Placement:
             return
         if self._reloading is not None:
             self._reloading.cancel()
+        self.reload_state.begin(time.monotonic())
         self._reloading = asyncio.get_running_loop().create_task(self._reload())
 
     async def _reload(self) -> None:
@@ -182,6 +185,7 @@ class Placement:
             if isinstance(error, asyncio.CancelledError):
                 raise
             self._executors.release.go_back()
+            self.reload_state.fail(error)
             if not isinstance(error, Updated):
                 log.error(
                     "the new code cannot start, and the old code keeps running until the next reload:\n%s", error
@@ -189,6 +193,7 @@ class Placement:
             return
         self._executors.release.keep()
         self._take_over(fresh, template)
+        self.reload_state.succeed()
         names = ", ".join(sorted(name for pool in fresh for name in pool.names))
         log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - began, names)
 

@@ -32,6 +32,7 @@ from postroom.core.consumer.processes.workload import Busy
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import Log
 from postroom.core.consumer.state.active_queues import ActiveQueues
+from postroom.core.consumer.state.reload_state import ReloadState
 from postroom.core.executor.protocol import GetStacks
 
 from .watchdog import Watchdog
@@ -59,6 +60,7 @@ class Status:
         log: Log,
         executors: Executors,
         watchdog: Watchdog,
+        reload_state: ReloadState,
         name: str,
         project: list[str],
     ) -> None:
@@ -74,6 +76,7 @@ class Status:
         self._holds = holds
         self._executors = executors
         self._watchdog = watchdog
+        self._reload_state = reload_state
         self._log = log
         self._name = f"{name} on {socket.gethostname()}"
         self._room: set[str] = set()
@@ -235,6 +238,7 @@ class Status:
             declared_by=queue.declaration.declared_by if bottleneck else "",
             keys=backlog,
             held_for=self._holds.seconds_left(queue),
+            old_code=self._reload_state.report(now),
         )
         return queue.recovery.add_to(report)
 

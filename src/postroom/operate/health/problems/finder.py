@@ -26,6 +26,7 @@ from .causes import by_cause, worst_first
 from .consequences import without_consequences
 from .controls import of_controls
 from .letters import Letters
+from .old_code import on_old_code
 from .past import Past
 from .surroundings import of_surroundings
 
@@ -153,6 +154,7 @@ class ProblemFinder:
         self._letters.keep_only({each.queue for each in found if each.state is CheckState.DEAD_LETTERS})
         found = [self._with_culprits(each, states.get(each.subject)) for each in found]
         found += [each for queue in states for each in failures.caught_steps(queue, self._past, found)]
+        found += on_old_code(list(states.values()))
         return [*found, *queues.growing_memory(list(states.values()))]
 
     def not_checked(self, *, all_queues: bool = True) -> str:
