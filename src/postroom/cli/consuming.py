@@ -74,7 +74,8 @@ def add_consumer_options(parser: Any, is_worker: bool) -> None:
         metavar="[HOST:]PORT",
         type=address,
         help="serve GET /healthz: 200, or 503 if jobs have waited for this worker for a minute and none has "
-        "arrived, or if that check hangs. With --in-process, always 200",
+        "arrived, or if that check hangs. With --in-process, always 200. GET /readyz also returns 503 until the "
+        "worker has imported the application and reached the broker",
     )
     parser.add_argument(
         "--until-empty",

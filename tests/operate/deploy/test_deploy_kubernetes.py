@@ -75,6 +75,7 @@ def test_every_program_is_deployed_and_no_secret_is_printed(tmp_path: Path) -> N
         assert {selects, "--grace=60.5", "--health=*:8080"} <= set(container["command"])
         assert ("--processes=1" in container["command"]) == (selects == "--shared")
         assert container["livenessProbe"]["httpGet"] == {"path": "/healthz", "port": 8080}
+        assert container["readinessProbe"]["httpGet"] == {"path": "/readyz", "port": 8080}
         referred = {each["name"] for each in container["env"] if "valueFrom" in each}
         assert referred == {"POSTROOM_BROKER", "POSTROOM_LIVE_SECRET", "POSTROOM_ALERTS"}
         assert pod["volumes"][0]["secret"]["secretName"] == "postroom-shop"

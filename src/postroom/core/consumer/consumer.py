@@ -137,7 +137,7 @@ async def consume(options: Options, watch: Watch) -> int:
         if options.reload:
             sources.add(guess_source_folders(options.app))
         if options.health is not None:
-            endpoint = await serve(options.health, {"/healthz": health.page})
+            endpoint = await serve(options.health, health.pages())
         # The first executor imports the application. Then we know where the broker is.
         importing = loop.create_task(
             start_first_executor(

@@ -71,8 +71,9 @@ def run(
         consumer.start(queue.name)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
         handle_signal(number, lambda *_: loop.call_soon_threadsafe(consumer.stop))
+    probes = Health()
     if health is not None:
-        wait(serve(health, {"/healthz": Health().page}))
+        wait(serve(health, probes.pages()))
     wait(in_time(consumer.open(serving), broker) if until_empty else consumer.open(serving))
     housekeeping = _start_housekeeping(loop)
     schedules = consumer.schedules
@@ -84,9 +85,11 @@ def run(
         waiting = consumer.until_empty.wait(_drain_outboxes)
         emptying = asyncio.run_coroutine_threadsafe(waiting, loop)
         emptying.add_done_callback(lambda _: loop.call_soon_threadsafe(consumer.stop))
+    probes.check = lambda: True
     announce_and_log("ready")
     with surrounding:
         consumer.run()
+        probes.check = None
         housekeeping.stop(is_shutdown=True)
         problem = "" if emptying.cancel() else emptying.result()
         if problem:

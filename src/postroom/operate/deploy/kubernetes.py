@@ -112,7 +112,7 @@ class Pods:
         shared = name == SHARED_CONSUMER or plan.group is not None
         command = plan.consumer((plan.group or "--shared") if shared else f"--queue={queues[0]}")
         command.append(f"--health={ALL_INTERFACES}:{HEALTH_PORT}")
-        deployment = self._deployment(name, command, HEALTH_PORT, "/healthz")
+        deployment = self._deployment(name, command, HEALTH_PORT, "/healthz", ready_path="/readyz")
         del deployment["spec"]["replicas"]  # or each apply would undo the scaler's work
         sizes_itself = plan.is_worker and not (shared and plan.pool)
         if sizes_itself:

@@ -14,7 +14,7 @@ from tests.core.consumer.stage import ROOT, Stage
 
 
 @pytest.mark.medium
-def test_healthz_answers_during_the_import_and_while_the_broker_is_away(stage: Stage) -> None:
+def test_a_consumer_is_healthy_but_not_ready_during_the_import_and_while_the_broker_is_away(stage: Stage) -> None:
     (port,) = free_ports(1)
     (stage.folder / "gated.py").write_text("from tests.apps.acts import gate\ngate({})\nimport tests.apps.shapes\n")
     with socket.socket() as away:
@@ -23,9 +23,11 @@ def test_healthz_answers_during_the_import_and_while_the_broker_is_away(stage: S
         flags = "--app", "gated", "--queue", "plain", "--health", str(port)
         consumer = stage.start("-m", "postroom", "process_queue", *flags, POSTROOM_BROKER=url, PYTHONPATH=path)
         stage.until(lambda: status(port) == 200)
+        assert status(port, "/readyz") == 503
         stage.open_gate()
         stage.until(lambda: "connect" in stage.log())
         assert status(port) == 200
+        assert status(port, "/readyz") == 503
         assert stage.stop(consumer) == 0
 
 
@@ -34,6 +36,7 @@ def test_healthz_answers_with_in_process(stage: Stage) -> None:
     stage.broker.declare("plain")
     consumer = stage.consumer("--queue", "plain", "--in-process", "--health", str(port))
     stage.until(lambda: status(port) == 200 and stage.broker.figures("plain").consumers == 1)
+    stage.until(lambda: status(port, "/readyz") == 200)
     assert stage.stop(consumer) == 0
 
 
@@ -45,9 +48,11 @@ def test_a_draining_consumer_is_healthy_and_its_job_is_listed(anywhere: Stage) -
     (event,) = stage.publish("plain", {"do": "gate"})
     old = stage.consumer("--queue", "plain", "--grace", "3600", "--health", str(port))
     stage.until(lambda: stage.ns("begin"))
+    assert status(port, "/readyz") == 200
     old.terminate()
     stage.until(lambda: "stopping" in stage.log(old))
     assert status(port) == 200
+    assert status(port, "/readyz") == 503
 
     def running() -> list[tuple[str, bool]]:
         done = forked.run(["-m", "postroom", "running", "plain", "--json", "--broker", stage.url], ROOT, os.environ)

@@ -1,18 +1,29 @@
-"""The page ``/healthz`` of ``process_queue --health``."""
+"""The pages ``/healthz`` and ``/readyz`` of ``--health``."""
 
 from collections.abc import Callable
+
+from postroom.base.system.endpoint import Page
 
 
 class Health:
     """Answers from before the application is imported until the consumer has stopped.
 
     ``check`` is set only while the consumer consumes. A restart helps neither a consumer that waits for the
-    application or the broker, nor one whose running events are finishing, so these are healthy."""
+    application or the broker, nor one whose running events are finishing, so these are healthy. They are not
+    ready, so a rolling update keeps the old consumers until a new one consumes."""
 
     def __init__(self) -> None:
         self.check: Callable[[], bool] | None = None
 
-    async def page(self) -> tuple[int, str]:
+    def pages(self) -> dict[str, Page]:
+        return {"/healthz": self._answer_liveness, "/readyz": self._answer_readiness}
+
+    async def _answer_readiness(self) -> tuple[int, str]:
+        if self.check is None:
+            return 503, "this worker is starting or stopping\n"
+        return await self._answer_liveness()
+
+    async def _answer_liveness(self) -> tuple[int, str]:
         if self.check is None or self.check():
             return 200, "ok\n"
         return 503, "jobs wait for this worker, and none has come for a minute\n"
