@@ -232,6 +232,10 @@ class SimulatedSession(MemorySession):
                 super().note(each, self._notes.pop(each.tag)).close()
         self._if_connected(super().give_back, deliveries)
 
+    async def flush(self) -> None:
+        while not self.is_connected or self._loop.time() <= self._acks_arrive:
+            await asyncio.sleep(0.05)
+
     def _if_connected(self, act: Callable[[Sequence[Delivery]], None], deliveries: Sequence[Delivery]) -> None:
         if self.is_connected:
             act(deliveries)

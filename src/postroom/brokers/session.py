@@ -127,12 +127,16 @@ class Session(ABC):
 
         With ``keys``, a broker that ``keeps_lines`` delivers only events that may start, and followers. Any other
         delivers all events of a key to one session at a time, in publish order, and the listener enforces the rules.
-        The listener may only give back the latest events of an ordered key. A queue must not gain or lose ``keys``
-        during a session."""
+        The listener may only give back the latest events of an ordered key. Before a queue gains or loses ``keys``
+        or their order, the listener must unsubscribe, settle all its events, and ``flush``."""
 
     @abstractmethod
     def unsubscribe(self, queue: str) -> None:
         """Stops receiving events of ``queue``. The session keeps the events that it already holds."""
+
+    async def flush(self) -> None:  # noqa: B027 - optional
+        """Waits until earlier calls have taken effect and their deliveries have arrived, also through an outage.
+        Only a broker that ``keeps_lines`` must do so, because its deliveries depend on the subscription's keys."""
 
     @abstractmethod
     def ack(self, deliveries: Sequence[Delivery]) -> None:

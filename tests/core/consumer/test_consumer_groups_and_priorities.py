@@ -168,7 +168,6 @@ def test_a_worker_serves_what_it_names(simulated, flags, queues):
     ("flags", "message"),
     [
         ("gpuu", "did you mean 'gpu'"),
-        ("--exclude gpuu", "not a group or queue of this application; did you mean 'gpu'"),
         ("--queue gpu", "write postroom worker gpu"),
         ("render --exclude gpu", "no queue is left"),
     ],

@@ -105,7 +105,7 @@ def test_what_waits_for_an_event_of_the_code_before(simulated: SimulatedStage, d
 
 
 @pytest.mark.slow
-def test_a_reload_adds_and_removes_a_rate_beside_an_order_and_refuses_to_remove_the_order(stage):
+def test_a_reload_adds_and_removes_a_rate_beside_an_order_and_removes_the_order(stage):
     def reload(expected, **options):
         (stage.folder / "options.json").write_text(json.dumps(options))
         count = stage.log().count(expected)
@@ -132,7 +132,7 @@ def test_a_reload_adds_and_removes_a_rate_beside_an_order_and_refuses_to_remove_
     stage.until(lambda: stage.ns() == [1, 2, 3])
     assert limits() is None
 
-    reload("order_by of the queue 'changing' has changed: restart the worker")
+    reload("the new options of changing are in force")
 
 
 def test_events_without_the_key_of_unique_by_all_run(simulated: SimulatedStage) -> None:

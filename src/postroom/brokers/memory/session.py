@@ -87,6 +87,8 @@ class MemorySession(HoldingSession):
         with self._broker.lock:
             state = self._subscriptions.setdefault(queue, Subscription())
             state.prefetch, state.keys, state.beyond = prefetch, keys, beyond
+            if keys is None:
+                self.keyed.pop(queue, None)
         self.wake()
 
     def unsubscribe(self, queue: str) -> None:

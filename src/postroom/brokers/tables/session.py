@@ -75,6 +75,11 @@ class TableSession(HoldingSession):
         if self._prefetch.pop(queue, None) is not None:
             self._thread.commands.put(Command(lambda turn: turn.subscribe(queue, 0, None, 0)), urgent=True)
 
+    async def flush(self) -> None:
+        is_done = False
+        while not is_done:  # A lost connection discards the command.
+            is_done = await self._execute(lambda turn: True) is True
+
     def ack(self, deliveries: Sequence[Delivery]) -> None:
         tags = self._let_go(deliveries)
         if tags:

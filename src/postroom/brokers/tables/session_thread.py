@@ -124,11 +124,14 @@ class SessionThread(ABC, Generic[S]):
         self._post(_answer, self._started, None)
 
     def _update_keyed(self, subscription: TableSubscription, new_store: Callable[[], LineStore]) -> None:
-        """Creates or changes the entry of ``keyed`` for a subscription, if its queue has lines."""
-        if subscription.demand is None:
-            return
+        """Creates, changes or removes the entry of ``keyed`` for a subscription."""
         keyed = self.keyed.get(subscription.queue)
-        if keyed is None:
+        if subscription.demand is None:
+            if keyed is not None:
+                # The loop's thread may be reading the old dictionary.
+                self.keyed = {queue: other for queue, other in self.keyed.items() if other is not keyed}
+                keyed.store.withdraw()
+        elif keyed is None:
             recall = partial(self._recall, subscription.queue)
             keyed = KeyedSubscription(new_store(), subscription.prefetch, subscription.demand, recall)
             self.keyed[subscription.queue] = keyed

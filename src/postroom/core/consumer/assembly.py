@@ -92,7 +92,14 @@ def assemble(
         is_connected=lambda: listener.is_connected,
     )
     served_queues = ServedQueues(
-        broker=broker, queues=queues, active=active, cycle=cycle, subscriptions=subscriptions, recoveries=recoveries
+        broker=broker,
+        session=session,
+        queues=queues,
+        active=active,
+        in_flight=in_flight,
+        cycle=cycle,
+        subscriptions=subscriptions,
+        recoveries=recoveries,
     )
     answers = Answers(queues=queues, in_flight=in_flight, settlement=settlement, executors=executors, report=report)
     listener.attach(

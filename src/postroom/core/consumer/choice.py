@@ -46,14 +46,50 @@ def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
         )
     groups = groups_of(known)
     selected = _named(declared, choice, known, groups) if choice.named else _unnamed(declared, choice)
-    excluded = excluded_queues(choice.excluded, groups, known)
-    # Celery's queues have the same companions, which stay as long as one of those queues does.
-    needed = {name for queue in selected if queue.name not in excluded for name in queue.companions}
-    excluded |= {name for queue in excluded for name in known[queue].companions} - needed
-    remaining = [queue for queue in selected if queue.name not in excluded]
+    if not selected:
+        raise DeclarationError("every queue is declared dedicated=True: start a worker for each with --queue Q")
+    remaining = _without_excluded(selected, choice, known, groups)
     if not remaining:
         raise DeclarationError(f"no queue is left after excluding {in_short(choice.excluded)}: exclude fewer")
     return remaining
+
+
+def chosen_after_reload(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
+    """Like ``chosen``, but only warns if a name is unknown or no queue is left. The choice was valid at the start, so
+    a release has removed those queues, and the next one may bring them back."""
+    for warning in declared.unimported:
+        log.warning("%s", warning)
+    known = {queue.name: queue for queue in declared.queues}
+    groups = groups_of(known)
+    if choice.named:
+        names = _expand_names(declared, choice, known, groups)
+        for name in names:
+            if name not in known:
+                log.warning("%r is no longer declared: remove it from this worker's command before a restart", name)
+        selected = _with_companions([name for name in names if name in known], known)
+    else:
+        selected = _unnamed(declared, choice)
+    remaining = _without_excluded(selected, choice, known, groups)
+    if not remaining:
+        log.warning("the new code has no queue for this worker, which is idle until a reload brings one")
+    return remaining
+
+
+def _without_excluded(
+    selected: list[QueueDeclaration], choice: Choice, known: dict[str, QueueDeclaration], groups: Groups
+) -> list[QueueDeclaration]:
+    """An unknown name gets only a warning, because a worker must be able to restart after a release has removed the
+    last job of a group that it excludes."""
+    excluded: set[str] = set()
+    for name in choice.excluded:
+        try:
+            excluded |= excluded_queues([name], groups, known)
+        except UnknownQueue as error:
+            log.warning("%s", error)
+    # Celery's queues have the same companions, which stay as long as one of those queues does.
+    needed = {name for queue in selected if queue.name not in excluded for name in queue.companions}
+    excluded |= {name for queue in excluded for name in known[queue].companions} - needed
+    return [queue for queue in selected if queue.name not in excluded]
 
 
 def _unnamed(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
@@ -62,17 +98,13 @@ def _unnamed(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
         log.warning("no handler here for %s: handlers are found %s", in_short(declared.without_worker), WHERE)
     if not choice.only_shared:
         return declared.queues
-    shared = [queue for queue in declared.queues if not queue.dedicated]
-    if not shared:
-        raise DeclarationError("every queue is declared dedicated=True: start a worker for each with --queue Q")
-    return shared
+    return [queue for queue in declared.queues if not queue.dedicated]
 
 
 def _named(
     declared: Declared, choice: Choice, known: dict[str, QueueDeclaration], groups: Groups
 ) -> list[QueueDeclaration]:
-    named_groups = {name: groups[name] for name in choice.names if name in groups}
-    names = expand_groups(declared.startup.queues or choice.named, named_groups, known)
+    names = _expand_names(declared, choice, known, groups)
     for name in names:
         if name in known:
             continue
@@ -87,6 +119,17 @@ def _named(
         with_job = [queue.name for queue in declared.queues if name in (queue.jobs or ())]
         hint = job_is_on(name, with_job) or did_you_mean(name, [*groups, *known])
         raise UnknownQueue(f"no handler is assigned to a queue {name!r}{hint}")
+    return _with_companions(names, known)
+
+
+def _expand_names(
+    declared: Declared, choice: Choice, known: dict[str, QueueDeclaration], groups: Groups
+) -> list[str]:
+    named_groups = {name: groups[name] for name in choice.names if name in groups}
+    return expand_groups(declared.startup.queues or choice.named, named_groups, known)
+
+
+def _with_companions(names: list[str], known: dict[str, QueueDeclaration]) -> list[QueueDeclaration]:
     with_companions = [each for name in names for each in (name, *known[name].companions) if each in known]
     return [known[name] for name in dict.fromkeys(with_companions)]
 

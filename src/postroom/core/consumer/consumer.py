@@ -25,11 +25,11 @@ from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import PROTOCOL, Declared, LogFailure, QueueDeclaration, Start
 from postroom.core.queues.grace import name_longer_jobs
 from postroom.core.runtime.runtime import new_broker
-from postroom.errors import DeclarationError, SettingsError
+from postroom.errors import SettingsError
 
 from .ask_broker_url import BrokerURL
 from .assembly import assemble
-from .choice import Choice, chosen, in_short, require_support
+from .choice import Choice, chosen, chosen_after_reload, in_short, require_support
 from .cycle.burial_hooks import BurialHooks
 from .first_import import guess_source_folders, start_first_executor
 from .planning.presets import Preset
@@ -346,22 +346,13 @@ class Consumer:
         self._stop.asked.set()
 
     def _choose(self, declared: Declared) -> list[QueueDeclaration]:
-        """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if the change
-        needs a restart: another broker, or options that the gate of a queue cannot take."""
+        """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if they name
+        another broker, or have options that this one cannot enforce."""
         self._sources.add(declared.source_folders)
         if self._executors.has_other_broker(declared):
             raise SettingsError("the broker's URL or its secrets file has changed: restart the worker")
-        queues = chosen(declared, self._options.queues)
+        queues = chosen_after_reload(declared, self._options.queues)
         require_support(queues, self._broker)
-        for queue in queues:
-            before = self._queues.get(queue.name)
-            if before is None or before.gate.can_change(queue):
-                continue
-            if before.declaration.ordered != queue.ordered:
-                raise DeclarationError(f"order_by of the queue {queue.name!r} has changed: restart the worker")
-            raise DeclarationError(
-                f"the queue {queue.name!r} has keys or limits now, or has lost them: restart the worker"
-            )
         self._declared = declared
         return queues
 

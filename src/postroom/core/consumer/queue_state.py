@@ -33,6 +33,7 @@ class Subscription(Struct, kw_only=True):
     is_open: bool = False
     prefetch: int = 0
     is_dropped: bool = False  # A reload has removed the queue, or moved it to other workers.
+    is_draining: bool = False  # It takes no events, because a reload needs those in flight to end first.
     paused: bool = False  # The broker has reported a pause or a hold.
     executors: int = 0  # how many executors can serve the queue; 0 while none can start
     unserved_since: float  # the monotonic time at which it last had executors
@@ -55,9 +56,9 @@ class ServingPool(Protocol):
 
 
 class QueueState:
-    """The local state of one queue. It outlives executors: a reload replaces only ``declaration``. The consumer
-    ``origin`` has served it from the monotonic time ``since``. It gets its gate from ``gate_for``, and its recovery
-    from ``recovery_for``."""
+    """The local state of one queue. It outlives executors: a reload replaces ``declaration``, and if necessary
+    ``gate`` and ``recovery``, which come from ``gate_for`` and ``recovery_for``. The consumer ``origin`` has served
+    it from the monotonic time ``since``."""
 
     def __init__(
         self,

@@ -63,8 +63,8 @@ class Gate:
         self._on_turn = on_turn
 
     def can_change(self, declaration: QueueDeclaration) -> bool:
-        """Returns whether the gate can take the options of a reload. Other changes need a restart: a queue must not
-        gain or lose its keys during a session, and events that already run cannot be put in order."""
+        """Returns whether the gate can take the options of a reload. Otherwise the queue is drained and gets a
+        new gate, because events that already run cannot be put in order or in lines."""
         return declaration.keys is None
 
     def change(self, declaration: QueueDeclaration) -> None:

@@ -50,6 +50,7 @@ class KeyedGate(Gate):
         return declaration.keys is not None and declaration.ordered == (self._order is not None)
 
     def change(self, declaration: QueueDeclaration) -> None:
+        self._declaration = declaration  # While the queue drains, its own declaration is for the next gate.
         throttle = declaration.throttle
         if throttle is None and self._has_run_time_rate:
             throttle = Throttle()
@@ -108,7 +109,7 @@ class KeyedGate(Gate):
             self._limits.started(suspect)
 
     def is_exclusive(self, event: InFlightEvent) -> bool:
-        rules = self._queue.declaration.keys
+        rules = self._declaration.keys
         if rules is None or not rules.is_exclusive:
             return False
         return self.keeps_place(event) or rules.throttle is not None or bool(rules.unique)
@@ -224,14 +225,14 @@ class BrokerLines(KeyedGate):
         lines = event.delivery.limits
         if lines is not None and not self.has_rate and any(limits.interval for _, limits in lines):
             self._has_run_time_rate = True
-            self.change(self._queue.declaration)
+            self.change(self._declaration)
         super().arrived(event)
 
     def saved_up(self, started: InFlightEvent) -> set[InFlightEvent] | None:
         return None if self._limits is None else self._limits.saved_up(started, self._queue.waiting)
 
     def retries_in_broker(self, event: InFlightEvent) -> bool:
-        rules = self._queue.declaration.keys
+        rules = self._declaration.keys
         return rules is not None and rules.retries_in_place(event.delivery.message.headers)
 
     def prefetch(self, undecided: int) -> int:
@@ -244,7 +245,7 @@ class BrokerLines(KeyedGate):
 
     def limited(self, backlog: KeyBacklog | None) -> Limited | None:
         """Returns the limits in force under which the backlog takes longest: the queue's, or those of a busy key."""
-        declared, rules = super().limited(backlog), self._queue.declaration.keys
+        declared, rules = super().limited(backlog), self._declaration.keys
         if backlog is None or backlog.total is None or rules is None:
             return declared
         candidates = [Limited(backlog.total.at_once, backlog.total.interval, put_off=0, most=None)]

@@ -78,6 +78,9 @@ class Placement:
     ) -> list[ExecutorPool]:
         """Creates, starts and returns the pools for these queues. The first pool adopts the executor ``first``, from
         which ``template`` is forked if further executors will be needed, unless it becomes the main process."""
+        if not queues:
+            first.kill()
+            return []
         pools: list[ExecutorPool] = []
         self._resources.use_database(declared.database)
 
@@ -195,12 +198,12 @@ class Placement:
         self._take_over(fresh, template)
         self.reload_state.succeed()
         names = ", ".join(sorted(name for pool in fresh for name in pool.names))
-        log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - began, names)
+        log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - began, names or "nothing")
 
     async def _started(self, fresh: list[ExecutorPool]) -> None:
         """Waits until the new pools have started, and raises DeclarationError if a queue cannot start. Queues that
         already failed with the old code may fail again, unless all queues did."""
-        queues = self._queues.values()
+        queues = [queue for queue in self._queues.values() if not queue.subscription.is_dropped]
         could_not = {queue.name for queue in queues if not queue.subscription.executors}
         if len(could_not) == len(queues):
             could_not = set()

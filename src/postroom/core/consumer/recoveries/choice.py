@@ -8,6 +8,7 @@ from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recovery import Recovery
 from postroom.core.consumer.state.in_flight import InFlight, InFlightEvent
+from postroom.core.executor.protocol import QueueDeclaration
 
 from .at_most_once import AtMostOnce, SharedParts
 from .isolation import Isolation
@@ -46,6 +47,10 @@ class Recoveries:
         if queue.declaration.policy.records_starts:
             return AtMostOnce(queue, self._shared)
         return Isolation(queue, self._shared.settlement, self._in_flight)
+
+    def fits(self, recovery: Recovery, declaration: QueueDeclaration) -> bool:
+        """Returns whether a queue can keep its recovery when a reload gives it this declaration."""
+        return isinstance(recovery, AtMostOnce) == declaration.policy.records_starts
 
     def report_lost_deliveries(self) -> None:
         """Starts to tell other consumers what becomes of the started events whose deliveries this one has lost."""

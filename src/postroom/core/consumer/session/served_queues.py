@@ -1,11 +1,16 @@
 """Creates the state of each queue that a consumer serves, and updates it after a reload."""
 
+import asyncio
+import logging
 import os
 import socket
 import time
+from typing import Final
 
 from postroom.base.policy.failures import Origin
+from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.brokers.base import Broker
+from postroom.brokers.session import Session
 from postroom.core.consumer.choice import require_support
 from postroom.core.consumer.cycle.cycle import Cycle
 from postroom.core.consumer.gates.gate import Gate
@@ -13,31 +18,44 @@ from postroom.core.consumer.gates.keyed import gate_for
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recoveries.choice import Recoveries
 from postroom.core.consumer.state.active_queues import ActiveQueues
+from postroom.core.consumer.state.in_flight import InFlight
 from postroom.core.executor.protocol import QueueDeclaration
 
 from .subscriptions import Subscriptions
 
+log = logging.getLogger("postroom")
+
+DRAIN_INTERVAL: Final = 0.1  # seconds between two checks whether a draining queue still has events in flight
+
 
 class ServedQueues:
     """The only writer of ``queues``, which the other parts read. A queue stays in it after it is dropped, because
-    its events may still be running."""
+    its events may still be running.
+
+    If a reload needs another gate or recovery for a queue, that queue is *drained* first: it takes no events until
+    those in flight have ended under the rules with which they began."""
 
     def __init__(
         self,
         *,
         broker: Broker,
+        session: Session,
         queues: dict[str, QueueState],
         active: ActiveQueues[QueueState],
+        in_flight: InFlight,
         cycle: Cycle,
         subscriptions: Subscriptions,
         recoveries: Recoveries,
     ) -> None:
         self._broker = broker
+        self._session = session
         self._queues = queues
         self._active = active
+        self._in_flight = in_flight
         self._cycle = cycle
         self._subscriptions = subscriptions
         self._recoveries = recoveries
+        self._drains: dict[QueueState, BackgroundTasks] = {}
 
     def serve(self, declarations: list[QueueDeclaration]) -> None:
         """Sets the queues that this consumer serves, and unsubscribes from all others. Raises
@@ -47,7 +65,7 @@ class ServedQueues:
         now = time.monotonic()
         for declaration in declarations:
             if declaration.name in self._queues:
-                self._queues[declaration.name].gate.change(declaration)
+                self._change(self._queues[declaration.name], declaration)
                 self._subscriptions.keep(self._queues[declaration.name])
             else:
                 self._queues[declaration.name] = QueueState(
@@ -55,6 +73,35 @@ class ServedQueues:
                 )
         for name in sorted(self._queues.keys() - {declaration.name for declaration in declarations}):
             self._subscriptions.drop(self._queues[name])
+
+    def _change(self, queue: QueueState, declaration: QueueDeclaration) -> None:
+        """Applies a reload's declaration, now or after a drain. It supersedes one that still waits for its drain, so
+        a rollback takes effect at once."""
+        if queue in self._drains:
+            self._drains.pop(queue).cancel()
+        queue.declaration = declaration
+        if queue.gate.can_change(declaration) and self._recoveries.fits(queue.recovery, declaration):
+            queue.gate.change(declaration)
+            self._subscriptions.end_draining(queue)
+            return
+        log.info("%s has new options, and starts no job in this worker until its running jobs have ended", queue.name)
+        self._subscriptions.begin_draining(queue)
+        self._drains[queue] = BackgroundTasks()
+        self._drains[queue].start(self._renew_after_drain(queue))
+
+    async def _renew_after_drain(self, queue: QueueState) -> None:
+        await self._session.flush()  # Deliveries may be on their way.
+        while self._in_flight.ids_in(queue.name):
+            await asyncio.sleep(DRAIN_INTERVAL)
+            self._subscriptions.stop_taking(queue)  # An event that has failed meanwhile may await its retry here.
+        await self._session.flush()
+        del self._drains[queue]
+        queue.gate = self._create_gate(queue)
+        if not self._recoveries.fits(queue.recovery, queue.declaration):
+            queue.recovery = self._recoveries.for_queue(queue)
+        self._subscriptions.end_draining(queue)
+        self._subscriptions.update_prefetch(queue)
+        log.info("the new options of %s are in force", queue.name)
 
     def _create_gate(self, queue: QueueState) -> Gate:
         return gate_for(queue, self._broker, self._cycle.admit, lambda: self._subscriptions.update_prefetch(queue))

@@ -39,7 +39,7 @@ class Subscriptions:
         queue.subscription.executors = executors
         self._active.add(queue)
         self.yielded.pop(queue, None)
-        self.update_prefetch(queue)
+        self.update_prefetch(queue, exact=True)  # A reload may have changed the declared prefetch only a little.
 
     def unsubscribe(self, queue: QueueState) -> None:
         """Unsubscribes from the queue, and returns its waiting events to the broker."""
@@ -61,9 +61,12 @@ class Subscriptions:
             self._session.unsubscribe(queue.name)
         self._settlement.give_back(queue.withdraw())
 
-    def update_prefetch(self, queue: QueueState) -> None:
+    def update_prefetch(self, queue: QueueState, *, exact: bool = False) -> None:
         """Updates the queue's prefetch at the broker, and then offers surplus events to other consumers. Does nothing
-        if the queue has no executors, or if the change is too small to be worth a request."""
+        if the queue has no executors or is draining. Without ``exact``, it skips a change that is too small to be
+        worth a request."""
+        if queue.subscription.is_draining:
+            return
         if not queue.subscription.executors or queue in self.yielded or self._holds.keeps_queue(queue):
             return
         target = queue.target_prefetch()
@@ -73,7 +76,7 @@ class Subscriptions:
         # With a lower prefetch than this, a slot would stay idle.
         needed = queue.capacity.slots + queue.capacity.with_old_code
         needed += len(queue.recovery.undecided) + queue.held_suspects
-        exact = gate.needs_exact_prefetch or current < min(target, needed)
+        exact = exact or gate.needs_exact_prefetch or current < min(target, needed)
         is_worth_it = (
             not queue.is_subscribed
             or target >= 2 * current
@@ -135,7 +138,16 @@ class Subscriptions:
         """Returns how many events may wait in this process: the prefetch minus the events in executors."""
         return max(0, queue.subscription.prefetch - (self._executors.load(queue.name) if self._executors else 0))
 
-    # Queues that a reload removes or brings back
+    # Queues that a reload changes, removes or brings back
+
+    def begin_draining(self, queue: QueueState) -> None:
+        """Takes no events of the queue until ``end_draining``, and returns its waiting ones to the broker."""
+        queue.subscription.is_draining = True
+        self.stop_taking(queue)
+
+    def end_draining(self, queue: QueueState) -> None:
+        """Lets ``update_prefetch`` subscribe to the queue again."""
+        queue.subscription.is_draining = False
 
     def drop(self, queue: QueueState) -> None:
         """Unsubscribes from a queue that this consumer no longer serves."""
