@@ -100,7 +100,7 @@ def test_a_pause_by_an_older_release_is_seen(url: str) -> None:
 
 @pytest.mark.medium
 def test_a_report_is_ignored_if_the_part_was_created_since_its_lookup() -> None:
-    absences = Absences()
+    absences = Absences(on_use=lambda name: None)
     urgent = topology.urgent("mail")
     for step in (Lookup("1", ["mail"]), InUse([urgent]), Missing("1", [("queue", urgent)])):
         absences.receive(msgspec.json.encode(step))

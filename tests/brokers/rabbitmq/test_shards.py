@@ -19,7 +19,7 @@ from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import new_queue
+from tests.brokers.conformance.site import ids, messages, new_queue
 
 pytestmark = pytest.mark.rabbitmq
 
@@ -365,3 +365,61 @@ def test_queues_without_a_leader_stop_no_others(broker: RabbitMQBroker, queue: s
                 if not is_consumed(name):
                     connection.channel().queue_delete(name)
         eventually(lambda: is_consumed(cut_off) and is_consumed(members), "the consumer has declared them again")
+
+
+def wait_until_subscribed(broker: RabbitMQBroker, consumer: Consumer, queue: str) -> None:
+    broker.publish(queue, messages(1), 0, 30)
+    consumer.ack(consumer.next(queue, 1))
+
+
+@pytest.mark.parametrize(
+    ("headers", "delay"),
+    [
+        pytest.param({LIMIT_KEY: ""}, 0, id="limited"),
+        pytest.param({KEY: "ada", URGENT: True}, 0, id="urgent", marks=pytest.mark.slow),
+        pytest.param({KEY: "ada"}, 1, id="delayed", marks=pytest.mark.slow),
+    ],
+)
+def test_shards_that_appear_after_subscribing_are_consumed(broker, queue, monkeypatch, headers, delay) -> None:
+    monkeypatch.setattr("postroom.brokers.rabbitmq.session.POLL_INTERVAL", 3600)
+    with closing(Consumer(broker)) as consumer:
+        consumer.subscribe(queue, 10)
+        wait_until_subscribed(broker, consumer, queue)
+        event = Message(new_id(), b"{}", headers, time.time())
+        broker.publish(queue, [event], delay, 30)
+        assert ids(consumer.next(queue, 1)) == [event.id]
+
+
+@pytest.mark.slow
+def test_shards_that_appear_during_a_rest_are_consumed_after_it(broker: RabbitMQBroker, queue: str) -> None:
+    with closing(Consumer(broker)) as consumer:
+        consumer.subscribe(queue, 10)
+        wait_until_subscribed(broker, consumer, queue)
+        consumer.unsubscribe(queue)
+        publish(broker, queue)
+        assert consumer.take(queue, 1)
+
+
+@pytest.mark.slow
+def test_a_queue_that_loses_its_limit_moves_no_more_events_into_shards(broker: RabbitMQBroker, queue: str) -> None:
+    with closing(Consumer(broker)) as consumer:
+        consumer.subscribe_limited(queue, 10)
+        wait_until_subscribed(broker, consumer, queue)
+        consumer.unsubscribe(queue)
+        consumer.subscribe(queue, 10)
+        broker.publish(queue, messages(1), 0, 30)
+        assert LIMIT_KEY not in consumer.next(queue, 1)[0].message.headers
+        publish(broker, queue)
+        for _ in KEYS:
+            consumer.ack(consumer.next(queue, 1))
+
+
+@pytest.mark.slow
+def test_a_queue_that_gains_keys_does_not_keep_the_low_prefetch_of_its_shards(broker, queue) -> None:
+    first, *others = [Message(new_id(), b"{}", {KEY: "ada"}, time.time()) for _ in range(30)]
+    broker.publish(queue, [first], 0, 30)
+    with closing(Consumer(broker)) as consumer:
+        consumer.ack(consumer.take(queue, 1))
+        consumer.subscribe_ordered(queue, 10)
+        broker.publish(queue, others, 0, 30)
+        assert ids(consumer.next(queue, len(others))) == ids(others)

@@ -56,9 +56,11 @@ _message: msgspec.json.Decoder[Lookup | Missing | InUse] = msgspec.json.Decoder(
 
 
 class Absences:
-    """What one worker knows to be missing. It is valid only while that worker gets all notices."""
+    """What one worker knows to be missing. It is valid only while that worker gets all notices. ``on_use``
+    gets the name of each RabbitMQ queue that is announced."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_use: Callable[[str], None]) -> None:
+        self._on_use = on_use
         self.is_listening = False
         self._expiries: dict[str, dict[Resource, float]] = {}  # by queue
         self._unchanged: dict[str, set[str]] = {}  # the queues of each recent lookup that have had no notice since
@@ -89,6 +91,7 @@ class Absences:
                 case InUse(names):
                     for name in names:
                         self._note_use(name)
+                        self._on_use(name)
         return None
 
     def forget(self, queue: str) -> None:

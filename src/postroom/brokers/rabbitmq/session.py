@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.policy.key_rules import KeyRules
 from postroom.base.policy.verdict import cancelled_unseen
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
@@ -36,7 +37,8 @@ from .subscription import MAX_BACKOFF, TIMEOUT_ADVICE, Subscription, Tag, in_han
 from .suspects import SuspectNotes
 
 POLL_INTERVAL: Final = 60.0  # a notice can be lost, so all is polled that is not known to be missing
-LEFTOVER_PREFETCH: Final = 8  # for each shard left over from when the queue had keys
+LEFTOVER_PREFETCH: Final = 8  # for each shard of a queue that has keys only in another release
+NO_RULES: Final = KeyRules()
 FULL_QUEUE_DELAY: Final = 1.0  # seconds by which a copy is delayed if its queue is full
 COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a slow count should not end the others
 MAX_SUBSCRIBING: Final = 8  # queues that are declared and subscribed to at the same time
@@ -62,14 +64,13 @@ class RabbitMQSession(Session):
         self._extra = ExtraConnections(name, connect, self._on_extra_lost)
         self._subscribing = asyncio.Semaphore(MAX_SUBSCRIBING)
         self._subscribing_keyed = asyncio.Semaphore(MAX_SUBSCRIBING_KEYED)
-        self._absences = absences.Absences()
+        self._absences = absences.Absences(self._on_use)
         self._counting: Channel | None = None
         self._uncountable: dict[str, float] = {}  # queues that this account may not count, and when to retry
         self._subscriptions: dict[str, Subscription] = {}  # by the queue's name in RabbitMQ
         self._shares: dict[str, Share] = {}  # of queues whose events have keys
         self._probed: set[Share] = set()  # those whose members queue is being probed
-        self._limited: set[str] = set()
-        self._ordered: set[str] = set()
+        self._rules: dict[str, KeyRules] = {}  # of each queue, at its latest ``subscribe``
         self._dropped = DroppedLetters(lambda: self._connection)
         self._notes = SuspectNotes(connect)
         self._starts: dict[str, StartNotes] = {}
@@ -108,7 +109,7 @@ class RabbitMQSession(Session):
         connection = await self._connect(self.name)
         try:
             await topology.declare_exchanges(connection)
-            self._absences = absences.Absences()
+            self._absences = absences.Absences(self._on_use)
             self._absences.is_listening = await notices.listen(connection, self._on_notice, self._on_absences)
             try:
                 await self._cancelled.read()
@@ -183,7 +184,7 @@ class RabbitMQSession(Session):
     def arrived(self, deliveries: list[Delivery]) -> None:
         if self._cancelled.known:
             deliveries = self._without_cancelled(deliveries)
-        if deliveries and deliveries[0].queue in self._limited:
+        if deliveries and self._rules[deliveries[0].queue].throttle is not None:
             # Events from other programs, or from accounts that may not bind the shards, arrive in the main queue.
             for delivery in deliveries:
                 if not isinstance(delivery.tag.subscription, Shard):
@@ -205,7 +206,7 @@ class RabbitMQSession(Session):
         return bool(self._undelivered)
 
     def _has_order_key(self, delivery: Delivery) -> bool:
-        return delivery.queue in self._ordered and h.KEY in delivery.message.headers
+        return self._rules[delivery.queue].ordered and h.KEY in delivery.message.headers
 
     async def _deliver_with_notes(self, suspects: list[Delivery]) -> None:
         """Delivers the redelivered suspects that are still held and not cancelled, adding the header ``SUSPECT`` to
@@ -351,24 +352,14 @@ class RabbitMQSession(Session):
     # Subscriptions
 
     def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None = None, beyond: int = 0) -> None:
-        ordered = keys is not None and keys.rules.ordered
-        limited = keys is not None and keys.rules.throttle is not None
-        if limited:
-            self._limited.add(queue)
-        if ordered:
-            self._ordered.add(queue)
+        rules = NO_RULES if keys is None else keys.rules
         subscription = self._subscriptions.get(queue)
-        fresh_queue = subscription is None
         if subscription is None:
             subscription = Subscription(queue, self)
             self._add(subscription)
-        if (ordered or limited) and queue not in self._shares:
-            # The prefetch of shards never changes, because a shard would have to be given up first.
-            shard_prefetch = SHARD_PREFETCH if ordered else min(prefetch, SHARD_PREFETCH)
-            self._background.start(self._keep_share(subscription, self._new_share(subscription, shard_prefetch)))
-        elif fresh_queue:
-            self._background.start(self._keep_share(subscription, None))
-        limit = SHARD_PREFETCH if ordered or limited else min(max(1, prefetch), 65_535)
+        if rules != self._rules.get(queue):
+            self._apply_rules(subscription, rules, prefetch)
+        limit = SHARD_PREFETCH if _needs_shards(rules) else min(max(1, prefetch), 65_535)
         if subscription.wanted != limit or subscription.beyond != beyond:
             fresh = subscription.wanted is None
             subscription.beyond = beyond
@@ -399,13 +390,15 @@ class RabbitMQSession(Session):
         self._background.start(self._align(subscription, fresh))
 
     async def _align(self, subscription: Subscription, fresh: bool) -> None:
-        """Applies ``subscription.wanted`` in RabbitMQ. With ``fresh``, first checks whether the queue is paused. If
+        """Applies ``subscription.wanted`` in RabbitMQ. With ``fresh``, also looks for a pause and for new parts. If
         the queue cannot be consumed, logs that, invalidates its deliveries, and tries again later."""
         connection = self._connection
         if connection is None or not connection.alive:
             if subscription.unresponsive:
                 self._try_later(subscription)
             return  # the others are aligned after reconnecting
+        if fresh and self._may_miss_shards(subscription.events_of):
+            self._background.start(self._find_shards(subscription, connection))
         try:
             if subscription.unresponsive:
                 await self._probe(subscription.unresponsive)
@@ -503,35 +496,61 @@ class RabbitMQSession(Session):
 
     # Queues whose events have keys
 
-    def _new_share(self, main: Subscription, shard_prefetch: int) -> Share:
+    def _apply_rules(self, main: Subscription, rules: KeyRules, prefetch: int) -> None:
+        """Sets the prefetch of the queue's shards. Only new rules change it, because a shard must be given up for
+        that. A queue that loses its keys keeps its share, since publishers with other code may still fill it."""
+        self._rules[main.queue] = rules
+        if rules.ordered:
+            shard_prefetch = SHARD_PREFETCH
+        elif rules.throttle is not None:
+            shard_prefetch = min(prefetch, SHARD_PREFETCH)
+        else:
+            shard_prefetch = LEFTOVER_PREFETCH
+        if main.queue in self._shares:
+            self._shares[main.queue].set_prefetch(shard_prefetch)
+        elif _needs_shards(rules):
+            self._start_share(main, shard_prefetch)
+
+    def _may_miss_shards(self, queue: str) -> bool:
+        """Returns whether this session consumes the queue without knowing of any shards."""
+        main = self._subscriptions.get(queue)
+        return main is not None and main.wanted is not None and queue not in self._shares
+
+    async def _find_shards(self, main: Subscription, connection: Connection) -> None:
+        """Consumes the shards of a queue without keys, if an earlier or later release of the application has created
+        them. After an error, the next poll or reconnection looks again."""
+        try:
+            async with self._subscribing:
+                has_shards = await self.may_use(connection, topology.members(main.queue))
+        except BrokerError as error:
+            if connection.alive:
+                self._warn_once(f"the shards of {main.queue!r} cannot be looked up: {error}")
+            return
+        if has_shards and main.queue not in self._shares:
+            self._start_share(main, LEFTOVER_PREFETCH)
+
+    def _start_share(self, main: Subscription, shard_prefetch: int) -> None:
         queue = main.queue
         shards = [Shard(name, queue, self) for name in topology.shards(queue)]
         for shard in shards:
             self._add(shard)
         share = self._shares[queue] = Share(main, shards, shard_prefetch, self)
-        return share
+        self._background.start(self._keep_share(main, share))
 
-    async def _keep_share(self, main: Subscription, share: Share | None) -> None:
-        """Rebalances the queue's shards periodically. ``share`` is None for a queue without keys. If such a queue
-        still has shards from an earlier ``order_by`` or limit, they are consumed too."""
+    async def _keep_share(self, main: Subscription, share: Share) -> None:
+        """Rebalances the queue's shards periodically."""
         while True:
             connection = self._connection
             if connection is not None and connection.alive and not connection.closing:
                 try:
-                    if share is None:
-                        async with self._subscribing:
-                            had_keys = await self.may_use(connection, topology.members(main.queue))
-                        if not had_keys or main.queue in self._shares:
-                            return
-                        share = self._new_share(main, LEFTOVER_PREFETCH)
                     async with self._turns_of(main) if share.must_join else nullcontext():
                         await share.rebalance(connection)
                 except BrokerError as error:
                     self._warn_once(f"the shards of {main.queue!r} cannot be distributed: {error}")
-                    if share is not None and share.unresponsive and share not in self._probed:
+                    if share.unresponsive and share not in self._probed:
                         self._probed.add(share)
                         self._background.start(self._wait_for_members(topology.members(main.queue), share))
-            soon = share is not None and not share.joined and not share.unresponsive
+            soon = not share.joined and not share.unresponsive
             await asyncio.sleep(0.1 if soon else random.uniform(0.5 * REBALANCE_INTERVAL, 1.5 * REBALANCE_INTERVAL))
 
     async def _wait_for_members(self, members: str, share: Share) -> None:
@@ -579,6 +598,11 @@ class RabbitMQSession(Session):
         answer = self._absences.receive(body)
         if answer is not None and address:
             self._background.start(self._republisher.reply(address, "", Reply({}, answer), "a lookup"))
+
+    def _on_use(self, name: str) -> None:
+        queue = absences.owner(name)
+        if name == topology.members(queue) and self._may_miss_shards(queue):
+            self.realign(self._subscriptions[queue], fresh=True)
 
     async def may_use(self, connection: Connection, name: str) -> bool:
         """Returns whether this optional RabbitMQ queue exists and is accessible."""
@@ -655,6 +679,10 @@ class RabbitMQSession(Session):
         except NotPermitted:
             self._uncountable[queue] = self._loop.time() + POLL_INTERVAL
             return 0, 0
+
+
+def _needs_shards(rules: KeyRules) -> bool:
+    return rules.ordered or rules.throttle is not None
 
 
 def _by_subscription(deliveries: Sequence[Delivery]) -> dict[Subscription, list[Tag]]:

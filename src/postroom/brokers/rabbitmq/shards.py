@@ -227,6 +227,13 @@ class Share:
         """Whether the next ``rebalance`` declares the shards and joins the members queue."""
         return self._main.wanted is not None and self._main.paused is False and not (self.joined or self.unresponsive)
 
+    def set_prefetch(self, prefetch: int) -> None:
+        """Sets the prefetch for the shards that are taken from now on, and gives up those that have a lower one."""
+        self._prefetch = prefetch
+        for shard in self.shards:
+            if shard.wanted is not None and shard.wanted < prefetch:
+                shard.give_up()
+
     async def rebalance(self, connection: Connection) -> None:
         """Joins the members queue, and takes or gives up shards to reach this session's share. While it cannot join,
         it takes all shards that have no consumer. If the queue is paused or unsubscribed, it only leaves the members
