@@ -1,6 +1,8 @@
 """A retry or a dead letter that RabbitMQ refuses never keeps a consumer from the other events."""
 
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -8,6 +10,7 @@ from postroom.base.wire import headers as h
 from postroom.brokers.interface.publishing import Refused
 from postroom.brokers.rabbitmq import delays, republish, topology
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+from postroom.brokers.rabbitmq.confirms import ConfirmChannel
 from postroom.errors import BrokerError
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
@@ -43,6 +46,51 @@ def fill(add) -> None:
     eventually(is_refused, "the queue is full")
 
 
+def shorten_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(republish, "FULL_AFTER", 0.5)
+    monkeypatch.setattr(republish, "MAX_REFUSAL_BACKOFF", 0.01)
+
+
+def refuse_copies(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Refuses the next ``count`` copies, which RabbitMQ cannot be made to do on demand."""
+    publish = ConfirmChannel.republish
+
+    async def refuse_or_publish(*arguments) -> None:
+        nonlocal count
+        count -= 1
+        if count >= 0:
+            raise Refused("the queue is full")
+        await publish(*arguments)
+
+    monkeypatch.setattr(ConfirmChannel, "republish", refuse_or_publish)
+
+
+def test_retries_that_are_refused_together_for_a_moment_are_stored(broker, consumer, monkeypatch) -> None:
+    monkeypatch.setattr(republish, "MAX_REFUSAL_BACKOFF", 0.01)
+    queue = new_queue()
+    broker.publish(queue, messages(4), 0, 30)
+    deliveries = consumer.take(queue, 4)
+    refuse_copies(monkeypatch, 4)
+    with ThreadPoolExecutor(4) as threads:
+        assert all(threads.map(lambda delivery: consumer.reschedule(delivery, {}, 1), deliveries))
+
+
+@pytest.mark.slow
+def test_a_queue_that_was_full_earlier_may_refuse_for_a_moment_again(broker, consumer, monkeypatch) -> None:
+    shorten_refusals(monkeypatch)
+    queue = new_queue()
+    broker.publish(queue, sent := messages(1), 0, 30)
+    (delivery,) = consumer.take(queue, 1)
+    with monkeypatch.context() as while_full:
+        refuse_copies(while_full, 1_000_000)
+        with pytest.raises(Refused):
+            consumer.reschedule(delivery, {}, 1)
+    time.sleep(republish.FULL_AFTER)  # The time without a refusal is what is tested.
+    refuse_copies(monkeypatch, 1)
+    assert consumer.reschedule(delivery, {}, 1)
+    assert ids(consumer.next(queue, 1)) == ids(sent)
+
+
 @pytest.mark.slow
 def test_a_dead_letter_waits_in_rabbitmq_for_room(broker, consumer, rabbit_node) -> None:
     queue = new_queue()
@@ -63,6 +111,7 @@ def test_an_adopted_queue_keeps_an_event_whose_dead_letter_is_refused(
     broker, consumer, rabbit_node, monkeypatch, form
 ):
     monkeypatch.setattr(republish, "GIVE_BACK_DELAY", 0.1)
+    shorten_refusals(monkeypatch)
     declare(rabbit_node, queue := new_queue(), {"x-queue-type": form})
     broker.publish(queue, sent := messages(1), 0, 30)
     rabbit_node.set_policy(topology.dead(queue), "overflow", "reject-publish", **{"max-length": 1})

@@ -22,7 +22,9 @@ from .connecting import backoffs, log
 from .sender import BLOCKED, channel_limit
 
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot be rejected returns to its adopted queue
-MAX_NACKS: Final = 3  # nacks in a row after which a queue counts as full; a leader change causes some too
+MAX_REFUSAL_BACKOFF: Final = 1.0  # seconds until a refused copy is published again
+FULL_AFTER: Final = 5.0
+"""Seconds of refusals after which a queue counts as full. It also refuses while it starts or changes its leader."""
 
 
 class Republisher:
@@ -37,7 +39,8 @@ class Republisher:
         self._declared: set[str] = set()
         self._replies: Channel | None = None
         self._rungs = 0  # the number of delay queues that are declared
-        self._refusals: dict[str, int] = {}  # in a row, by the queue that a copy enters first
+        # The times of the first and the latest refusal in a row, by the queue that a copy enters first.
+        self._refusals: dict[str, tuple[float, float]] = {}
 
     async def replace(self, delivery: Delivery, headers: Headers, target: str, delay: float = 0.0) -> bool:
         """Publishes a copy with these headers to the RabbitMQ queue ``target``, retrying until it is confirmed, and
@@ -67,17 +70,28 @@ class Republisher:
             except TooLarge as error:
                 return self.reject(delivery, error)
             except (BrokerError, SettingsError) as error:
+                pause = next(backoff)
                 if isinstance(error, Refused):
-                    self._refusals[first] = self._refusals.get(first, 0) + 1
-                    if self._refusals[first] >= MAX_NACKS:
+                    if self._record_refusal(first) >= FULL_AFTER:
                         raise
+                    pause = min(pause, MAX_REFUSAL_BACKOFF)
                 self._warn_once(f"a job of {delivery.queue!r} cannot be put back: {error}")
-                await asyncio.wait([subscription.void], timeout=next(backoff))
+                await asyncio.wait([subscription.void], timeout=pause)
             else:
                 self._refusals.pop(first, None)
                 subscription.replaced(tag)
                 return True
         return False
+
+    def _record_refusal(self, name: str) -> float:
+        """Returns for how many seconds this queue has refused every copy. All copies share that time, so that they
+        do not each wait for a full queue. It starts again after ``FULL_AFTER`` seconds without a refusal."""
+        now = time.monotonic()
+        start, latest = self._refusals.get(name, (now, now))
+        if now - latest > FULL_AFTER:
+            start = now
+        self._refusals[name] = start, now
+        return now - start
 
     def reject(self, delivery: Delivery, why: Exception) -> bool:
         """Rejects the delivery, so that RabbitMQ dead-letters it, logs ``why``, and returns True. Returns False if it
