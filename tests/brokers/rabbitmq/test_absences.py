@@ -1,6 +1,7 @@
 """RabbitMQ is asked only once for a part that does not exist, and the part is still seen when it appears."""
 
 import asyncio
+import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
@@ -13,8 +14,10 @@ from postroom.base.wire.message import new_id
 from postroom.brokers.rabbitmq import session, topology
 from postroom.brokers.rabbitmq.absences import Absences, InUse, Lookup, Missing
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+from postroom.errors import BrokerError
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming, message
 
 pytestmark = pytest.mark.rabbitmq
@@ -51,9 +54,23 @@ def beside_a_worker(url: str, test: Callable[[RabbitMQBroker], None]) -> None:
         consuming(broker, body)
 
 
+def replace_queue(url: str, arguments: dict[str, object]) -> None:
+    """Creates the queue ``mail`` anew, as another program does."""
+    with pika.BlockingConnection(pika.URLParameters(url)) as connection:
+        channel = connection.channel()
+        channel.queue_delete("mail")
+        channel.queue_declare("mail", durable=True, arguments=arguments)
+
+
+@pytest.mark.parametrize(
+    "form",
+    ["classic", pytest.param("quorum", marks=pytest.mark.medium), pytest.param(None, marks=pytest.mark.medium)],
+)
 def test_polling_adds_no_errors_to_the_log(
-    rabbit_node: RabbitNode, url: str, monkeypatch: pytest.MonkeyPatch
+    rabbit_node: RabbitNode, url: str, monkeypatch: pytest.MonkeyPatch, form: str | None
 ) -> None:
+    if form is not None:
+        replace_queue(url, {"x-queue-type": form})
     monkeypatch.setattr(session, "POLL_INTERVAL", 0.02)
 
     def log_an_error(broker: RabbitMQBroker) -> str:
@@ -68,7 +85,11 @@ def test_polling_adds_no_errors_to_the_log(
             inspect(url)
         end = log_an_error(broker)
         lines = rabbit_node.log().partition(start)[2].splitlines()
-        errors = [line for line in lines if "not_found" in line and url.rpartition("/")[2] in line]
+        errors = [
+            line
+            for line in lines
+            if re.search("not_found|precondition_failed", line) and url.rpartition("/")[2] in line
+        ]
         assert [line for line in errors if end not in line] == []
 
     beside_a_worker(url, test)
@@ -105,3 +126,26 @@ def test_a_report_is_ignored_if_the_part_was_created_since_its_lookup() -> None:
     for step in (Lookup("1", ["mail"]), InUse([urgent]), Missing("1", [("queue", urgent)])):
         absences.receive(msgspec.json.encode(step))
     assert absences.receive(msgspec.json.encode(Lookup("2", ["mail"]))) == b"[]"
+
+
+@pytest.mark.medium
+def test_an_adopted_queue_that_gets_other_arguments_fails_the_checks(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def has_conflict() -> bool:
+        try:
+            inspect(url)
+        except BrokerError as error:
+            return "x-max-length" in str(error)
+        return False
+
+    def test(broker: RabbitMQBroker) -> None:
+        replace_queue(url, {"x-max-length": 10})
+        with closing(Consumer(broker)) as consumer:
+            consumer.subscribe("mail", 1)
+            eventually(lambda: "cannot be read" in caplog.text, "the worker has tried the queue")
+            eventually(has_conflict, "a check reports the arguments")
+        assert has_conflict()  # Only the first worker is left to answer.
+
+    replace_queue(url, {})
+    beside_a_worker(url, test)

@@ -1,12 +1,15 @@
 """Remembers which optional queues and exchanges do not exist, because RabbitMQ logs each request as an error.
 
 AMQP has no other way to find a pause marker, an urgent queue, shards or the highest delay queue. So the workers
-remember what was missing, for themselves and for short-lived programs such as the checks. Three messages reach them
+remember what was missing, for themselves and for short-lived programs such as the checks. Four messages reach them
 through the queue in which they get their ``notices``, and therefore in order with those:
 
 - A program sends a ``Lookup``, and trusts the first answer. Without an answer, it asks RabbitMQ for everything.
 - It then reports what else it has found ``Missing``. A worker ignores that if the queue has changed since the lookup.
 - A publisher says which queues are ``InUse``, before it first publishes to them.
+- A worker reports a ``Conflict`` if a queue has arguments with which it cannot be used.
+
+Verifying the arguments of an adopted queue causes errors too, so the absence of a conflict is remembered likewise.
 
 Release 0.6 sends notices about pauses and urgent queues, but none about its other queues. So absences also expire.
 """
@@ -29,6 +32,7 @@ from .browse import Browser
 T = TypeVar("T")
 
 ROUTING_KEY: Final = "postroom.absences"
+CONFLICT: Final = "conflict"  # the kind of resource that is missing if an adopted queue has been verified
 MAX_AGE: Final = 86_400.0
 MAX_AGE_OF_DELAY_QUEUE: Final = 900.0
 MAX_OPEN_LOOKUPS: Final = 64
@@ -52,7 +56,13 @@ class InUse(Struct, tag=True):
     names: list[str]
 
 
-_message: msgspec.json.Decoder[Lookup | Missing | InUse] = msgspec.json.Decoder(Lookup | Missing | InUse)
+class Conflict(Struct, tag=True):
+    queue: str
+
+
+Update = Missing | InUse | Conflict
+
+_message: msgspec.json.Decoder[Lookup | Update] = msgspec.json.Decoder(Lookup | Update)
 
 
 class Absences:
@@ -92,6 +102,9 @@ class Absences:
                     for name in names:
                         self._note_use(name)
                         self._on_use(name)
+                case Conflict(queue):
+                    self._expiries.get(queue, {}).pop((CONFLICT, queue), None)
+                    self._note_change(queue)
         return None
 
     def forget(self, queue: str) -> None:
@@ -162,15 +175,16 @@ async def report(connection: Connection, lookup: Lookup, resources: Collection[R
     """Tells the workers what was found missing since the lookup, if that is possible."""
     if resources:
         with suppress(BrokerError):
-            await _send(connection, Missing(lookup.id, list(resources)))
+            await send(connection, Missing(lookup.id, list(resources)))
 
 
 async def announce(connection: Connection, names: Iterable[str]) -> None:
     """Tells the workers that these RabbitMQ queues exist. Raises BrokerError."""
-    await _send(connection, InUse(list(names)))
+    await send(connection, InUse(list(names)))
 
 
-async def _send(connection: Connection, message: Missing | InUse) -> None:
+async def send(connection: Connection, message: Update) -> None:
+    """Sends the message to all workers. Raises BrokerError."""
     channel = await connection.channel()
     channel.publish(topology.EXCHANGE, ROUTING_KEY, msgspec.json.encode(message))
     channel.abandon("its message is sent")  # During an alarm, RabbitMQ would not confirm the close.

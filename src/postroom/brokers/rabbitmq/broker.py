@@ -372,11 +372,13 @@ class RabbitMQBroker(Broker):
         if missing is None:
             return self._request(work, *arguments)
 
+        def select(resources: set[Resource]) -> set[Resource]:
+            return {(kind, name) for kind, name in resources if kind == absences.CONFLICT or may_assume(name)}
+
         async def work_quietly(connection: Connection) -> T:
-            connection.assumed_missing = {(kind, name) for kind, name in missing if may_assume(name)}
+            connection.assumed_missing = select(missing)
             result = await work(connection, *arguments)
-            found = [(kind, name) for kind, name in connection.found_missing if may_assume(name)]
-            await absences.report(connection, lookup, found)
+            await absences.report(connection, lookup, select(connection.found_missing))
             return result
 
         return self._request(work_quietly)

@@ -74,7 +74,7 @@ async def all_figures(
 async def _ask(connection: Connection, queue: str, declared: set[str]) -> Figures:
     found = await targets(connection, queue)
     if queue not in declared:
-        await topology.check_queue(connection, queue)
+        await _check_main_queue(connection, queue)
     letters = await readers.count(connection, topology.dead(queue))
     if letters is not None:  # else it was deleted, and the next dead letter creates it again
         found[topology.dead(queue)] = letters, 0
@@ -82,6 +82,15 @@ async def _ask(connection: Connection, queue: str, declared: set[str]) -> Figure
             await topology.dead_queue(queue).check(connection)
             declared.add(queue)
     return _figures(queue, found, await notices.is_paused(connection, queue) or False)
+
+
+async def _check_main_queue(connection: Connection, queue: str) -> None:
+    """Verifies the queue's arguments, unless the workers remember that it is adopted. Raises BrokerError."""
+    conflict = (absences.CONFLICT, queue)
+    if conflict in connection.assumed_missing:
+        return
+    if await topology.check_queue(connection, queue) is not None:
+        connection.found_missing.add(conflict)
 
 
 async def consumers(connection: Connection, queues: Sequence[str]) -> dict[str, int]:

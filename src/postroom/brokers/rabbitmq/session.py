@@ -27,6 +27,7 @@ from .amqp.connection import Channel, Connection, NoAnswer, NotFound, NotPermitt
 from .browse import Browser
 from .cancelled import CancelledEvent, CancelledEvents
 from .connecting import Connect, backoffs, log
+from .declaring import DeclarationConflict
 from .dropped_letters import DroppedLetters
 from .extra_connections import ExtraConnections
 from .republish import Republisher
@@ -412,6 +413,8 @@ class RabbitMQSession(Session):
                     await self._ask_paused(subscription, subscription_connection)
                 await subscription.align(subscription_connection)
         except (BrokerError, SettingsError) as error:
+            if isinstance(error, DeclarationConflict):
+                self._background.start(self._tell_workers(absences.Conflict(subscription.events_of)))
             if isinstance(error, NoAnswer):
                 if subscription.channel is not None and subscription.channel.open:  # its deliveries stay valid
                     self._warn_once(f"the queue {subscription.queue!r} cannot be checked: {error}")
@@ -610,13 +613,13 @@ class RabbitMQSession(Session):
         return await self._absences.unless_missing(("queue", name), connection, find)
 
     def announce(self, name: str) -> None:
-        """Tells all workers that this RabbitMQ queue exists. The consuming connection must never publish."""
+        """Tells all workers that this RabbitMQ queue exists."""
+        self._background.start(self._tell_workers(absences.InUse([name])))
 
-        async def send() -> None:
-            with suppress(BrokerError, SettingsError):
-                await absences.announce(await self._republisher.connection(), [name])
-
-        self._background.start(send())
+    async def _tell_workers(self, update: absences.Update) -> None:
+        """Sends the update on the second connection, because the consuming one must never publish."""
+        with suppress(BrokerError, SettingsError):
+            await absences.send(await self._republisher.connection(), update)
 
     async def _poll_pauses(self) -> None:
         while True:

@@ -34,7 +34,7 @@ _CAPABILITIES = dict.fromkeys(
 _HEARTBEAT = frame.Heartbeat().marshal()
 
 Resource = tuple[str, str]
-"""The kind, which is "queue" or "exchange", and a name."""
+"""The kind, such as "queue" or "exchange", and a name."""
 
 
 class Connection:
