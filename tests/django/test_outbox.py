@@ -345,6 +345,36 @@ def test_a_database_that_was_not_migrated(tmp_path: Path, database: Database) ->
     assert "using='elsewhere' names no database of DATABASES; there are default, other" in ended.stderr
 
 
+ENQUEUING_MIGRATION = """
+from django.db import migrations
+from postroom import queue_json_publish
+class Migration(migrations.Migration):
+    dependencies = [%s]
+    operations = [migrations.RunPython(lambda *_: queue_json_publish("invites", {"email": "a@x"}))]
+"""
+
+
+@pytest.mark.slow
+@on_sqlite
+def test_a_migration_that_enqueues_too_early_is_told_its_dependency(tmp_path: Path, database: Database) -> None:
+    shop = Shop(tmp_path, database)
+    migration = tmp_path / "early/migrations/0001_initial.py"
+    migration.parent.mkdir(parents=True)
+    migration.with_name("__init__.py").touch()
+    script = f"import sys; sys.path.append({str(tmp_path)!r})" + HEAD
+    script += "from django.core.management import call_command; call_command('migrate')"
+    dependency = '("postroom", "0003_results")'
+
+    migration.write_text(ENQUEUING_MIGRATION % "")
+    ended = shop.python("-c", script, env={"PROJECT_APPS": "early"})
+    assert ended.stderr.strip().endswith(f"add {dependency} to its dependencies")
+
+    migration.write_text(ENQUEUING_MIGRATION % dependency)
+    ended = shop.python("-c", script, env={"PROJECT_APPS": "early"})
+    assert ended.returncode == 0, ended.stderr
+    assert shop.invited() == ["a@x"]
+
+
 @pytest.mark.slow
 @on_postgres
 def test_a_relay_that_is_killed_while_others_go_on(shop: Shop) -> None:

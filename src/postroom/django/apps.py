@@ -13,7 +13,7 @@ from asgiref.sync import SyncToAsync, sync_to_async
 from django.apps import AppConfig, apps
 from django.db import connections
 from django.db.backends.signals import connection_created
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
 from postroom.base.databases.connections import is_in_transaction
 from postroom.base.databases.sqlite_locks import blocks_writers
@@ -22,7 +22,7 @@ from postroom.base.wire.message import Message
 from postroom.errors import DeclarationError
 from postroom.extend import StatementScope, current, job_modules
 
-from . import database_broker, manage
+from . import database_broker, manage, migrating
 from .connection_pools import connection_pools
 from .connections import around_step
 from .doctor import Migrations
@@ -178,6 +178,8 @@ class PostroomConfig(AppConfig):
         database_broker.remember_names()
         connection_created.connect(database_broker.when_connected)
         connection_created.connect(_note_connection)
+        pre_migrate.connect(migrating.note_start, sender=self)
+        post_migrate.connect(migrating.note_end, sender=self)
         post_migrate.connect(database_broker.make_tables, sender=self)
         if apps.is_installed("django.contrib.auth"):
             from .live_logins import connect_receivers

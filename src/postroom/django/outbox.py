@@ -34,6 +34,7 @@ from postroom.extend import (
 )
 
 from . import database_broker
+from .migrating import advise_on_missing_table
 from .read_only import is_read_only
 
 VENDORS = ("postgresql", "mysql", "sqlite")
@@ -249,8 +250,7 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
             ) from error
         if dialect.is_missing_table(error):
             raise OutboxError(
-                f"database {alias!r} has no outbox for the job of queue {queue!r}: "
-                f"`manage.py migrate --database {alias}` creates it"
+                f"database {alias!r} has no outbox for the job of queue {queue!r}: {advise_on_missing_table(alias)}"
             ) from error
         raise
 

@@ -13,6 +13,7 @@ from postroom.extensions.results.application_table import translated
 
 from .connections import close_or_warn
 from .inbox import execute
+from .migrating import advise_on_missing_table
 
 
 class DjangoResults:
@@ -30,7 +31,7 @@ class DjangoResults:
             if Dialect(database.vendor, error=DatabaseError).is_missing_table(error):
                 raise PostroomError(
                     f"database {self._alias!r} has no table {RESULTS} for the checkpoints of flows: "
-                    f"`manage.py migrate --database {self._alias}` creates it"
+                    f"{advise_on_missing_table(self._alias)}"
                 ) from error
             if database.in_atomic_block:
                 raise
