@@ -31,6 +31,7 @@ from postroom.base.system import (
     process_usage,
     threads,
 )
+from postroom.core.consumer.unimported_search import UnimportedSearch
 from postroom.core.executor import executor, fork, freeing, report, thread_safety
 
 from . import blocking, programs, sockets
@@ -111,6 +112,7 @@ def install(kernel: Kernel, seed: int) -> None:
             freeing: {"share_one_heap": _nothing},
             disks: {"of_this_process": list},
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},
+            UnimportedSearch: {"start": _nothing},  # It reads real files, and decides nothing about events.
             fork: {"obstacle": lambda _: ""},
             report: {"peak": lambda: current().process.memory},
             threads: {"_thread_local": blocking.Local()},

@@ -25,7 +25,7 @@ To declare a queue
 To find a declaration
     ``find_queue`` takes a ``QueueLike``, and ``find_route`` returns its ``Route``. ``find_assignment`` and
     ``assignments`` return handlers. ``job_modules`` and ``is_own_package`` say which modules belong to the
-    application.
+    application, and ``find_unimported`` which of them declare handlers without being imported.
 To publish
     ``message_of`` and ``messages_of`` make messages with ``PublishOptions``, and ``send`` or ``asend`` sends them.
     ``new_message``, ``content_of_stored``, ``nearest_priority``, ``delay_in_seconds``, ``send_messages`` and
@@ -132,6 +132,7 @@ __all__ = [
     "find_assignment",
     "find_queue",
     "find_route",
+    "find_unimported",
     "has_flows",
     "in_callers_transaction",
     "inherit_options",
@@ -227,6 +228,7 @@ if TYPE_CHECKING:
     from postroom.core.queues.registry import DEFINITION, assignments, find_assignment, find_queue, find_route
     from postroom.core.queues.roles import has_flows, owning_queue, role_of
     from postroom.core.queues.specification import Specification
+    from postroom.core.queues.unimported import find_unimported
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
     from postroom.core.relay.sources import Source, sources
@@ -310,6 +312,7 @@ else:
             ".core.queues.handler_classes": ("BatchWorker", "Worker"),
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),
+            ".core.queues.unimported": ("find_unimported",),
             ".base.text.advice": ("DeclaredBy",),
             ".core.queues.merging": ("USE_A_GROUP", "inherit_options", "merge_jobs"),
             ".core.queues.option_table": ("OPTIONS", "Api", "Scope", "option_names"),

@@ -13,8 +13,8 @@ from django.conf import settings
 from django.urls import get_resolver
 
 from postroom.base.system.libraries import is_library
-from postroom.base.system.module_source import ANY_MODULE, HANDLERS, Module, Sources
-from postroom.extend import assignments, current
+from postroom.base.system.module_source import ANY_MODULE, Module, Sources
+from postroom.extend import assignments, current, find_unimported
 
 
 class Declared(NamedTuple):
@@ -36,7 +36,7 @@ def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared
     at_start, sources = config.imported_at_start, Sources()
     known = at_start | with_workers | set(jobs)
     loaded = [each for each in _in_registry() if each.module not in known and not each.module.startswith("postroom.")]
-    unloaded = [*_in_unloaded_modules(sources), *_by_factories(sources, jobs)]
+    unloaded = list(_in_source(sources, jobs))
     if not loaded and not unloaded:
         return []
     by_consumers = _reached(sources, _imported_by_consumers(sources, jobs), at_start)
@@ -60,24 +60,27 @@ def _in_registry() -> Iterator[Declared]:
             yield from (Declared(each.where, module, str(each.place)) for module in modules if module)
 
 
-def _in_unloaded_modules(sources: Sources) -> Iterator[Declared]:
-    """Yields the declarations in the source of those modules of the project's apps that this process has not
-    imported, as when only a command or a function imports them."""
-    own = filter(None, (_own(sources, app.name) for app in apps.get_app_configs()))
-    for module in (module for package in own for module in package.descendants()):
-        if module.name not in sys.modules and "postroom" in module.text:
-            for name, line in module.declarations(HANDLERS):
-                if name:
-                    yield Declared(f"{module.name}.{name}", module.name, f"{module.file}:{line}")
+def _in_source(sources: Sources, jobs: list[str]) -> Iterator[Declared]:
+    """Yields the declarations in those modules of the project's apps that this process has not imported. In the apps'
+    ``jobs`` and ``tasks``, it also yields the calls of factories, unless discovery has found the module."""
+    app_names = [app.name for app in apps.get_app_configs()]
+    job_packages = tuple(f"{app}.{name}." for app in app_names for name in ("jobs", "tasks"))
 
+    def is_job_module(module: Module) -> bool:
+        return f"{module.name}.".startswith(job_packages)
 
-def _by_factories(sources: Sources, jobs: list[str]) -> Iterator[Declared]:
-    """Yields the calls that may declare handlers in the apps' ``jobs`` and ``tasks`` modules and packages. It skips
-    the modules in the argument ``jobs``, which discovery has found."""
-    names = [f"{app.name}.{name}" for app in apps.get_app_configs() for name in ("jobs", "tasks")]
-    for package in filter(None, (_own(sources, name) for name in names)):
-        for module in (package, *package.descendants(with_folders=True)):
-            for name, line in module.factory_calls() if module.name not in jobs else ():
+    def is_candidate(module: Module) -> bool:
+        # Most commands of manage.py wait for this check, so it does not look for the users of wrappers.
+        return is_job_module(module) or (module.name not in sys.modules and "postroom" in module.text)
+
+    roots = filter(None, (_own(sources, name) for name in app_names))
+    for found in find_unimported(roots, set(jobs), select=lambda modules: list(filter(is_candidate, modules))):
+        module = found.module
+        for name, line in found.declarations:
+            if name:
+                yield Declared(f"{module.name}.{name}", module.name, f"{module.file}:{line}")
+        if is_job_module(module):
+            for name, line in found.factory_calls:
                 yield Declared(f"What {name}(…) declares", module.name, f"{module.file}:{line}")
 
 

@@ -1,12 +1,17 @@
 """A worker names the jobs that its application does not import."""
 
+import os
 import re
+import signal
+import subprocess
+import sys
 import tracemalloc
 from pathlib import Path
 
 import pytest
 
 from postroom.core.queues.unimported import warnings_of_unimported
+from testbed.waiting import eventually
 from tests.project import Project
 
 SETTINGS = "SECRET_KEY = 'x'\nINSTALLED_APPS = ['postroom.django', 'shop']\n"
@@ -62,6 +67,66 @@ def test_the_warning_precedes_the_error_of_an_application_without_jobs(project: 
     result = project.command("worker", "--app", "single")
     assert result.status == 1
     assert "add `import billing.jobs` to single.py" in result.err
+
+
+# Any process that opens shop/emails.py records its id, and then waits for as long as the file `hold` exists.
+HOLD_THE_READER = """
+import os, sys, time
+def hold(event, arguments):
+    if event == "open" and str(arguments[0]).endswith("shop/emails.py"):
+        open(f"reader.{os.getpid()}", "w").close()
+        while os.path.exists("hold"):
+            time.sleep(0.01)
+sys.addaudithook(hold)
+"""
+REPORTING_JOB = """
+import os, postroom
+open(f"importer.{os.getpid()}", "w").close()
+@postroom.job
+def served() -> None:
+    open("ran.%s", "w").close()
+"""
+
+
+@pytest.mark.slow
+def test_a_search_that_hangs_delays_no_start_no_job_and_no_reload(project: Project) -> None:
+    folder, log = project.folder, project.folder / "log"
+    (folder / "hold").touch()
+    (folder / "sitecustomize.py").write_text(HOLD_THE_READER)
+    (folder / "shop/jobs.py").write_text(REPORTING_JOB % "old")
+    path = os.pathsep.join([str(folder), project.environment.get("PYTHONPATH", "")])
+
+    def process_ids(role: str) -> set[int]:
+        return {int(file.suffix[1:]) for file in folder.glob(f"{role}.*")}
+
+    def runs_release(release: str) -> bool:
+        assert project.command("publish", "served", stdin="{}").status == 0
+        return (folder / f"ran.{release}").exists()
+
+    with log.open("w") as output:
+        worker = subprocess.Popen(
+            [sys.executable, "-m", "postroom", "worker"],
+            cwd=folder,
+            env=project.environment | {"PYTHONPATH": path},
+            stdin=subprocess.DEVNULL,
+            stderr=output,
+        )
+    try:
+        eventually(lambda: process_ids("reader"))
+        eventually(lambda: runs_release("old"))
+        (folder / "shop/jobs.py").write_text(REPORTING_JOB % "newer")
+        worker.send_signal(signal.SIGHUP)
+        eventually(lambda: runs_release("newer"))
+        eventually(lambda: len(process_ids("reader")) == 2)
+        assert process_ids("reader").isdisjoint({worker.pid, *process_ids("importer")})
+        (folder / "hold").unlink()
+        eventually(lambda: "report will not run here" in log.read_text())
+    finally:
+        worker.kill()
+        worker.wait()
+    assert re.findall(r"(\w+) will not run here", log.read_text()) == ["charge", "welcome", "report"]
+    assert "each executor imports the application itself" not in log.read_text()
+    assert "has failed" not in log.read_text()
 
 
 @pytest.mark.medium

@@ -2,6 +2,7 @@
 
 import ast
 import importlib.util
+import os
 import pkgutil
 import re
 import warnings
@@ -9,7 +10,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder
-from pathlib import Path
 from typing import Final
 
 from postroom.base.system.libraries import is_library
@@ -56,7 +56,7 @@ class Sources:
         return self._modules[name]
 
     def close(self) -> None:
-        """Frees the modules. They form cycles with this object, which an executor would freeze before its fork."""
+        """Frees the modules. They form cycles with this object."""
         self._modules.clear()
 
 
@@ -192,8 +192,8 @@ class Module:
     def _children(self, with_folders: bool = False) -> Iterator["Module"]:
         names = {each.name for each in pkgutil.iter_modules(self.folders)}
         for folder in self.folders if with_folders else ():
-            with suppress(OSError):
-                found = [each for each in Path(folder).iterdir() if each.is_dir() and not each.is_symlink()]
+            with suppress(OSError), os.scandir(folder) as entries:
+                found = [each for each in entries if each.is_dir(follow_symlinks=False)]
                 names.update(each.name for each in found if each.name.isidentifier() and each.name != "__pycache__")
         return filter(None, (self._sources.find(f"{self.name}.{name}") for name in sorted(names)))
 

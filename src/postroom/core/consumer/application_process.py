@@ -1,4 +1,4 @@
-"""A process that imports the application and answers a consumer or a supervisor, which run no user code.
+"""A process that imports or reads the application, and answers a consumer or a supervisor, which run no user code.
 
 Questions and answers travel through a socket, where no other process can read them.
 """
@@ -16,6 +16,7 @@ import msgspec
 
 from postroom.base.system.child_processes import python, restore_python_path
 from postroom.core.executor.protocol import Start
+from postroom.core.queues.search_scope import SearchScope
 from postroom.errors import PostroomError
 
 T = TypeVar("T")
@@ -37,14 +38,14 @@ class ApplicationProcess(Generic[T]):
         self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None
         self._started = 0.0
 
-    def call(self, start: Start, timeout: float) -> T:
-        """Sends ``start`` to the process, and returns its answer. Raises NoAnswer."""
+    def call(self, question: Start | SearchScope, timeout: float) -> T:
+        """Sends the question to the process, and returns its answer. Raises NoAnswer."""
         if time.monotonic() - self._started > self._max_age:
             self.close()
         try:
             process, connection = self._running or self._start()
             connection.settimeout(timeout)
-            connection.sendall(msgspec.json.encode(start) + b"\n")
+            connection.sendall(msgspec.json.encode(question) + b"\n")
             with connection.makefile("rb") as reader:
                 if line := reader.readline():
                     return self._decode(line)
@@ -84,15 +85,15 @@ class ApplicationProcess(Generic[T]):
             connection.close()
 
 
-def serve(answer: Callable[[Start], object]) -> None:
+def serve(answer: Callable[[Any], object], question_type: type[Start | SearchScope] = Start) -> None:
     """Sends the result of ``answer`` for each question, until the consumer closes the socket."""
     descriptor = int(sys.argv[1])
     os.set_inheritable(descriptor, False)
     with socket.socket(fileno=descriptor) as consumer, consumer.makefile("rb") as reader:
         for number, line in enumerate(reader):
-            start = msgspec.json.decode(line, type=Start)
+            question = msgspec.json.decode(line, type=question_type)
             if number == 0:
-                sys.path[:] = start.path
+                sys.path[:] = question.path
                 restore_python_path()
-            consumer.sendall(msgspec.json.encode(answer(start)) + b"\n")
+            consumer.sendall(msgspec.json.encode(answer(question)) + b"\n")
     os._exit(0)  # threads of the application must not keep the process alive

@@ -34,10 +34,7 @@ class Choice(Struct, frozen=True, kw_only=True):
 
 def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
     """Returns the selected queues and their companions, without duplicates. Raises DeclarationError if no queue is
-    selected, and UnknownQueue if a name is neither a group nor a queue with a handler. First it warns of the jobs
-    that are not imported, because they may explain either error."""
-    for warning in declared.unimported:
-        log.warning("%s", warning)
+    selected, and UnknownQueue if a name is neither a group nor a queue with a handler."""
     known = {queue.name: queue for queue in declared.queues}
     if not known:
         raise DeclarationError(

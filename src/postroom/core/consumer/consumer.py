@@ -25,7 +25,7 @@ from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import PROTOCOL, Declared, LogFailure, QueueDeclaration, Start
 from postroom.core.queues.grace import name_longer_jobs
 from postroom.core.runtime.runtime import new_broker
-from postroom.errors import SettingsError
+from postroom.errors import DeclarationError, SettingsError, UnknownQueue
 
 from .ask_broker_url import BrokerURL
 from .assembly import assemble
@@ -151,7 +151,13 @@ async def consume(options: Options, watch: Watch) -> int:
             importing.cancel()
             return int(stop.failed)
         consumer = Consumer(options, executors, stop, reload_asked, sources, *importing.result())
-        return await consumer.run(systemd, health, hangs_up and not foreground, watch)
+        status = await consumer.run(systemd, health, hangs_up and not foreground, watch)
+        if options.until_empty:
+            executors.finish_search()
+        return status
+    except (DeclarationError, UnknownQueue):
+        executors.finish_search()  # An unimported job may explain the error.
+        raise
     finally:
         sources.close()
         executors.close()

@@ -21,9 +21,11 @@ from postroom.core.executor.callers_loop import CallersLoop
 from postroom.core.executor.executor import announce_and_log, around_serving, load, start_up
 from postroom.core.executor.housekeeping import Housekeeping
 from postroom.core.executor.protocol import CleanUp, ForwardLeftovers, Start
+from postroom.core.queues.search_scope import capture_scope
 from postroom.core.relay.until_empty import drain_outboxes
 from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import new_broker
+from postroom.errors import DeclarationError, UnknownQueue
 
 from .choice import Choice, chosen
 from .inline import InlineConsumer
@@ -31,6 +33,7 @@ from .processes.housekeeping_timer import HousekeepingTimer
 from .recording.log import Log
 from .recording.metrics import MetricsWriter
 from .reporting.health import Health
+from .unimported_search import UnimportedSearch
 from .until_empty import in_time
 
 T = TypeVar("T")
@@ -48,12 +51,18 @@ def run(
     stdout for every consumed event. ``/healthz`` at the address ``health`` always answers 200, even at a breakpoint.
     With ``until_empty``, it also stops when nothing is ready or running. Raises PostroomError if the consumer cannot
     start."""
-    start = Start(app, flags, [], True, queues=queues.named, pool=PoolFlags(processes=1), finds_unimported=True)
+    start = Start(app, flags, [], True, queues=queues.named, pool=PoolFlags(processes=1))
     load(start)
     declared = start_up(start)
     if declared.broker_warning:
         logging.getLogger("postroom").error("%s", declared.broker_warning)
-    serving = chosen(declared, queues)
+    search = UnimportedSearch(capture_scope(app))
+    try:
+        serving = chosen(declared, queues)
+    except (DeclarationError, UnknownQueue):
+        search.finish()  # An unimported job may explain the error.
+        raise
+    search.start()
     broker, log, loop = new_broker(declared.broker, declared.secrets), Log(prints), asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()
     current_loop.set(handlers_loop := CallersLoop())
@@ -101,6 +110,9 @@ def run(
     wait(metrics.finish())
     wait(log.finish())
     handlers_loop.close()
+    if until_empty:
+        search.finish()
+    search.cancel()
     return 1 if problem else 0
 
 

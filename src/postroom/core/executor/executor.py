@@ -25,6 +25,7 @@ from postroom.core.queues import discovery, project, registry, unused_broker
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.grace import declared_timeouts
 from postroom.core.queues.handler_classes import BatchWorker, Worker
+from postroom.core.queues.search_scope import capture_scope
 from postroom.core.runtime.ending import Interest
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
@@ -91,6 +92,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
         if start.forks:
             declared.fork_obstacle = _prepare_fork(channel)
         channel.send(declared)
+        declared.search_scope = None  # It is large, and each forked executor would send it again.
     except PostroomError as error:
         channel.send(StartFailed(str(error)))
         return
@@ -257,9 +259,7 @@ def start_up(start: Start) -> Declared:
     for extension in extensions.select(Extension.before_serving):
         extension.before_serving(startup.queues or list(registry.assignments()))
     if start.finds_unimported:
-        from postroom.core.queues.unimported import warnings_of_unimported  # further executors do not need it
-
-        declared.unimported = warnings_of_unimported(start.app)
+        declared.search_scope = capture_scope(start.app)
     if start.is_development:
         declared.source_folders = project.source_folders(settings().base_dir)
     return declared

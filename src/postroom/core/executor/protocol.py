@@ -32,6 +32,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
 from postroom.core.queues.options import HandlerKind, Options
+from postroom.core.queues.search_scope import SearchScope
 from postroom.core.runtime.extension import QueuePolicy
 
 # Windows has neither signal. It runs no executor, but the system checks and the dashboard import this module.
@@ -45,7 +46,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 29
+PROTOCOL = 30
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -55,7 +56,7 @@ class Start(Struct, tag=1, array_like=True):
     """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
     consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``.
     ``queues`` are those that the command names, if it names any. ``finds_unimported`` asks for
-    ``Declared.unimported``. ``is_development`` asks for ``Declared.source_folders``, and for support of debuggers.
+    ``Declared.search_scope``. ``is_development`` asks for ``Declared.source_folders``, and for support of debuggers.
     ``finds_database`` asks for ``Declared.database``."""
 
     app: str
@@ -133,8 +134,8 @@ class Declared(Struct, tag=2, array_like=True):
     An extension must record the ending of an event if its queue is in ``on_buried``, or if it has one of
     ``on_buried_headers``. With ``has_burial_listeners``, the application wants to know of every dead letter, and with
     ``on_crash`` an extension wants to know of those that have killed their executor. ``fork_obstacle`` says why the
-    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one. ``unimported`` has a
-    warning for each module whose jobs the application does not import."""
+    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one. ``search_scope`` is
+    the input of the search for unimported jobs."""
 
     queues: list[QueueDeclaration]
     broker: str
@@ -152,7 +153,7 @@ class Declared(Struct, tag=2, array_like=True):
     history: HistoryOptions = HistoryOptions()
     has_burial_listeners: bool = False
     database: DatabaseKind = DatabaseKind.NONE
-    unimported: list[str] = []
+    search_scope: SearchScope | None = None
     source_folders: list[str] = []
 
     def __repr__(self) -> str:

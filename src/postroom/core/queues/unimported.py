@@ -1,56 +1,73 @@
-"""Finds the jobs and handlers in the project's source that the import of the application has not declared."""
+"""Finds the jobs and handlers in the project's source that the import of the application has not declared.
 
-import inspect
+Workers, ``doctor`` and Django's system check all search with ``find_unimported``. It only reads source files.
+"""
+
+import os
 import pkgutil
-import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from postroom.base.formatting import some_of
-from postroom.base.settings import DJANGO
 from postroom.base.system.libraries import is_library
 from postroom.base.system.module_source import HANDLERS, Module, Sources, users_of_handlers
-from postroom.core.runtime.runtime import current
 
 from .discovery import JOB_MODULES
-from .project import is_own_package
+from .search_scope import SearchScope, capture_scope
 
 MAX_NAMES: Final = 5  # in one warning
 
 
+class Unimported(NamedTuple):
+    """A module with the names and lines of its declarations, and of its calls that may declare handlers. Both lists
+    are empty if the module has a syntax error."""
+
+    module: Module
+    declarations: list[tuple[str, int]]
+    factory_calls: list[tuple[str, int]]
+
+
 def warnings_of_unimported(app: str) -> list[str]:
-    """Returns a warning for each module of the project that declares handlers, and that this process has not
-    imported. Call it after the application's import. It only reads source files."""
-    app_module = current().extensions.module_of(app).partition(":")[0]
-    if app == DJANGO:
-        packages = {name for name in list(sys.modules) if "." not in name and is_own_package(name)}
-        place = "the workers.py of an installed app"
-    else:
-        packages = {app_module.partition(".")[0], *current().registry.handler_packages()}
-        is_package = hasattr(sys.modules.get(app_module), "__path__")
-        place = app_module.replace(".", "/") + ("/workers.py" if is_package else ".py")
+    """Searches the project of the application that this process has imported."""
+    return search_project(capture_scope(app))
+
+
+def search_project(scope: SearchScope) -> list[str]:
+    """Returns a warning for each module of the project that declares handlers, and that the application has not
+    imported. ``sys.path`` must be that of the application."""
+    warnings = []
     with closing(Sources()) as sources:
-        return [
-            f"{some_of(names, MAX_NAMES)} will not run here, because this application does not import "
-            f"{module.file}: add `import {module.name}` to {place}"
-            for module, names in _unimported_handlers(sources, packages)
-        ]
+        roots = _project_roots(sources, scope.packages)
+        for found in find_unimported(roots, scope.imported_modules, select=users_of_handlers):
+            module = found.module
+            # A file has two names if a folder within its package is on sys.path too.
+            if os.fsencode(module.file) not in scope.imported_files:
+                warnings.append(
+                    f"{some_of(_name_handlers(found), MAX_NAMES)} will not run here, because this application does "
+                    f"not import {module.file}: add `import {module.name}` to {scope.place}"
+                )
+    return warnings
 
 
-def _unimported_handlers(sources: Sources, packages: set[str]) -> Iterator[tuple[Module, list[str]]]:
-    for module in users_of_handlers(list(_project_modules(sources, packages))):
-        if module.name in sys.modules:
+def find_unimported(
+    roots: Iterable[Module], imported: Container[str], *, select: Callable[[list[Module]], list[Module]]
+) -> Iterator[Unimported]:
+    """Yields the modules in and below ``roots`` that declare handlers, and whose names are not in ``imported``.
+    ``select`` returns the modules that are worth parsing, and so decides how thorough and how slow the search is."""
+    modules = [module for root in roots for module in _with_descendants(root)]
+    for module in select(modules):
+        if module.name in imported:
             continue
-        names = _handlers_in(module)
+        found = _examine(module)
         module.forget_syntax()  # The process would keep the memory of all trees at their peak.
-        if names and not _is_imported_by_another_name(module):
-            yield module, names
+        if found is not None:
+            yield found
 
 
-def _project_modules(sources: Sources, packages: set[str]) -> Iterator[Module]:
-    """Yields the modules of these top-level packages, and of the packages and modules in the same folders."""
+def _project_roots(sources: Sources, packages: set[str]) -> Iterator[Module]:
+    """Yields these top-level packages, and the packages and modules in the same folders."""
     folders: set[str] = set()
     for root in _roots(sources, packages):
         paths = root.folders or [root.file]
@@ -58,7 +75,7 @@ def _project_modules(sources: Sources, packages: set[str]) -> Iterator[Module]:
     neighbours = {found.name for found in pkgutil.iter_modules(folders)}
     for root in _roots(sources, packages | neighbours):
         if root.name in packages or not is_library(root.file):
-            yield from _with_descendants(root)
+            yield root
 
 
 def _roots(sources: Sources, names: set[str]) -> Iterator[Module]:
@@ -72,27 +89,30 @@ def _with_descendants(module: Module) -> Iterator[Module]:
     yield module
     for submodule in module.submodules(with_folders=True):
         # A folder without Python files may be a huge tree of uploads or of JavaScript packages.
-        if not submodule.folders or any(any(Path(folder).glob("*.py")) for folder in submodule.folders):
+        is_plain_folder = submodule.file in submodule.folders
+        if not is_plain_folder or any(any(Path(folder).glob("*.py")) for folder in submodule.folders):
             yield from _with_descendants(submodule)
 
 
-def _handlers_in(module: Module) -> list[str]:
-    """Returns the names of the handlers that the module's import would declare, or else their lines."""
+def _examine(module: Module) -> Unimported | None:
     if not module.may_declare():
-        return []
-    if module.has_syntax_error:
-        return ["the jobs in a file with a syntax error"]
+        return None
     declarations = list(module.declarations(HANDLERS))
-    if names := [name for name, _ in declarations if name]:
-        return names
+    factory_calls = []
     # In any other module, such a call is probably that of an application factory.
     if any(part in JOB_MODULES for part in module.name.split(".")):
-        declarations += module.factory_calls()
-    return [f"the job on line {line}" for line in sorted({line for _, line in declarations})]
+        factory_calls = list(module.factory_calls())
+    if declarations or factory_calls or module.has_syntax_error:
+        return Unimported(module, declarations, factory_calls)
+    return None
 
 
-def _is_imported_by_another_name(module: Module) -> bool:
-    """A file has two names if a folder within its package is on ``sys.path`` too."""
-    last_name = module.name.rpartition(".")[2]
-    namesakes = [imported for name, imported in list(sys.modules.items()) if name.rpartition(".")[2] == last_name]
-    return any(inspect.getattr_static(imported, "__file__", None) == module.file for imported in namesakes)
+def _name_handlers(found: Unimported) -> list[str]:
+    """Returns the names of the handlers that the module's import would declare, or else their lines."""
+    names = [name for name, _ in found.declarations if name]
+    if names:
+        return names
+    lines = {line for _, line in found.declarations + found.factory_calls}
+    if lines:
+        return [f"the job on line {line}" for line in sorted(lines)]
+    return ["the jobs in a file with a syntax error"]

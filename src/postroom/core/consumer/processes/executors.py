@@ -27,6 +27,7 @@ from postroom.base.system.release_link import ReleaseLink
 from postroom.base.url import without_login
 from postroom.brokers.questions import Cancelling
 from postroom.core.consumer.state.in_flight import InFlightEvent
+from postroom.core.consumer.unimported_search import UnimportedSearch
 from postroom.core.executor.protocol import (
     CleanUp,
     Declared,
@@ -93,6 +94,7 @@ class Executors:
         self._unlogged: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None
         self._first_broker: tuple[str, str | None] | None = None
+        self._search: UnimportedSearch | None = None
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
 
     @property
@@ -189,6 +191,7 @@ class Executors:
                 executor.kill()
         if isinstance(answer, Declared):
             self._first_broker = self._first_broker or self._broker_of(answer)
+            self._start_search(answer)
             return executor, answer
         if not isinstance(answer, StartFailed):
             raise ChildProcessError(f"{ExitCause.from_status(answer).describe('the executor')} while it started")
@@ -197,6 +200,20 @@ class Executors:
                 self.on_update()
             raise Updated(answer.reason)
         raise DeclarationError(answer.reason)
+
+    def _start_search(self, declared: Declared) -> None:
+        """Starts the search for the jobs that this import has left out, in place of that for an earlier import."""
+        if declared.search_scope is None:
+            return
+        if self._search is not None:
+            self._search.cancel()
+        self._search = UnimportedSearch(declared.search_scope)
+        self._search.start()
+
+    def finish_search(self) -> None:
+        """Blocks until the warnings of unimported jobs are logged."""
+        if self._search is not None:
+            self._search.finish()
 
     def has_other_broker(self, declared: Declared) -> bool:
         """Returns whether an executor has declared another broker than the one from which this consumer reads."""
@@ -285,6 +302,8 @@ class Executors:
     def close(self) -> None:
         """Kills all executors. Stops reaping, because a SIGCHLD while the loop closes would print a traceback."""
         self.housekeeping.stop()
+        if self._search is not None:
+            self._search.cancel()
         for executor in self._processes:
             executor.kill()
         self._loop.remove_signal_handler(signal.SIGCHLD)
