@@ -296,6 +296,7 @@ def test_workers_have_all_that_manage_sets_up(site: Site) -> None:
     deploy = [sys.executable, *admin, "postroom", "deploy", "supervisor", "--settings=own_settings"]
     printed = subprocess.run(deploy, cwd=site.data, env=site.env, capture_output=True, text=True).stdout
     assert f"command={shlex.join(deploy[:4])} process_queue --grace=8 --shared\ndirectory={site.data}\n" in printed
+    assert "`postroom deploy supervisor --settings=own_settings`" in printed
     command = [sys.executable, *admin, "process_queue", "--queue=parts", "--settings=own_settings"]
     with site.running(*command, cwd=site.data) as process:
         eventually(lambda: done() == "1 staging variable patched one\n")

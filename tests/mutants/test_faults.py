@@ -6,7 +6,7 @@ from tests.tiers import TIERS, Tier
 
 from . import load
 
-POINTS = 23
+POINTS = 24
 """The number of promises in the contract."""
 
 

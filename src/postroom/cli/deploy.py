@@ -4,14 +4,18 @@ queues and settings.
 The output for Prometheus includes a Grafana dashboard. The supervisor waits 5 seconds longer than ``--grace``.
 """
 
+import argparse
+import shlex
 import sys
 from typing import Any
 
-from postroom.base.settings import WORKER_ADVICE
+from postroom.base.settings import DJANGO, WORKER_ADVICE
+from postroom.base.url import masked
 
 from .app_and_broker import application_for
 from .errors import UsageError
 from .input import add_consumer_choice, asks_for_worker, ceiling_flags, pool_flags
+from .main import add_common_arguments
 
 OUTPUTS = ("supervisor", "systemd", "kubernetes", "cron", "nagios", "prometheus")
 SUPERVISORS = ("supervisor", "systemd", "kubernetes")
@@ -34,6 +38,12 @@ def add_arguments(parser: Any) -> None:
         metavar="NAME",
         help="for kubernetes: the namespace of all objects. Without it none is named, or 'default' with RabbitMQ",
     )
+    parser.add_argument(
+        "--separate-programs",
+        action="store_true",
+        help="for supervisor: leave out the common group, so that you can add a program without stopping the others. "
+        "Commands must then name each program",
+    )
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--group", metavar="NAME", help="with --worker: print only a service for this group")
     which.add_argument(
@@ -51,6 +61,8 @@ def run(args: Any) -> None:
         raise UsageError(f"--image and --kubernetes-namespace are for kubernetes, not for {args.output}")
     if args.user is not None and in_containers:
         raise UsageError("in Kubernetes, the image says which user runs the processes: leave out --user")
+    if args.separate_programs and args.output != "supervisor":
+        raise UsageError(f"--separate-programs is for supervisor, not for {args.output}")
     selects_jobs = args.group is not None or bool(args.exclude)
     if selects_jobs and args.output not in SUPERVISORS:
         raise UsageError(f"--group and --exclude are for {', '.join(SUPERVISORS)}, not for {args.output}")
@@ -81,6 +93,8 @@ def run(args: Any) -> None:
         excluded=args.exclude or (),
         image=args.image,
         namespace=args.kubernetes_namespace,
+        separate_programs=args.separate_programs,
+        deploy_flags=_repeat_flags(args, is_worker=is_worker),
     )
     print(files, end="")
     if warning:
@@ -88,3 +102,34 @@ def run(args: Any) -> None:
     has_chosen = is_worker or pool_flags(args) or settings().sources["worker"] != "default"
     if args.output in SUPERVISORS and not has_chosen and registry.has_jobs():
         print(WORKER_ADVICE, file=sys.stderr)
+
+
+def _repeat_flags(args: argparse.Namespace, *, is_worker: bool) -> str:
+    """Returns the given flags for a shell, each after a space. The parser lists them, so none can be forgotten."""
+    parser = argparse.ArgumentParser()
+    add_common_arguments(parser)
+    add_arguments(parser)
+    names = vars(parser.parse_args([args.output]))
+    options = {name: getattr(args, name) for name in names if name != "output"}
+    options["worker"] = is_worker
+    if hasattr(args, "django_options"):
+        options |= args.django_options
+        if args.app == DJANGO:  # manage.py has added this flag itself.
+            del options["app"]
+    return "".join(_format_flag(name, value) for name, value in options.items())
+
+
+def _format_flag(name: str, value: object) -> str:
+    flag = "--" + name.replace("_", "-")
+    if value is None or value is False:
+        return ""
+    if value is True:
+        return f" {flag}"
+    if isinstance(value, list):
+        return "".join(_format_flag(name, item) for item in value)
+    text = " ".join(str(value).splitlines())  # A line break would end the comment that holds the command.
+    if isinstance(value, float):
+        text = text.removesuffix(".0")
+    if name == "broker" and masked(text) != text:  # No file may hold a password.
+        return ' --broker="${POSTROOM_BROKER:?}"'
+    return f" {flag}={shlex.quote(text)}"

@@ -84,6 +84,37 @@ def test_every_program_is_deployed_and_no_secret_is_printed(tmp_path: Path) -> N
         assert scaler["triggers"][0]["metadata"]["targetQueryValue"] == target
 
 
+def selected_by_update(printed: str, applied: str) -> set[tuple[str, str]]:
+    """Returns the kind and name of each object of ``applied`` that the command in ``printed`` selects."""
+    ((name, parts),) = re.findall(r"--prune -l 'app.kubernetes.io/name=(\S+),postroom/part in \((\S+)\)'", printed)
+    selected = set()
+    for manifest in yaml.safe_load_all(applied):
+        labels = manifest["metadata"]["labels"]
+        if labels["app.kubernetes.io/name"] == name and labels["postroom/part"] in parts.split(","):
+            selected.add((manifest["kind"], manifest["metadata"]["name"]))
+    return selected
+
+
+def test_an_update_selects_its_own_objects_and_spares_groups_and_other_projects(tmp_path: Path) -> None:
+    shop = Project(tmp_path, POSTGRESQL)
+    (tmp_path / "shop" / "__init__.py").write_text("from postroom import job\n@job(group='gpu')\ndef render(): ...\n")
+    main, group, other = (
+        shop.ok("deploy", "kubernetes", "--worker", flag) for flag in ("--exclude=gpu", "--group=gpu", "--name=bar")
+    )
+    for printed in (main, group):
+        assert len(selected_by_update(printed, printed)) == len(list(yaml.safe_load_all(printed)))
+        assert not selected_by_update(printed, other)
+        assert re.findall(r"--prune-allowlist=\S+/(\w+)", printed) == ["Deployment", "Service", "ScaledObject"]
+    common = {("TriggerAuthentication", "postroom-shop")}
+    assert selected_by_update(main, group) == selected_by_update(group, main) == common
+
+
+def test_the_immutable_selector_is_that_of_earlier_releases(tmp_path: Path) -> None:
+    printed = project(tmp_path, POSTGRESQL).ok("deploy", "kubernetes")
+    labels = {"app.kubernetes.io/name": "postroom-shop", "app.kubernetes.io/component": "shared"}
+    assert objects(printed, "Deployment")["postroom-shop-shared"]["spec"]["selector"] == {"matchLabels": labels}
+
+
 def test_sqlite_is_refused_with_advice(tmp_path: Path) -> None:
     result = project(tmp_path, f"sqlite:///{tmp_path}/postroom.db").command("deploy", "kubernetes")
     assert (result.status, result.out) == (1, "")

@@ -9,7 +9,7 @@ def text(plan: Plan) -> str:
     """Returns a file for ``/etc/cron.d`` that runs each check once a minute and writes its result into a file."""
     environment = "".join(f'{name}="{value}"\n' for name, value in plan.environment.items())
     printed = f"""\
-# Postroom's checks, printed by `postroom deploy cron`. The checks know the queues themselves.
+# Postroom's checks, printed by `postroom deploy cron{plan.deploy_flags}`. The checks know the queues themselves.
 # Its place: /etc/cron.d/{plan.name}
 # Create the folder for the results once: sudo install -d -o {plan.user} {plan.results()}
 SHELL=/bin/sh

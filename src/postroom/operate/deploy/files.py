@@ -27,10 +27,12 @@ def deployment_files(
     excluded: Sequence[str],
     image: str | None,
     namespace: str | None,
+    separate_programs: bool,
+    deploy_flags: str,
 ) -> tuple[str, str]:
     """Returns the files for ``program``, which is the name of a module of this package, and a warning or "".
-    ``image`` and ``namespace`` are only for Kubernetes. ``plan`` and ``narrowed`` explain the other arguments, and
-    what is raised."""
+    ``image`` and ``namespace`` are only for Kubernetes. ``Plan``, ``plan`` and ``narrowed`` explain the other
+    arguments, and what is raised."""
     in_pods = program == "kubernetes"
     if in_pods:
         user = "nobody"  # A container's user may have no name, which getpass would refuse.
@@ -45,6 +47,7 @@ def deployment_files(
         with_secrets=in_pods,
         is_worker=is_worker,
     )
+    whole = structs.replace(whole, separate_programs=separate_programs, deploy_flags=deploy_flags)
     selected = narrowed(whole, group, excluded)
     if in_pods:
         from . import kubernetes

@@ -32,6 +32,13 @@ SECRETS_FOLDER: Final = "/run/secrets/postroom"
 SECRETS_KEY: Final = "secrets"
 WORKER_LIMITS: Final = {"cpu": "2", "memory": "2Gi"}  # without them, it would size itself for the whole node
 
+NAME_LABEL: Final = "app.kubernetes.io/name"
+PART_LABEL: Final = "postroom/part"
+"""Says which output an object belongs to: ``main``, or ``group-NAME`` for that of ``--group``. An update prunes only
+its own part. The label must stay out of a Deployment's selector, which Kubernetes does not allow to change."""
+COMMON_PART: Final = "common"  # Every output has this part.
+PRUNED_KINDS: Final = ("apps/v1/Deployment", "core/v1/Service", f"{keda.API}/ScaledObject")
+
 
 def text(plan: Plan, image: str | None, namespace: str | None) -> str:
     """Returns all manifests. ``namespace`` is that of Kubernetes. Raises SettingsError if the broker is a file."""
@@ -55,7 +62,7 @@ def text(plan: Plan, image: str | None, namespace: str | None) -> str:
     if plan.group is None:
         documents += pods.others()
     if keda.asks_database():
-        documents.append(as_yaml(keda.authentication(pods.name), namespace))
+        documents.append(pods.authentication())
     return "---\n".join(documents)
 
 
@@ -83,6 +90,7 @@ class Pods:
         self.name = kubernetes_label(plan.name)
         self._plan = plan
         self._image = image
+        self._part = "main" if plan.group is None else kubernetes_label(f"group-{plan.group}")
         current = settings()
         self._has_secrets_file = current.secrets is not None
         self._secret_variables = [
@@ -98,9 +106,13 @@ class Pods:
         if keda.asks_database():
             keys[keda.CONNECTION_KEY] = "the database's URL with its password, and a host that KEDA's pod can resolve"
         listed = "".join(f"#   {key}: {what}\n" for key, what in keys.items())
+        selector = f"{NAME_LABEL}={self.name},{PART_LABEL} in ({self._part},{COMMON_PART})"
+        allowlist = " ".join(f"--prune-allowlist={kind}" for kind in PRUNED_KINDS)
+        apply = f"kubectl apply -f - --prune -l '{selector}' {allowlist}"
         return f"""\
 # Postroom's programs, printed by `postroom deploy kubernetes`. Print it again after adding a queue.
-# To install or update them: … postroom deploy kubernetes{self._plan.deploy_flags} --image IMAGE | kubectl apply -f -
+# To install or update them: … postroom deploy kubernetes{self._plan.deploy_flags} | {apply}
+# That also deletes the Deployments, Services and scalers with these labels that are no longer printed.
 # The image needs `python` on its PATH, and the project as its working directory. The scalers need KEDA.
 # First create the Secret {self.name}. Its keys become environment variables, so add your application's too.
 {listed}"""
@@ -122,8 +134,8 @@ class Pods:
         scaler = keda.scaler(self._named(name), self.name, name, queues, target, backlog_url)
         about_size = "# The worker sizes itself within the container's limits.\n" if sizes_itself else ""
         return [
-            self._about_grace(queues) + about_size + as_yaml(deployment, self._namespace),
-            keda.about_zero(queues) + as_yaml(scaler, self._namespace),
+            self._about_grace(queues) + about_size + self._as_yaml(deployment, self._part),
+            keda.about_zero(queues) + self._as_yaml(scaler, self._part),
         ]
 
     def others(self) -> list[str]:
@@ -140,7 +152,16 @@ class Pods:
         if plan.mail_server:
             found.append(self._deployment("mail", [*plan.mail_server, f"{ALL_INTERFACES}:{MAIL_PORT}"], MAIL_PORT))
             found.append(self._service("mail", MAIL_PORT))
-        return [as_yaml(each, self._namespace) for each in found]
+        return [self._as_yaml(each, self._part) for each in found]
+
+    def authentication(self) -> str:
+        return self._as_yaml(keda.authentication(self.name), COMMON_PART)
+
+    def _as_yaml(self, value: Manifest, part: str) -> str:
+        """Adds the labels that the update selects, because kubectl skips an object that lacks them."""
+        metadata = value["metadata"]
+        labels = {**metadata.get("labels", {}), NAME_LABEL: self.name, PART_LABEL: part}
+        return as_yaml({**value, "metadata": {**metadata, "labels": labels}}, self._namespace)
 
     def _about_grace(self, queues: list[str]) -> str:
         grace, assignments = self._plan.grace, registry.assignments()
@@ -155,7 +176,7 @@ class Pods:
         return kubernetes_label(f"{self.name}-{program}")
 
     def _labels(self, program: str) -> dict[str, str]:
-        return {"app.kubernetes.io/name": self.name, "app.kubernetes.io/component": program}
+        return {NAME_LABEL: self.name, "app.kubernetes.io/component": program}
 
     def _deployment(
         self, program: str, command: list[str], port: int = 0, path: str = "", ready_path: str = ""

@@ -10,8 +10,8 @@ def text(plan: Plan) -> str:
     written, so Nagios needs no access to the application."""
     name = plan.name
     printed = f"""\
-# Postroom's checks, printed by `postroom deploy nagios`. A new queue changes nothing here.
-# First install the file that `postroom deploy cron` prints: it writes the results that Nagios reads.
+# Postroom's checks, printed by `postroom deploy nagios{plan.deploy_flags}`. A new queue changes nothing here.
+# First install the file that `postroom deploy cron{plan.deploy_flags}` prints. Nagios reads its results.
 # The place of this file: /etc/nagios4/conf.d/{name}.cfg (on some systems /etc/nagios/objects/, named in nagios.cfg)
 # To load it: sudo nagios4 -v /etc/nagios4/nagios.cfg && sudo systemctl reload nagios4
 # Nagios runs the commands as its own user, who must be able to run {plan.command[0]}.

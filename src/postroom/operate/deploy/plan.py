@@ -75,7 +75,8 @@ class Plan(Programs):
     that size the consumer of the shared queues. ``grace``: the grace period of all consumers. ``is_worker``:
     whether they are ``postroom worker``, and not ``process_queue``. ``group``: the group whose worker is the only
     service. ``excluded``: the groups and queues that are left to other services. ``ceiling``: the flag
-    ``--max-concurrency`` for all workers, if it is given."""
+    ``--max-concurrency`` for all workers, if it is given. ``separate_programs``: whether supervisord's programs have
+    no common group. ``deploy_flags``: the flags that ``postroom deploy`` was given, each after a space."""
 
     user: str
     shared: bool
@@ -88,18 +89,12 @@ class Plan(Programs):
     is_worker: bool
     group: str | None = None
     excluded: list[str] = []
+    separate_programs: bool = False
+    deploy_flags: str = ""
 
     @property
     def exclude_flags(self) -> list[str]:
         return [f"--exclude={name}" for name in self.excluded]
-
-    @property
-    def deploy_flags(self) -> str:
-        """The flags of ``postroom deploy`` that have chosen these workers, each after a space."""
-        flags = ["--worker"] if self.is_worker else []
-        if self.group is not None:
-            flags.append(f"--group={self.group}")
-        return "".join(f" {flag}" for flag in flags + self.exclude_flags + self.ceiling)
 
     @property
     def stop_timeout(self) -> int:

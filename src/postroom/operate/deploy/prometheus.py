@@ -81,7 +81,7 @@ def text(plan: Plan) -> str:
     return f"""\
 # Postroom's numbers and alerts, printed by `postroom deploy prometheus`. A new queue changes nothing here.
 # Each file follows its name. To install and load them:
-#   … postroom deploy prometheus | sudo awk '/^# file: /{{file=$3; next}} file{{print > file}}'
+#   … postroom deploy prometheus{plan.deploy_flags} | sudo awk '/^# file: /{{file=$3; next}} file{{print > file}}'
 #   sudo systemctl daemon-reload && sudo systemctl enable --now {plan.name}-metrics
 # In /etc/prometheus/prometheus.yml, name the first one under scrape_config_files and the second one under rule_files.
 # Then reload Prometheus. Before 2.43 it has no scrape_config_files: copy the job into scrape_configs.

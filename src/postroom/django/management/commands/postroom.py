@@ -14,6 +14,8 @@ from postroom.django.management.light import become
 from postroom.django.management.options import add_skip_checks
 from postroom.django.management.within import within
 
+PROJECT_OPTIONS = ("settings", "pythonpath", "configuration")  # django-configurations adds the last one.
+
 
 class Command(BaseCommand):
     """Runs a verb with this project as its application."""
@@ -33,7 +35,8 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Runs the verb with this project as its application; ``worker``, ``process_queue`` and ``run`` replace this
         process. Raises CommandError for an unknown verb, and SystemExit if the verb's status is not 0."""
-        name, words = options["verb"].replace("-", "_"), _without_options_of_django(options["words"])
+        name = options["verb"].replace("-", "_")
+        late_options, words = _split_options_of_django(options["words"])
         if name not in (*VERBS, "help"):
             raise CommandError(f"there is no command {name!r}{by_manage(command_hint(name, VERBS))}", returncode=2)
         if name == "process_queue":
@@ -43,17 +46,22 @@ class Command(BaseCommand):
             return
         if name in ("run", "worker"):
             become(name, words)
+        # These options choose the project, so the commands that `deploy` prints repeat them.
+        django_options = {key: late_options.get(key) or options.get(key) for key in PROJECT_OPTIONS}
         with within(options):
-            status = main([name, *words] if name == "help" else [name, "--app", DJANGO, *words])
+            status = main(
+                [name, *words] if name == "help" else [name, "--app", DJANGO, *words], django_options=django_options
+            )
         if status:
             sys.exit(status)
 
 
-def _without_options_of_django(words: list[str]) -> list[str]:
-    """Removes Django's own options, such as ``--settings``, which Django has already applied. A request for help
-    is left unchanged."""
+def _split_options_of_django(words: list[str]) -> tuple[dict[str, Any], list[str]]:
+    """Returns Django's own options, such as ``--settings``, which Django has already applied, and the other words. A
+    request for help is left unchanged."""
     if "-h" in words or "--help" in words:
-        return words  # the help that is wanted is the verb's
+        return {}, words  # the help that is wanted is the verb's
     parser = BaseCommand().create_parser("manage.py", "postroom")
     parser.allow_abbrev = False
-    return parser.parse_known_args(words)[1]
+    options, other_words = parser.parse_known_args(words)
+    return vars(options), other_words

@@ -1,0 +1,130 @@
+"""The commands at the top of a printed file do what they say."""
+
+import argparse
+import re
+import shlex
+import subprocess
+
+import pytest
+
+from postroom.cli import deploy
+from postroom.cli.main import add_common_arguments
+from testbed.supervisord import Supervisord
+from testbed.waiting import PATIENCE, eventually
+from tests.project import Project
+
+JOBS = """
+import os, time
+from postroom import job
+
+@job
+def mail(): ...
+
+@job(group="gpu")
+def render(): open("rendered", "w").close()
+
+@job(dedicated=True)
+def export():
+    open("exporting", "w").close()
+    while os.path.exists("exporting"):
+        time.sleep(0.05)
+"""
+POSTGRESQL = "postgresql://app@127.0.0.1:1/shop?sslmode=disable&namespace=shop"
+VALUES = {
+    "--app": ["shop"],
+    "--broker": [POSTGRESQL],
+    "--name": ["Ada's $shop"],
+    "--group": ["gpu"],
+    "--exclude": ["gpu", "export"],
+    "--grace": ["0"],
+}
+"""Any other flag that takes a value gets a number."""
+ONLY_FOR = {
+    "--image": {"kubernetes"},
+    "--kubernetes-namespace": {"kubernetes"},
+    "--separate-programs": {"supervisor"},
+    "--user": set(deploy.OUTPUTS) - {"kubernetes"},
+    "--group": deploy.SUPERVISORS,
+    "--exclude": deploy.SUPERVISORS,
+}
+
+
+@pytest.fixture
+def shop(local: Project) -> Project:
+    (local.folder / "shop" / "workers.py").write_text(JOBS)
+    return local
+
+
+def all_flags(output: str, without: list[str]) -> list[str]:
+    parser = argparse.ArgumentParser(add_help=False)
+    add_common_arguments(parser)
+    deploy.add_arguments(parser)
+    words = []
+    for flag, placeholder in re.findall(r"(--[\w-]+)(\s+[A-Z]+)?", parser.format_usage()):
+        if flag in without or output not in ONLY_FOR.get(flag, deploy.OUTPUTS):
+            continue
+        if placeholder:
+            words += [f"{flag}={value}" for value in VALUES.get(flag, ["3"])]
+        else:
+            words.append(flag)
+    return words
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("output", deploy.OUTPUTS)
+@pytest.mark.parametrize("without", ["--group --max-concurrency", "--exclude --processes --threads"])
+def test_every_flag_is_repeated(shop: Project, output: str, without: str) -> None:
+    """Some flags exclude each other, so it takes two commands to give them all."""
+    flags = all_flags(output, without.split())
+    printed = shop.ok("deploy", output, *flags)
+    commands = re.findall(r"postroom deploy \w+ ([^|`]*)", printed)
+    assert commands
+    for command in commands:
+        assert sorted(shlex.split(command)) == sorted(flags)
+
+
+def test_the_password_of_a_flag_is_not_repeated(shop: Project) -> None:
+    printed = shop.ok("deploy", "kubernetes", "--worker", "--broker", POSTGRESQL.replace("app@", "app:hunter2@"))
+    assert "hunter2" not in printed
+    assert ' --broker="${POSTROOM_BROKER:?}" ' in printed
+
+
+def run_printed(supervisord: Supervisord, printed: str, purpose: str) -> None:
+    (command,) = re.findall(rf"{purpose}.*?: (supervisorctl .*)", printed)
+    command = command.replace("supervisorctl", f"supervisorctl -c {supervisord.folder}/own.conf")
+    subprocess.run(["sh", "-c", command], check=True, timeout=PATIENCE)
+
+
+@pytest.mark.slow
+def test_adding_a_separate_program_stops_no_other(shop: Project, supervisor: None) -> None:
+    words = ["deploy", "supervisor", "--worker", "--separate-programs"]
+    with Supervisord(shop.ok(*words)) as supervisord:
+        shop.ok("publish", "export", "{}")
+        eventually((shop.folder / "exporting").exists, supervisord.log)
+        eventually(lambda: len(supervisord.pids()) == 2, supervisord.log)
+        before = supervisord.pids()
+        # This timeout also changes the grace period of the other programs.
+        (shop.folder / "shop" / "workers.py").write_text(JOBS + "@job(dedicated=True, timeout=900)\ndef film(): ...")
+        printed = shop.ok(*words)
+        supervisord.print_again(printed)
+        run_printed(supervisord, printed.replace("PROGRAM", "postroom-shop-queue@film"), "To add one")
+        eventually(lambda: shop.look("film").consumers == 1, supervisord.log)
+        run_printed(supervisord, printed, "To run new code")
+        eventually(lambda: supervisord.log().count("loaded the new code") == 3, supervisord.log)
+        shop.ok("publish", "render", "{}")
+        eventually((shop.folder / "rendered").exists, supervisord.log)
+        assert before.items() <= supervisord.pids().items()
+        (shop.folder / "exporting").unlink()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [[], ["--separate-programs"]], ids=["group", "separate"])
+def test_a_restart_also_starts_a_program_that_has_given_up(shop: Project, supervisor: None, flags: list[str]) -> None:
+    printed = shop.ok("deploy", "supervisor", "--worker", *flags).replace("startretries=60", "startretries=0")
+    link = shop.folder / "link"  # The first program cannot start until its working directory exists.
+    with Supervisord(printed.replace(f"directory={shop.folder}", f"directory={link}", 1)) as supervisord:
+        eventually(lambda: "FATAL" in supervisord.log() and len(supervisord.pids()) == 1, supervisord.log)
+        (old_pid,) = supervisord.pids().values()
+        link.symlink_to(shop.folder)
+        run_printed(supervisord, printed, "To restart fully")
+        eventually(lambda: len(set(supervisord.pids().values()) - {old_pid}) == 2, supervisord.log)
