@@ -171,11 +171,12 @@ def real_stage(request, tmp_path):
     elif request.param == "postgresql":
         server = request.getfixturevalue("postgres_server")
         server.create("changed_declarations")
-        request.addfinalizer(lambda: server.drop("changed_declarations"))
         url = server.address("changed_declarations")
     stage = Stage(tmp_path, url)
     yield stage
     stage.end()
+    if request.param == "postgresql":
+        server.drop("changed_declarations")
 
 
 @pytest.mark.slow
@@ -207,7 +208,7 @@ def test_two_workers_run_each_job_once_through_every_change_of_keys(real_stage):
 
         new = [f"{step} new {number}" for number in range(5)]
         publish(stage, KEYS[after], *({"n": name} for name in new))
-        expected += [running, *waiting, *new]
+        expected.extend([running, *waiting, *new])
         stage.until(lambda: set(stage.ns()) == set(expected))
         if after == "ordered":
             assert [name for name in stage.ns() if name in new] == new
