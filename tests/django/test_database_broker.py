@@ -460,3 +460,26 @@ for ending in ("rollback", "commit"):
         assert [control.key for control in broker.controls.of_queue("partner", 10)] == ["commit", "commit"]
         assert "postroom:controls" not in broker.queues()
     assert shop.in_outbox() == 0
+
+
+@pytest.mark.slow
+def test_a_migration_can_enqueue_on_a_fresh_database(
+    tmp_path: Path, database: Database, postgres_server: Postgres
+) -> None:
+    migration = tmp_path / "early/migrations/0001_initial.py"
+    migration.parent.mkdir(parents=True)
+    migration.with_name("__init__.py").touch()
+    migration.write_text("""
+from django.db import migrations
+from postroom import queue_json_publish
+class Migration(migrations.Migration):
+    dependencies = [("postroom", "0003_results")]
+    operations = [migrations.RunPython(lambda *_: queue_json_publish("invites", {"email": "a@x"}))]
+""")
+    script = f"import sys; sys.path.append({str(tmp_path)!r})" + HEAD
+    script += "from django.core.management import call_command; call_command('migrate')"
+    shop = Shop(tmp_path, database, postgres_server)
+    with closing(shop.broker):
+        ended = shop.python("-c", script, env={"PROJECT_APPS": "early"})
+        assert ended.returncode == 0, ended.stderr
+        assert shop.invited() == ["a@x"]
