@@ -54,8 +54,6 @@ def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
 def chosen_after_reload(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
     """Like ``chosen``, but only warns if a name is unknown or no queue is left. The choice was valid at the start, so
     a release has removed those queues, and the next one may bring them back."""
-    for warning in declared.unimported:
-        log.warning("%s", warning)
     known = {queue.name: queue for queue in declared.queues}
     groups = groups_of(known)
     if choice.named:
