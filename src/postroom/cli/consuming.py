@@ -75,7 +75,7 @@ def add_consumer_options(parser: Any, is_worker: bool) -> None:
         type=address,
         help="serve GET /healthz: 200, or 503 if jobs have waited for this worker for a minute and none has "
         "arrived, or if that check hangs. With --in-process, always 200. GET /readyz also returns 503 until the "
-        "worker has imported the application and reached the broker",
+        "worker has reached the broker and can run the jobs of all its queues",
     )
     parser.add_argument(
         "--until-empty",

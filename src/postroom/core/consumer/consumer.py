@@ -318,6 +318,7 @@ class Consumer:
             background.start(look_for_unserved(self._broker, prefixes, self._queues))
         self._watchdog.begin()
         health.check = self._status.healthy
+        health.serves_all_queues = self._status.serves_all_queues
         systemd.notify("READY=1")
         self._announcer.announce("ready")
         background.start(systemd.beat(self._status.healthy))

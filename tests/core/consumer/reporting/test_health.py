@@ -64,3 +64,32 @@ def test_a_draining_consumer_is_healthy_and_its_job_is_listed(anywhere: Stage) -
     stage.until(lambda: running() == [(event, True)])
     stage.open_gate()
     assert (old.wait(PATIENCE), stage.stop(new)) == (0, 0)
+
+
+FAILING_LIFESPAN = """
+from pathlib import Path
+from postroom import job, lifespan
+
+@lifespan
+def model():
+    yield Path(__file__).with_name("model").read_text()
+
+@job
+def predict(): ...
+
+@job(thread_safe=False)
+def draw(): ...
+"""
+
+
+@pytest.mark.slow
+def test_a_worker_is_not_ready_while_its_lifespan_fails(stage: Stage) -> None:
+    (port,) = free_ports(1)
+    (stage.folder / "failing.py").write_text(FAILING_LIFESPAN)
+    flags = "--app", "failing", "--broker", stage.url, "--health", str(port)
+    worker = stage.start("-m", "postroom", "worker", *flags, PYTHONPATH=f"{ROOT}/src:{stage.folder}")
+    stage.until(lambda: "cannot start" in stage.log())
+    assert (status(port), status(port, "/readyz")) == (200, 503)
+    (stage.folder / "model").touch()
+    stage.until(lambda: status(port, "/readyz") == 200)
+    assert stage.stop(worker) == 0

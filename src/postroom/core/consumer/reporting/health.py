@@ -14,6 +14,7 @@ class Health:
 
     def __init__(self) -> None:
         self.check: Callable[[], bool] | None = None
+        self.serves_all_queues: Callable[[], bool] = lambda: True
 
     def pages(self) -> dict[str, Page]:
         return {"/healthz": self._answer_liveness, "/readyz": self._answer_readiness}
@@ -21,6 +22,8 @@ class Health:
     async def _answer_readiness(self) -> tuple[int, str]:
         if self.check is None:
             return 503, "this worker is starting or stopping\n"
+        if not self.serves_all_queues():
+            return 503, "the executor of a queue has not started: see this worker's log\n"
         return await self._answer_liveness()
 
     async def _answer_liveness(self) -> tuple[int, str]:

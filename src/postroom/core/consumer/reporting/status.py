@@ -132,6 +132,11 @@ class Status:
         idle consumer is healthy, even during a broker outage."""
         return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._watchdog.waiting))
 
+    def serves_all_queues(self) -> bool:
+        """Returns whether every queue has an executor whose lifespans and handlers have started."""
+        subscriptions = [queue.subscription for queue in self._queues.values()]
+        return all(subscription.executors or subscription.is_dropped for subscription in subscriptions)
+
     def reports(self, queues: Collection[str]) -> list[ConsumerReport]:
         """Returns a report for each of these queues that the consumer serves."""
         now = time.monotonic()
