@@ -35,7 +35,11 @@ def draw(plan: Plan) -> list[Step]:
     weights = {name: kind.weight for name, kind in FAULTS.items() if kind.applies(plan)}
     names = chance.choices(list(weights), list(weights.values()), k=chance.choice((0, 2, 6, 12, 24, 48, 96)))
     times = sorted(round(chance.uniform(0.2, 4 + len(names) / 2), 3) for _ in names)
-    return [Step(at, name, chance.randrange(10**6)) for at, name in zip(times, names, strict=True)]
+    steps = [Step(at, name, chance.randrange(10**6)) for at, name in zip(times, names, strict=True)]
+    if steps and chance.random() < 0.3:
+        for _ in range(chance.randint(1, 4)):
+            steps.append(Step(round(chance.uniform(0.2, times[-1]), 3), "change_limits", chance.randrange(10**6)))
+    return sorted(steps, key=lambda step: step.at)
 
 
 def _at_a_step(stage: SimulatedStage, chance: Random, name: str = "") -> tuple[str, Process | None]:
@@ -134,9 +138,24 @@ def deploy(stage: SimulatedStage, chance: Random) -> None:
 def reload(stage: SimulatedStage, chance: Random) -> None:
     """SIGHUP, after which new executors take over while the old ones finish their events."""
     node, _ = _at_a_step(stage, chance)
+    _reload(stage, node)
+
+
+def _reload(stage: SimulatedStage, node: str) -> None:
     stage.wait_for_handler(node, signal.SIGHUP)
     with stage.harming(Harm.RELOAD, [node]):
         stage.process(node).signal(signal.SIGHUP)
+
+
+@fault("processes", 0)  # ``draw`` adds it several times to some rounds, so that the limits also go again.
+def change_limits(stage: SimulatedStage, chance: Random) -> None:
+    """A release gives a limit to the workloads without keys, or removes it. The consumers reload one by one."""
+    stage.has_added_limits = not stage.has_added_limits
+    _at_a_step(stage, chance)
+    with stage.harming(Harm.STALL, stage.plan.consumers):
+        for node in stage.plan.consumers:
+            _reload(stage, node)
+            _a_while(chance)
 
 
 # The network and the broker

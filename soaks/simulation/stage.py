@@ -10,14 +10,23 @@ from pathlib import Path
 import msgspec
 
 import postroom
+from postroom.base.policy.key_rules import KeyRules, Throttle
+from postroom.core.executor import executor
+from postroom.core.executor.executor import declaration_of
+from postroom.core.executor.protocol import QueueDeclaration
+from postroom.core.queues.assign import Assignment
 from soaks.chaos import plan as plans
 from soaks.chaos.history import Started, State
 from soaks.chaos.plan import Plan
 from soaks.chaos.stage import APP, OBSERVER, Servers, Stage
+from soaks.simulator import system
 from soaks.simulator.kernel import Process
 from soaks.simulator.machine import Machine
 from testbed.scene import until
 from testbed.waiting import PATIENCE
+
+ADDED_LIMIT = KeyRules(Throttle(at_once=1000))
+"""It puts a queue's events into lines, but is never reached, so the checker need not know when it is in force."""
 
 
 class SimulatedStage(Stage):
@@ -26,6 +35,7 @@ class SimulatedStage(Stage):
     def __init__(self, plan: Plan, machine: Machine, folder: Path) -> None:
         super().__init__(plan, Servers(), folder)
         self.machine = machine
+        self.has_added_limits = False
         self._folder = folder
         self._nodes: dict[str, Process] = {}
 
@@ -39,6 +49,15 @@ class SimulatedStage(Stage):
             app.finalize()
         self._observing = importlib.import_module(f"{APP}.observer")
         self._observing.database.create_tables()
+        system.replace({executor: {"declaration_of": self._declare}})
+
+    def _declare(self, assignment: Assignment) -> QueueDeclaration:
+        """Returns the declaration of the current release. Simulated processes cannot import other code."""
+        declaration = declaration_of(assignment)
+        queues = [workload.queue for workload in self.plan.workloads if not (workload.is_task or workload.batch_size)]
+        if self.has_added_limits and declaration.keys is None and declaration.name in queues:
+            return msgspec.structs.replace(declaration, keys=ADDED_LIMIT)
+        return declaration
 
     def start(self, node: str) -> None:
         consumer = ("postroom", *self.plan.command(node), "--app", f"{APP}.workers", *self.plan.flags(node))
