@@ -1,7 +1,8 @@
 """The rule that the diagnosis is never "no problems" while events keep failing or nothing drains.
 
 The faults of a round pass within seconds, and its planned dead letters are a problem anyway. So each seed also draws
-an incident that lasts, on a machine of its own, and replaces the consumers in the middle of it."""
+an incident that lasts, on a machine of its own, and replaces the consumers in the middle of it. Then it deploys a
+release that cannot start, which must be a problem until every consumer has loaded a better one."""
 
 import importlib
 import signal
@@ -22,6 +23,7 @@ RULE = "diagnosis"
 APP = f"{__package__}.incident_app"
 BOUNDS = Bounds(stuck=5.0)
 TIMEOUT = 30.0
+RELOAD_TIME = 5.0
 
 
 def first_violation(seed: int, folder: Path, machine: Machine) -> str:
@@ -32,10 +34,11 @@ def first_violation(seed: int, folder: Path, machine: Machine) -> str:
 def _violations(chance: Random, repaired: Path, machine: Machine) -> Iterator[str]:
     importlib.import_module(APP)
     queue, threads = chance.choice(("fails", "hangs")), chance.choice(("1", "3"))
+    broken_release = repaired.with_name("broken-release")
 
     def start() -> Process:
         flags = "--all", "--app", APP, "--grace", "0.5", "--processes", "1", "--threads", threads
-        return machine.start("consumer", "postroom", "process_queue", *flags)
+        return machine.start("consumer", "postroom", "process_queue", *flags, BROKEN_RELEASE=str(broken_release))
 
     def states() -> list[str]:
         listed = list_queues_in_broker(machine.broker, [queue], starting=[queue])
@@ -67,3 +70,15 @@ def _violations(chance: Random, repaired: Path, machine: Machine) -> Iterator[st
             queue_json_publish(queue, str(repaired))
     if not until(lambda: not states(), TIMEOUT, pause=1.0):
         yield f"no event {queue} any more, but the problems are {states()}"
+    broken_release.touch()
+    for consumer in consumers:
+        consumer.signal(signal.SIGHUP)
+    time.sleep(RELOAD_TIME)
+    broken_release.unlink()
+    for consumer in consumers:
+        if states() != ["old-code"]:
+            yield f"a consumer has kept its old code, but the problems are {states()}"
+        consumer.signal(signal.SIGHUP)
+        time.sleep(RELOAD_TIME)
+    if states():
+        yield f"every consumer has the new code, but the problems are {states()}"

@@ -7,7 +7,7 @@ import pytest
 from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Level, Seen
 from postroom.base.policy.failures import Failure, FailureReport
-from postroom.base.policy.report import ConsumerReport, Running
+from postroom.base.policy.report import ConsumerReport, KeyBacklog, KeyShare, Limited, Running
 
 
 def told(**other: Any) -> ConsumerReport:
@@ -220,3 +220,27 @@ def test_a_restart_does_not_make_an_old_backlog_fine(consumers: int) -> None:
     new = told(up=1.0, mean=None, quiet=None, emptied=None)
     found = checks.waiting(Seen(40, consumers, 0, False, [new], oldest=600.0), Bounds())
     assert (found.level, found.state) == (Level.WARNING, CheckState.STARTING)
+
+
+IDLE: dict[str, Any] = {"in_hand": 0, "emptied": 0.5}
+
+
+@pytest.mark.parametrize(
+    ("figures", "expected"),
+    [
+        pytest.param(seen(5, told(**IDLE)), True, id="of unknown age"),
+        pytest.param(seen(5, told(**IDLE), oldest=181.0), True, id="old"),
+        pytest.param(seen(5, told(emptied=0.5, slots=8)), True, id="others overtake them"),
+        pytest.param(seen(5, told(**IDLE), oldest=1.0), False, id="new"),
+        pytest.param(seen(5, told(**IDLE), paused=True), False, id="paused"),
+        pytest.param(seen(5, told(emptied=0.5)), False, id="busy"),
+        pytest.param(seen(5, told(**IDLE), told()), False, id="another worker has their key"),
+        pytest.param(seen(5, told(**IDLE), stopping=STOPPING), False, id="a stopping worker has their key"),
+        pytest.param(seen(5, told(**IDLE, held_for=9.0)), False, id="held"),
+        pytest.param(seen(5, told(**IDLE, keys=KeyBacklog(5, paused=5))), False, id="their key is paused"),
+        pytest.param(seen(5, told(**IDLE, busiest=KeyShare("a", 1, 1))), False, id="behind their key"),
+        pytest.param(seen(5, told(**IDLE, limited=Limited(0, 60.0, 1, None))), False, id="limited"),
+    ],
+)
+def test_events_are_overlooked_only_if_nothing_explains_their_wait(figures: Seen, expected: bool) -> None:
+    assert checks.is_overlooked(figures, Bounds()) is expected

@@ -13,6 +13,7 @@ ABANDONED = 10.0  # seconds after which events without a consumer are a problem,
 SCALE_UP = 60.0  # seconds for which an event may wait for the first consumer of a queue that scales to zero
 UNPROVEN = 60.0  # seconds after which new consumers that have finished none of the waiting events cause a warning
 CROWDED_OUT = 60.0  # seconds without progress after which a pool that other queues occupy causes a warning
+JUST_EMPTIED = 1.5  # seconds; a consumer checks every second whether its queues are empty
 UNRELAYED = 60.0  # seconds after which an event should have left its outbox, which it normally does at once
 
 
@@ -199,6 +200,25 @@ def working(seen: Seen, bounds: Bounds) -> Judgement:
     if any(stranger(seen.reports, report.project) for report in seen.reports):
         return Judgement(Level.WARNING, CheckState.OTHER_PROJECT)
     return _fine(seen)
+
+
+def is_overlooked(seen: Seen, bounds: Bounds) -> bool:
+    """Returns whether the broker has events that could start, although every consumer finds the queue empty.
+    ``waiting`` and ``working`` take that for progress. It may be true for a moment, so the caller must confirm it."""
+    if seen.paused or seen.stopping or not 0 < seen.consumers <= len(seen.reports):
+        return False
+    if seen.oldest is not None and seen.oldest <= _stuck_after(seen.reports, bounds):
+        return False
+    return backlog(seen.ready, seen.reports) > 0 and all(_finds_empty(report) for report in seen.reports)
+
+
+def _finds_empty(report: ConsumerReport) -> bool:
+    """Returns whether the consumer has a free slot, and knows of no event that waits or that others may wait for."""
+    if report.held_for or report.orphans or report.busiest or report.in_hand >= report.slots:
+        return False
+    if report.limited is not None and (report.limited.put_off or report.in_hand):
+        return False
+    return report.emptied is not None and report.emptied < JUST_EMPTIED
 
 
 def failing(seen: Seen) -> Judgement | None:

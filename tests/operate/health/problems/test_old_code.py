@@ -37,6 +37,7 @@ def test_a_failed_reload_is_a_problem_until_one_succeeds(simulated: SimulatedSta
     worker = start(simulated)
     (simulated.folder / "away-sms").write_text("no route")
     reload(simulated, worker, "the new code cannot start")
+    assert problems(simulated), "a deploy has had no effect, and the check passes"
     for check in ("problems", "worker"):
         (problem,) = problems(simulated, check)
         assert (problem.state, problem.level, problem.alerts) == (CheckState.OLD_CODE, Level.CRITICAL, True)

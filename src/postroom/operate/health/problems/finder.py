@@ -12,6 +12,7 @@ from postroom.base.policy.checks import Bounds, CheckState, Level
 from postroom.base.problem import BACKLOGS, Problem, headline
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures
 from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import current, settings
@@ -27,6 +28,7 @@ from .consequences import without_consequences
 from .controls import of_controls
 from .letters import Letters
 from .old_code import on_old_code
+from .overlooked import Overlooked
 from .past import Past
 from .surroundings import of_surroundings
 
@@ -61,6 +63,7 @@ class ProblemFinder:
         self._bounds_of = bounds_of
         self._past = Past(broker)
         self._letters = Letters(broker)
+        self._overlooked = Overlooked(broker)
         self._schedules = _Cached[schedules.ScheduleSnapshot](MAX_AGE)
         self._flows = _Cached[list[Problem]](MAX_AGE)
         age = 0.0 if broker.polls_cheaply else MAX_REMOTE_AGE
@@ -82,6 +85,7 @@ class ProblemFinder:
                 listed = queue_state.read(self._broker, [])
             found += self.of_queues(listed)
             found += self.of_missing_queues(listed)
+            found += self._of_former_queues(listed)
         except PostroomError as error:
             found.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", str(error), "postroom doctor"))
         with _reading("outbox", found):
@@ -148,6 +152,7 @@ class ProblemFinder:
             found += self._of_queue(
                 state, bounds_of(queue), bool(listed.silenced), pauses.get(queue), queue in broken
             )
+        found += self._overlooked.find(states.values(), bounds_of)
         for state in listed.queues:
             if state.queue not in states:
                 found += queues.without_worker(state)
@@ -172,6 +177,20 @@ class ProblemFinder:
             why = ", which does not answer or lists no queue" if is_set else " (the setting management)"
             gaps.append(f"{what} were not checked, because RabbitMQ lists them only through its management API{why}")
         return "; ".join([*gaps, *self._broker.unchecked_hazards()])
+
+    def _of_former_queues(self, listed: QueueListing) -> list[Problem]:
+        """Returns the problems of abandoned queues that only the metrics name: a deploy has removed their jobs, and
+        the broker cannot list its queues. Raises BrokerError."""
+        if self._broker.lists_queues:
+            return []
+        names = self._past.queues() - {state.queue for state in listed.queues} - registry.assignments().keys()
+        if not names:
+            return []
+        found: list[Problem] = []
+        for queue, figures in self._broker.all_figures(sorted(names), queue_state.SAMPLE_AGE).items():
+            if isinstance(figures, Figures):
+                found += queues.without_worker(ListedQueue(queue, figures))
+        return found
 
     def _complete(self, listed: QueueListing) -> dict[str, ListedQueue]:
         """Returns the states of the queues to check, by name: those with a handler, or all if the application has

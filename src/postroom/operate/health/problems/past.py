@@ -49,7 +49,12 @@ class Past:
             lambda: deque(maxlen=MIN_FAILURES)
         )
         self._backlogs: dict[str, tuple[float, float]] = {}  # when each was first and last recorded
+        self._recorded: dict[str, float] = {}  # the Unix time of each queue's latest record
         self._offset: int | None = None  # of the latest entry that was read
+
+    def queues(self) -> set[str]:
+        """Returns the queues for which a consumer has recorded anything."""
+        return set(self._recorded)
 
     def minutes(self, queue: str) -> Sequence[Minute]:
         """Returns the minutes in which the queue has consumed events, oldest first."""
@@ -89,6 +94,7 @@ class Past:
             self._minutes.clear()
             self._offset = self._stream.read_since(self._add, PERIOD)
         begin = time.time() - PERIOD
+        self._recorded = {queue: at for queue, at in self._recorded.items() if at > begin}
         self._cut_offs = {cut_off for cut_off in self._cut_offs if cut_off.at > begin}
         for queue, stored in self._failures.items():
             self._failures[queue] = {origin: its for origin, its in stored.items() if its[0] > begin}
@@ -97,6 +103,7 @@ class Past:
 
     def _add(self, entry: Record[_StoredMetrics]) -> None:
         record = entry.value
+        self._recorded.update(dict.fromkeys([*record.queues, *record.backlog], record.at))
         self._cut_offs.update(record.cut_off)
         at = record.at + APPEND_INTERVAL  # when the consumer made the record
         for queue, report in record.failures.items():
