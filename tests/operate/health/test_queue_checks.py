@@ -191,7 +191,7 @@ def test_events_that_need_newer_code(local: Project) -> None:
         for what in ("queues", "worker"):
             result = check(local, what)
             assert result.status == 1
-            assert "jobs wait for newer code than its workers have [needs-newer-code]" in result.out
+            assert "has removed or moved their function [needs-newer-code]" in result.out
         assert "JOBS WAIT FOR NEWER CODE" in local.ok("queues", invites)
         assert "waits for newer code: its payload has version 2" in local.ok("peek", invites, "--delayed")
 

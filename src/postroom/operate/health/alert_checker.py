@@ -3,6 +3,7 @@
 The list needs the application: its schedules, flows, outboxes and settings. The consumer does not import it."""
 
 import sys
+import traceback
 from contextlib import suppress
 from functools import cache
 from typing import Final
@@ -10,12 +11,14 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.start_errors import summarize_start_error
 from postroom.base.problem import Problem
+from postroom.base.settings import describe_app
 from postroom.core.consumer.application_process import ApplicationProcess, NoAnswer, serve
 from postroom.core.executor.protocol import Start
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
-from postroom.errors import BrokerError, PostroomError
+from postroom.errors import BrokerError, DeclarationError, PostroomError
 from postroom.operate.import_application import describe_import_error, load_application
 
 from .problems import ProblemFinder
@@ -77,7 +80,15 @@ def _answer(start: Start) -> Findings | str:
 @cache
 def _finder(app: str, /, **flags: str) -> ProblemFinder:
     runtime.override(**flags)
-    load_application(app)
+    try:
+        load_application(app)
+    except DeclarationError as error:
+        if error.__cause__ is None:
+            raise
+        cause = summarize_start_error("".join(traceback.format_exception(error.__cause__)))
+        raise DeclarationError(
+            f"{describe_app(app)} cannot be imported: {cause}; running workers keep their old code"
+        ) from None
     return ProblemFinder(runtime.broker())
 
 

@@ -45,7 +45,8 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
             what = f"every job fails: the last {attempts} attempts failed"
             return f"{what}, the latest with {failures[0].error}", list_failures(queue, seen.dead, seen.delayed)
         case CheckState.NEEDS_NEWER_CODE:
-            return "jobs wait for newer code than its workers have", f"postroom peek {queue} --delayed"
+            what = "jobs wait for newer code than its workers have, or a deploy has removed or moved their function"
+            return what, f"postroom peek {queue} --delayed"
         case CheckState.NOT_CONSUMING:
             sick = next(report for report in seen.reports if report.problem)
             return f"{sick.consumer} cannot run jobs: {sick.problem}", f"postroom queues {queue}"
