@@ -169,11 +169,13 @@ def test_a_broker_that_refuses_writes(stage: Stage, webhook: Webhook) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
 def test_an_application_that_cannot_be_imported_any_more(stage: Stage, webhook: Webhook) -> None:
-    (stage.folder / "shop.py").write_text(f"import sys\nassert 'alert_checker' not in sys.argv[0], 'broken'\n{SHOP}")
+    failure = "assert 'alert_checker' not in sys.argv[0], 'broken password=sesame'"
+    (stage.folder / "shop.py").write_text(f"import sys\n{failure}\n{SHOP}")
     consumer(stage, webhook)
     stage.until(lambda: webhook.told)
     assert webhook.told == [("alerts", "cannot-check")]
     assert "shop cannot be imported: AssertionError: broken" in webhook.bodies[0]["text"]
+    assert "sesame" not in str(webhook.bodies)
 
 
 @pytest.mark.slow

@@ -75,3 +75,12 @@ def test_the_cause_leaves_out_secrets(simulated: SimulatedStage, message: str) -
     (problem,) = problems(simulated)
     assert problem.error.startswith("ConnectionError")
     assert "sesame" not in repr(problem)
+
+
+@pytest.mark.medium
+def test_a_bug_in_a_reload_is_reported_too(simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch) -> None:
+    worker = start(simulated)
+    monkeypatch.setattr("postroom.core.consumer.pool.placement.plan_queues", None)
+    reload(simulated, worker, "the new code cannot start")
+    (problem,) = problems(simulated)
+    assert "not callable" in problem.error

@@ -176,11 +176,11 @@ class Placement:
             first, declared = await self._executors.first()
             try:
                 fresh = self._form(self._choose(declared), first, declared, template)
-            except PostroomError:
+            except Exception:
                 first.kill()
                 raise
             await self._started(fresh)
-        except (PostroomError, OSError, asyncio.CancelledError) as error:
+        except (Exception, asyncio.CancelledError) as error:
             for pool in fresh:
                 for executor in pool.stop():
                     executor.kill()
@@ -190,9 +190,8 @@ class Placement:
             self._executors.release.go_back()
             self.reload_state.fail(error)
             if not isinstance(error, Updated):
-                log.error(
-                    "the new code cannot start, and the old code keeps running until the next reload:\n%s", error
-                )
+                text = "the new code cannot start, and the old code keeps running until the next reload:\n%s"
+                log.error(text, error, exc_info=not isinstance(error, PostroomError | OSError))
             return
         self._executors.release.keep()
         self._take_over(fresh, template)

@@ -42,5 +42,3 @@ class ReloadState:
         if self._error:
             return OldCode(seconds, self._error)
         return None
-
-
