@@ -11,10 +11,10 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.policy.start_errors import summarize_start_error
 from postroom.base.problem import Problem
 from postroom.base.settings import describe_app
 from postroom.core.consumer.application_process import ApplicationProcess, NoAnswer, serve
+from postroom.core.consumer.state.start_errors import summarize_start_error
 from postroom.core.executor.protocol import Start
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime

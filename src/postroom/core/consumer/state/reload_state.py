@@ -3,7 +3,7 @@
 from typing import Final
 
 from postroom.base.policy.report import OldCode
-from postroom.base.policy.start_errors import summarize_start_error
+from postroom.core.consumer.state.start_errors import summarize_start_error
 
 RELOAD_TIMEOUT: Final = 60.0  # seconds that a reload may take, before that is a problem
 
