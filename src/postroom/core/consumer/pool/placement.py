@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from postroom.base.policy.startup import PoolFlags
+from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.core.consumer.planning.plan import Move, MoveReason, PoolPlan, Sizing
 from postroom.core.consumer.planning.planner import plan_move, plan_queues
 from postroom.core.consumer.planning.presets import Preset
@@ -56,7 +57,7 @@ class Placement:
         self._choose = choose
         self._served = served
         self.reload_state = ReloadState()
-        self._reloading: asyncio.Task[None] | None = None
+        self._reloading = BackgroundTasks()
         self._need_main_thread: set[str] = set()
 
     def start(self, first: ExecutorProcess, declared: Declared, queues: list[QueueDeclaration]) -> None:
@@ -66,8 +67,7 @@ class Placement:
 
     def stop(self) -> None:
         """Stops taking events and starting executors, and cancels a reload in progress."""
-        if self._reloading is not None:
-            self._reloading.cancel()
+        self._reloading.cancel()
         for pool in self._serving:
             pool.stop()
         if not self._executors.template.has_main:  # otherwise a process for hooks would repeat the startup
@@ -162,10 +162,9 @@ class Placement:
         the old code running. Does nothing during a shutdown."""
         if self._executors.is_shutting_down:
             return
-        if self._reloading is not None:
-            self._reloading.cancel()
+        self._reloading.cancel()
         self.reload_state.begin(time.monotonic())
-        self._reloading = asyncio.get_running_loop().create_task(self._reload())
+        self._reloading.start(self._reload())
 
     async def _reload(self) -> None:
         began = time.monotonic()
