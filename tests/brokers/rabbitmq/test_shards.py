@@ -9,6 +9,7 @@ import pytest
 
 from postroom.base.wire.headers import KEY, LIMIT_KEY, URGENT
 from postroom.base.wire.message import Message, new_id
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import control, topology
 from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
@@ -376,7 +377,7 @@ def wait_until_subscribed(broker: RabbitMQBroker, consumer: Consumer, queue: str
     ("headers", "delay"),
     [
         pytest.param({LIMIT_KEY: ""}, 0, id="limited"),
-        pytest.param({KEY: "ada", URGENT: True}, 0, id="urgent", marks=pytest.mark.slow),
+        pytest.param({LIMIT_KEY: "ada", URGENT: True}, 0, id="urgent", marks=pytest.mark.slow),
         pytest.param({KEY: "ada"}, 1, id="delayed", marks=pytest.mark.slow),
     ],
 )
@@ -388,6 +389,18 @@ def test_shards_that_appear_after_subscribing_are_consumed(broker, queue, monkey
         event = Message(new_id(), b"{}", headers, time.time())
         broker.publish(queue, [event], delay, 30)
         assert ids(consumer.next(queue, 1)) == [event.id]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("headers", [{KEY: "ada"}, {LIMIT_KEY: "ada", URGENT: True}], ids=["ordinary", "urgent"])
+def test_a_requeued_dead_letter_with_the_first_key_of_its_queue_is_consumed(broker, queue, headers) -> None:
+    with closing(Consumer(broker)) as consumer:
+        consumer.subscribe(queue, 10)
+        wait_until_subscribed(broker, consumer, queue)
+        letter = Message(new_id(), b"{}", headers, time.time())
+        broker.add_dead(queue, [letter])
+        broker.sweep_dead(queue, lambda _: SweepAction.REQUEUE)
+        assert ids(consumer.next(queue, 1)) == [letter.id]
 
 
 @pytest.mark.slow

@@ -39,6 +39,9 @@ async def sweep(
         decided = [judge(with_reason(letter)) for letter in page]
         for action in (SweepAction.KEEP, SweepAction.DROP):
             actions[action] += decided.count(action)
+        requeued = [letter for letter, action in zip(page, decided, strict=True) if action is SweepAction.REQUEUE]
+        if any(topology.target(queue, letter.message.headers) != queue for letter in requeued):
+            await topology.ensure_shards(connection, queue)  # The letters may have been moved from another broker.
         return decided
 
     async def requeue(event: Seen) -> None:

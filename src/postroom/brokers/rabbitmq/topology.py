@@ -201,6 +201,13 @@ async def declare_shards(connection: Connection, queue: str) -> bool:
     return await _make_known(connection, all_shards, declarations)
 
 
+async def ensure_shards(connection: Connection, queue: str) -> None:
+    """Declares a queue's shards if they are missing, and then notifies its consumers. Raises BrokerError."""
+    if not await probably_exists(declared(members(queue), QUORUM), connection):
+        await declare_shards(connection, queue)
+        await notify(connection, queue)
+
+
 async def declare_probes(connection: Connection) -> None:
     """Declares the queue ``delays.PROBES``. The exchanges must exist. Raises BrokerError."""
     key = delays.due_binding(delays.PROBES)
@@ -240,6 +247,8 @@ async def declare_urgent(connection: Connection, target: str) -> bool:
     declaration = declared(name, arguments, [(EXCHANGE, name), (delays.KNOWN, due)])
     new = not await probably_exists(declaration, connection)
     try:
+        if target != queue:  # Consumers find this urgent queue only through its shard.
+            await ensure_shards(connection, queue)
         await declare_all(connection, [delays.known(due), declaration], needed=[declaration])
     except BrokerError as error:
         if isinstance(error, NotFound) or isinstance(error.__cause__, NotPermitted):
@@ -251,7 +260,7 @@ async def declare_urgent(connection: Connection, target: str) -> bool:
 
 
 async def notify(connection: Connection, queue: str) -> None:
-    """Tells the queue's consumers to check for a pause and for urgent queues."""
+    """Tells the queue's consumers to check for a pause, for shards and for urgent queues."""
     with suppress(ChannelClosed):  # there was never a consumer, or this account may not write to it
         async with await connection.channel() as channel:
             channel.publish(CONTROL, "", queue.encode(), content_type="text/plain", type="pause")
