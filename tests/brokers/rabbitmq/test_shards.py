@@ -436,3 +436,13 @@ def test_a_queue_that_gains_keys_does_not_keep_the_low_prefetch_of_its_shards(br
         consumer.subscribe_ordered(queue, 10)
         broker.publish(queue, others, 0, 30)
         assert ids(consumer.next(queue, len(others))) == ids(others)
+
+
+@pytest.mark.medium
+def test_the_backlog_of_a_queue_that_gains_a_limit_waits_for_its_shards(broker, queue, monkeypatch, caplog) -> None:
+    monkeypatch.setattr("postroom.brokers.rabbitmq.session.SHARDS_TIMEOUT", 60)
+    broker.publish(queue, sent := messages(3), 0, 30)
+    with closing(Consumer(broker)) as consumer:
+        consumer.subscribe_limited(queue, 10)
+        assert ids(consumer.next(queue, 3)) == ids(sent)
+    assert "cannot be put back" not in caplog.text

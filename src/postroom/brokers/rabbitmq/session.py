@@ -41,6 +41,7 @@ POLL_INTERVAL: Final = 60.0  # a notice can be lost, so all is polled that is no
 LEFTOVER_PREFETCH: Final = 8  # for each shard of a queue that has keys only in another release
 NO_RULES: Final = KeyRules()
 FULL_QUEUE_DELAY: Final = 1.0  # seconds by which a copy is delayed if its queue is full
+SHARDS_TIMEOUT: Final = 5.0  # seconds that a copy waits for new shards before it is published anyway
 COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a slow count should not end the others
 MAX_SUBSCRIBING: Final = 8  # queues that are declared and subscribed to at the same time
 MAX_SUBSCRIBING_KEYED: Final = 32  # the same for queues with keys and their shards
@@ -260,6 +261,10 @@ class RabbitMQSession(Session):
         self._withhold(self._background.start(self._into_shard(delivery)))
 
     async def _into_shard(self, delivery: Delivery) -> None:
+        if not isinstance(delivery.tag.subscription, Shard):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SHARDS_TIMEOUT):
+                    await self._shares[delivery.queue].declared.wait()
         headers = {h.LIMIT_KEY: "", **delivery.message.headers}
         try:
             await self._replace(delivery, headers, topology.target(delivery.queue, headers), 0.0)

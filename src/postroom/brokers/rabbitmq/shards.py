@@ -215,6 +215,7 @@ class Share:
         self._membership: Channel | None = None
         self.unresponsive = False  # the members queue has not answered, so the session does not join
         self.gets_delayed = False  # the delay queues can route directly to the shards
+        self.declared = asyncio.Event()  # set once the shards exist
         self.declaring = asyncio.Lock()  # held while events may arrive although ``gets_delayed`` is not known yet
 
     @property
@@ -299,6 +300,7 @@ class Share:
         async with self.declaring:
             await self._take_up_backlog(connection)
             self.gets_delayed = await topology.declare_shards(connection, self._main.queue)
+        self.declared.set()
         self._session.announce(members)
         self._membership = await connection.channel()
         try:

@@ -202,7 +202,7 @@ class Subscription:
         await self._align_urgent()
         self._consumer = self._next_tag()
         await self._consume_from(self.queue, self._consumer)
-        self._since = self._channel.connection.loop.time()
+        self._since = asyncio.get_running_loop().time()
 
     def _next_tag(self) -> str:
         # Never reuse a consumer tag on a channel: RabbitMQ 3.10 would close the connection (541).
@@ -211,7 +211,8 @@ class Subscription:
 
     async def _consume_from(self, queue: str, tag: str) -> None:
         channel = self._channel
-        assert channel is not None
+        if channel is None:
+            raise BrokerError("its channel was closed while the worker subscribed")
         # RabbitMQ 4.3 refuses this argument for a classic queue.
         is_classic = self.form == adopted.CLASSIC and queue == self.queue
         arguments = {} if is_classic else {"x-consumer-timeout": CONSUMER_TIMEOUT}
