@@ -12,7 +12,7 @@ from postroom.core.queues.options import Options
 from postroom.errors import DeclarationError
 from postroom.extend import find_assignment
 from postroom.extensions.jobs.decorator import JobOptions
-from tests.option_examples import EXAMPLES
+from testbed.option_examples import EXAMPLES
 
 
 @pytest.mark.parametrize(

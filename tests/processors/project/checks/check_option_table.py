@@ -22,7 +22,7 @@ from postroom.processors.tasks import backend as backend_module
 from postroom.processors.tasks import queues, workers
 from postroom.processors.tasks.api import InvalidTask, Task, task_backends
 from postroom.processors.tasks.options import PostroomTask, TaskRetryRules, running_task
-from tests.option_examples import EXAMPLES, PREREQUISITES
+from testbed.option_examples import EXAMPLES, PREREQUISITES
 
 
 @contextmanager
