@@ -203,7 +203,10 @@ def test_a_publisher_reads_the_key_after_validation():
         lower = field_validator("email")(lambda email: email.lower())
 
     queue = Queue("signups", Signup, order_by="email")
-    assert message_of(queue, Content(queue.encode({"email": "Ada@X"}))).headers == {h.KEY: "ada@x"}
+    assert message_of(queue, Content(queue.encode({"email": "Ada@X"}))).headers == {
+        h.KEY: "ada@x",
+        h.ORDER_BY: "email",
+    }
 
 
 @pytest.mark.parametrize(
@@ -220,6 +223,20 @@ def test_the_key_of_an_earlier_option_merges_nothing(before, after):
     stored = message(declare(int, **before), 1)
     keyed = declare(int, **after)
     assert read_keys(keyed, stored) == keys_in(message(keyed, 1).headers)
+
+
+@pytest.mark.parametrize("earlier_key", ["shop", ("key", "shop"), lambda call: "computed"])
+@pytest.mark.parametrize("option", ["order_by", "limit_by", "fair_by"])
+def test_a_changed_key_applies_to_the_calls_of_the_earlier_release(option, earlier_key):
+    stored = message(declare(int, limit=1, **{option: earlier_key}), 41)
+    keyed = declare(int, limit=1, **{option: "key"})
+    current = message(keyed, 41)
+    assert read_keys(keyed, stored) == keys_in(current.headers)
+    assert not rules_of(keyed).lacks_keys(current.headers)
+
+
+def test_a_key_that_does_not_name_its_fields_is_kept():
+    assert not rules_of(declare(int, order_by="key")).lacks_keys({h.KEY: "from another program"})
 
 
 def test_an_older_version_of_the_payload_is_not_merged():

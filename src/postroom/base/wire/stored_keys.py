@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime, time, timedelta
 from decimal import Decimal
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import cycle
 from typing import Any, Final
 from uuid import UUID
@@ -33,6 +33,7 @@ PARSED_TYPES: Final[dict[str, type]] = {cls.__name__: cls for cls in (UUID, date
 """The types whose values have several spellings in JSON."""
 
 _KEY_HEADERS: Final = (h.KEY, h.FAIR_KEY, h.LIMIT_KEY, h.UNIQUE_BY, h.UNIQUE_KEY)
+_ORIGIN_HEADERS: Final = {h.KEY: h.ORDER_BY, h.FAIR_KEY: h.FAIR_BY, h.LIMIT_KEY: h.LIMIT_BY}
 _split: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -76,7 +77,7 @@ class KeyField(Struct, frozen=True, omit_defaults=True):
         return self.type.read(data)
 
 
-class KeySource(Struct, frozen=True, omit_defaults=True):
+class KeySource(Struct, frozen=True, omit_defaults=True, dict=True):
     """The fields of a key. ``label`` names a unique key. With a ``version``, other versions of the payload are not
     read. With a ``secret_prefix``, a key that lacks it is read again, because the encryption keys have changed."""
 
@@ -84,6 +85,11 @@ class KeySource(Struct, frozen=True, omit_defaults=True):
     label: str = ""
     version: int = 0
     secret_prefix: str = ""
+
+    @cached_property
+    def name(self) -> str:
+        """The names of the fields, as the declaration has them."""
+        return ",".join(field.names[-1] for field in self.fields)
 
     def as_text(self) -> str:
         """Returns the source as JSON, or only the field's name if that says everything."""
@@ -116,8 +122,7 @@ def description(text: str | None) -> str:
     if text is None:
         return ""
     source = _parsed(text)
-    names = ",".join(field.names[-1] for field in source.fields)
-    return f"{names} {source.secret_prefix}".rstrip()
+    return f"{source.name} {source.secret_prefix}".rstrip()
 
 
 def lacks_keys(sources: Mapping[str, str], headers: Headers) -> bool:
@@ -142,7 +147,7 @@ def with_keys(sources: Mapping[str, str], headers: Headers, body: bytes) -> Head
             completed.pop(h.UNIQUE_KEY, None)
             completed |= {h.UNIQUE_BY: source.label, h.LIMIT_KEY: key}
         else:
-            completed[header] = key
+            completed |= {header: key, _ORIGIN_HEADERS[header]: source.name}
         if header == h.LIMIT_KEY:
             completed.pop(h.UNIQUE_BY, None)  # It would merge the events that have this limit key.
     return completed
@@ -166,7 +171,9 @@ def _source_to_read(sources: Mapping[str, str], header: str, headers: Headers) -
     elif header == h.LIMIT_KEY and h.UNIQUE_BY in headers and h.UNIQUE_BY not in sources:
         is_current = False
     else:
-        is_current = bool(key) and key.startswith(source.secret_prefix)
+        # Other programs, and releases up to 0.7, do not say where a key comes from. Their keys are kept.
+        origin = headers.get(_ORIGIN_HEADERS[header], source.name)
+        is_current = bool(key) and origin == source.name and key.startswith(source.secret_prefix)
     return None if is_current else source
 
 

@@ -173,13 +173,17 @@ def _with_keys(route: Route[Any], body: bytes, headers: Headers) -> Headers:
     has_secrets = route.codec.has_secrets or body.find(encryption.MARKER) >= 0
     if queue.order is not None:
         headers[h.KEY] = queue.order.key(payload, has_secrets=has_secrets)
+        headers[h.ORDER_BY] = queue.order.name
     if queue.throttle is not None:
         if queue.counted_by is None:
             headers[h.LIMIT_KEY] = ""
         else:
             headers[h.LIMIT_KEY] = queue.counted_by.key(payload, has_secrets=has_secrets)
+            if queue.counted_by is not route.unique_by:
+                headers[h.LIMIT_BY] = queue.counted_by.name
     if queue.fair_by is not None:
         headers[h.FAIR_KEY] = queue.fair_by.key(payload, has_secrets=has_secrets)
+        headers[h.FAIR_BY] = queue.fair_by.name
     if route.unique_by is None:
         return headers
     if route.unique_by is queue.counted_by:
