@@ -13,7 +13,7 @@ SOAKS = {
     "safe-defaults": "runs postroom worker against scarce resources (rows: pool, sqlite, memory)",
     "neighbours": "runs 200 kinds of jobs beside a site, which must not suffer"
     " (rows: one, three, one-pgbouncer, three-pgbouncer, clients)",
-    "deploy": "deploys under supervisord, validates the Kubernetes manifests, and runs the rules on Prometheus",
+    "deploy": "deploys a change of each option, and tries the printed files (rows: options, supervisord, monitoring)",
     "night": "stages faults: is each reported in time, and nothing else? (rows: faults, healthy, checks, or a fault)",
     "alarm": "sets RabbitMQ's memory alarm under load",
     "long-jobs": "runs jobs that hold the GIL for three heartbeats, and that exceed RabbitMQ's consumer_timeout",
@@ -41,6 +41,7 @@ SOAKS = {
 }
 ON_EACH_BROKER = (
     "chaos",
+    "deploy",
     "celery-differential",
     "poison-neighbours",
     "hostile-workers",
@@ -56,7 +57,7 @@ ON_EACH_BROKER = (
     "error-flood",
     "wagtail",
 )
-ON_SERVERS = ("deploy", "night")  # these run on each broker that has a server
+ON_SERVERS = ("night",)  # these run on each broker that has a server
 DATABASES = ("activity",)  # these run on several databases
 SEEDED = ("chaos", "simulation", "ordinary-day", "celery-differential")
 OPTIONS = {

@@ -9,6 +9,8 @@ error and reads only metrics that exist, and the rules for the staged faults bec
 
 The row ``supervisord`` deploys releases through a symbolic link, with the printed command and beside a long job. Held
 if short jobs keep starting and reach each new release, and the long job runs once, on its old code.
+
+The row ``options`` is in ``deploy_options``.
 """
 
 import importlib
@@ -29,6 +31,7 @@ from typing import Any
 import yaml
 
 from postroom.base.wire.message import Message, new_id
+from soaks.deploy_options.row import deploy_options
 from testbed.linked_releases import Releases
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
@@ -36,6 +39,7 @@ from testbed.scene import ROOT, Scene, scene, until
 from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE, eventually
 
+ROWS = ("options", "supervisord", "monitoring")
 APP = "--app=soaks.apps.deployed"
 VALIDATOR = "kubernetes-validate==1.37.0"
 VERSIONS = ("1.30", "1.37")
@@ -43,15 +47,23 @@ STAGED = {"PostroomDeadLetters", "PostroomNoConsumers", "PostroomPaused", "Postr
 
 
 def run(broker: str = "postgresql", short: bool = False, row: str = "") -> Result:
-    """The short form validates no manifests, because that needs a download. ``row`` is "supervisord" or
-    "monitoring", and by default both run."""
+    """The short form validates no manifests, because that needs a download. By default all rows run, except that
+    SQLite has only the row ``options``."""
     result = Result(f"deploy-{broker}")
-    if row not in ("", "supervisord", "monitoring"):
-        raise ValueError(f"there is no row {row!r}: give supervisord or monitoring")
-    if row != "monitoring":
+    if row and row not in ROWS:
+        raise ValueError(f"there is no row {row!r}: choose from {', '.join(ROWS)}")
+    rows = ROWS
+    if row:
+        rows = (row,)
+    elif broker == "sqlite":
+        rows = ("options",)
+    if "options" in rows:
+        with scene(broker) as here:
+            deploy_options(here, result, short=short)
+    if "supervisord" in rows:
         with scene(broker) as here:
             _deploy_releases(here, result, short=short)
-    if row != "supervisord":
+    if "monitoring" in rows:
         with scene(broker) as here:
             _postroom(here, "relay", "--create-tables")
             if not short:

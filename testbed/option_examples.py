@@ -7,6 +7,10 @@ def upgrade(data, version):
     return data
 
 
+def upgrade_by_copying(data, version):
+    return dict(data)
+
+
 KEY = "task"
 """A field that the payload must have. That of Django's tasks has it."""
 
@@ -55,6 +59,55 @@ EXAMPLES = {
     "burst": (10, 20),
     "steady": (1, 2),
 }
+
+OTHER_KEY = "tenant"
+
+OTHER_EXAMPLES = {
+    "max_attempts": 4,
+    "backoff": 1,
+    "retry_rules": {KeyError: RetryRule(max_attempts=3)},
+    "max_crashes": 2,
+    "timeout": 200,
+    "expires": 900,
+    "group": "bulk",
+    "priority": -1,
+    "queue": "further",
+    "every": "2h",
+    "missed": "latest",
+    "limit": 1,
+    "rate": "5/s",
+    "limit_by": OTHER_KEY,
+    "total_limit": 2,
+    "total_rate": "6/s",
+    "fair_by": OTHER_KEY,
+    "priorities": False,
+    "order_by": OTHER_KEY,
+    "unique_by": OTHER_KEY,
+    "keep": "latest",
+    "debounce": 0.5,
+    "debounce_max": 3,
+    "once": False,
+    "using": "other",
+    "max_concurrency": 2,
+    "concurrency": 2,
+    "processes": 1,
+    "thread_safe": True,
+    "dedicated": False,
+    "prefetch": 20,
+    "recycle_events": 5,
+    "recycle_memory": 1e9,
+    "batch_size": 2,
+    "batch_seconds": 0.1,
+    "version": 3,
+    "upgrade": upgrade_by_copying,
+    "max_bytes": 1e5,
+    "keep_results": 60,
+    "search_by": (OTHER_KEY,),
+    "keep_details": False,
+    "burst": (200, 400),
+    "steady": (50, 100),
+}
+"""The value to which the soak ``deploy`` changes each option. It may be the default."""
 
 PREREQUISITES = {
     "missed": ("every",),
