@@ -151,3 +151,14 @@ def test_each_event_runs_once_however_the_consumers_come_and_go(site, broker, qu
     eventually(has_finished_all, "all events are done")
     assert sorted(done) == sorted(ids(sent))
     wait_until_empty(broker, queue)
+
+
+@pytest.mark.medium
+def test_a_backlog_keeps_its_order_when_the_ordering_key_changes(site, broker, queue):
+    """PostgreSQL has stored the events in the lanes of their earlier keys, one of which has more than a page."""
+    earlier_keys = ["busy"] * 130 + [str(number) for number in range(10)]
+    sent = [Message(new_id(), b'{"tenant":7}', {h.KEY: key, h.ORDER_BY: "user"}, time.time()) for key in earlier_keys]
+    broker.publish(queue, sent, 0, 30)
+    consumer = site.consumer()
+    consumer.subscribe_keyed(queue, 1, KeyRules(ordered=True, fields={h.KEY: "tenant"}))
+    assert ids(consume(consumer, queue, len(sent))) == ids(sent)

@@ -7,6 +7,7 @@ The events that a round takes get ordinary rows of ``claims``, with a negative p
 the lines subscribes as ``QUEUE#lines``, so that release 0.4 assigns it no shards.
 """
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
@@ -72,6 +73,11 @@ class PostgreSQLLines(LineStore):
     @property
     def _place(self) -> int:
         return claims.EXCLUSIVE_PLACE if self._subscription.is_exclusive else claims.LINES_PLACE
+
+    @property
+    def _is_ordered(self) -> bool:
+        demand = self._subscription.demand
+        return demand is not None and demand.rules.ordered
 
     def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
         self._returned_claims.clear()
@@ -173,6 +179,9 @@ class PostgreSQLLines(LineStore):
         names = [lane.name for lane in self._subscription.lanes.values() if is_stopping or not lane.empty]
         if not names:
             return [], False
+        if self._is_ordered:
+            # A deploy that adds or changes the key leaves the events of one key in several lanes.
+            names = [name for name in self._subscription.lanes if name in names or not name.endswith(URGENT)]
         cursors = {name: msgpack.decode(cursor.get(name, b"\x90"), type=Cursor) for name in names}
         # Lanes that have never had an event do not reduce the share of the others.
         limit = max(MIN_BATCH_SIZE, most // max(1, sum(name in cursor for name in names) or len(names)))
@@ -215,17 +224,24 @@ class PostgreSQLLines(LineStore):
         numbers = arrays.numbers([cursor.seq for cursor in cursors.values()])
         snapshots = arrays.texts([cursor.seen for cursor in cursors.values()])
         values = arrays.texts(list(cursors)), numbers, snapshots, limit
+        rows = list(self._connection.execute(sql.ARRIVALS, values)) if cursors else []
+        pages = {name: _event_rows.decode(next_text or "[]") for name, _, _, next_text in rows}
+        last_seq = math.inf
+        if self._is_ordered:
+            # An event beyond the end of a full page could overtake one that is still unread in that page's lane.
+            last_seq = min((page[-1][0] for page in pages.values() if len(page) == limit), default=math.inf)
         found = {}
-        for name, snapshot, late_text, next_text in self._connection.execute(sql.ARRIVALS, values) if cursors else ():
+        for name, snapshot, late_text, _ in rows:
             cursor = cursors[name]
-            late, following = _event_rows.decode(late_text or "[]"), _event_rows.decode(next_text or "[]")
+            late = _event_rows.decode(late_text or "[]")
+            following = [event for event in pages[name] if event[0] <= last_seq]
             if len(late) == limit:
                 found[name] = late
                 cursor.late_seq, cursor.late_until = late[-1][0], snapshot
                 continue
             found[name] = late + following
             cursor.seq, cursor.seen = following[-1][0] if following else cursor.seq, snapshot
-            if len(following) < limit:
+            if len(following) == len(pages[name]) < limit:
                 self._filed_lanes.append(name)
         return found
 
