@@ -1,0 +1,175 @@
+"""Runs tasks, and keeps their results up to date."""
+
+import logging
+import os
+import socket
+from datetime import UTC, datetime
+from typing import Any
+
+from django.conf import settings
+from django.db import DatabaseError
+from django.utils import timezone
+
+from postroom import (
+    Bury,
+    Drop,
+    Event,
+    NeedsNewerCode,
+    Retry,
+    RetryRule,
+    ShuttingDown,
+    current_event,
+)
+
+from .api import TaskContext, TaskResult, TaskResultStatus, normalize_json, task_finished, task_started
+from .calls import TaskCall
+from .models import StoredResult
+from .options import TaskRetryRules, running_task
+from .queues import TaskQueue, task_queues
+from .results import (
+    check_arguments,
+    import_task,
+    load,
+    new_result,
+    save,
+    save_first_start,
+    set_fields,
+    to_task_error,
+    with_options,
+)
+
+log = logging.getLogger("postroom.processors.tasks.workers")
+
+
+def run_task(event: TaskCall) -> None:
+    """Runs a task and stores its result. The task's exception is re-raised, so that the event is retried. The status
+    is READY between attempts, and FAILED after the last one."""
+    _check_runnable(event)
+    meta = current_event()
+    task_queue = task_queues[meta.queue]
+    result = _start_attempt(event, meta, task_queue)
+    running_task.set(result.task)
+    task_started.send_robust(type(task_queue.backend), task_result=result)
+    try:
+        returned = _call_task(result)
+    except BaseException as error:
+        _record_failure(result, error, meta.attempt, task_queue)
+        raise
+    set_fields(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=returned)
+    save(result, task_queue.backend.keep)
+    task_finished.send_robust(type(task_queue.backend), task_result=result)
+
+
+def _check_runnable(event: TaskCall) -> None:
+    """Raises NeedsNewerCode if the task cannot be imported here, or does not take these arguments. During a deploy,
+    the web servers may have newer code than this worker."""
+    try:
+        check_arguments(import_task(event.task), event.args, event.kwargs)
+    except Exception as error:
+        raise NeedsNewerCode(f"{event.task} cannot run here: {type(error).__name__}: {error}") from error
+
+
+def _start_attempt(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any]":
+    """Stores that the task is running, and returns its result. Raises Drop if it has already succeeded."""
+    keep = task_queue.backend.keep
+    if keep > 0 and meta.attempt == 1:
+        result = _mark_running(_result_from_event(event, meta, task_queue), meta.attempt)
+        if save_first_start(result, keep):
+            return result
+    result = _mark_running(
+        _load_result(meta, task_queue) or _result_from_event(event, meta, task_queue), meta.attempt
+    )
+    save(result, keep)
+    return result
+
+
+def _load_result(meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any] | None":
+    """Returns the event's stored result, or None if there is none. Raises Drop if the task has already succeeded."""
+    row = StoredResult._default_manager.filter(pk=meta.id).first() if task_queue.backend.keep > 0 else None
+    if row is None:
+        return None
+    if row.status == TaskResultStatus.SUCCESSFUL:
+        raise Drop("the task has succeeded already")
+    return load(row)
+
+
+def _result_from_event(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any]":
+    """Builds a result from the event alone, without reading the database. A task has no row if results are not kept,
+    if the row has expired, or if another program published the task."""
+    backend = task_queue.backend.alias
+    task = with_options(
+        import_task(event.task),
+        priority=event.priority,
+        queue_name=task_queue.name,
+        run_after=event.run_after,
+        backend=backend,
+    )
+    published = datetime.fromtimestamp(meta.published, UTC if settings.USE_TZ else None)
+    result = new_result(task, backend, event.args, event.kwargs, published)
+    set_fields(result, id=meta.id)
+    return result
+
+
+def _mark_running(result: "TaskResult[Any, Any]", attempt: int) -> "TaskResult[Any, Any]":
+    """Marks the result as running its attempt number ``attempt``, and returns it.
+
+    Django counts attempts by the length of ``worker_ids``, so that list is cut or padded to match. Thus an attempt
+    that did not count is replaced, and a requeued dead letter starts over."""
+    now = timezone.now()
+    earlier = [*result.worker_ids, *[""] * attempt][: attempt - 1]
+    set_fields(
+        result,
+        status=TaskResultStatus.RUNNING,
+        started_at=result.started_at or now,
+        last_attempted_at=now,
+        finished_at=None,
+        worker_ids=[*earlier, f"{socket.gethostname()}:{os.getpid()}"],
+        errors=result.errors[: attempt - 1],
+    )
+    return result
+
+
+def _call_task(result: "TaskResult[Any, Any]") -> Any:
+    """Calls the task, and returns its return value as JSON data. Raises Bury if that is not JSON serializable."""
+    context: list[Any] = [TaskContext(task_result=result)] if result.task.takes_context else []
+    returned = result.task.call(*context, *result.args, **result.kwargs)
+    try:
+        return normalize_json(returned)
+    except (TypeError, ValueError) as error:
+        # The task has done its work, so it must not be retried.
+        raise Bury(f"{result.task.module_path} returned something that is not JSON: {error}") from error
+
+
+def _record_failure(
+    result: "TaskResult[Any, Any]", error: BaseException, attempt: int, task_queue: TaskQueue
+) -> None:
+    """Stores a failed attempt. The task becomes FAILED and ``task_finished`` is sent if no attempts are left;
+    otherwise it becomes READY. A shutdown and a ``Retry`` without ``max_attempts`` do not count as attempts."""
+    is_postponed = isinstance(error, Retry) and error.max_attempts is None
+    counted = not is_postponed and not isinstance(error, ShuttingDown)
+    ended = counted and attempt >= _max_attempts(error, task_queue)
+    if counted:
+        cause = error.__cause__ if isinstance(error, Bury) else None
+        result.errors.append(to_task_error(cause or error))
+    set_fields(
+        result,
+        status=TaskResultStatus.FAILED if ended else TaskResultStatus.READY,
+        finished_at=timezone.now() if ended else None,
+    )
+    try:
+        save(result, task_queue.backend.keep)
+    except DatabaseError:  # the next attempt stores it, or `mark_as_failed`
+        log.exception("the result of task %s cannot be stored", result.id)
+    if ended:
+        task_finished.send_robust(type(task_queue.backend), task_result=result)
+
+
+def _max_attempts(error: BaseException, task_queue: TaskQueue) -> int:
+    """Returns the number of attempts after which a task that raises ``error`` is given up."""
+    if isinstance(error, Bury | Drop):
+        return 1
+    if isinstance(error, Retry):
+        return error.max_attempts or task_queue.queue.max_attempts
+    rules = TaskRetryRules(task_queue.backend.retry_rules())
+    rule = next((rules[kind] for kind in type(error).__mro__ if kind in rules), RetryRule())
+    return 1 if rule.drop else rule.max_attempts or task_queue.queue.max_attempts
