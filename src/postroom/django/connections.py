@@ -135,6 +135,19 @@ def around_step() -> Iterator[None]:
             use.change_scope()
 
 
+@contextmanager
+def borrowing_thread() -> Iterator[None]:
+    """If the block makes an async event's first call of ``sync_to_async``, gives up that thread and its connections
+    afterwards. The event would otherwise keep them until it ends."""
+    thread = _event_thread.get(None)
+    if thread is None or thread.is_taken:
+        yield
+        return
+    yield
+    if thread.is_taken:
+        thread.release(succeeded=True)
+
+
 def keep_caches() -> None:
     """Makes Django keep its cache clients for each thread, as it does with databases. By default it keeps them in the
     context, which is new for each event, so each event would connect again."""
@@ -239,6 +252,10 @@ class _EventThread:
         self._late: dict[asyncio.Task[Any], _EventThread] | None = None
         self._calls: list[tuple[Future[Any], asyncio.Task[Any] | None]] = []  # with the tasks that have made them
 
+    @property
+    def is_taken(self) -> bool:
+        return self._taken is not None
+
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         if self._late is not None:
             return _of_late_task(self._late).submit(function)
@@ -252,7 +269,7 @@ class _EventThread:
                 assert self._taken is not None
                 if not (busy := self._taken[1].result()).in_transaction:
                     tenants = busy.tenants
-                    self._release(succeeded=False)
+                    self.release(succeeded=False)
         if self._taken is None:
             try:
                 thread = _idle.pop()
@@ -268,9 +285,9 @@ class _EventThread:
     def end(self, succeeded: bool) -> None:
         self._late = {}
         if self._taken is not None:
-            self._release(succeeded)
+            self.release(succeeded)
 
-    def _release(self, succeeded: bool) -> None:
+    def release(self, succeeded: bool) -> None:
         """Gives up the event's thread: queues the cleanup of its connections after its last call, without waiting,
         and returns the thread to ``_idle`` once its calls are done."""
         assert self._taken is not None

@@ -32,6 +32,7 @@ from .api import (
 )
 from .calls import TaskCall, queue_for
 from .options import PostroomTask
+from .signals import forward_to_backport
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +61,7 @@ class PostroomBackend(BaseTaskBackend):
         super().__init__(alias, dict(params))
         self.keep = as_seconds(self.options.get("keep_results", DEFAULT_RESULT_RETENTION))
         self.supports_get_result = self.keep > 0
+        forward_to_backport(type(self))
 
     def enqueue(
         self, task: "Task[Any, Any]", args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -150,6 +152,10 @@ class EagerBackend(ImmediateBackend):
 
     task_class = PostroomTask
     supports_defer = True
+
+    def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
+        super().__init__(alias, dict(params))
+        forward_to_backport(type(self))
 
     def enqueue(
         self, task: "Task[Any, Any]", args: Sequence[Any], kwargs: Mapping[str, Any]

@@ -1,11 +1,18 @@
 """Runs tasks, and keeps their results up to date."""
 
+import asyncio
 import logging
 import os
 import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any
+from functools import partial
+from inspect import iscoroutinefunction
+from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import DatabaseError
 from django.utils import timezone
@@ -20,9 +27,12 @@ from postroom import (
     ShuttingDown,
     current_event,
 )
+from postroom.django.connections import borrowing_thread
+from postroom.extend import current_attempt
 
 from .api import TaskContext, TaskResult, TaskResultStatus, normalize_json, task_finished, task_started
 from .calls import TaskCall
+from .coroutines import call_cancellably
 from .models import StoredResult
 from .options import TaskRetryRules, running_task
 from .queues import TaskQueue, task_queues
@@ -37,24 +47,87 @@ from .results import (
     to_task_error,
     with_options,
 )
+from .signals import has_custom_receivers
 
 log = logging.getLogger("postroom.processors.tasks.workers")
+
+T = TypeVar("T")
+
+MAX_ASYNC_WRITES: Final = 4
+"""How many async tasks of a process store their results at once. Each needs a thread and a connection for that."""
+
+_write_semaphores: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakValueDictionary()
 
 
 def run_task(event: TaskCall) -> None:
     """Runs a task and stores its result. The task's exception is re-raised, so that the event is retried. The status
     is READY between attempts, and FAILED after the last one."""
-    _check_runnable(event)
     meta = current_event()
     task_queue = task_queues[meta.queue]
-    result = _start_attempt(event, meta, task_queue)
-    running_task.set(result.task)
-    task_started.send_robust(type(task_queue.backend), task_result=result)
+    result = _begin(event, meta, task_queue, send_signal=True)
     try:
-        returned = _call_task(result)
+        returned = _as_json(result, _call_task(result))
     except BaseException as error:
         _record_failure(result, error, meta.attempt, task_queue)
         raise
+    _record_success(result, returned, task_queue)
+
+
+async def run_async_task(event: TaskCall) -> None:
+    """Like ``run_task``, for a queue that has only an async task. Storing the result leaves it with no thread and no
+    database connection while it waits."""
+    meta = current_event()
+    task_queue = task_queues[meta.queue]
+    # A receiver may prepare the thread for the task's queries, as by selecting a tenant. So that thread is kept.
+    has_receivers = has_custom_receivers(task_started)
+    with borrowing_thread():
+        result = await _write(partial(_begin, event, meta, task_queue, send_signal=not has_receivers))
+    try:
+        with _raising_interruption():
+            if has_receivers:
+                await sync_to_async(_send_started)(result, task_queue)
+            returned = _as_json(result, await result.task.acall(*_arguments(result), **result.kwargs))
+    except GeneratorExit:  # The loop is gone, so nothing can be awaited.
+        raise
+    except BaseException as error:
+        await _write(partial(_record_failure, result, error, meta.attempt, task_queue))
+        raise
+    await _write(partial(_record_success, result, returned, task_queue))
+
+
+async def _write(function: Callable[[], T]) -> T:
+    """Calls a function that stores a result, on the thread of the task's own queries."""
+    semaphore = _write_semaphores.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(MAX_ASYNC_WRITES))
+    async with semaphore:
+        return await sync_to_async(function)()
+
+
+@contextmanager
+def _raising_interruption() -> Iterator[None]:
+    """Replaces a CancelledError with its reason: the timeout, the cancellation or the shutdown."""
+    try:
+        yield
+    except asyncio.CancelledError as error:
+        interruption = current_attempt().interruption()
+        if interruption is None:
+            raise
+        raise interruption.with_traceback(error.__traceback__) from None
+
+
+def _begin(event: TaskCall, meta: Event, task_queue: TaskQueue, *, send_signal: bool) -> "TaskResult[Any, Any]":
+    _check_runnable(event)
+    result = _start_attempt(event, meta, task_queue)
+    running_task.set(result.task)
+    if send_signal:
+        _send_started(result, task_queue)
+    return result
+
+
+def _send_started(result: "TaskResult[Any, Any]", task_queue: TaskQueue) -> None:
+    task_started.send_robust(type(task_queue.backend), task_result=result)
+
+
+def _record_success(result: "TaskResult[Any, Any]", returned: Any, task_queue: TaskQueue) -> None:
     set_fields(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=returned)
     save(result, task_queue.backend.keep)
     task_finished.send_robust(type(task_queue.backend), task_result=result)
@@ -130,9 +203,19 @@ def _mark_running(result: "TaskResult[Any, Any]", attempt: int) -> "TaskResult[A
 
 
 def _call_task(result: "TaskResult[Any, Any]") -> Any:
-    """Calls the task, and returns its return value as JSON data. Raises Bury if that is not JSON serializable."""
-    context: list[Any] = [TaskContext(task_result=result)] if result.task.takes_context else []
-    returned = result.task.call(*context, *result.args, **result.kwargs)
+    if iscoroutinefunction(result.task.func):
+        return call_cancellably(lambda: result.task.acall(*_arguments(result), **result.kwargs))
+    return result.task.call(*_arguments(result), **result.kwargs)
+
+
+def _arguments(result: "TaskResult[Any, Any]") -> list[Any]:
+    if result.task.takes_context:
+        return [TaskContext(task_result=result), *result.args]
+    return result.args
+
+
+def _as_json(result: "TaskResult[Any, Any]", returned: Any) -> Any:
+    """Returns a task's return value as JSON data. Raises Bury if it is not JSON serializable."""
     try:
         return normalize_json(returned)
     except (TypeError, ValueError) as error:

@@ -350,7 +350,7 @@ def test_a_broken_database_is_reported(postroom: Any, monkeypatch: Any, caplog: 
             raise OperationalError("the disk is full")
         real(stored, keep)
 
-    monkeypatch.setattr("postroom.processors.tasks.workers.save", save)
+    monkeypatch.setattr("postroom.processors.tasks.running.save", save)
     with pytest.raises(ValueError, match="not today"):
         postroom.drain()
     assert f"the result of task {result.id} cannot be stored" in caplog.text

@@ -1,0 +1,41 @@
+"""Runs an async task from a synchronous handler, as on a queue that it shares with synchronous tasks."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from asgiref.current_thread_executor import CurrentThreadExecutor
+from asgiref.sync import AsyncToSync, async_to_sync
+
+T = TypeVar("T")
+
+
+def call_cancellably(function: Callable[[], Awaitable[T]]) -> T:
+    """Calls ``function`` through ``async_to_sync``. If this thread is interrupted, as by a timeout, it cancels the
+    coroutine and waits for its end. ``async_to_sync`` alone would leave it running on its own thread."""
+    started: Future[tuple[asyncio.Task[Any], CurrentThreadExecutor]] = Future()
+    ended: Future[None] = Future()
+
+    async def run() -> T:
+        if not started.set_running_or_notify_cancel():
+            raise asyncio.CancelledError
+        task = asyncio.current_task()
+        assert task is not None
+        started.set_result((task, AsyncToSync.executors.current))
+        try:
+            return await function()
+        finally:
+            ended.set_result(None)
+
+    try:
+        return async_to_sync(run)()
+    finally:
+        has_started = not started.cancel()
+        if has_started and not ended.done():
+            task, executor = started.result()
+            with suppress(RuntimeError):  # The loop has just closed.
+                task.get_loop().call_soon_threadsafe(task.cancel)
+            # The coroutine's cleanup may use the ORM, whose calls run on this thread.
+            executor.run_until_future(ended)

@@ -1,0 +1,42 @@
+"""Django 6 and the backport ``django_tasks`` have separate signals, and a project may listen to either."""
+
+import sys
+from typing import Any, Final
+
+from django.dispatch import Signal
+
+from postroom.django.receivers import receivers_of
+
+from .api import task_enqueued, task_finished, task_started
+
+_NAMES: Final = {task_enqueued: "task_enqueued", task_started: "task_started", task_finished: "task_finished"}
+_BUILT_IN_MODULES: Final = ("django.tasks.signals", "django_tasks.signals", __name__)
+
+
+def forward_to_backport(backend_class: type) -> None:
+    """Repeats each signal of this backend as the backport's signal. Further calls have no effect."""
+    for signal in _NAMES:
+        signal.connect(_forward, sender=backend_class)
+
+
+def has_custom_receivers(signal: Signal) -> bool:
+    """Returns whether the signal, or the backport's, has other receivers than those with which Django logs it."""
+    return _is_observed(signal) or _observed_backport(signal) is not None
+
+
+def _forward(signal: Signal, sender: type, **arguments: Any) -> None:
+    backport_signal = _observed_backport(signal)
+    if backport_signal is not None:
+        backport_signal.send_robust(sender, **arguments)
+
+
+def _observed_backport(signal: Signal) -> Signal | None:
+    """Returns the backport's counterpart of a signal, unless that would only log the task a second time."""
+    counterpart: Signal = getattr(sys.modules.get("django_tasks.signals"), _NAMES[signal], signal)
+    if counterpart is signal or not _is_observed(counterpart):
+        return None
+    return counterpart
+
+
+def _is_observed(signal: Signal) -> bool:
+    return any(getattr(receiver, "__module__", "") not in _BUILT_IN_MODULES for receiver in receivers_of(signal))
