@@ -32,7 +32,9 @@ class AppTables(Extension):
         self._cleanup_due: dict[str, float] = {}
 
     def interest(self, queue: str) -> Interest:
-        is_task = queue.startswith("tasks.") and apps.ready and apps.is_installed("postroom.processors.tasks")
+        is_task = (
+            queue.startswith(("tasks.", "task.")) and apps.ready and apps.is_installed("postroom.processors.tasks")
+        )
         return Interest.ALL if is_task else Interest.NONE
 
     def on_ended(self, ending: Ending) -> None:

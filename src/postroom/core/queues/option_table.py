@@ -60,7 +60,8 @@ class Option(Struct, frozen=True):
 
     Attributes:
         refusals: The APIs where the option has no meaning, each with the reason. ``refusal`` adds the general ones.
-        also_for: Those of ``Api.TASK`` and ``Api.CELERY`` that take the option. They refuse all others.
+        also_for: The APIs that take the option against their general rule. ``Api.CELERY`` refuses all others, and
+            ``Api.TASK`` those that its backend refuses.
         ignored_by: The APIs that warn instead of refusing, because a release has accepted the option there.
         other_parsers: The APIs that accept other values than ``parser`` does.
         for_steps: Whether the queue of a flow's parallel steps inherits this option of ``Scope.QUEUE``.
@@ -88,8 +89,7 @@ class Option(Struct, frozen=True):
         if api is Api.ASSIGN_QUEUE and self.scope is Scope.QUEUE:
             return "it also applies in processes that do not import the handler"
         if api is Api.TASK:
-            advice = "it applies to whole queues, so give it in the backend's OPTIONS in the setting TASKS"
-            return self.refusal(Api.TASK_BACKEND) or advice
+            return self.refusal(Api.TASK_BACKEND)
         if api is Api.CELERY:
             return "Celery's own settings and task options decide how its tasks run"
         return None
@@ -106,7 +106,11 @@ _NO_UNIQUENESS: Final = {
 _NO_TRANSACTION: Final = {
     Api.TASK_BACKEND: "the transaction of once would hide a task's status and roll back its errors; use @job"
 }
-_NO_VERSION: Final = {Api.TASK_BACKEND: "a backend's tasks have different arguments, and so no common version"}
+_NO_VERSION: Final = {Api.TASK_BACKEND: "a task's result stores its arguments without a version; use @job"}
+_NO_COMMON_KEY: Final = {
+    Api.TASK_BACKEND: "a key names parameters, and a backend's tasks have different ones; give it to @task, with "
+    '"queue_per_task": True'
+}
 _NO_SCHEDULE: Final = {Api.TASK_BACKEND: "Django's tasks have no schedules; enqueue the task from a scheduled job"}
 _NO_BATCHES: Final = dict.fromkeys(
     (Api.JOB, Api.FLOW, Api.TASK_BACKEND), "only a BatchWorker under @assign_queue runs batches"
@@ -118,14 +122,13 @@ _parse_retention: Final = partial(parse.time_limit, example=86_400)
 
 _TABLE: Final = (
     # Retries and timeouts
-    Option("max_attempts", 10, _parse_queue_count, Scope.QUEUE, Merge.INHERIT, also_for=(Api.TASK,), for_steps=True),
+    Option("max_attempts", 10, _parse_queue_count, Scope.QUEUE, Merge.INHERIT, for_steps=True),
     Option(
         "backoff",
         5.0,
         parse.accept_bools(parse.delay),
         Scope.QUEUE,
         Merge.INHERIT,
-        also_for=(Api.TASK,),
         other_parsers={Api.TASK: parse.rule_backoff},
         for_steps=True,
     ),
@@ -135,7 +138,6 @@ _TABLE: Final = (
         parse.retry_rules,
         Scope.ASSIGNMENT,
         Merge.OWN,
-        also_for=(Api.TASK,),
         other_parsers={Api.TASK: partial(parse.retry_rules, drop_wins=True)},
     ),
     Option("max_crashes", 3, _parse_queue_count, Scope.QUEUE, Merge.QUEUE_ONLY, for_steps=True),
@@ -145,13 +147,19 @@ _TABLE: Final = (
         parse.time_limit,
         Scope.HANDLER,
         Merge.LONGEST,
-        also_for=(Api.TASK,),
         other_parsers={Api.TASK: parse.accept_bools(parse.time_limit)},
     ),
-    Option("expires", None, parse.waiting_time, Scope.QUEUE, Merge.INHERIT, also_for=(Api.TASK,)),
+    Option("expires", None, parse.waiting_time, Scope.QUEUE, Merge.INHERIT),
     # Workers and queues
     Option("group", None, parse.group, Scope.HANDLER, Merge.REPEAT),
-    Option("priority", 0, parse.priority, Scope.HANDLER, Merge.REPEAT),
+    Option(
+        "priority",
+        0,
+        parse.priority,
+        Scope.HANDLER,
+        Merge.REPEAT,
+        refusals={Api.TASK: "a task has Django's own priority, from -100 to 100"},
+    ),
     Option(
         "queue",
         None,
@@ -168,10 +176,10 @@ _TABLE: Final = (
     # Limits and order
     Option("limit", None, _parse_queue_count, Scope.QUEUE, Merge.QUEUE_ONLY),
     Option("rate", None, parse.rate, Scope.QUEUE, Merge.QUEUE_ONLY),
-    Option("limit_by", None, parse.key, Scope.QUEUE, Merge.QUEUE_ONLY),
+    Option("limit_by", None, parse.key, Scope.QUEUE, Merge.QUEUE_ONLY, refusals=_NO_COMMON_KEY, also_for=(Api.TASK,)),
     Option("total_limit", None, _parse_queue_count, Scope.QUEUE, Merge.QUEUE_ONLY),
     Option("total_rate", None, parse.rate, Scope.QUEUE, Merge.QUEUE_ONLY),
-    Option("fair_by", None, parse.key, Scope.QUEUE, Merge.QUEUE_ONLY),
+    Option("fair_by", None, parse.key, Scope.QUEUE, Merge.QUEUE_ONLY, refusals=_NO_COMMON_KEY, also_for=(Api.TASK,)),
     Option(
         "priorities",
         False,
@@ -181,7 +189,15 @@ _TABLE: Final = (
         refusals={Api.TASK_BACKEND: "a task may always have a priority, which selects one of three queues"},
         for_steps=True,
     ),
-    Option("order_by", None, parse.key, Scope.QUEUE, Merge.QUEUE_ONLY, refusals={Api.FLOW: _FLOWS_RESUME}),
+    Option(
+        "order_by",
+        None,
+        parse.key,
+        Scope.QUEUE,
+        Merge.QUEUE_ONLY,
+        refusals={**_NO_COMMON_KEY, Api.FLOW: _FLOWS_RESUME},
+        also_for=(Api.TASK,),
+    ),
     # Duplicates
     Option("unique_by", None, parse.key, Scope.QUEUE, Merge.OWN, refusals=_NO_UNIQUENESS),
     Option("keep", "latest", parse.keep, Scope.QUEUE, Merge.OWN, refusals=_NO_UNIQUENESS),
@@ -255,10 +271,21 @@ _TABLE: Final = (
         _parse_retention,
         Scope.HANDLER,
         Merge.MAXIMUM,
+        refusals={
+            Api.TASK: "Django asks the backend for results, so give it in the backend's OPTIONS in the setting TASKS"
+        },
         # A backend stores its results itself, and 0 turns that off.
         other_parsers={Api.FLOW: parse.only_warn(_parse_retention), Api.TASK_BACKEND: parse.unchanged},
     ),
-    Option("search_by", (), parse.search_paths, Scope.QUEUE, Merge.QUEUE_ONLY, also_for=(Api.CELERY,)),
+    Option(
+        "search_by",
+        (),
+        parse.search_paths,
+        Scope.QUEUE,
+        Merge.QUEUE_ONLY,
+        refusals={Api.TASK_BACKEND: "a task's positional arguments are stored without their names; use @job"},
+        also_for=(Api.CELERY,),
+    ),
     Option("keep_details", False, parse.flag, Scope.QUEUE, Merge.QUEUE_ONLY, also_for=(Api.CELERY,), for_steps=True),
     Option("burst", (120.0, 240.0), parse.thresholds, Scope.HANDLER, Merge.AGREE),
     Option("steady", (30.0, 60.0), parse.thresholds, Scope.HANDLER, Merge.AGREE),

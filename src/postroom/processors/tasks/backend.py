@@ -30,7 +30,7 @@ from .api import (
     TaskResultDoesNotExist,
     task_enqueued,
 )
-from .calls import TaskCall, queue_for
+from .calls import TaskCall
 from .options import PostroomTask
 from .signals import forward_to_backport
 
@@ -41,6 +41,18 @@ MAX_NAME_LENGTH = 200
 
 DEFAULT_RESULT_RETENTION = 7 * 86400.0
 """The default of the option ``keep_results``: seconds for which results are kept."""
+
+WHOLE_QUEUE_OPTIONS = (
+    "limit",
+    "rate",
+    "total_limit",
+    "total_rate",
+    "concurrency",
+    "max_concurrency",
+    "processes",
+    "dedicated",
+)
+"""The options that count all tasks of a queue together, and which ``queue_per_task`` would multiply."""
 
 
 class PostroomBackend(BaseTaskBackend):
@@ -61,6 +73,7 @@ class PostroomBackend(BaseTaskBackend):
         super().__init__(alias, dict(params))
         self.keep = as_seconds(self.options.get("keep_results", DEFAULT_RESULT_RETENTION))
         self.supports_get_result = self.keep > 0
+        self.queue_per_task = self.options.get("queue_per_task") is True
         forward_to_backport(type(self))
 
     def enqueue(
@@ -70,6 +83,7 @@ class PostroomBackend(BaseTaskBackend):
         Raises InvalidTask, TypeError for arguments that are not JSON serializable, and PostroomError."""
         from .models import StoredResult
         from .results import check_arguments, import_task, new_result, save, set_fields
+        from .routing import queue_of_call
 
         self.validate_task(task)
         if getattr(import_task(task.module_path), "func", None) is not task.func:
@@ -81,7 +95,7 @@ class PostroomBackend(BaseTaskBackend):
             log.warning("no worker with this code will run %s: %s", task.module_path, error)
         now = timezone.now()
         result = new_result(task, self.alias, args, kwargs, now)
-        queue = queue_for(self.alias, task.queue_name, task.priority)
+        queue = queue_of_call(task, self.alias)
         call = TaskCall(task.module_path, result.args, result.kwargs, task.priority, task.run_after)
         delay = max(0.0, (task.run_after - now).total_seconds()) if task.run_after else 0.0
         expires = getattr(task, "expires", None)
@@ -136,9 +150,16 @@ class PostroomBackend(BaseTaskBackend):
         except (ImportError, AttributeError, ValueError) as error:
             hint = 'Write {"django.core.exceptions.ObjectDoesNotExist": RetryRule(drop=True)}.'
             yield f"has wrong retry_rules: {error}", hint
-        for name in self.options:
-            if name not in OPTIONS:
-                what = f"has an unknown option {name!r}{did_you_mean(str(name), option_names(Api.TASK_BACKEND))}"
+        for name, value in self.options.items():
+            if name == "queue_per_task":
+                if not isinstance(value, bool):
+                    yield f"has {value!r} for queue_per_task.", "Give True or False."
+            elif self.queue_per_task and value and name in WHOLE_QUEUE_OPTIONS:
+                hint = "Give it to @task, or move these tasks to a second backend without queue_per_task."
+                yield f"has queue_per_task, so {name} cannot apply to its tasks together.", hint
+            elif name not in OPTIONS:
+                known_names = [*option_names(Api.TASK_BACKEND), "queue_per_task"]
+                what = f"has an unknown option {name!r}{did_you_mean(str(name), known_names)}"
                 yield what, "Correct it: it has no effect."
             elif name not in option_names(Api.TASK_BACKEND):
                 reason = OPTIONS[name].refusal(Api.TASK_BACKEND)

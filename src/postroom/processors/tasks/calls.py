@@ -1,8 +1,14 @@
 """The payload of a task's event, and the name of its queue."""
 
+import hashlib
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
+
+OWN_QUEUE_PREFIX: Final = "task."
+
+_MAX_NAME_LENGTH: Final = 100
+_RESERVED_SUFFIXES: Final = (".dead", ".stream", ".steps", ".signals")
 
 
 @dataclass
@@ -21,3 +27,14 @@ def queue_for(backend: str, name: str, priority: int) -> str:
     above and below 0 have their own queues, so that they do not wait for one another."""
     level = ".high" if priority > 0 else ".low" if priority < 0 else ""
     return f"tasks.{'' if backend == 'default' else f'{backend}.'}{name}{level}"
+
+
+def own_queue_name(path: str) -> str:
+    """Returns the name of the own queue of the task with this dotted path. It contains neither the Django queue nor
+    the priority, so that a change of those leaves no call behind."""
+    name = OWN_QUEUE_PREFIX + path
+    if name.isascii() and len(name) <= _MAX_NAME_LENGTH and not name.endswith(_RESERVED_SUFFIXES):
+        return name
+    suffix = "-" + hashlib.sha256(path.encode()).hexdigest()[:8]
+    room = _MAX_NAME_LENGTH - len(OWN_QUEUE_PREFIX) - len(suffix)
+    return OWN_QUEUE_PREFIX + path.encode("ascii", "ignore").decode()[-room:] + suffix

@@ -1,14 +1,16 @@
 """The options that ``@task`` passes on to its backend, in Django 6.1 and in the package ``django-tasks``.
 
-Django's own backends refuse them. A task that a schedule in the database starts has the backend's ``timeout`` and
-``expires``.
+Django's own backends refuse them. In a shared queue, a task that a schedule in the database starts has the backend's
+``timeout`` and ``expires``.
 """
 
+import sys
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
-from typing import Any, Final, Self
+from functools import cached_property
+from typing import Any, Final, Self, cast
 
 from postroom import RetryRule
 from postroom.django.toolkit import did_you_mean
@@ -21,8 +23,12 @@ from postroom.extend import (
 )
 
 from .api import InvalidTask, Task
+from .keys import KEY_OPTIONS, ArgumentKey, Key
 
 Rules = Mapping[type[Exception], RetryRule]
+
+PER_CALL_OPTIONS: Final = ("max_attempts", "backoff", "timeout", "expires", "retry_rules")
+"""The options of a task that also apply in a shared queue. All others need ``queue_per_task``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +40,27 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
     timeout: float | timedelta | None = None
     expires: float | timedelta | None = None
     retry_rules: Rules = field(default_factory=dict, hash=False)
+    max_crashes: int | None = None
+    group: str | None = None
+    limit: int | None = None
+    rate: str | None = None
+    limit_by: Key | None = field(default=None, hash=False)
+    total_limit: int | None = None
+    total_rate: str | None = None
+    fair_by: Key | None = field(default=None, hash=False)
+    order_by: Key | None = field(default=None, hash=False)
+    max_concurrency: int | None = None
+    concurrency: int | None = None
+    processes: int | None = None
+    thread_safe: bool | None = None
+    dedicated: bool | None = None
+    prefetch: int | None = None
+    recycle_events: int | None = None
+    recycle_memory: int | None = None
+    max_bytes: int | None = None
+    keep_details: bool | None = None
+    burst: tuple[float, float] | None = field(default=None, hash=False)
+    steady: tuple[float, float] | None = field(default=None, hash=False)
 
     def __new__(cls, **given: Any) -> Self:
         for name in given.keys() - {each.name for each in fields(cls)}:
@@ -45,13 +72,55 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        options = {name: getattr(self, name) for name in option_names(Api.TASK) if getattr(self, name) is not None}
         try:
-            specification = Specification.parse(Api.TASK, f"task {self.module_path}", options)
+            options = self.parse_options()
         except DeclarationError as error:
             raise InvalidTask(str(error)) from None
-        object.__setattr__(self, "max_attempts", specification.given.get("max_attempts"))
-        object.__setattr__(self, "retry_rules", specification.given.get("retry_rules", {}))
+        object.__setattr__(self, "max_attempts", options.get("max_attempts"))
+        object.__setattr__(self, "retry_rules", options.get("retry_rules", {}))
+        if self.own_queue_options:
+            self._check_backend()
+
+    def parse_options(self) -> dict[str, Any]:
+        """Returns the options that the task gives, as its own queue takes them. Raises DeclarationError."""
+        options = dict(Specification.parse(Api.TASK, f"task {self.module_path}", self._given_options()).given)
+        for name in KEY_OPTIONS:
+            if name in options:
+                options[name] = ArgumentKey(self, options[name])
+                options[name].check(name)
+        return options
+
+    @cached_property
+    def own_queue_options(self) -> list[str]:
+        """The names of the given options that only the task's own queue can apply."""
+        return [name for name in self._given_options() if name not in PER_CALL_OPTIONS]
+
+    def _given_options(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in option_names(Api.TASK) if getattr(self, name) is not None}
+
+    def _check_backend(self) -> None:
+        """Raises InvalidTask if the task is being defined for a backend that gives it no queue."""
+        # A backend without queues, such as EagerBackend, ignores the options.
+        if getattr(self.get_backend(), "queue_per_task", True):
+            return
+        # A copy from ``using`` may stand for a call that was stored before the task moved to its present backend.
+        original = defined_task(self.module_path)
+        if original is not None and original.own_queue_options:
+            return
+        raise InvalidTask(
+            f"task {self.module_path} needs a queue of its own for {', '.join(self.own_queue_options)}: add "
+            f'"queue_per_task": True to the OPTIONS of TASKS[{self.backend!r}]'
+        )
+
+
+def defined_task(path: str) -> PostroomTask | None:
+    """Returns the task that an imported module defines under this dotted path, or None."""
+    module, _, name = path.rpartition(".")
+    task = getattr(sys.modules.get(module), name, None)
+    # ``isinstance`` would evaluate the module's lazy objects.
+    if task is not None and issubclass(type(task), PostroomTask) and task.module_path == path:
+        return cast(PostroomTask, task)
+    return None
 
 
 running_task: Final[ContextVar[object]] = ContextVar("postroom_task", default=None)

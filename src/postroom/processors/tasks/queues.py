@@ -1,6 +1,10 @@
 """The queues of all tasks, from the setting TASKS."""
 
+import threading
+from collections.abc import Mapping
 from dataclasses import dataclass
+from importlib import import_module
+from typing import Any
 
 from django.core.exceptions import SuspiciousOperation
 
@@ -13,20 +17,64 @@ from postroom.extend import (
 
 from .api import task_backends
 from .backend import PostroomBackend
-from .calls import TaskCall, queue_for
+from .calls import TaskCall, own_queue_name, queue_for
+from .discovery import is_task_module, task_modules
+from .options import PostroomTask, defined_task
 from .results import check_arguments, import_task
+
+_declaration_lock = threading.Lock()
 
 
 @dataclass(frozen=True)
 class TaskQueue:
-    """A Postroom queue, with the backend that it belongs to and its queue name in Django."""
+    """A Postroom queue for tasks.
+
+    Attributes:
+        name: The queue's name in Django.
+        level: The sign of its tasks' priority.
+        task: The task that has the queue to itself, or None for a shared queue.
+    """
 
     queue: Queue[TaskCall]
     backend: PostroomBackend
     name: str
+    level: int
+    task: PostroomTask | None = None
+
+    @property
+    def shared_name(self) -> str:
+        """The name of the shared queue for the same backend, Django queue and level."""
+        return queue_for(self.backend.alias, self.name, self.level)
 
 
-def _declare_queues() -> dict[str, TaskQueue]:
+def declare_own_queues() -> None:
+    """Imports the task modules and declares their tasks' queues, if a backend has ``queue_per_task``."""
+    if not any(task_queue.backend.queue_per_task for task_queue in list(task_queues.values())):
+        return
+    for module in task_modules():
+        for name in list(vars(import_module(module))):
+            own_queue(f"{module}.{name}")
+
+
+def own_queue(path: str) -> TaskQueue | None:
+    """Returns the own queue of an imported task, or None if it has none. The first call declares it, and may raise
+    DeclarationError."""
+    task = defined_task(path)
+    if task is None:
+        return None
+    shared = task_queues.get(queue_for(task.backend, task.queue_name, task.priority))
+    if shared is None or not shared.backend.queue_per_task or not is_task_module(task.func.__module__):
+        return None
+    name = own_queue_name(path)
+    if name not in task_queues:
+        with _declaration_lock:
+            if name not in task_queues:
+                queue = _declare_queue(name, shared.backend.accepted_options() | task.parse_options())
+                task_queues[name] = TaskQueue(queue, shared.backend, shared.name, shared.level, task)
+    return task_queues[name]
+
+
+def _declare_shared_queues() -> dict[str, TaskQueue]:
     """Declares three queues (normal, high and low priority) for each queue name of each PostroomBackend, and returns
     them by name."""
     declared = {}
@@ -34,14 +82,16 @@ def _declare_queues() -> dict[str, TaskQueue]:
         backend = task_backends[alias]
         if not isinstance(backend, PostroomBackend):
             continue
-        options = {
-            name: value for name, value in backend.accepted_options().items() if OPTIONS[name].scope is Scope.QUEUE
-        }
         for name in sorted(backend.queues):
-            for priority in (0, 1, -1):
-                queue = Queue(queue_for(alias, name, priority), TaskCall, **options)
-                declared[queue.name] = TaskQueue(queue, backend, name)
+            for level in (0, 1, -1):
+                queue = _declare_queue(queue_for(alias, name, level), backend.accepted_options())
+                declared[queue.name] = TaskQueue(queue, backend, name, level)
     return declared
+
+
+def _declare_queue(name: str, options: Mapping[str, Any]) -> Queue[TaskCall]:
+    queue_options = {option: value for option, value in options.items() if OPTIONS[option].scope is Scope.QUEUE}
+    return Queue(name, TaskCall, **queue_options)
 
 
 def check_payload(call: TaskCall) -> None:
@@ -57,5 +107,5 @@ def check_payload(call: TaskCall) -> None:
         raise WrongPayload(f"the task {call.task!r} does not take these arguments: {error}") from error
 
 
-task_queues = _declare_queues()
-"""All task queues, keyed by the name of the Postroom queue."""
+task_queues = _declare_shared_queues()
+"""The shared queues and the own queues that are declared so far, keyed by the name of the Postroom queue."""

@@ -1,23 +1,66 @@
 """Assigns a handler to each queue of tasks."""
 
+from inspect import iscoroutinefunction
+from typing import Final
+
 from postroom.errors import DeclarationError
 from postroom.extend import Api, DeclaredBy, Specification, make_assignment, refuse_declaration, register
 
+from .calls import queue_for
 from .options import TaskRetryRules
-from .queues import TaskQueue, task_queues
-from .running import run_task
+from .queues import TaskQueue, declare_own_queues, task_queues
+from .running import run_async_task, run_task
+
+MAX_PRIORITY: Final = 2
 
 
 def _assign(task_queue: TaskQueue) -> None:
-    queue, backend = task_queue.queue, task_queue.backend
-    options = backend.accepted_options() | {"retry_rules": TaskRetryRules(backend.retry_rules())}
+    task = task_queue.task
+    is_async = task is not None and iscoroutinefunction(task.func)
     try:
-        specification = Specification.parse(Api.TASK_BACKEND, f"queue {queue.name!r}", options)
-        # The backend stores the results itself, so the executor must not.
-        register(make_assignment(queue, run_task, specification.replace(keep_results=None), DeclaredBy.DJANGO_TASKS))
+        assignment = make_assignment(
+            task_queue.queue,
+            run_async_task if is_async else run_task,
+            _specification_of(task_queue),
+            DeclaredBy.DJANGO_TASKS,
+            companions=_companions_of(task_queue),
+        )
+        register(assignment)
     except DeclarationError as error:
         refuse_declaration(error)
 
 
+def _specification_of(task_queue: TaskQueue) -> Specification:
+    """Returns the backend's options, overridden by those of the queue's task. Raises DeclarationError."""
+    backend = task_queue.backend
+    options = backend.accepted_options() | {"retry_rules": TaskRetryRules(backend.retry_rules())}
+    if backend.queue_per_task:
+        # Without the option, this name must go on meaning only the queue of normal priority.
+        options.setdefault("group", queue_for(backend.alias, task_queue.name, 0))
+    specification = Specification.parse(Api.TASK_BACKEND, f"queue {task_queue.queue.name!r}", options)
+    if task_queue.task is not None:
+        task_options = task_queue.task.parse_options()
+        del task_options["retry_rules"]  # TaskRetryRules adds them to the backend's.
+        specification = specification.replace(**task_options)
+    priority = max(-MAX_PRIORITY, min(specification["priority"] + task_queue.level, MAX_PRIORITY))
+    # The backend stores the results itself, so the executor must not.
+    return specification.replace(priority=priority, keep_results=None)
+
+
+def _companions_of(task_queue: TaskQueue) -> tuple[str, ...]:
+    """Returns the own queues that a worker of this shared queue also serves, so that its ``--queue`` selects the same
+    tasks with and without ``queue_per_task``. A task with ``dedicated`` or ``group`` asks for other workers."""
+    if task_queue.task is not None:
+        return ()
+    return tuple(
+        name
+        for name, other in task_queues.items()
+        if other.task is not None
+        and other.shared_name == task_queue.queue.name
+        and not (other.task.dedicated or other.task.group)
+    )
+
+
+declare_own_queues()
 for _task_queue in task_queues.values():
     _assign(_task_queue)

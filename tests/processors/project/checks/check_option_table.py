@@ -21,7 +21,7 @@ from postroom.extensions import flow as flow_module
 from postroom.processors.tasks import backend as backend_module
 from postroom.processors.tasks import queues, workers
 from postroom.processors.tasks.api import InvalidTask, Task, task_backends
-from postroom.processors.tasks.options import PostroomTask, TaskRetryRules, running_task
+from postroom.processors.tasks.options import PER_CALL_OPTIONS, PostroomTask, TaskRetryRules, running_task
 from testbed.option_examples import EXAMPLES, PREREQUISITES
 
 
@@ -84,7 +84,7 @@ def declare_backend(name, options):
         backend = task_backends["crossed"]
         for error in backend.check():
             raise DeclarationError(error.msg)
-        for task_queue in queues._declare_queues().values():
+        for task_queue in queues._declare_shared_queues().values():
             workers._assign(task_queue)
     return observe("tasks.crossed.default") | {"keep_results": backend.keep}
 
@@ -94,6 +94,8 @@ def declare_task(name, options):
         pytest.skip("Django 6.0 passes no options to a task")
     if name == "priority":
         pytest.skip("Django's own argument has this name")
+    if name not in PER_CALL_OPTIONS:
+        return declare_task_with_own_queue(options)
     task = tasks.task(**options)(tasks.add.func)
     with patch.object(backend_module, "queue_json_publish", wraps=backend_module.queue_json_publish) as publish:
         task.enqueue(1)
@@ -101,6 +103,22 @@ def declare_task(name, options):
     rules = dict(TaskRetryRules({}))
     running_task.reset(token)
     return {**publish.call_args.kwargs, "rules": rules}
+
+
+def crossed_task(task: str = "") -> None: ...
+
+
+def declare_task_with_own_queue(options):
+    with (
+        patch.object(task_backends["default"], "queue_per_task", True),
+        patch.object(queues, "is_task_module", return_value=True),
+        patch.object(queues.task_queues["tasks.default"].backend, "queue_per_task", True),
+        patch.dict(queues.task_queues),
+        patch.dict(globals(), crossed_task=tasks.task(**options)(crossed_task)),
+    ):
+        task_queue = queues.own_queue(crossed_task.module_path)
+        workers._assign(task_queue)
+    return observe(task_queue.queue.name)
 
 
 def declare_celery(name, options):

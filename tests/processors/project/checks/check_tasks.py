@@ -382,7 +382,7 @@ def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
 @passes_options_on
 @pytest.mark.parametrize("backend", ["default", "eager"])
 @pytest.mark.parametrize(("options", "said"), [
-    ({"rate": "1/s"}, "give it in the backend's OPTIONS"),
+    ({"keep_results": 0}, "give it in the backend's OPTIONS"),
     ({"max_atempts": 1}, "did you mean 'max_attempts'"),
     ({"max_attempts": 0}, "max_attempts is 0, it must be at least 1"),
     ({"timeout": "1m"}, "timeout is '1m'; give seconds"),
