@@ -75,3 +75,13 @@ def _traceback(error: BaseException, limit: int | None, left_out: Callable[[str]
 def _cut(text: str, limit: int) -> str:
     """Truncates a text in the middle, and escapes characters that UTF-8 cannot encode."""
     return headers.without_middle(text, limit).encode("utf-8", "backslashreplace").decode()
+
+
+def describe_import_error(error: Exception) -> str:
+    """Returns one line with an import error's type and message, and the file and line that raised it."""
+    what = tracebacks.format_exception_only(error)[-1].strip()
+    if isinstance(error, SyntaxError):
+        return f"{what} ({error.filename}, line {error.lineno})"
+    # Skip the frames of the import system.
+    frames = [frame for frame in tracebacks.extract_tb(error.__traceback__) if "importlib" not in frame.filename]
+    return f"{what} ({frames[-1].filename}, line {frames[-1].lineno})" if frames else what

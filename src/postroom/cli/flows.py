@@ -10,6 +10,7 @@ from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, count, moment, span
 from postroom.base.text.printable import json_line, safe, safe_lines, show
+from postroom.base.text.state_words import word
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 from postroom.operate.events.flow_details import FlowStep, inspect_flow
@@ -22,7 +23,6 @@ from postroom.operate.events.flows import (
     rewind_to_step,
     summarize_flow,
 )
-from postroom.operate.events.words import word
 from postroom.operate.queue_names import known_queues
 
 from .app_and_broker import broker_for, broker_with_queue

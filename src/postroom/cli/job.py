@@ -11,6 +11,7 @@ from msgspec import structs
 
 from postroom.base.formatting import first_line, moment, payload, payload_fields, span
 from postroom.base.text.printable import json_line, safe, safe_lines, show
+from postroom.base.text.state_words import word
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
@@ -18,7 +19,7 @@ from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.queues.roles import role_of
 from postroom.errors import PostroomError
 from postroom.operate.events.story import EventStory, find_event_story
-from postroom.operate.events.words import describe_closure, state_of, word
+from postroom.operate.events.words import describe_closure, state_of
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for

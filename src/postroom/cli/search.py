@@ -22,6 +22,7 @@ from postroom.base.formatting import (
 )
 from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import json_line, safe, show
+from postroom.base.text.state_words import word
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
@@ -34,7 +35,7 @@ from postroom.operate.events.search import (
     SearchResult,
     search_events,
 )
-from postroom.operate.events.words import state_of, word
+from postroom.operate.events.words import state_of
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for

@@ -17,6 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
 from postroom import extend
+from postroom.base.exception_text import describe_import_error
 from postroom.base.policy.checks import unrelayed
 from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.system.submodules import import_submodule
@@ -27,7 +28,6 @@ from postroom.errors import DeclarationError, SettingsError
 from postroom.extend import Assignment, Source, assignments, find_queue, job_modules, new_broker, settings
 from postroom.operate.events.outbox import read_outbox
 from postroom.operate.health.doctor import diagnose_extensions, diagnose_password_in_url, diagnose_secrets_file
-from postroom.operate.import_application import describe_import_error
 
 from . import manage
 from .inbox import Inbox

@@ -9,6 +9,7 @@ from django.db import connections
 from msgspec import Struct
 
 from postroom import extend
+from postroom.base.exception_text import describe_import_error
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.errors import PostroomError
@@ -17,7 +18,6 @@ from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
 from postroom.operate.health.listing import REPORT_TIMEOUT, QueueListing, list_queues
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import ProblemFinder, by_cause
-from postroom.operate.import_application import describe_import_error
 from postroom.operate.queue_names import known_queues, with_flow_queues
 
 from .background import Refreshed

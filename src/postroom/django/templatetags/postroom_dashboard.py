@@ -7,10 +7,10 @@ from django.utils.html import format_html
 
 from postroom.base import formatting
 from postroom.base.text.printable import safe
+from postroom.base.text.state_words import word
 from postroom.django.dashboard.calls import Call
 from postroom.django.scripts import on_this_site
 from postroom.extend import owning_queue
-from postroom.operate.events.words import word
 
 register = template.Library()
 register.filter("count", formatting.count)

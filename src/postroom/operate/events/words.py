@@ -1,10 +1,10 @@
-"""The one word that the dashboard and the commands show for each state. Stored values, JSON, flags, URLs and metrics
-have names of their own."""
+"""Says in which state an event is and why it waits, for the dashboard and the commands."""
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from postroom.base.formatting import span
 from postroom.base.policy.report import Closure
+from postroom.base.text.state_words import word
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.retries import is_retry
@@ -13,20 +13,6 @@ from postroom.core.queues.roles import role_of
 
 if TYPE_CHECKING:
     from .search import SearchHit
-
-_WORDS: Final = {
-    "consumed": "succeeded",
-    "done": "succeeded",
-    "finished": "succeeded",
-    "buried": "dead",
-    "in hand": "prefetched",
-    "delayed": "scheduled",
-}
-
-
-def word(state: str) -> str:
-    """Returns the word for the state of an event, a flow or a step, or for the outcome of an attempt."""
-    return _WORDS.get(state, state)
 
 
 def describe_closure(closure: Closure | None) -> str:

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.exception_text import describe_import_error
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.base.settings import describe_app
@@ -19,7 +20,7 @@ from postroom.core.executor.protocol import Start
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.errors import BrokerError, DeclarationError, PostroomError
-from postroom.operate.import_application import describe_import_error, load_application
+from postroom.operate.import_application import load_application
 
 from .problems import ProblemFinder
 
