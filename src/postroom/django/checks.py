@@ -1,11 +1,11 @@
-"""System checks: what ``manage.py check`` finds. ``docs/reference/checks.md`` has an entry for each."""
+"""System checks: what ``manage.py check`` finds. ``docs/reference/checks.md`` has an entry for each.
+
+Every process imports this module. So a check that only a flag or a setting turns on imports its code when it runs."""
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import django
@@ -13,27 +13,22 @@ from django.apps import AppConfig, apps
 from django.conf import settings as django_settings
 from django.core import checks
 from django.core.checks import CheckMessage, Error, Warning
-from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.db import DEFAULT_DB_ALIAS, router
 from django.utils.module_loading import import_string
 
 from postroom import extend
 from postroom.base.exception_text import describe_import_error
-from postroom.base.policy.checks import unrelayed
 from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.system.submodules import import_submodule
 from postroom.base.system.threads import in_background
-from postroom.base.system.windows import IS_WINDOWS, NEEDS_WSL
+from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.wire.decodable import trouble
 from postroom.errors import DeclarationError, SettingsError
-from postroom.extend import Assignment, Source, assignments, find_queue, job_modules, new_broker, settings
-from postroom.operate.events.outbox import read_outbox
-from postroom.operate.health.doctor import diagnose_extensions, diagnose_password_in_url, diagnose_secrets_file
+from postroom.extend import Assignment, assignments, find_queue, job_modules, new_broker, settings
 
-from . import manage
 from .inbox import Inbox
-from .live import audiences, queues
 from .models import Inbox as InboxTable
-from .outbox import databases, is_deferred, is_missing, on_this_connection
+from .outbox import databases, is_deferred
 from .settings import KEYS
 from .unimported import unimported_workers
 
@@ -170,6 +165,8 @@ def check_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> l
         if not IS_WINDOWS:
             new_broker(current.broker)  # parses the URL, and opens no connection
         if current.live_audiences is not None:
+            from .live import audiences, queues
+
             audiences()
             queues()
     except SettingsError as error:
@@ -246,57 +243,11 @@ def check_sqlite(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> lis
 @checks.register(checks.Tags.database)
 def check_tables(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Reports missing tables, and an outbox without a relay. Only ``manage.py check --database …`` runs it."""
-    messages: list[CheckMessage] = []
-    for alias in databases or ():
-        with _left_closed(connections[alias]):
-            messages += _tables(alias)
-    return messages
+    if not databases:
+        return []
+    from .database_checks import check_databases
 
-
-@contextmanager
-def _left_closed(connection: Any) -> Iterator[None]:
-    """Closes the connection and its PostgreSQL pool after the block, if the pool was closed before.
-    ``test --parallel`` forks after the checks, and its processes would share the pool's sockets."""
-    pool = getattr(connection, "pool", None)
-    opens_pool = connection.vendor == "postgresql" and pool is not None and pool.closed
-    try:
-        yield
-    finally:
-        if opens_pool:
-            connection.close()
-            connection.close_pool()
-
-
-def _tables(alias: str) -> Iterator[CheckMessage]:
-    ours = (app for app in apps.get_app_configs() if app.name.startswith("postroom."))
-    models = (model for app in ours for model in app.get_models())
-    wanted = {model._meta.db_table for model in models if router.allow_migrate_model(alias, model)}
-    missing = sorted(wanted.difference([] if is_missing(alias) else connections[alias].introspection.table_names()))
-    if "postroom_outbox" not in missing:
-        yield from _unrelayed(alias)
-    if missing and manage.words()[1:2] != ["migrate"]:
-        # Not an error: that would keep `migrate` from creating them.
-        example = ", such as enqueueing in its transactions" if "postroom_outbox" in missing else ""
-        yield Warning(
-            f"Database {alias!r} has no {', '.join(missing)}: everything that needs them fails{example}.",
-            hint=f"manage.py migrate --database {alias}; or a router's allow_migrate, if it needs none.",
-            id="postroom.W002",
-        )
-
-
-def _unrelayed(alias: str) -> Iterator[CheckMessage]:
-    used = {source.name: source.used for source in databases()}
-    if alias not in used:
-        return
-    outbox = read_outbox(Source(alias, lambda: on_this_connection(alias), used[alias]))
-    if outbox is not None and unrelayed(outbox.age(), outbox.relays):
-        waiting = sum(each.depth for each in outbox.waiting.values())
-        yield Warning(
-            f"{waiting:,} {'job waits' if waiting == 1 else 'jobs wait'} in the outbox of {alias!r}, the oldest "
-            f"for {outbox.age():,.0f} s, and no relay runs.",
-            hint="Run `manage.py postroom worker`: it forwards the jobs that exited processes left behind.",
-            id="postroom.W003",
-        )
+    return check_databases(databases)
 
 
 @checks.register(checks.Tags.security, deploy=True)
@@ -304,26 +255,6 @@ def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
     """Reports settings that are not safe in production, for ``manage.py check --deploy``."""
     if check_settings():
         return []  # it reports the error itself
-    if IS_WINDOWS:
-        return [Warning(f"{NEEDS_WSL}.", hint="Run this check where you deploy.", obj="POSTROOM", id="postroom.W018")]
-    current = settings()
-    broker = new_broker(current.broker)
-    risks = [
-        (id, finding.what, finding.remedy)
-        for id, finding in (
-            ("postroom.W006", diagnose_password_in_url(current)),
-            ("postroom.W007", diagnose_secrets_file(current)),
-            *broker.risks(),
-        )
-        if finding is not None
-    ]
-    for name in ("STATIC_ROOT", "MEDIA_ROOT"):
-        root = getattr(django_settings, name)
-        if broker.file is not None and root and broker.file.is_relative_to(Path(root).resolve()):
-            what = f"{broker.file}, which has all queues, is in {name}, which everybody can download"
-            risks.append(("postroom.W010", what, "put it elsewhere, and move the file"))
-            break
-    extend.current().extensions.load_integrations()
-    findings = [each for each in diagnose_extensions(None) if each.level != "ok"]
-    risks += [("postroom.W014", f"{each.about}: {each.what}", each.remedy) for each in findings]
-    return [Warning(f"{what[0].upper()}{what[1:]}.", hint=hint, obj="POSTROOM", id=id) for id, what, hint in risks]
+    from .deployment_checks import check_risks
+
+    return check_risks()
