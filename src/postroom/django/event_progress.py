@@ -1,9 +1,10 @@
 """Shows an event's progress on a page of the user who may see it.
 
-The page has a signed URL, which names the event and the user. The middleware ``live.live_events`` answers there."""
+The page has a signed URL, which names the event and the user. The middleware ``live.live_events`` answers there.
+Django imports every app's template tags, and with them this module, so it imports the status only when asked."""
 
 import time
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
 from django.core import signing
@@ -16,7 +17,9 @@ from msgspec import structs
 from postroom.base.formatting import UNKNOWN, progress
 from postroom.base.wire.message import created
 from postroom.errors import PostroomError
-from postroom.extensions.event_status import EventStatus, event_status
+
+if TYPE_CHECKING:
+    from postroom.extensions.event_status import EventStatus
 
 PATH: Final = "/postroom-event"
 TEMPLATES: Final = ("postroom/job_progress.html", "postroom/event_progress.html")
@@ -44,6 +47,8 @@ def answer(request: HttpRequest, user: str) -> HttpResponse:
     """Returns the state and HTML of the event that the signed ``?event`` names, as JSON. Responds with 403 if the
     signature is invalid or is another user's, and with 503 on a PostroomError. An unknown event counts as ready while
     it may still be published, unless ``?seen``, the state that the page has shown last, is a later one."""
+    from postroom.extensions.event_status import event_status
+
     signed, seen = request.GET.get("event", ""), request.GET.get("seen", "")
     try:
         queue, event_id, its_user = signing.loads(signed, salt=_SALT, max_age=VALID)
@@ -76,7 +81,14 @@ def _may_come(signed: str, event_id: str) -> bool:
     return True
 
 
-def shown(queue: str, event_id: str, status: EventStatus) -> SafeString:
+def render_ready(queue: str, event_id: str) -> SafeString:
+    """Renders what a page shows until its first poll."""
+    from postroom.extensions.event_status import EventStatus
+
+    return shown(queue, event_id, EventStatus("ready"))
+
+
+def shown(queue: str, event_id: str, status: "EventStatus") -> SafeString:
     """Renders the progress template, which a project may override."""
     fraction = 1.0 if status.phase == "succeeded" else status.progress and status.progress.fraction
     context = {

@@ -1,28 +1,47 @@
 """``path("queues/", include("postroom.django.dashboard.urls"))``"""
 
+from typing import Any
+
+from django.http import HttpRequest, HttpResponseBase
 from django.urls import path
+from django.utils.module_loading import import_string
 
 from postroom.django import scripts
+from postroom.django.permission import View
 
-from . import audit, consumers, dead_pages, event, flows, overview, queues, schedules, search, waiting
+
+def _lazy_view(name: str) -> View:
+    """Returns a view that imports the view ``name`` of this package at its first request. Every web process and most
+    commands load the URLconf, and the pages need most of ``operate``."""
+    dotted_path = f"{__package__}.{name}"
+
+    def view(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
+        page: View = import_string(dotted_path)
+        return page(request, **arguments)
+
+    # Django and monitoring tools name a view by these attributes.
+    view.__module__, _, view.__name__ = dotted_path.rpartition(".")
+    view.__qualname__ = view.__name__
+    return view
+
 
 app_name = "postroom"
 urlpatterns = [
-    path("", overview.overview, name="queues"),
-    path("consumers/", consumers.consumers, name="consumers"),
-    path("flows/", flows.of_all_queues, name="all_flows"),
-    path("schedules/", schedules.listed, name="schedules"),
-    path("schedules/<path:queue>/", schedules.run_now, name="run_schedule"),
-    path("queue/<path:queue>/waiting/", waiting.waiting, name="waiting"),
-    path("queue/<path:queue>/flows/", flows.listed, name="flows"),
-    path("queue/<path:queue>/flow/", flows.one, name="flow"),
-    path("queue/<path:queue>/", queues.queue, name="queue"),
-    path("finished/", search.finished, name="finished"),
-    path("search/", search.results, name="search"),
-    path("search/<slug:name>/", search.action, name="action"),
-    path("event/<path:queue>/", event.event, name="event"),
-    path("audit/", audit.changes, name="audit"),
-    path("dead/", dead_pages.dead_letters, name="dead"),
-    path("dead/<path:queue>/<slug:error>/", dead_pages.error, name="error"),
+    path("", _lazy_view("overview.overview"), name="queues"),
+    path("consumers/", _lazy_view("consumers.consumers"), name="consumers"),
+    path("flows/", _lazy_view("flows.of_all_queues"), name="all_flows"),
+    path("schedules/", _lazy_view("schedules.listed"), name="schedules"),
+    path("schedules/<path:queue>/", _lazy_view("schedules.run_now"), name="run_schedule"),
+    path("queue/<path:queue>/waiting/", _lazy_view("waiting.waiting"), name="waiting"),
+    path("queue/<path:queue>/flows/", _lazy_view("flows.listed"), name="flows"),
+    path("queue/<path:queue>/flow/", _lazy_view("flows.one"), name="flow"),
+    path("queue/<path:queue>/", _lazy_view("queues.queue"), name="queue"),
+    path("finished/", _lazy_view("search.finished"), name="finished"),
+    path("search/", _lazy_view("search.results"), name="search"),
+    path("search/<slug:name>/", _lazy_view("search.action"), name="action"),
+    path("event/<path:queue>/", _lazy_view("event.event"), name="event"),
+    path("audit/", _lazy_view("audit.changes"), name="audit"),
+    path("dead/", _lazy_view("dead_pages.dead_letters"), name="dead"),
+    path("dead/<path:queue>/<slug:error>/", _lazy_view("dead_pages.error"), name="error"),
     path("scripts/<str:name>", scripts.serve, name="script"),
 ]

@@ -8,11 +8,10 @@ from django.utils.safestring import SafeString
 
 from postroom.base.wire.message import id_for_job
 from postroom.django import scripts
-from postroom.django.event_progress import address, shown
+from postroom.django.event_progress import address, render_ready
 from postroom.django.live import audiences, page_options, user_of
 from postroom.errors import PostroomError
 from postroom.extend import Queue, find_route
-from postroom.extensions.event_status import EventStatus
 
 register = template.Library()
 
@@ -43,7 +42,7 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
     return format_html(
         '<postroom-progress data-url="{}">{}</postroom-progress><script type="module" src="{}"></script>',
         address(declared.name, event_id, user_of(request)),
-        shown(declared.name, event_id, EventStatus("ready")),
+        render_ready(declared.name, event_id),
         scripts.address("progress.js"),
     )
 

@@ -1,6 +1,7 @@
 """The filters with which the dashboard's templates write numbers, times, states and calls."""
 
 import time
+from typing import TYPE_CHECKING
 
 from django import template
 from django.utils.html import format_html
@@ -8,9 +9,11 @@ from django.utils.html import format_html
 from postroom.base import formatting
 from postroom.base.text.printable import safe
 from postroom.base.text.state_words import word
-from postroom.django.dashboard.calls import Call
 from postroom.django.scripts import on_this_site
 from postroom.extend import owning_queue
+
+if TYPE_CHECKING:
+    from postroom.django.dashboard.calls import Call
 
 register = template.Library()
 register.filter("count", formatting.count)
@@ -21,7 +24,7 @@ register.filter("word", word)
 
 
 @register.filter
-def call(its: Call) -> str:
+def call(its: "Call") -> str:
     """Writes a job's name in bold, and its arguments if they may be shown."""
     return format_html("<b>{}</b>{}", its.name, "" if its.arguments is None else f"({its.arguments})")
 
