@@ -2,11 +2,14 @@
 
 import re
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from postroom.base.system.windows import IS_WINDOWS, refuse_windows
 from postroom.errors import SettingsError, did_you_mean
 
-from .base import Broker
+if TYPE_CHECKING:
+    from .base import Broker
+
 
 SCHEMES = ("sqlite", "postgresql", "amqp", "amqps", "memory")
 _PREFIXES = (*SCHEMES, "postgres", "jdbc")
@@ -21,7 +24,7 @@ def connect(
     program: str = "python",
     publish_timeout: float = 5.0,
     has_database: bool = False,
-) -> Broker:
+) -> "Broker":
     """Returns the broker for ``url``, which connects on first use. Raises SettingsError for an invalid URL, and
     Unsupported on Windows, unless the broker is in memory.
 

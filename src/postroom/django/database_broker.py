@@ -7,7 +7,7 @@ copies it, which PostgreSQL refuses as long as anybody else is connected.
 import re
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
 from django.core.management.base import CommandError
@@ -19,8 +19,11 @@ from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.url import in_namespace
 from postroom.errors import BrokerError, SettingsError
-from postroom.extend import Broker, Transactions, current, new_broker, settings
+from postroom.extend import Transactions, current, new_broker, settings
 from postroom.extensions.django_guard import in_a_test
+
+if TYPE_CHECKING:
+    from postroom.extend import Broker
 
 _INSTEAD: Final = {
     "sqlite": 'write "sqlite:///postroom.db", which is a file of its own',
@@ -36,7 +39,7 @@ _names: dict[str, str] = {}
 _used: dict[str, tuple[str, ...]] = {}
 """By alias: the name, host and port of the database that is the broker."""
 
-_elsewhere: dict[ConnectionTarget, Broker] = {}
+_elsewhere: "dict[ConnectionTarget, Broker]" = {}
 """Brokers for connections of that alias that lead to other databases."""
 
 _MAX_ELSEWHERE: Final = 16
@@ -129,7 +132,7 @@ def transactions_for(its_alias: str, place: ConnectionTarget) -> Transactions | 
     return broker.transactions
 
 
-def _broker_at(its_alias: str, place: ConnectionTarget) -> Broker:
+def _broker_at(its_alias: str, place: ConnectionTarget) -> "Broker":
     namespace = settings().namespace or ""
 
     def url() -> str:
@@ -188,7 +191,7 @@ def _is_test_database(using: str) -> bool:
     return re.fullmatch(rf"{re.escape(for_tests)}(_\d+)?", name) is not None
 
 
-def _empty(broker: Broker, queues: list[str]) -> None:
+def _empty(broker: "Broker", queues: list[str]) -> None:
     for queue, figures in broker.all_figures(queues).items():
         if isinstance(figures, BrokerError):
             raise figures

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from django.apps import apps
 from django.db import connections, router
@@ -12,9 +12,12 @@ from django.db import connections, router
 from postroom.base.finding import Finding
 from postroom.base.formatting import clipped, counted, first_line
 from postroom.base.system.threads import in_background
-from postroom.extend import Broker, Extension
+from postroom.extend import Extension
 
 from .outbox import is_missing
+
+if TYPE_CHECKING:
+    from postroom.extend import Broker
 
 TIMEOUT: Final = 10.0
 """Seconds for loading the migrations and asking one database."""
@@ -24,7 +27,7 @@ class Migrations(Extension):
     """An unapplied migration of Postroom's apps is a problem. One of another app is a warning, because it may be
     meant to follow the deploy."""
 
-    def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
+    def diagnose(self, broker: "Broker | None") -> Iterator[Finding]:
         if broker is None:  # Django's system checks must work without the database
             return
         try:

@@ -5,17 +5,21 @@ This module is not part of that app, because it has to work exactly when the app
 """
 
 from importlib import import_module
+from typing import TYPE_CHECKING
 
 from postroom.base.settings import Settings
 from postroom.base.system.libraries import imported
 from postroom.errors import SettingsError
-from postroom.extend import Broker, Extension
+from postroom.extend import Extension
+
+if TYPE_CHECKING:
+    from postroom.extend import Broker
 
 
 class DjangoGuard(Extension):
     """Checks the broker's settings in any process that has imported Django."""
 
-    def on_connect(self, settings: Settings, broker: Broker) -> None:
+    def on_connect(self, settings: Settings, broker: "Broker") -> None:
         """Raises SettingsError if a test would use the real broker, or if ``postroom.django`` is not installed
         although the project has the setting ``POSTROOM`` or would use the default broker."""
         apps = getattr(imported("django.apps"), "apps", None)

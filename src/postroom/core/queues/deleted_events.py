@@ -4,17 +4,19 @@ import logging
 import os
 import time
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome, Outcome
-from postroom.brokers.base import Broker
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.queues import registry
 from postroom.core.runtime.ending import Cause, Ending, Interest
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
+
+if TYPE_CHECKING:
+    from postroom.brokers.base import Broker
 
 log = logging.getLogger("postroom")
 
@@ -34,7 +36,7 @@ class DeletedEvents:
     """Collects the events that a broker deletes, with ``add`` as its ``on_deleted``. It reports them when its block
     is left, so that the deletion is not held up."""
 
-    def __init__(self, broker: Broker, queue: str, reason: str = CANCELLED) -> None:
+    def __init__(self, broker: "Broker", queue: str, reason: str = CANCELLED) -> None:
         self.events: dict[str, Message] = {}
         self._broker = broker
         self._queue = queue
@@ -60,7 +62,7 @@ class DeletedEvents:
         report_cancelled(self._broker, self._queue, list(self.events.values()), Cause.DELETED, self._reason)
 
 
-def cancel_now(broker: Broker, queue: str, event_id: str, running: bool) -> CancelOutcome:
+def cancel_now(broker: "Broker", queue: str, event_id: str, running: bool) -> CancelOutcome:
     """Cancels an event in the broker, and reports that. Raises BrokerError."""
     deleted = DeletedEvents(broker, queue)
     outcome = broker.cancel(queue, event_id, running, deleted.add)
@@ -70,7 +72,7 @@ def cancel_now(broker: Broker, queue: str, event_id: str, running: bool) -> Canc
     return outcome
 
 
-def report_if_deleted(broker: Broker, queue: str, event_id: str, running: bool) -> None:
+def report_if_deleted(broker: "Broker", queue: str, event_id: str, running: bool) -> None:
     """Reports an event whose cancellation a transaction has written into the broker, after that transaction has
     ended. It may have been rolled back, or the event may have started before the commit."""
     try:
@@ -85,7 +87,7 @@ def report_if_deleted(broker: Broker, queue: str, event_id: str, running: bool) 
 
 
 def report_cancelled(
-    broker: Broker, queue: str, events: Sequence[Message], cause: Cause, reason: str = CANCELLED
+    broker: "Broker", queue: str, events: Sequence[Message], cause: Cause, reason: str = CANCELLED
 ) -> None:
     """Tells the history and the extensions. A failure is only logged, because the events are gone in any case."""
     if not events:
@@ -107,7 +109,7 @@ def _unread(event_id: str) -> Message:
     return Message(event_id, b"", {}, 0.0)
 
 
-def _record(broker: Broker, queue: str, events: Sequence[Message], reason: str) -> None:
+def _record(broker: "Broker", queue: str, events: Sequence[Message], reason: str) -> None:
     import socket  # a process that only publishes does not need these
 
     from postroom.core.history.attempt import RecordedAttempt, storable

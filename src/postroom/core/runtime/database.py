@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
-from postroom.brokers.interface.storage import ResultsTable
+
+if TYPE_CHECKING:
+    from postroom.brokers.interface.storage import ResultsTable
 
 if TYPE_CHECKING:  # ``import postroom`` does without it
     from postroom.base.databases.connections import ConnectionPool
@@ -142,7 +144,7 @@ class ApplicationDatabase(Protocol):
         """Returns the ``Bridge`` with which async code uses the inbox and the results. Raises DeclarationError if
         ``what``, the name of an async handler or step, can have no transaction."""
 
-    def results(self, using: str | None) -> ResultsTable:
+    def results(self, using: str | None) -> "ResultsTable":
         """Returns the table ``results``. Its statements take part in the open transaction, if there is one."""
 
 

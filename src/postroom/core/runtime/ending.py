@@ -1,13 +1,16 @@
 """How an event has ended without a result, as ``Extension.on_ended`` learns it."""
 
 from enum import Enum, auto
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import StepReport
-from postroom.brokers.base import Broker
+
+if TYPE_CHECKING:
+    from postroom.brokers.base import Broker
 
 
 class Cause(Enum):
@@ -48,7 +51,7 @@ class Ending(Struct, frozen=True):
     that of a cancelled event has only its id if the broker could not read it. ``steps`` is the report of a flow's
     attempt, which may still be amended."""
 
-    broker: Broker
+    broker: "Broker"
     queue: str
     message: Message
     cause: Cause

@@ -24,19 +24,19 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from postroom.base.databases.batches import Batches
-from postroom.base.policy.report import ConsumerMoment
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
-from postroom.brokers.base import Broker
 
 from .attempt import Attempt
 from .ending import Ending, Interest
 
 if TYPE_CHECKING:
     from postroom.base.finding import Finding  # a process that only publishes does not need these
+    from postroom.base.policy.report import ConsumerMoment
     from postroom.base.policy.startup import PoolFlags, Startup
     from postroom.base.policy.verdict import FailedAttempt
+    from postroom.brokers.base import Broker
 
     from .erasure import Erasure
 
@@ -57,7 +57,7 @@ class CancelRequest(Struct, frozen=True):
     running: bool = False
     connection: Any = None
     job: str = ""
-    broker: Broker | None = None
+    broker: "Broker | None" = None
     erasure: "Erasure | None" = None
 
 
@@ -138,7 +138,7 @@ class Extension:
 
     # In a process that publishes
 
-    def on_connect(self, settings: Settings, broker: Broker) -> None:
+    def on_connect(self, settings: Settings, broker: "Broker") -> None:
         """Inspects the broker before this process first uses it. Raise SettingsError to refuse it."""
 
     def around_publish(self, queue: str, messages: list[Message]) -> AbstractContextManager[object]:
@@ -178,7 +178,7 @@ class Extension:
         in its pool, from 0, which passes to its successor."""
         return nullcontext()
 
-    def on_consumer(self, moment: ConsumerMoment) -> None:
+    def on_consumer(self, moment: "ConsumerMoment") -> None:
         """Reacts to the consumer being ready, stopping or stopped. It is called once for each moment, in the main
         process if there is one, and otherwise in a process that runs no handlers."""
 
@@ -237,7 +237,7 @@ class Extension:
     def maintain(self, queue: str) -> None:
         """Does periodic work for a queue. Called about once a second, on a thread that runs no handler."""
 
-    def cleanups(self, broker: Broker) -> Iterable[tuple[str, Chore]]:
+    def cleanups(self, broker: "Broker") -> Iterable[tuple[str, Chore]]:
         """Returns the chores that delete this extension's expired data, each with a description for the log. One
         executor of each consumer runs them about once a minute, on a thread that runs no handler."""
         return ()
@@ -257,7 +257,7 @@ class Extension:
 
     # In commands
 
-    def diagnose(self, broker: Broker | None) -> Iterable["Finding"]:
+    def diagnose(self, broker: "Broker | None") -> Iterable["Finding"]:
         """Returns what ``postroom doctor`` says about this feature. Django's system checks ask too, without a
         ``broker``, and report the warnings and problems."""
         return ()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from threading import TIMEOUT_MAX
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from postroom.base.settings import SETTINGS, TEST_BROKER, Settings
 from postroom.base.system.libraries import imported
@@ -16,7 +16,6 @@ from postroom.base.system.threads import call_with_timeout
 from postroom.base.url import PydanticURL, SQLAlchemyURL
 from postroom.base.wire.message import Message
 from postroom.brokers import connect as brokers
-from postroom.brokers.base import Broker
 from postroom.brokers.transactions import Transactions
 from postroom.errors import NotPublished, SettingsError
 
@@ -26,6 +25,9 @@ from .extension import Extension
 from .extensions import Extensions
 from .registry import Registry
 from .workers import Workers
+
+if TYPE_CHECKING:
+    from postroom.brokers.base import Broker
 
 IMPORT_TIMEOUT: Final = 60.0
 """Seconds that the first publish waits for the broker's modules, if ``publish_timeout`` is shorter. It is far more
@@ -75,7 +77,7 @@ class Runtime:
         parts = copy.copy(self.configuration), self.registry.copy(), self.extensions.copy()
         return Runtime(*parts, self.clock, self.test_relay, self.workers)
 
-    def broker_for(self, messages: Sequence[Message]) -> tuple[Broker, float]:
+    def broker_for(self, messages: Sequence[Message]) -> "tuple[Broker, float]":
         """Returns the broker, and the seconds that a publish may take. Raises SettingsError, and NotPublished if the
         broker cannot be created in time for these messages."""
         version = self.configuration.version
@@ -106,7 +108,7 @@ class Runtime:
         for created, _ in list(self._brokers.values()):
             created.close()
 
-    def _create_broker(self, version: int, messages: Sequence[Message]) -> tuple[Broker, float]:
+    def _create_broker(self, version: int, messages: Sequence[Message]) -> "tuple[Broker, float]":
         timeout = self.configuration.publish_timeout()
         inherits_test = self.test_relay is None and os.environ.get("POSTROOM_BROKER") == TEST_BROKER
         if inherits_test and self.configuration.settings().broker == TEST_BROKER:
@@ -136,7 +138,7 @@ class Runtime:
                 old[0].close()
         return created
 
-    def _checked_broker(self) -> Broker:
+    def _checked_broker(self) -> "Broker":
         patcher = imported("eventlet.patcher")
         if patcher is not None and patcher.is_monkey_patched("thread"):
             raise SettingsError(
@@ -175,7 +177,7 @@ def current() -> Runtime:
     return _current
 
 
-def broker() -> Broker:
+def broker() -> "Broker":
     """Returns the current broker, which connects when it is first used. Raises SettingsError."""
     return _current.broker_for(())[0]
 
@@ -185,7 +187,7 @@ def new_broker(
     secrets: str | None = None,
     management: str | None = None,
     current_url: Callable[[], str] | None = None,
-) -> Broker:
+) -> "Broker":
     """Returns a new broker object, which the caller closes. The arguments are those of ``brokers.connect``."""
     configuration = _current.configuration
     return brokers.connect(
