@@ -36,6 +36,7 @@ To use the broker
     ``Broker``, with ``Figures``, ``Browsed``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``,
     and its errors ``MissingQueue`` and ``Refused``. A ``Stream`` has ``Record``s of one type, and ``store_of``
     returns the history. ``closure_of`` finds the pause or hold for which an event waits.
+    ``check_broker_url`` validates a URL without loading its broker.
 To connect an ORM
     Implement ``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A ``QueueOperation`` is a
     publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a connection. Each
@@ -121,6 +122,7 @@ __all__ = [
     "await_on_loop",
     "broker",
     "cancel_event",
+    "check_broker_url",
     "closure_of",
     "content_of_stored",
     "current",
@@ -172,6 +174,7 @@ __all__ = [
 if TYPE_CHECKING:
     from postroom.base.text.advice import DeclaredBy
     from postroom.brokers.base import Broker
+    from postroom.brokers.connect import check_broker_url
     from postroom.brokers.interface.dead_letters import SweepAction
     from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
     from postroom.brokers.interface.publishing import Refused
@@ -266,6 +269,7 @@ else:
                 "Interest",
             ),
             ".brokers.base": ("Broker",),
+            ".brokers.connect": ("check_broker_url",),
             ".brokers.interface.dead_letters": ("SweepAction",),
             ".brokers.interface.inspection": ("Browsed", "Figures", "MissingQueue"),
             ".brokers.interface.publishing": ("Refused",),

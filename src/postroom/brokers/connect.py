@@ -1,7 +1,8 @@
 """Creates the broker that a URL names. Each kind of broker is imported only when it is used."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from postroom.base.system.windows import IS_WINDOWS, refuse_windows
@@ -13,6 +14,14 @@ if TYPE_CHECKING:
 
 SCHEMES = ("sqlite", "postgresql", "amqp", "amqps", "memory")
 _PREFIXES = (*SCHEMES, "postgres", "jdbc")
+_KINDS = {
+    "sqlite": "sqlite",
+    "postgresql": "postgresql",
+    "postgres": "postgresql",
+    "amqp": "rabbitmq",
+    "amqps": "rabbitmq",
+    "memory": "memory",
+}
 
 
 def connect(
@@ -31,39 +40,39 @@ def connect(
     ``secrets`` is the file with the password, and ``management`` the URL of RabbitMQ's management API.
     ``current_url`` is called for newer credentials when PostgreSQL refuses those of ``url``. ``program`` names this
     process to the server. With ``has_database``, errors suggest the application's database as the broker."""
-    scheme, colon, rest = url.partition(":")
-    # Anything else is not quoted, because it may be a password.
-    if not (colon and re.fullmatch(r"[\w+.-]+", scheme) and (rest.startswith("//") or scheme.startswith(_PREFIXES))):
-        raise SettingsError(_no_url(url, has_database))
-    if scheme != "memory":
-        refuse_windows()
-    if scheme == "sqlite":
+    kind = _kind_of(url, has_database=has_database)
+    if kind == "sqlite":
         from .sqlite.broker import SQLiteBroker
 
         return SQLiteBroker(url)
-    if scheme in ("amqp", "amqps"):
+    if kind == "rabbitmq":
         from .rabbitmq.broker import RabbitMQBroker
 
         return RabbitMQBroker(url, secrets, management, program)
-    if scheme in ("postgresql", "postgres"):
-        try:
+    if kind == "postgresql":
+        with _needing_psycopg():
             from .postgresql.broker import PostgreSQLBroker
-        except ImportError as error:
-            raise SettingsError(
-                f"a broker on PostgreSQL needs psycopg: pip install 'postroom[postgresql]' ({error})"
-            ) from error
         return PostgreSQLBroker(url, secrets, current_url, publish_timeout)
-    if scheme == "memory":
-        from .memory import MemoryBroker
+    from .memory import MemoryBroker
 
-        return MemoryBroker(url)
-    if scheme.partition("+")[0] in ("mysql", "mariadb"):
-        raise SettingsError(
-            "MariaDB and MySQL cannot be the broker: write amqp://user@host/vhost for RabbitMQ, or "
-            "sqlite:///postroom.db if there is one machine"
-        )
-    known = (*SCHEMES, "database") if has_database else SCHEMES
-    raise SettingsError(f"the broker URL starts with {scheme!r}{did_you_mean(scheme, known)}")
+    return MemoryBroker(url)
+
+
+def check_broker_url(url: str, *, has_database: bool = False) -> None:
+    """Raises what ``connect`` raises for ``url``, but imports only the broker's parser of URLs."""
+    kind = _kind_of(url, has_database=has_database)
+    if kind == "sqlite":
+        from .sqlite.address import path_of
+
+        path_of(url)
+    elif kind == "rabbitmq":
+        from .rabbitmq.address import parse
+
+        parse(url)
+    elif kind == "postgresql":
+        with _needing_psycopg():
+            from .postgresql.address import server
+        server(url, None, None)
 
 
 def keeps_lines(url: str) -> bool:
@@ -74,6 +83,35 @@ def keeps_lines(url: str) -> bool:
 def may_join_transactions(url: str) -> bool:
     """Returns whether the broker for ``url`` has ``Broker.transactions``, without importing it."""
     return url.startswith("postgres") and not IS_WINDOWS
+
+
+def _kind_of(url: str, *, has_database: bool) -> str:
+    """Returns the name of the package that has the broker for ``url``."""
+    scheme, colon, rest = url.partition(":")
+    # Anything else is not quoted, because it may be a password.
+    if not (colon and re.fullmatch(r"[\w+.-]+", scheme) and (rest.startswith("//") or scheme.startswith(_PREFIXES))):
+        raise SettingsError(_no_url(url, has_database))
+    if scheme != "memory":
+        refuse_windows()
+    if scheme in _KINDS:
+        return _KINDS[scheme]
+    if scheme.partition("+")[0] in ("mysql", "mariadb"):
+        raise SettingsError(
+            "MariaDB and MySQL cannot be the broker: write amqp://user@host/vhost for RabbitMQ, or "
+            "sqlite:///postroom.db if there is one machine"
+        )
+    known = (*SCHEMES, "database") if has_database else SCHEMES
+    raise SettingsError(f"the broker URL starts with {scheme!r}{did_you_mean(scheme, known)}")
+
+
+@contextmanager
+def _needing_psycopg() -> Iterator[None]:
+    try:
+        yield
+    except ImportError as error:
+        raise SettingsError(
+            f"a broker on PostgreSQL needs psycopg: pip install 'postroom[postgresql]' ({error})"
+        ) from error
 
 
 def _no_url(given: str, has_database: bool) -> str:

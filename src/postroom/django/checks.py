@@ -24,7 +24,7 @@ from postroom.base.system.threads import in_background
 from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.wire.decodable import trouble
 from postroom.errors import DeclarationError, SettingsError
-from postroom.extend import Assignment, assignments, find_queue, job_modules, new_broker, settings
+from postroom.extend import Assignment, assignments, check_broker_url, find_queue, job_modules, settings
 
 from .inbox import Inbox
 from .models import Inbox as InboxTable
@@ -163,7 +163,7 @@ def check_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> l
     try:
         current = settings()
         if not IS_WINDOWS:
-            new_broker(current.broker)  # parses the URL, and opens no connection
+            check_broker_url(current.broker, has_database=True)
         if current.live_audiences is not None:
             from .live import audiences, queues
 

@@ -1,7 +1,6 @@
 """``SQLiteBroker``, which publishes events and administers queues. ``session_thread`` consumes them."""
 
 import json
-import os
 import sqlite3
 import time
 from collections.abc import Generator, Iterator, Sequence
@@ -22,9 +21,9 @@ from postroom.brokers.segments import SegmentTables
 from postroom.brokers.session import Listener, Session
 from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
-from postroom.errors import BrokerError, SettingsError
+from postroom.errors import BrokerError
 
-from . import cleanup, deletion, faults, liveness, streams, wake
+from . import address, cleanup, deletion, faults, liveness, streams, wake
 from .connection import Handle
 from .controls import SQLiteControls
 from .publish import Publisher
@@ -64,14 +63,9 @@ class SQLiteBroker(TableBroker):
     statements = STATEMENTS
 
     def __init__(self, url: str) -> None:
-        scheme, _, path = url.partition(":///")
-        if scheme != "sqlite" or not path.strip("/"):
-            raise SettingsError(f"the broker URL {url!r} names no file; write sqlite:///postroom.db")
         super().__init__()
         self.url = url
-        # settings has made the path absolute; sqlite:////abs, as others write it, has one slash more.
-        # SQLite keeps its files beside the one that a link leads to, so ours are there too.
-        self.path = os.path.realpath(path.replace("//", "/", 1) if path.startswith("//") else path)
+        self.path = address.path_of(url)
         self.file = Path(self.path)
         self._handle = Handle(self.path)
         self._publisher = Publisher(self.path)
