@@ -27,6 +27,8 @@ PARTS = (
 APPS = "processors"
 MAY_EXTEND = ("processors.erasing", "processors.tasks")
 """The extension of the apps, and the backend for Django's tasks, which declares work as ``@job`` does."""
+OPEN_TO_TASKS = ("postroom.django.connections", "postroom.django.receivers", "postroom.django.schedules")
+"""The private modules of the Django integration that the backend for Django's tasks may import."""
 NAMES_ANY_MODULE = {
     "postroom": "it assembles the runtime",
     "postroom.core.queues.declaring": "it compares the modules of stack frames with these names",
@@ -103,6 +105,7 @@ def violations(source):
                 yield f"{module} names {named} in a string: use postroom.extend"
         for origin, name in source.imports(module) if is_app else ():
             is_door = origin == "postroom.extend" and any(is_in(module, package) for package in MAY_EXTEND)
+            is_door |= is_in(module, "processors.tasks") and origin in OPEN_TO_TASKS
             if not (is_in(origin, APPS) or is_door or (origin in public and name in {"", *public[origin]})):
                 yield f"{module} imports {origin}.{name}, but the bundled apps may use only public names"
 

@@ -25,7 +25,7 @@ from postroom.extend import StatementScope, current, job_modules
 from . import database_broker, manage, migrating
 from .connection_pools import connection_pools
 from .connections import around_step
-from .doctor import Migrations
+from .doctor import Migrations, Receivers
 from .inbox import Inbox
 from .management.light import become_consumer_early
 from .outbox import (
@@ -186,6 +186,7 @@ class PostroomConfig(AppConfig):
 
             connect_receivers()
         current().extensions.install(Migrations())
+        current().extensions.install(Receivers())
         current().registry.find_handlers_with(import_handlers)
         _import("queues")
         self.imported_at_start = frozenset(sys.modules)

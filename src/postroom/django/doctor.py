@@ -1,5 +1,6 @@
-"""Lets ``postroom doctor`` report migrations that have not been applied."""
+"""Lets ``postroom doctor`` report migrations that have not been applied, and receivers that workers lack."""
 
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing
@@ -7,7 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from django.apps import apps
+from django.core.signals import setting_changed
 from django.db import connections, router
+from django.dispatch import Signal
 
 from postroom.base.finding import Finding
 from postroom.base.formatting import clipped, counted, first_line
@@ -15,12 +18,16 @@ from postroom.base.system.threads import in_background
 from postroom.extend import Extension
 
 from .outbox import is_missing
+from .receivers import receivers_of
 
 if TYPE_CHECKING:
     from postroom.extend import Broker
 
 TIMEOUT: Final = 10.0
 """Seconds for loading the migrations and asking one database."""
+
+SIGNAL_MODULES: Final = ("django.db.models.signals", "django.tasks.signals", "django_tasks.signals")
+"""The modules whose signals are sent in workers too."""
 
 
 class Migrations(Extension):
@@ -66,3 +73,34 @@ def _diagnose_database(alias: str, labels: set[str]) -> list[Finding]:
     what = f"database {alias!r} has {counted(len(missing), 'unapplied migration')}: {names}"
     level = Finding.problem if is_ours else Finding.warning
     return [level("migrations", what, f"manage.py migrate --database {alias}")]
+
+
+class Receivers(Extension):
+    """Warns of signal receivers that only the URLconf imports, because workers do not import that."""
+
+    def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
+        if broker is None:  # Most commands of manage.py wait for the system checks.
+            return
+        from .unimported import web_only_modules  # only the doctor needs it
+
+        try:
+            modules = web_only_modules()
+        except Exception as error:  # noqa: BLE001 - the URLconf is the application's code
+            yield Finding.warning("signals", f"they were not checked: {first_line(str(error))}", "manage.py check")
+            return
+        for module, signal in sorted(set(_receiving_modules())):
+            if module in modules:
+                yield Finding.warning(
+                    "signals",
+                    f"{module} has a receiver of {signal} that workers lack, because only the URLconf imports it",
+                    f"import {module} in the ready() of its AppConfig",
+                )
+
+
+def _receiving_modules() -> Iterator[tuple[str, str]]:
+    """Yields the module of each receiver, with the name of its signal."""
+    for module in sys.modules.keys() & SIGNAL_MODULES:
+        for name, signal in vars(sys.modules[module]).items():
+            if isinstance(signal, Signal) and signal is not setting_changed:
+                for receiver in receivers_of(signal):
+                    yield getattr(receiver, "__module__", None) or "", name

@@ -1,4 +1,4 @@
-"""Finds the project's jobs and handlers that no consumer imports, for a system check.
+"""Finds the project's jobs, handlers and modules that no consumer imports, for a system check and the doctor.
 
 This process has also imported the URLs, perhaps before the handlers. So what consumers import is read from the
 source.
@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.conf import settings
-from django.urls import get_resolver
+from django.urls import URLResolver, get_resolver
 
 from postroom.base.system.libraries import is_library
 from postroom.base.system.module_source import ANY_MODULE, Module, Sources
-from postroom.extend import assignments, current, find_unimported
+from postroom.extend import assignments, current, find_unimported, job_modules
 
 
 class Declared(NamedTuple):
@@ -47,6 +47,33 @@ def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared
         loaded = [each for each in loaded if each.module in by_web]
     found = {each.place + each.name: each for each in reversed(loaded + unloaded) if each.module not in by_consumers}
     return sorted(found.values())
+
+
+def web_only_modules() -> set[str]:
+    """Imports the URLconf. Returns the project's modules that it imports and that consumers do not, or none if the
+    source does not show what consumers import."""
+    if not getattr(settings, "ROOT_URLCONF", None):
+        return set()
+    urlconfs = list(_urlconfs(get_resolver()))
+    config: Any = apps.get_app_config("postroom")
+    at_start, sources = config.imported_at_start, Sources()
+    app_names = [app.name for app in apps.get_app_configs()]
+    jobs = list(job_modules(app_names))
+    if apps.is_installed("postroom.processors.tasks"):
+        jobs += [f"{name}.tasks" for name in app_names]  # A worker imports a task before it runs it.
+    by_consumers = _reached(sources, _imported_by_consumers(sources, jobs), at_start)
+    if ANY_MODULE in by_consumers:
+        return set()
+    by_web = _reached(sources, urlconfs, at_start)
+    return {name for name in by_web - by_consumers - at_start if _own(sources, name)}
+
+
+def _urlconfs(resolver: URLResolver) -> Iterator[str]:
+    """Yields the modules of a URLconf and of all that it includes, which ``include`` imports by their names."""
+    yield getattr(resolver.urlconf_module, "__name__", "")
+    for pattern in resolver.url_patterns:
+        if isinstance(pattern, URLResolver):
+            yield from _urlconfs(pattern)
 
 
 def _in_registry() -> Iterator[Declared]:

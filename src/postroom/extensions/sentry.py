@@ -12,7 +12,7 @@ from postroom.base.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, 
 from postroom.base.system.libraries import imported
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.extend import Ending, Extension, Interest, find_queue
+from postroom.extend import Ending, Extension, Interest, find_queue, running
 
 log = logging.getLogger("postroom")
 
@@ -46,6 +46,7 @@ class Sentry(Extension):
         with sdk.isolation_scope() as scope:
             scope.set_tag("queue", queue)
             scope.add_error_processor(remember)
+            scope.add_event_processor(_tag_with_job)
             token = _captured.set(captured)
             try:
                 yield
@@ -71,6 +72,8 @@ class Sentry(Extension):
                 with sdk.new_scope() as scope:
                     scope.set_tag("event", message.id)
                     scope.set_tag("attempt", str(h.number(message.headers, h.ATTEMPTS) + 1))
+                    if name := h.name_of(message.headers):
+                        scope.set_tag("job", name)
                     sdk.capture_exception(error)
         except Exception:
             log.warning("the failure of %s %s was not reported to Sentry", queue, message.id, exc_info=True)
@@ -89,10 +92,25 @@ class Sentry(Extension):
                 scope.set_tag("queue", queue)
                 scope.set_tag("event", message.id)
                 scope.set_tag("attempt", str(h.number(message.headers, h.ATTEMPTS)))
-                scope.fingerprint = ["postroom", "crash", queue]
-                sdk.capture_message(f"{queue}: {ending.reason}", "error")
+                fingerprint = ["postroom", "crash", queue]
+                subject = queue
+                if name := h.name_of(message.headers):
+                    scope.set_tag("job", name)
+                    fingerprint.append(name)
+                    subject = f"{queue} ({name})"
+                scope.fingerprint = fingerprint
+                sdk.capture_message(f"{subject}: {ending.reason}", "error")
         except Exception:
             log.warning("the crash of %s %s was not reported to Sentry", queue, message.id, exc_info=True)
+
+
+def _tag_with_job(report: Any, hint: Any) -> Any:
+    """Names the running job in a report that others send. For example, Django logs the failure of a task, and the
+    SDK then drops our own report as a duplicate."""
+    attempt = running.get()
+    if attempt is not None and attempt.event_name:
+        report.setdefault("tags", {}).setdefault("job", attempt.event_name)
+    return report
 
 
 def _is_captured(error: BaseException) -> bool:

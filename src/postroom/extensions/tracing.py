@@ -12,8 +12,9 @@ from opentelemetry.context import Context, attach, detach
 
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire.event import Event
+from postroom.base.wire.headers import name_of
 from postroom.base.wire.message import Message
-from postroom.extend import ConsumeMiddleware
+from postroom.extend import ConsumeMiddleware, running
 
 
 class Tracing(ConsumeMiddleware):
@@ -28,6 +29,8 @@ class Tracing(ConsumeMiddleware):
         attributes = _attributes("send", queue, [message.id for message in messages])
         if len(messages) == 1:
             attributes["messaging.message.body.size"] = len(messages[0].body)
+            if name := name_of(messages[0].headers):
+                attributes["postroom.job"] = name
         tracer = trace.get_tracer("postroom")
         with tracer.start_as_current_span(
             f"send {queue}", kind=trace.SpanKind.PRODUCER, attributes=attributes
@@ -49,12 +52,16 @@ def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
     """Opens a span for a consume, with a link to the publish of each event. It continues the trace of a single event,
     and has its baggage. A batch has a trace of its own."""
     contexts = [_extract(event.headers) for event in events]
+    attributes = _attributes("process", queue, [event.id for event in events])
+    attempt = running.get()
+    if attempt is not None and attempt.event_name:
+        attributes["postroom.job"] = attempt.event_name
     with (
         _attached(contexts[0] if len(events) == 1 else Context()),
         trace.get_tracer("postroom").start_as_current_span(
             f"process {queue}",
             kind=trace.SpanKind.CONSUMER,
-            attributes=_attributes("process", queue, [event.id for event in events]),
+            attributes=attributes,
             links=[trace.Link(each) for each in map(_span_of, contexts) if each.is_valid],
             record_exception=False,
             set_status_on_exception=False,

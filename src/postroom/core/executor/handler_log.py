@@ -12,8 +12,9 @@ from functools import lru_cache, wraps
 from pathlib import Path
 from typing import Any, Final
 
+from postroom.base.formatting import with_name
 from postroom.base.text.log_lines import Lines, LogStyle
-from postroom.core.runtime.attempt import current_events
+from postroom.core.runtime.attempt import current_attempt, current_events
 from postroom.core.runtime.runtime import current
 
 Running = tuple[str, Sequence[str]]
@@ -118,6 +119,10 @@ class HandlerLog(logging.StreamHandler[Any]):
             fields["event"] = ids[0]
         if len(ids) > 1:
             fields["events"] = len(ids)
+        name = current_attempt().event_name if current_events() else ""
+        if name:
+            fields["event_name"] = name
+            ids = [with_name(ids[0], name)]
         if not self._writes_json and not ours:  # JSON has fields for that
             others = f"and {len(ids) - 1} more:" if len(ids) > 1 else ""
             text = " ".join(filter(None, (queue, *ids[:1], others, text)))

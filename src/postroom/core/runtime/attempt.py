@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct, field
 
 from postroom.base.wire.event import Event
+from postroom.base.wire.headers import name_of
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.steps import StepReport
 
@@ -58,6 +59,13 @@ class Attempt(Struct, eq=False):
     started: float = field(default_factory=time.time)
     has_failed: bool = False
     step_max_attempts: int | None = None  # those that a flow has given to the step that is running
+
+    @property
+    def event_name(self) -> str:
+        """The name of the event, such as the path of a task. It is empty if there is none, and for several events."""
+        if len(self.messages) != 1:
+            return ""
+        return name_of(self.messages[0].headers)
 
     def flush_output(self) -> None:
         if self.output is not None:

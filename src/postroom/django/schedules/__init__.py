@@ -5,3 +5,6 @@ from typing import Any
 
 payload_checks: dict[str, Callable[[Any], None]] = {}
 """Validators by queue name. Each raises WrongPayload for a payload of the right type that the handler cannot use."""
+
+event_namers: dict[type, Callable[[Any], str | None]] = {}
+"""Functions by payload type. Each returns the name of the event for a decoded payload."""

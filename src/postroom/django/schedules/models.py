@@ -15,7 +15,7 @@ from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
 from postroom.extend import PublishOptions, content_of_stored, find_route, message_of, send
 
-from . import payload_checks
+from . import event_namers, payload_checks
 from .fields import MomentField
 
 
@@ -158,9 +158,17 @@ class Schedule(models.Model):
         """Returns the id of the event that is due at this time."""
         return tick_id(f"schedule-{self.pk}", due)
 
+    def event_name(self) -> str | None:
+        """Returns the name of the schedule's events, if the payload says what they run, as that of a task does."""
+        route = find_route(self.queue)
+        namer = event_namers.get(route.queue.payload)
+        if namer is None:
+            return None
+        return namer(route.codec.decode(self.content().body))
+
     def publish(self) -> str:
         """Publishes an extra event now, and returns its id. Raises the exceptions of ``queue_json_publish``."""
         route = find_route(self.queue)
-        message = message_of(route, self.content())
+        message = message_of(route, self.content(), PublishOptions(name=self.event_name()))
         send(route, [message], PublishOptions())
         return message.id

@@ -74,8 +74,9 @@ def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
     if schedule.version is None:
         changes["version"] = route.version
     if schedule.enabled and due:
+        name = schedule.event_name()
         for time in due:
-            options = PublishOptions(at=time if time > now else None, event_id=schedule.event_id(time))
+            options = PublishOptions(at=time if time > now else None, event_id=schedule.event_id(time), name=name)
             send(route, [as_run_of(times, message_of(route, schedule.content(), options))], options)
         changes["latest"] = due[-1]
     return changes

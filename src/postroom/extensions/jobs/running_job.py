@@ -24,6 +24,11 @@ class RunningJob(Protocol):
         """The name of the job's queue."""
 
     @property
+    def name(self) -> str:
+        """The job's name. For one of Django's tasks, it is the dotted path of the function. In a direct call,
+        it is the same as ``queue``."""
+
+    @property
     def attempt(self) -> int:
         """The number of this attempt, 1 at first."""
 
@@ -87,6 +92,13 @@ def current_job() -> RunningJob:
 class _JobEvent(Event, frozen=True, dict=True):
     """An event that knows its ``Attempt``, also on another thread. That is no field, so the event can still be
     encoded."""
+
+    @property
+    def name(self) -> str:
+        attempt: Attempt | None = vars(self).get("_running")
+        if attempt is None:
+            return self.queue
+        return attempt.event_name or self.queue
 
     @property
     def is_last_attempt(self) -> bool:

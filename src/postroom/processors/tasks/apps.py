@@ -2,6 +2,10 @@
 
 from django.apps import AppConfig
 
+from postroom.django.schedules import event_namers
+
+from .calls import TaskCall, event_name
+
 
 class TasksConfig(AppConfig):
     name = "postroom.processors.tasks"
@@ -15,3 +19,4 @@ class TasksConfig(AppConfig):
         from .queues import check_payload, task_queues
 
         payload_checks.update(dict.fromkeys(task_queues, check_payload))
+        event_namers[TaskCall] = event_name

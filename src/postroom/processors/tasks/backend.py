@@ -30,14 +30,12 @@ from .api import (
     TaskResultDoesNotExist,
     task_enqueued,
 )
-from .calls import TaskCall
+from .calls import TaskCall, event_name
 from .options import PostroomTask
 from .signals import forward_to_backport
 
 log = logging.getLogger(__name__)
 
-MAX_NAME_LENGTH = 200
-"""The longest name that an event may have."""
 
 DEFAULT_RESULT_RETENTION = 7 * 86400.0
 """The default of the option ``keep_results``: seconds for which results are kept."""
@@ -102,7 +100,7 @@ class PostroomBackend(BaseTaskBackend):
         if expires is not None:
             expires = delay + as_seconds(expires)
         with transaction.atomic(router.db_for_write(StoredResult)) if self.keep > 0 else nullcontext():
-            name, timeout = task.module_path[-MAX_NAME_LENGTH:], getattr(task, "timeout", None)
+            name, timeout = event_name(call), getattr(task, "timeout", None)
             event_id = queue_json_publish(queue, call, delay=delay, expires=expires, timeout=timeout, name=name)
             set_fields(result, id=event_id)
             save(result, self.keep, new=True)

@@ -10,6 +10,9 @@ OWN_QUEUE_PREFIX: Final = "task."
 _MAX_NAME_LENGTH: Final = 100
 _RESERVED_SUFFIXES: Final = (".dead", ".stream", ".steps", ".signals")
 
+MAX_NAME_LENGTH = 200
+"""The longest name that an event may have."""
+
 
 @dataclass
 class TaskCall:
@@ -20,6 +23,11 @@ class TaskCall:
     kwargs: dict[str, Any] = field(default_factory=dict)
     priority: int = 0
     run_after: datetime | None = None
+
+
+def event_name(call: TaskCall) -> str:
+    """Returns the name under which logs, the dashboard and monitoring tools show the call."""
+    return call.task[-MAX_NAME_LENGTH:]
 
 
 def queue_for(backend: str, name: str, priority: int) -> str:

@@ -1,0 +1,244 @@
+"""How a real worker runs Django's tasks: interruptions, the shared loop, signals, and the names that it reports."""
+
+import json
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import django
+import pytest
+
+from testbed.waiting import PATIENCE
+from tests import forked
+from tests.django_projects.projects import environment
+from tests.project import eventually
+
+pytestmark = pytest.mark.slow
+
+SETTINGS = """
+SECRET_KEY = "x"
+ROOT_URLCONF = "urls"
+INSTALLED_APPS = ["postroom.django", "postroom.django.schedules", "postroom.processors.tasks", "shop"]
+OPTIONS = dict(transaction_mode="IMMEDIATE", init_command="PRAGMA journal_mode=WAL", timeout=20)
+DATABASES = dict(default=dict(ENGINE="django.db.backends.sqlite3", NAME="{folder}/shop.db", OPTIONS=OPTIONS))
+POSTROOM = dict(BROKER="sqlite:///{folder}/queues.db")
+TASKS = dict(default=dict(BACKEND="postroom.processors.tasks.PostroomBackend", OPTIONS={options}))
+"""
+
+TASKS = """
+import asyncio, json, logging, threading
+import django
+from asgiref.sync import sync_to_async
+from postroom import current_job
+from postroom.processors.tasks.models import StoredResult
+if django.VERSION < (6,):
+    from django_tasks import signals, task
+else:
+    from django.tasks import signals, task
+
+local = threading.local()
+
+def note(kind, value):
+    with open("notes", "a") as file:
+        file.write(json.dumps([kind, value]) + "\\n")
+
+def finished(task_result, **kwargs):
+    note("finished", [task_result.status, *(error.exception_class.__name__ for error in task_result.errors)])
+
+signals.task_finished.connect(finished)
+
+@task
+async def wait():
+    note("queue", current_job().queue)
+    note("loop", id(asyncio.get_running_loop()))
+    note("threads", threading.active_count())
+    note("step", "began")
+    try:
+        await asyncio.sleep(600)
+    finally:
+        await StoredResult.objects.acount()
+        note("step", "cleaned up")
+
+@task
+async def read_tenant():
+    await asyncio.sleep(0.2)
+    note("has own tenant", await sync_to_async(getattr)(local, "tenant") == current_job().id)
+
+@task
+def fail():
+    note("name", current_job().name)
+    logging.getLogger("shop").warning("about to fail")
+    raise ValueError
+"""
+
+TENANTS = """
+from shop.tasks import local, signals
+
+def select_tenant(task_result, **kwargs):
+    local.tenant = task_result.id
+
+signals.task_started.connect(select_tenant)
+"""
+
+MONITORING = """
+import sentry_sdk
+from opentelemetry import trace
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+from shop.tasks import note
+
+class Spans(SpanProcessor):
+    def on_end(self, span):
+        note(span.name, span.attributes.get("postroom.job"))
+
+class Reports(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        if "exception" in (report := envelope.get_event() or {}):
+            note("sentry", report["tags"].get("job"))
+
+trace.set_tracer_provider(TracerProvider())
+trace.get_tracer_provider().add_span_processor(Spans())
+sentry_sdk.init("http://key@127.0.0.1/1", transport=Reports, auto_enabling_integrations=False)
+"""
+
+BACKPORT = """
+from django_tasks import signals
+from shop.tasks import note
+
+for name in ("task_enqueued", "task_started", "task_finished"):
+    getattr(signals, name).connect(lambda name=name, **kwargs: note("signal", name), weak=False)
+"""
+
+RECEIVER = """
+from django.db.models.signals import post_save
+post_save.connect(lambda **kwargs: None, weak=False)
+"""
+
+
+class Shop:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.env = environment(DJANGO_SETTINGS_MODULE="settings", PYTHONPATH=str(folder))
+        self.worker: Any = None
+
+    def create(self, workers: str = "", **options: object) -> None:
+        (self.folder / "shop").mkdir()
+        self.write("settings.py", SETTINGS.format(folder=self.folder, options=options))
+        self.write("urls.py", "urlpatterns = []")
+        self.write("shop/__init__.py", "")
+        self.write("shop/tasks.py", TASKS)
+        self.write("shop/workers.py", workers)
+        self.write("notes", "")
+        self.run("from django.core.management import call_command; call_command('migrate')")
+
+    def write(self, name: str, text: str) -> None:
+        (self.folder / name).write_text(text)
+
+    def run(self, code: str) -> str:
+        setup = "import django, postroom; django.setup(); from shop import tasks, workers\n"
+        ended = forked.run(["-c", setup + code], self.folder, self.env)
+        assert ended.returncode == 0, ended.stderr
+        return ended.stdout.strip()
+
+    def start(self) -> None:
+        words = ["-m", "postroom", "worker", "--app", "django", "--grace", "1"]
+        self.worker = forked.start(words, self.folder, self.env)
+
+    def stop(self) -> str:
+        worker, self.worker = self.worker, None
+        worker.terminate()
+        return "".join(worker.communicate(PATIENCE))
+
+    def notes(self, kind: str, at_least: int = 1) -> list[Any]:
+        def read() -> list[Any]:
+            lines = (self.folder / "notes").read_text().splitlines()
+            return [value for its_kind, value in map(json.loads, lines) if its_kind == kind]
+
+        eventually(lambda: len(read()) >= at_least, self.worker)
+        return read()
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Shop]:
+    shop = Shop(tmp_path)
+    yield shop
+    if shop.worker is not None:
+        print(shop.stop())
+
+
+on_both_queues = pytest.mark.parametrize("options", [{}, {"queue_per_task": True}], ids=["shared", "own"])
+
+
+@on_both_queues
+def test_an_async_task_that_times_out_ends_before_its_retry(shop: Shop, options: dict[str, Any]) -> None:
+    shop.create(timeout=1, max_attempts=2, backoff=0.01, **options)
+    shop.run("tasks.wait.enqueue()")
+    shop.start()
+    assert shop.notes("finished") == [["FAILED", "TimeLimitReached", "TimeLimitReached"]]
+    assert shop.notes("step") == ["began", "cleaned up"] * 2
+
+
+@on_both_queues
+def test_a_cancellation_stops_an_async_task(shop: Shop, options: dict[str, Any]) -> None:
+    shop.create(**options)
+    task_id = shop.run("print(tasks.wait.enqueue().id)")
+    shop.start()
+    (queue,) = shop.notes("queue")
+    shop.run(f"postroom.cancel_event({queue!r}, {task_id!r}, running=True)")
+    (finished,) = shop.notes("finished")
+    assert finished[:2] == ["FAILED", "EventCancelled"]
+    assert shop.notes("step") == ["began", "cleaned up"]
+
+
+@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="its @task takes no options")
+def test_waiting_tasks_on_their_own_queue_share_the_loop_and_hold_no_thread(shop: Shop) -> None:
+    shop.create(queue_per_task=True)
+    shop.write("shop/tasks.py", TASKS.replace("@task", "@task(concurrency=60)"))
+    shop.run("for _ in range(60): tasks.wait.enqueue()")
+    shop.start()
+    assert max(shop.notes("threads", at_least=60)) < 25
+    assert len(set(shop.notes("loop"))) == 1
+
+
+@on_both_queues
+def test_an_async_task_keeps_the_thread_that_a_receiver_has_prepared(shop: Shop, options: dict[str, Any]) -> None:
+    shop.create(TENANTS, **options)
+    shop.run("for _ in range(8): tasks.read_tenant.enqueue()")
+    shop.start()
+    assert shop.notes("has own tenant", at_least=8) == [True] * 8
+    assert shop.notes("finished", at_least=8) == [["SUCCESSFUL"]] * 8
+
+
+def test_enqueued_and_scheduled_tasks_are_named_in_the_log_and_to_monitoring_tools(shop: Shop) -> None:
+    shop.create(MONITORING, max_attempts=1)
+    task_ids = shop.run(
+        "from postroom.django.schedules.models import Schedule\n"
+        "schedule = Schedule(name='nightly', queue='tasks.default', payload={'task': 'shop.tasks.fail'})\n"
+        "print(tasks.fail.enqueue().id, schedule.publish())"
+    ).split()
+    shop.start()
+    for kind in ("name", "send tasks.default", "process tasks.default", "sentry"):
+        assert set(shop.notes(kind, at_least=2)) == {"shop.tasks.fail"}, kind
+    log = shop.stop()
+    for task_id in task_ids:
+        assert f"tasks.default {task_id} (shop.tasks.fail) about to fail" in log
+
+
+@pytest.mark.skipif(find_spec("django_tasks") is None, reason="needs django-tasks")
+def test_each_signal_of_the_backport_is_sent_once(shop: Shop) -> None:
+    shop.create(BACKPORT, max_attempts=1)
+    shop.run("tasks.fail.enqueue()")
+    shop.start()
+    assert shop.notes("signal", at_least=3) == ["task_enqueued", "task_started", "task_finished"]
+
+
+def test_the_doctor_warns_of_a_receiver_that_only_the_urlconf_imports(shop: Shop) -> None:
+    shop.create()
+    shop.write("urls.py", "from django.urls import include, path\nurlpatterns = [path('', include('shop.urls'))]")
+    shop.write("shop/urls.py", "from . import everywhere, tasks, views\nurlpatterns = []")
+    shop.write("shop/views.py", RECEIVER)
+    shop.write("shop/everywhere.py", RECEIVER)
+    shop.write("shop/workers.py", "from . import everywhere")
+    output = forked.run(["-m", "postroom", "doctor", "--app", "django"], shop.folder, shop.env).stdout
+    assert "shop.views has a receiver of post_save" in output
+    assert output.count("has a receiver") == 1
