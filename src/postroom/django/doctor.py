@@ -78,7 +78,7 @@ def _diagnose_database(alias: str, labels: set[str]) -> list[Finding]:
 class Receivers(Extension):
     """Warns of signal receivers that only the URLconf imports, because workers do not import that."""
 
-    def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
+    def diagnose(self, broker: "Broker | None") -> Iterator[Finding]:
         if broker is None:  # Most commands of manage.py wait for the system checks.
             return
         from .unimported import web_only_modules  # only the doctor needs it
