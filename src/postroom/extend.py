@@ -43,6 +43,8 @@ To connect an ORM
     outbox is a ``Source`` that opens an ``OutboxDatabase``, and ``sources`` lists them. ``relay_of_process`` and
     ``wake_after_session`` relay what was committed. ``StatementScope`` and ``StatementWatch`` let a time limit cancel
     a statement.
+To work in batches
+    A ``ServiceThread`` takes requests from other threads, each of which waits at a ``gate``.
 To interrupt a call on another thread
     ``start_waker`` returns a ``Waker``, which ends the call's wait for a socket or a child process.
 
@@ -100,6 +102,7 @@ __all__ = [
     "Route",
     "Runtime",
     "Scope",
+    "ServiceThread",
     "Source",
     "Specification",
     "StatementScope",
@@ -135,6 +138,7 @@ __all__ = [
     "find_queue",
     "find_route",
     "find_unimported",
+    "gate",
     "has_flows",
     "in_callers_transaction",
     "inherit_options",
@@ -172,6 +176,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from postroom.base.system.threads import ServiceThread, gate
     from postroom.base.text.advice import DeclaredBy
     from postroom.brokers.base import Broker
     from postroom.brokers.connect import check_broker_url
@@ -317,6 +322,7 @@ else:
             ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
             ".core.queues.project": ("is_own_package",),
             ".core.queues.unimported": ("find_unimported",),
+            ".base.system.threads": ("ServiceThread", "gate"),
             ".base.text.advice": ("DeclaredBy",),
             ".core.queues.merging": ("USE_A_GROUP", "inherit_options", "merge_jobs"),
             ".core.queues.option_table": ("OPTIONS", "Api", "Scope", "option_names"),

@@ -1,6 +1,7 @@
 """The installed app. It imports ``queues`` of every app at the start, and its handlers where they are needed."""
 
 import asyncio
+import re
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -43,6 +44,8 @@ from .results import DjangoResults
 from .settings import take_settings
 
 T = TypeVar("T")
+
+_TASK_RESULT_WRITE = re.compile(r'(UPDATE|INSERT INTO) "?postroom_task_result\b')
 
 
 def import_handlers() -> None:
@@ -148,7 +151,10 @@ def _note_sqlite_lock(execute: Callable[..., Any], sql: str, params: object, man
     scope = StatementScope.current()
     if scope is not None and not scope.has_used_database:
         driver = context["connection"].connection
-        if blocks_writers(sql, driver, bool(is_in_transaction(driver))):
+        has_transaction = bool(is_in_transaction(driver))
+        # The backend for Django's tasks holds the lock only for a moment, however long the task runs.
+        is_own_write = not has_transaction and _TASK_RESULT_WRITE.match(sql)
+        if not is_own_write and blocks_writers(sql, driver, has_transaction):
             scope.note_database_use()
     return execute(sql, params, many, context)
 

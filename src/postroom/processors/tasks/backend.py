@@ -2,14 +2,12 @@
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from contextvars import copy_context
 from pkgutil import resolve_name
 from typing import Any
 
 from django.apps import apps
 from django.core.checks import CheckMessage, Error
-from django.db import router, transaction
 from django.utils import timezone
 
 from postroom import RetryRule, queue_json_publish
@@ -79,8 +77,7 @@ class PostroomBackend(BaseTaskBackend):
     ) -> "TaskResult[Any, Any]":
         """Publishes the task, and returns its result once the event is durable or part of the open transaction.
         Raises InvalidTask, TypeError for arguments that are not JSON serializable, and PostroomError."""
-        from .models import StoredResult
-        from .results import check_arguments, import_task, new_result, save, set_fields
+        from .results import check_arguments, import_task, inserting, new_result, set_fields
         from .routing import queue_of_call
 
         self.validate_task(task)
@@ -99,11 +96,10 @@ class PostroomBackend(BaseTaskBackend):
         expires = getattr(task, "expires", None)
         if expires is not None:
             expires = delay + as_seconds(expires)
-        with transaction.atomic(router.db_for_write(StoredResult)) if self.keep > 0 else nullcontext():
+        with inserting(result, self.keep):
             name, timeout = event_name(call), getattr(task, "timeout", None)
             event_id = queue_json_publish(queue, call, delay=delay, expires=expires, timeout=timeout, name=name)
             set_fields(result, id=event_id)
-            save(result, self.keep, new=True)
         task_enqueued.send_robust(type(self), task_result=result)
         return result
 

@@ -1,36 +1,33 @@
 """Creates Django's ``TaskResult`` objects, saves them as ``StoredResult`` rows, and loads them."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from datetime import datetime, timedelta
 from functools import lru_cache
 from traceback import format_exception
 from typing import Any
 
 from django.core.exceptions import SuspiciousOperation
-from django.db import connections, router
+from django.db import connections, router, transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from postroom.django.toolkit import signature
+from postroom.django.toolkit import in_test_environment, signature
 
+from . import statements
 from .api import Task, TaskError, TaskResult, TaskResultStatus
 from .models import StoredResult
+from .shared_connection import SharedConnection
 
 MAX_TRACEBACK_LENGTH = 16_384
 
 _SHARED_FIELDS = ("id", "backend", "enqueued_at", "started_at", "last_attempted_at", "finished_at")
 """The fields that have the same name in ``TaskResult`` and in ``StoredResult``."""
 
-# These statements run for every task. The ORM would take longer to build them than the database takes to run them.
-_MUTABLE_COLUMNS = ("status", "data", "started_at", "last_attempted_at", "finished_at", "expires_at")
-_ASSIGNMENTS = ", ".join(f"{name} = %s" for name in _MUTABLE_COLUMNS)
-_UPDATE_SQL = f"UPDATE postroom_task_result SET {_ASSIGNMENTS} WHERE id = %s"  # noqa: S608
-_ASYNC_COMMIT = "set_config('synchronous_commit', 'off', true)"  # the commit does not wait for the disk
-_FIRST_START_SQL = (
-    f"{_UPDATE_SQL} AND backend = %s AND queue_name = %s AND task = %s AND priority = %s AND data = %s"
-    f" AND status = 'READY' AND started_at IS NULL RETURNING enqueued_at, {_ASYNC_COMMIT}"
-)
+_shared_connection = SharedConnection()
+_databases_with_results: set[str] = set()
+"""The aliases on which an enqueue of this process has succeeded."""
 
 _signature = lru_cache(1024)(signature)
 
@@ -82,29 +79,46 @@ def set_fields(result: "TaskResult[Any, Any]", **fields: Any) -> None:
         object.__setattr__(result, name, value)
 
 
-def save(result: "TaskResult[Any, Any]", keep: float, new: bool = False) -> None:
+@contextmanager
+def inserting(result: "TaskResult[Any, Any]", keep: float) -> Iterator[None]:
+    """Stores a new result after the block, which publishes its event and sets its id. Both are in one transaction.
+    It stores nothing if the block raises an exception, or ``keep`` is 0."""
+    if keep <= 0:
+        yield
+        return
+    database = _database()
+    with transaction.atomic(database.alias) if _needs_atomic(database) else nullcontext():
+        yield
+        columns = _columns(result, keep)
+        statements.insert(database, {name: value for name, value in columns.items() if value is not None})
+    _databases_with_results.add(database.alias)
+
+
+def _needs_atomic(database: Any) -> bool:
+    """Returns whether an enqueue needs a transaction or a savepoint of its own.
+
+    A savepoint doubles the round trips, and a wrong call is refused before the first statement. So on PostgreSQL only
+    the first enqueue has one, in case a table or a privilege is missing. In tests each has one, so that their numbers
+    of queries do not depend on their order."""
+    if database.vendor != "postgresql" or not database.in_atomic_block:
+        return True
+    return database.alias not in _databases_with_results or in_test_environment()
+
+
+def find_row(task_path: str, result_id: str) -> StoredResult | None:
+    """Returns the row of a task that is about to run, if it has one."""
+    row: StoredResult | None = _shared_connection.run(statements.select, _database(), task_path, result_id)
+    return row
+
+
+def save(result: "TaskResult[Any, Any]", keep: float) -> None:
     """Stores the result, unless ``keep`` is 0. It is deleted ``keep`` seconds after the task was to run, or after its
     latest change."""
     if keep <= 0:
         return
-    values_to_save = _mutable_values(result, keep)
-    if not new:
-        database = connections[router.db_for_write(StoredResult)]
-        with database.cursor() as cursor:
-            cursor.execute(_UPDATE_SQL, [*_adapt_datetimes(database, values_to_save), result.id])
-            if cursor.rowcount:
-                return
-    task = result.task
-    StoredResult(
-        id=result.id,
-        backend=result.backend,
-        enqueued_at=result.enqueued_at,
-        queue_name=task.queue_name,
-        task=task.module_path,
-        priority=task.priority,
-        run_after=task.run_after,
-        **dict(zip(_MUTABLE_COLUMNS, values_to_save, strict=True)),
-    ).save(force_insert=new)
+    columns = _columns(result, keep)
+    if not _shared_connection.run(statements.update, _database(), columns["task"], result.id, columns):
+        StoredResult(**columns).save()
 
 
 def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
@@ -113,26 +127,42 @@ def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
 
     The statement does not wait for the disk. If the server crashes before its next commit, the task is READY again,
     and its event is still in the queue."""
-    database = connections[router.db_for_write(StoredResult)]
+    database = _database()
     # In a transaction, the setting would apply to what the task writes too.
-    if database.vendor != "postgresql" or not database.get_autocommit():
+    if database.vendor != "postgresql" or not _has_autocommit(database):
         return False
+    columns = _columns(result, keep) | {"enqueued_data": _encode_data(result, [])}
+    enqueued_at = _shared_connection.run(statements.start, database, columns["task"], result.id, columns)
+    if enqueued_at is None:
+        return False
+    set_fields(result, enqueued_at=enqueued_at)
+    return True
+
+
+def _database() -> Any:
+    return connections[router.db_for_write(StoredResult)]
+
+
+def _has_autocommit(database: Any) -> bool:
+    """Returns what ``get_autocommit`` would, without connecting."""
+    if database.connection is None:
+        return bool(database.settings_dict["AUTOCOMMIT"])
+    return bool(database.get_autocommit())
+
+
+def _columns(result: "TaskResult[Any, Any]", keep: float) -> dict[str, Any]:
+    """Returns the values of the result's row."""
     task = result.task
-    enqueued: list[Any] = [result.id, result.backend, task.queue_name, task.module_path, task.priority]
-    with database.cursor() as cursor:
-        cursor.execute(_FIRST_START_SQL, [*_mutable_values(result, keep), *enqueued, _encode_data(result, [])])
-        row = cursor.fetchone()
-    if row is not None:
-        set_fields(result, enqueued_at=row[0])
-    return row is not None
-
-
-def _mutable_values(result: "TaskResult[Any, Any]", keep: float) -> list[Any]:
-    """Returns the values of the columns in ``_MUTABLE_COLUMNS``."""
     now = timezone.now()
-    expires_at = max(now, result.task.run_after or now) + timedelta(seconds=keep)
-    times = (result.started_at, result.last_attempted_at, result.finished_at, expires_at)
-    return [str(result.status), _encode_data(result, result.worker_ids), *times]
+    return {name: getattr(result, name) for name in _SHARED_FIELDS} | {
+        "queue_name": task.queue_name,
+        "task": task.module_path,
+        "priority": int(task.priority),
+        "run_after": task.run_after,
+        "status": str(result.status),
+        "data": _encode_data(result, result.worker_ids),
+        "expires_at": max(now, task.run_after or now) + timedelta(seconds=keep),
+    }
 
 
 def _encode_data(result: "TaskResult[Any, Any]", worker_ids: list[str]) -> str:
@@ -145,12 +175,6 @@ def _encode_data(result: "TaskResult[Any, Any]", worker_ids: list[str]) -> str:
         "return_value": result._return_value,  # type: ignore[attr-defined]
     }
     return json.dumps(data)
-
-
-def _adapt_datetimes(database: Any, values: list[Any]) -> list[Any]:
-    """Returns the values, with each datetime converted for the database's driver."""
-    adapt = database.ops.adapt_datetimefield_value
-    return [adapt(value) if isinstance(value, datetime) else value for value in values]
 
 
 def load(row: StoredResult) -> "TaskResult[Any, Any]":

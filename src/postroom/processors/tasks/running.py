@@ -33,11 +33,11 @@ from postroom.extend import current_attempt
 from .api import TaskContext, TaskResult, TaskResultStatus, normalize_json, task_finished, task_started
 from .calls import TaskCall
 from .coroutines import call_cancellably
-from .models import StoredResult
 from .options import TaskRetryRules, running_task
 from .queues import TaskQueue, task_queues
 from .results import (
     check_arguments,
+    find_row,
     import_task,
     load,
     new_result,
@@ -150,15 +150,15 @@ def _start_attempt(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "Task
         if save_first_start(result, keep):
             return result
     result = _mark_running(
-        _load_result(meta, task_queue) or _result_from_event(event, meta, task_queue), meta.attempt
+        _load_result(event, meta, task_queue) or _result_from_event(event, meta, task_queue), meta.attempt
     )
     save(result, keep)
     return result
 
 
-def _load_result(meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any] | None":
+def _load_result(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any] | None":
     """Returns the event's stored result, or None if there is none. Raises Drop if the task has already succeeded."""
-    row = StoredResult._default_manager.filter(pk=meta.id).first() if task_queue.backend.keep > 0 else None
+    row = find_row(event.task, meta.id) if task_queue.backend.keep > 0 else None
     if row is None:
         return None
     if row.status == TaskResultStatus.SUCCESSFUL:

@@ -1,0 +1,123 @@
+"""Reads and writes the results of running tasks in batches, on one connection for the whole process.
+
+A task that does not use the database thus holds no connection, and no connection budget limits its concurrency.
+
+This is only a shortcut. The shared connection knows nothing of a task's tenant, and it may break. So whenever it does
+not find a row, for whatever reason, the caller uses its own connection, which also reports any error.
+"""
+
+import logging
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from django.db import Error, ProgrammingError, connections
+
+from postroom.django.toolkit import in_test_environment
+from postroom.extend import ServiceThread, StatementScope, gate
+
+log = logging.getLogger(__name__)
+
+MAX_WAIT: Final = 5.0
+"""Seconds for which a request waits for its turn, before the task uses its own connection."""
+MAX_IDLE: Final = 1.5
+"""Seconds after which the unused connection is closed. DROP DATABASE waits for five."""
+RECHECK_INTERVAL: Final = 60.0
+"""Seconds for which a database is left alone if the table is not visible there, as when only tenants have it."""
+
+Operation = Callable[[Any, Mapping[str, Any]], Mapping[str, Any]]
+"""Takes a Django connection and an argument for each result's id. Returns an answer for each row that it finds."""
+
+
+class _Request:
+    def __init__(self, alias: str, operation: Operation, result_id: str, argument: Any) -> None:
+        self.alias = alias
+        self.operation = operation
+        self.result_id = result_id
+        self.argument = argument
+        self.answer: Any = None
+        self.answered = gate()
+        self._claim = threading.Lock()
+
+    def claim(self) -> bool:
+        """Returns True only once: either the thread carries the request out, or the task withdraws it."""
+        return self._claim.acquire(blocking=False)
+
+
+class SharedConnection:
+    """A thread with a connection to each database that stores results. It starts on demand."""
+
+    def __init__(self) -> None:
+        self._thread = ServiceThread("postroom-task-results", self._serve, _close_connections, idle=MAX_IDLE)
+        self._connected_tasks: set[str] = set()
+        self._recheck_at: dict[str, float] = {}
+        self._is_stuck = False
+
+    def run(self, operation: Operation, database: Any, task_path: str, result_id: str, argument: Any = None) -> Any:
+        """Runs the operation for one result, and returns its answer, or None if the row was not found. ``database``
+        is the calling thread's connection. Its errors pass through."""
+        if self._may_share(database, task_path):
+            answer = self._ask(_Request(database.alias, operation, result_id, argument))
+            if answer is not None:
+                return answer
+        return operation(database, {result_id: argument}).get(result_id)
+
+    def _may_share(self, database: Any, task_path: str) -> bool:
+        if StatementScope.current() is None or not database.settings_dict["AUTOCOMMIT"]:
+            return False
+        if database.connection is not None:
+            # It may be in a transaction. Later runs will probably connect too, and should not need two connections.
+            self._connected_tasks.add(task_path)
+        if task_path in self._connected_tasks or self._is_stuck or in_test_environment():
+            return False
+        return time.monotonic() >= self._recheck_at.get(database.alias, 0.0)
+
+    def _ask(self, request: _Request) -> Any:
+        """Waits for the answer. Once the statement has begun, only the task's time limit ends the wait, because a
+        late write could undo a newer one."""
+        try:
+            self._thread.put(request)
+            while not request.answered.wait(MAX_WAIT):
+                if request.claim():
+                    self._is_stuck = True
+                    self._thread.put(request)  # The thread skips it, but thereby shows when it works again.
+                    return None
+            return request.answer
+        finally:
+            request.claim()
+
+    def _serve(self, requests: list[_Request]) -> None:
+        self._is_stuck = False
+        batches = defaultdict(list)
+        for request in requests:
+            batches[request.alias, request.operation].append(request)
+        for (alias, operation), batch in batches.items():
+            claimed = {request.result_id: request for request in batch if request.claim()}
+            if claimed:
+                self._answer(alias, operation, claimed)
+            for request in batch:
+                with suppress(RuntimeError):  # A withdrawn request comes twice.
+                    request.answered.open()
+
+    def _answer(self, alias: str, operation: Operation, requests: Mapping[str, _Request]) -> None:
+        arguments = {result_id: request.argument for result_id, request in requests.items()}
+        try:
+            database = connections[alias]
+            database.queries_log.clear()
+            for result_id, answer in operation(database, arguments).items():
+                requests[result_id].answer = answer
+            if database.settings_dict["OPTIONS"].get("pool"):
+                database.close()  # The tasks may need all of the pool's connections.
+        except Exception as error:
+            log.debug("the shared connection to database %r has failed, so tasks use their own", alias, exc_info=True)
+            if isinstance(error, ProgrammingError):
+                self._recheck_at[alias] = time.monotonic() + RECHECK_INTERVAL
+            _close_connections()
+
+
+def _close_connections() -> None:
+    with suppress(Error):
+        connections.close_all()
