@@ -25,7 +25,6 @@ from postroom.extend import StatementScope, current, job_modules
 
 from . import database_broker, manage, migrating
 from .connection_pools import connection_pools
-from .connections import around_step
 from .doctor import Migrations, Receivers
 from .inbox import Inbox
 from .management.light import become_consumer_early
@@ -119,6 +118,8 @@ class DjangoDatabase:
         return act()
 
     def around_step(self) -> AbstractContextManager[None]:
+        from .connections import around_step  # only a process that runs handlers needs it
+
         return around_step()
 
     def around_async_step(self) -> nullcontext[None]:

@@ -1,6 +1,6 @@
 """System checks: what ``manage.py check`` finds. ``docs/reference/checks.md`` has an entry for each.
 
-Every process imports this module. So a check that only a flag or a setting turns on imports its code when it runs."""
+Every process imports this module. So a check that few projects or commands need imports its code when it runs."""
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -18,7 +18,6 @@ from django.utils.module_loading import import_string
 
 from postroom import extend
 from postroom.base.exception_text import describe_import_error
-from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.system.submodules import import_submodule
 from postroom.base.system.threads import in_background
 from postroom.base.system.windows import IS_WINDOWS
@@ -107,7 +106,12 @@ def _undecodable() -> Iterator[CheckMessage]:
 
 def _doubtful_schedules() -> Iterator[CheckMessage]:
     for name, assignment in assignments().items():
-        if assignment.schedule is not None and (found := doubt(assignment.schedule)):
+        if assignment.schedule is None:
+            continue
+        from postroom.base.schedules.schedule_doubts import doubt
+
+        found = doubt(assignment.schedule)
+        if found:
             yield Warning(
                 f"Check the schedule of queue {name!r}. {found.what}.",
                 hint=f"{found.advice}.",
@@ -215,6 +219,8 @@ def check_processors(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
 
 def _processors_of(path: str) -> Iterator[str]:
     """Yields the processor apps that define the function or class at ``path``, or one of its base classes."""
+    if path.startswith("django."):
+        return  # Django's own classes inherit none of ours, and its email backend is slow to import.
     try:
         named = import_string(path)
     except Exception:  # noqa: BLE001 - Django reports it, and only where it needs it

@@ -47,6 +47,7 @@ from postroom.base.wire.event import Event
 from postroom.extend import ConsumeMiddleware, Handler, StatementScope, StatementWatch
 
 from . import idle_connections, persistent_connections
+from .closing import close_or_warn
 from .wrapper_state import WrapperState
 
 log = logging.getLogger("postroom")
@@ -505,11 +506,3 @@ def _is_ready(database: Any, succeeded: bool) -> bool:
         return idle and not database.needs_rollback and (succeeded or not database.autocommit or database.is_usable())
     except (Error, database.Database.Error):
         return False
-
-
-def close_or_warn(alias: str, close: Callable[[], None]) -> None:
-    try:
-        close()
-    except Error as error:
-        # The connection is gone in any case. The event must not run again because of this.
-        log.warning("closing the connection to database %r: %s", alias, error)

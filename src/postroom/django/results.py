@@ -11,7 +11,7 @@ from postroom.base.system import threads
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.application_table import translated
 
-from .connections import close_or_warn
+from .closing import close_or_warn
 from .inbox import execute
 from .migrating import advise_on_missing_table
 

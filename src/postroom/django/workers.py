@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from django.db import connections, transaction
 
 from postroom.extend import settings
-from postroom.live.outcomes import THREAD, tell_publishers
 
 
 @contextmanager
@@ -21,4 +20,6 @@ def _transaction() -> Iterator[None]:
 
 
 if settings().live_queues is not None:
+    from postroom.live.outcomes import THREAD, tell_publishers
+
     tell_publishers(_transaction)

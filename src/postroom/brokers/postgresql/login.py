@@ -6,7 +6,6 @@ from typing import Any, TypeVar
 import psycopg
 
 from postroom.base.url import split, without_login
-from postroom.brokers import secrets_file
 
 _T = TypeVar("_T")
 
@@ -28,6 +27,8 @@ class Login:
         them, tries the next candidate from the secrets file. Without such a file, asks the application for its
         current credentials, and tries once more if they differ. Exceptions propagate."""
         if self._secrets:
+            from postroom.brokers import secrets_file  # most projects have none
+
             for password in secrets_file.passwords(self._secrets, "postgresql_password"):
                 try:
                     return connect(password=password)

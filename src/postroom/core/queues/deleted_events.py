@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome, Outcome
-from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.queues import registry
 from postroom.core.runtime.ending import Cause, Ending, Interest
 from postroom.core.runtime.runtime import current
@@ -75,6 +74,8 @@ def cancel_now(broker: "Broker", queue: str, event_id: str, running: bool) -> Ca
 def report_if_deleted(broker: "Broker", queue: str, event_id: str, running: bool) -> None:
     """Reports an event whose cancellation a transaction has written into the broker, after that transaction has
     ended. It may have been rolled back, or the event may have started before the commit."""
+    from postroom.brokers.questions import ANSWER_TIMEOUT  # it is loaded with the broker
+
     try:
         if broker.find(queue, event_id) is not None:
             return

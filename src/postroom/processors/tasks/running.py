@@ -27,7 +27,6 @@ from postroom import (
     ShuttingDown,
     current_event,
 )
-from postroom.django.connections import borrowing_thread
 from postroom.extend import current_attempt
 
 from .api import TaskContext, TaskResult, TaskResultStatus, normalize_json, task_finished, task_started
@@ -76,6 +75,8 @@ def run_task(event: TaskCall) -> None:
 async def run_async_task(event: TaskCall) -> None:
     """Like ``run_task``, for a queue that has only an async task. Storing the result leaves it with no thread and no
     database connection while it waits."""
+    from postroom.django.connections import borrowing_thread  # the system checks import this module too
+
     meta = current_event()
     task_queue = task_queues[meta.queue]
     # A receiver may prepare the thread for the task's queries, as by selecting a tenant. So that thread is kept.
