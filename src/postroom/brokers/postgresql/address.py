@@ -14,7 +14,7 @@ from postroom.errors import SettingsError
 
 from .connection import Server
 from .login import Login
-from .schema import schema_of
+from .namespace import schema_of
 
 _DEFAULTS: Final = {
     "fallback_application_name": "postroom",

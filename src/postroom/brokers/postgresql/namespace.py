@@ -4,8 +4,14 @@ import hashlib
 from functools import cache
 from typing import Final
 
+SCHEMA: Final = "postroom"
+
 SESSION_LOCKS: Final = "session_locks()"
 """A placeholder in SQL for the first key of the sessions' advisory locks. The second key is the session's id."""
+
+
+def schema_of(namespace: str) -> str:
+    return f"{SCHEMA}_{namespace}" if namespace else SCHEMA
 
 
 @cache

@@ -30,12 +30,11 @@ from postroom.errors import BrokerError
 from . import cancellations, control_statements
 from .by_id import ID_INDEXES
 from .due_times import DUE_TIME_INDEXES
-from .namespace import lock_number, within
+from .namespace import SCHEMA, lock_number, within
 
 if TYPE_CHECKING:  # Alembic's plugin and ``postroom sql`` use this module without psycopg
     from .connection import Connection
 
-SCHEMA: Final = "postroom"
 
 VERSION: Final = 6
 """The schema's version, which each upgrade increments."""
@@ -410,10 +409,6 @@ def grants(schema: str, role: str) -> list[str]:
         f'{rights} ALL TABLES IN SCHEMA "{schema}" TO {role}',
         f'ALTER DEFAULT PRIVILEGES IN SCHEMA "{schema}" {rights} TABLES TO {role}',
     ]
-
-
-def schema_of(namespace: str) -> str:
-    return f"{SCHEMA}_{namespace}" if namespace else SCHEMA
 
 
 def is_table(schema: str, name: str) -> bool:

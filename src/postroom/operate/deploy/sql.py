@@ -3,6 +3,7 @@
 from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import TABLES
 from postroom.brokers.postgresql import schema
+from postroom.brokers.postgresql.namespace import schema_of
 
 
 def schema_statements(vendor: str, namespace: str | None, role: str | None) -> list[str]:
@@ -10,7 +11,7 @@ def schema_statements(vendor: str, namespace: str | None, role: str | None) -> l
 
     On PostgreSQL they include the broker's schema for ``namespace``, unless that is None. SQLite has no roles."""
     result = Dialect(vendor).create_statements()
-    broker = schema.schema_of(namespace) if vendor == "postgresql" and namespace is not None else None
+    broker = schema_of(namespace) if vendor == "postgresql" and namespace is not None else None
     if broker is not None:
         result.append(schema.upgrade(broker))
     if role is None or vendor == "sqlite":
