@@ -179,15 +179,15 @@ def test_an_async_task_that_times_out_ends_before_its_retry(shop: Shop, options:
 
 
 @on_both_queues
-def test_a_cancellation_stops_an_async_task(shop: Shop, options: dict[str, Any]) -> None:
+def test_a_cancellation_stops_an_async_task_and_finishes_it_once(shop: Shop, options: dict[str, Any]) -> None:
     shop.create(**options)
     task_id = shop.run("print(tasks.wait.enqueue().id)")
     shop.start()
     (queue,) = shop.notes("queue")
     shop.run(f"postroom.cancel_event({queue!r}, {task_id!r}, running=True)")
-    (finished,) = shop.notes("finished")
-    assert finished[:2] == ["FAILED", "EventCancelled"]
-    assert shop.notes("step") == ["began", "cleaned up"]
+    assert shop.notes("step", at_least=2) == ["began", "cleaned up"]
+    shop.stop()
+    assert shop.notes("finished", at_least=0) == [["FAILED", "Drop"]]
 
 
 @pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="its @task takes no options")
@@ -234,6 +234,7 @@ def test_each_signal_of_the_backport_is_sent_once(shop: Shop) -> None:
 
 def test_the_doctor_warns_of_a_receiver_that_only_the_urlconf_imports(shop: Shop) -> None:
     shop.create()
+    shop.run("tasks.fail.enqueue()")  # This creates the broker.
     shop.write("urls.py", "from django.urls import include, path\nurlpatterns = [path('', include('shop.urls'))]")
     shop.write("shop/urls.py", "from . import everywhere, tasks, views\nurlpatterns = []")
     shop.write("shop/views.py", RECEIVER)

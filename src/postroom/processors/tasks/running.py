@@ -21,6 +21,7 @@ from postroom import (
     Bury,
     Drop,
     Event,
+    EventCancelled,
     NeedsNewerCode,
     Retry,
     RetryRule,
@@ -229,6 +230,8 @@ def _record_failure(
 ) -> None:
     """Stores a failed attempt. The task becomes FAILED and ``task_finished`` is sent if no attempts are left;
     otherwise it becomes READY. A shutdown and a ``Retry`` without ``max_attempts`` do not count as attempts."""
+    if isinstance(error, EventCancelled) and task_queue.backend.keep > 0:
+        return  # `mark_as_failed` finishes the result, and may have done so already.
     is_postponed = isinstance(error, Retry) and error.max_attempts is None
     counted = not is_postponed and not isinstance(error, ShuttingDown)
     ended = counted and attempt >= _max_attempts(error, task_queue)
