@@ -138,21 +138,17 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
 
 def read(case: str) -> dict[str, str]:
     """Returns the figures in the table of this benchmark, by their labels."""
-    shown = {}
-    for line in _find_table(case)[0].splitlines()[2:]:
-        row, *cells = (cell.strip() for cell in line.split("|")[1:-1])
-        shown |= {label: cell for label, cell in zip(_labels(case, row), cells, strict=True) if cell}
-    return shown
+    return _parse_table(case, _find_table(case)[0])
 
 
 def write(case: str, figures: Mapping[str, Any]) -> None:
     """Renews the table of this benchmark, and for ``everyday`` also the README's chart."""
-    shown = read(case)
+    table = _find_table(case)
+    shown = _parse_table(case, table[0])
     measured = {label: _shown(figures, *where) for label, where in ROWS[case].items()}
     shown |= {label: figure for label, figure in measured.items() if figure}
     python = figures.get("python", platform.python_version())
     machine = f"{os.cpu_count()} cores, Python {python}, {time.strftime('%Y-%m')}"
-    table = _find_table(case)
     before, after = table.string[: table.start()], table.string[table.end() :]
     PAGE.write_text(before + _format_table(case, machine, shown) + after, "utf-8")
     if case == "everyday":
@@ -164,6 +160,14 @@ def _find_table(case: str) -> re.Match[str]:
     if table is None:
         raise SystemExit(f"{PAGE.name} has no table for the bench {case}")
     return table
+
+
+def _parse_table(case: str, table: str) -> dict[str, str]:
+    shown = {}
+    for line in table.splitlines()[2:]:
+        row, *cells = (cell.strip() for cell in line.split("|")[1:-1])
+        shown |= {label: cell for label, cell in zip(_labels(case, row), cells, strict=True) if cell}
+    return shown
 
 
 def _labels(case: str, row: str) -> list[str]:

@@ -13,6 +13,7 @@ import msgspec
 from benchmarks.apps.count import Visit, visit
 from benchmarks.apps.wake import wake
 from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
+from postroom.base.system.container import cores
 from postroom.core.runtime.runtime import broker
 from testbed.result import progress
 from testbed.scene import ROOT, Scene, until
@@ -20,7 +21,7 @@ from testbed.waiting import PATIENCE
 
 PEERS_PYTHON = ROOT / ".venv-peers" / "bin" / "python"  # `make bench` makes it for the cases that need it
 PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
-CORES = len(os.sched_getaffinity(0))
+CORES = cores()
 
 MOST_DRAINED = 200_000
 """Of a larger backlog, only so many events are taken."""

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -13,7 +12,7 @@ from typing import Any
 import psycopg
 from msgspec import Struct
 
-from benchmarks.speed.bench import PEERS_PYTHON
+from benchmarks.speed.bench import PYTHON
 from testbed import rabbit
 from testbed.postgres import Postgres
 from testbed.scene import Scene, until
@@ -42,7 +41,6 @@ class Project:
     def __init__(self, here: Scene, ending: ExitStack) -> None:
         assert isinstance(here.server, Postgres)
         self.here = here
-        self.python = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
         self.server = here.server
         self._ending = ending
         self._node: rabbit.RabbitNode | None = None
@@ -96,7 +94,7 @@ class Project:
             raise RuntimeError("PostgreSQL does not ask for the password")
 
     def _output(self, *arguments: str) -> str:
-        return subprocess.check_output([self.python, *arguments], text=True, cwd=self.here.folder).strip()
+        return subprocess.check_output([PYTHON, *arguments], text=True, cwd=self.here.folder).strip()
 
 
 class Site:
@@ -105,9 +103,9 @@ class Site:
     def __init__(self, project: Project, contender: Contender, environment: dict[str, str]) -> None:
         self.queues = list(contender.settings.get("QUEUES", ["default"]))
         self._here = project.here
-        self._worker = [project.python, "-m", *contender.worker.split()] if contender.worker else []
+        self._worker = [PYTHON, "-m", *contender.worker.split()] if contender.worker else []
         self._environment = environment
-        self._publisher = self._here.talk_to("-m", contender.publisher, python=project.python, **environment)
+        self._publisher = self._here.talk_to("-m", contender.publisher, python=PYTHON, **environment)
         self._migrated = False
 
     @contextmanager
