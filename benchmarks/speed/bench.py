@@ -3,9 +3,11 @@
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from statistics import median
 
 import msgspec
@@ -179,6 +181,15 @@ def _medians(found: list[Figures]) -> Figures:
 
 def rounded(figures: Figures) -> Figures:
     return {figure: float(f"{value:.5g}") for figure, value in figures.items()}
+
+
+@contextmanager
+def source_of(commit: str) -> Iterator[Path]:
+    """Yields a temporary copy of the folder ``src`` at a commit."""
+    with tempfile.TemporaryDirectory() as folder:
+        archive = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=True)
+        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        yield Path(folder, "src")
 
 
 def python_version(python: str) -> str:

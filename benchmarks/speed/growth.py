@@ -20,8 +20,6 @@ The row ``routine`` runs on RabbitMQ only: see ``growth_routine``.
 To measure another checkout, name its folder ``src`` in PYTHONPATH.
 """
 
-import subprocess
-import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -32,7 +30,7 @@ from pathlib import Path
 from statistics import median_low
 
 from benchmarks.speed import growth_routine
-from benchmarks.speed.bench import Figures, Rounds, rounded, rounds
+from benchmarks.speed.bench import Figures, Rounds, rounded, rounds, source_of
 from benchmarks.speed.growth_installation import (
     MAX_BACKLOG,
     Application,
@@ -43,7 +41,7 @@ from benchmarks.speed.growth_installation import (
 )
 from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress
-from testbed.scene import PRODUCT, ROOT, scene
+from testbed.scene import PRODUCT, scene
 from testbed.waiting import PATIENCE
 
 STORES = ("ready", "delayed", "dead", "kept", "history")
@@ -299,7 +297,7 @@ def _spread(result: Result, broker: str, short: bool) -> None:
 
 
 def _rates(result: Result, broker: str, short: bool) -> None:
-    with _source_of(RELEASE) as release:
+    with source_of(RELEASE) as release:
         contenders = {"this": (1, PRODUCT), "release": (1, release)}
         found = _backlogs(broker, short, 20 if short else 500, 20_000, contenders)
     result.note(rates=dict(found))
@@ -308,16 +306,8 @@ def _rates(result: Result, broker: str, short: bool) -> None:
 
 
 def _routine(result: Result, broker: str, short: bool) -> None:
-    with _source_of(growth_routine.RELEASE) as release:
+    with source_of(growth_routine.RELEASE) as release:
         growth_routine.measure(result, release, short=short)
-
-
-@contextmanager
-def _source_of(commit: str) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=True)
-        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-        yield Path(folder, "src")
 
 
 def _backlogs(broker: str, short: bool, singly: int, total: int, contenders: dict[str, tuple[int, Path]]) -> Rounds:

@@ -57,6 +57,10 @@ class Project:
 
     def site(self, contender: Contender, **environment: str) -> "Site":
         """Sets a contender up, with a database of its own."""
+        return Site(self, contender, environment | self.prepare(contender))
+
+    def prepare(self, contender: Contender) -> dict[str, str]:
+        """Creates an empty database for a contender, and returns the environment of its processes."""
         self._databases += 1
         name = f"shop{self._databases}"
         self.server.execute(f"CREATE DATABASE {name} OWNER {ROLE}")
@@ -71,13 +75,12 @@ class Project:
             settings["CELERY_BROKER_URL"] = self._node.add_vhost(name)
         if "TASKS" in settings and self.django.startswith("5."):
             settings["INSTALLED_APPS"] = ["django_tasks", *settings["INSTALLED_APPS"]]
-        environment |= {
+        return {
             "DJANGO_SETTINGS_MODULE": "benchmarks.apps.orders.settings",
             "ORDERS_SETTINGS": json.dumps(settings),
             "POSTROOM_BROKER": "",
             "PYTHONDONTWRITEBYTECODE": "",  # or each start would include compiling
         }
-        return Site(self, contender, environment)
 
     def _create_role(self) -> None:
         """Creates the role, and returns when the server demands its password."""
@@ -104,18 +107,18 @@ class Site:
         self.queues = list(contender.settings.get("QUEUES", ["default"]))
         self._here = project.here
         self._worker = [PYTHON, "-m", *contender.worker.split()] if contender.worker else []
-        self._environment = environment
+        self.environment = environment
         self._publisher = self._here.talk_to("-m", contender.publisher, python=PYTHON, **environment)
         self._migrated = False
 
     @contextmanager
     def at_work(self) -> Iterator[int]:
         """Runs the worker, and yields its process id. The plain loop has none, and yields 0."""
-        self._wait_for_migrations()
+        self.wait_for_migrations()
         if not self._worker:
             yield 0
             return
-        worker = self._here.start_program(*self._worker, **self._environment)
+        worker = self._here.start_program(*self._worker, **self.environment)
         try:
             yield worker.pid
             if worker.poll() is not None:
@@ -127,14 +130,14 @@ class Site:
 
     def ask(self, *request: object) -> Any:
         """Calls a function of the publisher, and returns its result."""
-        self._wait_for_migrations()
+        self.wait_for_migrations()
         print(json.dumps(request), file=self._publisher.stdin, flush=True)
         return self._answer()
 
     def close(self) -> None:
         self._publisher.communicate(timeout=PATIENCE)
 
-    def _wait_for_migrations(self) -> None:
+    def wait_for_migrations(self) -> None:
         if not self._migrated:
             self._answer()
             self._migrated = True
