@@ -73,7 +73,7 @@ check: .venv/.made ## style, types, layers and borders
 check-pins: .venv/.made ## checks that the oldest supported Python can install the versions in constraints.txt
 	@$(PYTHON) -m testbed.environment pins
 
-bench: .venv/.made $(if $(filter defaults everyday jobs celery flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name]; without CASE lists them
+bench: .venv/.made $(if $(filter defaults everyday jobs tasks celery flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name]; without CASE lists them
 	@$(PYTHON) -m benchmarks $(CASE) $(if $(BROKER),--broker '$(BROKER)') $(if $(ROW),--row $(ROW))
 
 soak: .venv/.made $(if $(filter releases/ releases/values,$(CASE)/$(ROW)),.venv-values/.made) ## runs faults under load [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [ROW=name] [SEED=n] [DURATION=seconds]; without CASE lists them

@@ -12,6 +12,8 @@ BENCHES = {
     " (rows: waits, brief, awaits, computes, mixed, idle)",
     "everyday": "measures how long jobs wait under mixed traffic, beside Dramatiq (rows: plain, small, large)",
     "jobs": "compares real jobs with loops and other systems (rows: orm, latency, peers, waiting, size, sqlalchemy)",
+    "tasks": "compares backends for Django's tasks, with their defaults and tuned"
+    " (rows: enqueue, empty, waits, awaits, behind, check)",
     "keys": "measures jobs with keys under a backlog, also against the checkout in BASELINE"
     " (rows: rates, neighbour, cost)",
     "saas": "measures 100,000 run-time schedules, and the output of jobs (rows: schedules, output, view)",

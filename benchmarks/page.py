@@ -32,8 +32,17 @@ EVERYDAY_MEASURES = {
     "the longest wait": ("longest_ms", "{:,.0f} ms"),
     "a burst of 300 invitations": ("burst_seconds", SECONDS),
 }
+TASK_PEERS = ("django-tasks-db", "django-ox", "dj-queue", "django-vtasks")
+TASK_BACKENDS = ("Postroom", *TASK_PEERS)
+TASK_ENQUEUES = {"an enqueue": "outside_ms", "an enqueue in a transaction": "in_transaction_ms"}
+TASK_LOADS = {
+    "empty": ("empty tasks", PER_SECOND),
+    "waits": ("tasks that wait 0.2 s", PER_SECOND),
+    "awaits": ("async tasks that wait 0.2 s", PER_SECOND),
+    "behind": ("a quick task's wait behind 500 slow ones", "{:.2f} s"),
+}
 
-COLUMNS = {"defaults": SYSTEMS, "everyday": tuple(EVERYDAY_SYSTEMS)}
+COLUMNS = {"defaults": SYSTEMS, "everyday": tuple(EVERYDAY_SYSTEMS), "tasks": TASK_BACKENDS}
 
 BASE = "100 jobs, 2 workers"
 FLEET = "100 jobs, 20 workers"
@@ -78,6 +87,24 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             for peer in ("Celery", "Procrastinate")
             for how, name in (("", ""), (", tuned", " tuned"))
         },
+    },
+    "tasks": {
+        **{
+            f"{label}: {backend}": (f"enqueue/{backend.lower()}/{figure}", "{:.2f} ms")
+            for label, figure in TASK_ENQUEUES.items()
+            for backend in TASK_BACKENDS
+        },
+        **{
+            f"{label}: {backend}": (f"{row}/{backend.lower()}", form)
+            for row, (label, form) in TASK_LOADS.items()
+            for backend in TASK_BACKENDS
+        },
+        **{
+            f"{label}, tuned: {peer}": (f"{row}/{peer} tuned", form)
+            for row, (label, form) in TASK_LOADS.items()
+            for peer in TASK_PEERS
+        },
+        "time added to `manage.py check`: Postroom": ("check/postroom", "{:.0f} ms"),
     },
     "sqlite": {
         "enqueue, one by one": ("events_a_second/publish one", PER_SECOND),
@@ -203,4 +230,6 @@ def _shown(figures: Any, path: str, form: str) -> str:
         if not isinstance(figures, Mapping) or name not in figures:
             return ""
         figures = figures[name]
+    if isinstance(figures, str):  # A bound, such as "over 3 s".
+        return figures
     return form.format(figures)

@@ -159,13 +159,12 @@ def _latency(result: Result, project: Project, stack: ExitStack, peers: list[str
 def _peers(result: Result, project: Project, stack: ExitStack, peers: list[str], short: bool) -> None:
     if not peers:
         return
-    contenders = {name: (OURS | PEERS)[name] for name in ("postroom tasks", "postroom", *peers)}
+    contenders = {name: (OURS | PEERS)[name] for name in ("postroom", *peers)}
     done, found = in_turn(_sites(project, stack, contenders), stack, short, PEERS_SECONDS)
     result.note(peers={"rounds": done, **found})
     if defaults := [name for name in peers if not name.endswith("tuned")]:
         result.at_least("postroom_to_best_default", min(found.ratio("postroom", name) for name in defaults), 8)
     result.at_least("postroom_to_best_peer", min(found.ratio("postroom", name) for name in peers), 1)
-    result.at_least("tasks_to_best_peer", min(found.ratio("postroom tasks", name) for name in peers), 1)
 
 
 def _sites(project: Project, stack: ExitStack, contenders: dict[str, Contender]) -> dict[str, Site]:
