@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from benchmarks.speed.jobs_bench import Contender
 
 APP = "benchmarks.apps.task_backends"
-PROCESSES, THREADS = 2, 20
+PROCESSES, THREADS = 2, 28
+"""These need about 60 of PostgreSQL's 100 connections, which is the share that Postroom's worker grows to."""
 
 
 class Backend(Contender):
