@@ -107,7 +107,7 @@ class SharedConnection:
         try:
             database = connections[alias]
             database.queries_log.clear()
-            for result_id, answer in operation(database, arguments).items():
+            for result_id, answer in _run_or_reconnect(operation, database, arguments).items():
                 requests[result_id].answer = answer
             if database.settings_dict["OPTIONS"].get("pool"):
                 database.close()  # The tasks may need all of the pool's connections.
@@ -116,6 +116,17 @@ class SharedConnection:
             if isinstance(error, ProgrammingError):
                 self._recheck_at[alias] = time.monotonic() + RECHECK_INTERVAL
             _close_connections()
+
+
+def _run_or_reconnect(operation: Operation, database: Any, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Repeats the operation once if the connection has broken, so that its tasks do not all connect at once."""
+    try:
+        return operation(database, arguments)
+    except Error:
+        if database.connection is None or database.is_usable():
+            raise
+    _close_connections()
+    return operation(database, arguments)
 
 
 def _close_connections() -> None:
