@@ -36,7 +36,8 @@ To use the broker
     ``Broker``, with ``Figures``, ``Browsed``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``,
     and its errors ``MissingQueue`` and ``Refused``. A ``Stream`` has ``Record``s of one type, and ``store_of``
     returns the history. ``closure_of`` finds the pause or hold for which an event waits.
-    ``check_broker_url`` validates a URL without loading its broker.
+    ``check_broker_url`` validates a URL without loading its broker. ``unserved_queues`` finds events that wait for
+    no worker, and ``forward_events`` moves them.
 To connect an ORM
     Implement ``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A ``QueueOperation`` is a
     publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a connection. Each
@@ -138,6 +139,7 @@ __all__ = [
     "find_queue",
     "find_route",
     "find_unimported",
+    "forward_events",
     "gate",
     "has_flows",
     "in_callers_transaction",
@@ -172,6 +174,7 @@ __all__ = [
     "start_waker",
     "store_of",
     "uncommitted",
+    "unserved_queues",
     "wake_after_session",
 ]
 
@@ -240,6 +243,7 @@ if TYPE_CHECKING:
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
     from postroom.core.relay.sources import Source, sources
+    from postroom.core.relay.stray_calls import forward_events, unserved_queues
     from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, queues_by_code, running
     from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox, Uncommitted
     from postroom.core.runtime.ending import Cause, Ending, Interest
@@ -333,6 +337,7 @@ else:
             ".core.relay.background_relay": ("relay_of_process",),
             ".core.relay.operations": ("QueueOperation",),
             ".core.relay.sources": ("Source", "sources"),
+            ".core.relay.stray_calls": ("forward_events", "unserved_queues"),
             ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "queues_by_code", "running"),
             ".core.runtime.database": ("ApplicationDatabase", "Bridge", "Inbox", "Uncommitted"),
             ".core.runtime.erasure": ("Erasure",),

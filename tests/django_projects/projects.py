@@ -37,8 +37,9 @@ class DjangoProject(Struct, frozen=True):
 GUESTS = DjangoProject(ROOT / "tests/django/project", "conf.settings", "checks")
 LEDGER = DjangoProject(ROOT / "tests/django/project", "conf.settings", "ledger", apps="ledger")
 PROCESSORS = DjangoProject(ROOT / "tests/processors/project", "site_.settings", "checks")
+TASKS = DjangoProject(ROOT / "tests/processors/task_project", "shop.settings", "checks")
 CHAT = DjangoProject(ROOT / "examples/chat", "chat.settings", "tests", files="test_*.py")
-PROJECTS = [GUESTS, LEDGER, PROCESSORS, CHAT]
+PROJECTS = [GUESTS, LEDGER, PROCESSORS, TASKS, CHAT]
 
 
 class ChildDied(Exception):

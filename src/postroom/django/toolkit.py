@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from postroom.base.system.lazy import lazy_names
 
 __all__ = [
-    "Sources",
     "Value",
     "codes_in",
     "did_you_mean",
@@ -21,7 +20,6 @@ __all__ = [
 
 if TYPE_CHECKING:
     from postroom.base.system.annotations import signature
-    from postroom.base.system.module_source import Sources
     from postroom.base.text.identifiers import codes_in, without_identifiers
     from postroom.base.text.matching import Value
     from postroom.base.text.printable import safe
@@ -34,7 +32,6 @@ else:
         __name__,
         {
             "postroom.base.system.annotations": ("signature",),
-            "postroom.base.system.module_source": ("Sources",),
             "postroom.base.text.identifiers": ("codes_in", "without_identifiers"),
             "postroom.base.text.matching": ("Value",),
             "postroom.base.text.printable": ("safe",),

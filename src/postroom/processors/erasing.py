@@ -32,9 +32,7 @@ class AppTables(Extension):
         self._cleanup_due: dict[str, float] = {}
 
     def interest(self, queue: str) -> Interest:
-        is_task = (
-            queue.startswith(("tasks.", "task.")) and apps.ready and apps.is_installed("postroom.processors.tasks")
-        )
+        is_task = queue.startswith(("tasks.", "task.")) and _has_tasks()
         return Interest.ALL if is_task else Interest.NONE
 
     def on_ended(self, ending: Ending) -> None:
@@ -48,6 +46,10 @@ class AppTables(Extension):
             erasure.counts.update(_erase(erasure.value, erasure.delete))
 
     def cleanups(self, broker: Broker) -> Iterator[tuple[str, Chore]]:
+        if _has_tasks():
+            from .tasks.former_queues import forward_calls
+
+            yield "forwarding calls from the former queues of tasks", partial(forward_calls, broker)
         for app, keep in _keep_modules() if apps.ready else ():
             if hasattr(keep, "expired") and time.monotonic() >= self._cleanup_due.get(app.name, 0.0):
                 yield f"deleting expired rows of {app.name}", partial(self._delete_expired, app, keep)
@@ -63,6 +65,10 @@ class AppTables(Extension):
         finally:
             connections.close_all()  # those of this thread, which runs no job
         self._cleanup_due[app.name] = time.monotonic() + CLEANUP_INTERVAL
+
+
+def _has_tasks() -> bool:
+    return apps.ready and apps.is_installed("postroom.processors.tasks")
 
 
 def _keep_modules() -> Iterator[tuple[AppConfig, ModuleType]]:

@@ -105,11 +105,15 @@ class PostroomFixture:
 
         Args:
             queue: A ``Queue``, its name, a job or a flow. For a job on a shared queue, only its own calls are
-                returned.
+                returned. For a task of Django, its calls in all queues are, each with ``args`` and ``kwargs``.
 
         Raises:
             UnknownQueue: No queue has this name.
         """
+        definition: Any = getattr(queue, registry.DEFINITION, None)
+        if hasattr(definition, "calls_among"):
+            self._commit()
+            return list(definition.calls_among((name, body) for name, _, body in self._published))
         declared = registry.find_route(queue)
         self._commit()
         bodies = (body for its, name, body in self._published if its == declared.name and declared.job in ("", name))

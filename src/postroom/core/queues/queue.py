@@ -508,7 +508,14 @@ class HasQueue(Protocol):
     def queue(self) -> Queue[Any]: ...
 
 
-QueueLike = Route[Any] | HasQueue | str
+class DjangoTask(Protocol):
+    """A task of Django."""
+
+    @property
+    def module_path(self) -> str: ...
+
+
+QueueLike = Route[Any] | HasQueue | DjangoTask | str
 """What names a queue in a call."""
 
 

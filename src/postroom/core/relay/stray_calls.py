@@ -7,8 +7,9 @@ taken through a session, so two workers never forward the same one, and a crash 
 import asyncio
 import logging
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing, suppress
+from functools import partial
 from itertools import takewhile
 from typing import Final
 
@@ -45,7 +46,7 @@ class StrayCalls:
         with closing(new_broker(settings().broker, settings().secrets)) as broker:
             if not broker.lists_queues:
                 self._next_look = time.monotonic() + PROBE_INTERVAL
-            for job in _unserved(broker, set(shared_queues)):
+            for job in unserved_queues(broker, set(shared_queues)):
                 yield from self._forward_job(broker, job, shared_queues[job])
 
     def _forward_job(self, broker: Broker, job: str, queues: list[str]) -> Generator[None, None, None]:
@@ -60,7 +61,9 @@ class StrayCalls:
                 f"calls that were sent to {job!r} are forwarded to its queue {queues[0]!r}. They start sooner if the "
                 f"sender publishes to Queue({queues[0]!r}) with name={job!r}"
             )
-            if not asyncio.run(_forward_batch(broker, job, queues[0])):
+            if not forward_events(
+                broker, job, queues[0], accept=_is_sent_by_name, convert=partial(_addressed_to, job)
+            ):
                 return
             yield
 
@@ -81,7 +84,7 @@ def _shared_queues_by_job() -> dict[str, list[str]]:
     return found
 
 
-def _unserved(broker: Broker, names: set[str]) -> list[str]:
+def unserved_queues(broker: Broker, names: set[str]) -> list[str]:
     """Returns those of these queues that have ready events and no consumer, and are not paused."""
     candidates = broker.queues_in_use(sorted(names))
     answers = broker.all_figures(candidates) if candidates else {}
@@ -99,21 +102,35 @@ def _is_sent_by_name(message: Message) -> bool:
     return not has_own_handler and not h.awaits_result(message.headers) and not is_tick_id(message.id)
 
 
-async def _forward_batch(broker: Broker, job: str, queue: str) -> int:
-    """Moves some calls from the queue with the job's name to the shared ``queue``, and returns their number."""
+def forward_events(
+    broker: Broker,
+    source: str,
+    target: str,
+    *,
+    accept: Callable[[Message], bool] = lambda message: True,
+    convert: Callable[[Message], Message] = lambda message: message,
+) -> int:
+    """Moves a batch of due events to another queue, up to the first that ``accept`` refuses, and returns their
+    number. Raises BrokerError and PublishError."""
+    return asyncio.run(_forward_batch(broker, source, target, accept, convert))
+
+
+async def _forward_batch(
+    broker: Broker, source: str, target: str, accept: Callable[[Message], bool], convert: Callable[[Message], Message]
+) -> int:
     timeout = settings().publish_timeout
     receiver = _Receiver()  # type: ignore[abstract]  # The other callbacks are meant to do nothing.
-    session = broker.session(asyncio.get_running_loop(), receiver, f"forwarder of {job}")
+    session = broker.session(asyncio.get_running_loop(), receiver, f"forwarder of {source}")
     try:
         await asyncio.wait_for(session.open(), timeout)
-        session.subscribe(job, BATCH_SIZE)
+        session.subscribe(source, BATCH_SIZE)
         with suppress(TimeoutError):  # Another worker has taken them.
             await asyncio.wait_for(receiver.has_deliveries.wait(), DELIVERY_TIMEOUT)
-        session.unsubscribe(job)
-        deliveries = list(takewhile(lambda delivery: _is_sent_by_name(delivery.message), receiver.deliveries))
+        session.unsubscribe(source)
+        deliveries = list(takewhile(lambda delivery: accept(delivery.message), receiver.deliveries))
         if deliveries:
-            calls = [_addressed_to(job, delivery.message) for delivery in deliveries]
-            await asyncio.to_thread(broker.publish, queue, calls, 0, timeout)
+            calls = [convert(delivery.message) for delivery in deliveries]
+            await asyncio.to_thread(broker.publish, target, calls, 0, timeout)
             session.ack(deliveries)
         return len(deliveries)
     finally:

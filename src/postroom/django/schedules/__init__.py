@@ -8,3 +8,6 @@ payload_checks: dict[str, Callable[[Any], None]] = {}
 
 event_namers: dict[type, Callable[[Any], str | None]] = {}
 """Functions by payload type. Each returns the name of the event for a decoded payload."""
+
+queue_routers: set[Callable[[str, Any], str | None]] = set()
+"""Each gets a schedule's queue and its payload as JSON data, and returns the queue to publish to instead, or None."""

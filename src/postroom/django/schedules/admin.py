@@ -62,7 +62,7 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
         for schedule in schedules:
             with self._reporting(request, schedule):
                 schedule.publish()
-                self.message_user(request, f"{schedule}: enqueued in {schedule.queue}", messages.SUCCESS)
+                self.message_user(request, f"{schedule}: enqueued in {schedule.target()}", messages.SUCCESS)
 
     @contextmanager
     def _reporting(self, request: HttpRequest, schedule: Schedule) -> Iterator[None]:

@@ -44,5 +44,5 @@ def _planned(schedule: Schedule) -> PlannedSchedule:
         times, problem = schedule.every, problem or f"DeclarationError: {error}"
     latest, following = (at and at.astimezone(UTC) for at in (schedule.latest, schedule.next))
     following = following if schedule.enabled else None
-    queue, event = queue_and_event(schedule.queue, "" if latest is None else schedule.event_id(latest))
+    queue, event = queue_and_event(schedule.target(), "" if latest is None else schedule.event_id(latest))
     return PlannedSchedule(queue, times, latest, following, schedule.name, problem, event, "Django admin")

@@ -15,7 +15,7 @@ from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
 from postroom.extend import PublishOptions, content_of_stored, find_route, message_of, send
 
-from . import event_namers, payload_checks
+from . import event_namers, payload_checks, queue_routers
 from .fields import MomentField
 
 
@@ -59,6 +59,13 @@ class Schedule(models.Model):
 
     def __str__(self) -> str:
         return str(self.name)
+
+    def target(self) -> str:
+        """Returns the name under which the events are published. For Django's tasks, it may differ from ``queue``."""
+        for queue_router in queue_routers:
+            if name := queue_router(self.queue, self.payload):
+                return name
+        return str(self.queue)
 
     def times(self) -> Times:
         """Returns the times at which this schedule is due. Raises DeclarationError."""
@@ -108,11 +115,11 @@ class Schedule(models.Model):
         is_other_job = stored is not None and stored.queue != self.queue
         if self.version is None or is_other_job:
             with suppress(UnknownQueue):  # The schedule of a removed job can still be paused.
-                self.version = find_route(self.queue).version
+                self.version = find_route(self.target()).version
 
     def content(self) -> Content:
         """Returns the encoded payload, in the job's current version. Raises UnknownQueue or WrongPayload."""
-        route = find_route(self.queue)
+        route = find_route(self.target())
         try:
             return content_of_stored(route, self.payload, {}, version=self.version)
         except WrongPayload:
@@ -127,7 +134,7 @@ class Schedule(models.Model):
 
     def check_event(self) -> None:
         """Validates the queue and the payload. Raises UnknownQueue or WrongPayload."""
-        route = find_route(self.queue)
+        route = find_route(self.target())
         content = self.content()
         if route.name in payload_checks:
             payload_checks[route.name](route.codec.decode(content.body))
@@ -160,7 +167,7 @@ class Schedule(models.Model):
 
     def event_name(self) -> str | None:
         """Returns the name of the schedule's events, if the payload says what they run, as that of a task does."""
-        route = find_route(self.queue)
+        route = find_route(self.target())
         namer = event_namers.get(route.queue.payload)
         if namer is None:
             return None
@@ -168,7 +175,7 @@ class Schedule(models.Model):
 
     def publish(self) -> str:
         """Publishes an extra event now, and returns its id. Raises the exceptions of ``queue_json_publish``."""
-        route = find_route(self.queue)
+        route = find_route(self.target())
         message = message_of(route, self.content(), PublishOptions(name=self.event_name()))
         send(route, [message], PublishOptions())
         return message.id

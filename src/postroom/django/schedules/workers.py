@@ -55,7 +55,7 @@ def _previous_run(schedule: Schedule) -> PreviousRun | None:
         return None
     latest = schedule.latest.astimezone(UTC)
     try:
-        return previous_run(schedule.queue, schedule.times(), schedule.event_id(latest), latest)
+        return previous_run(schedule.target(), schedule.times(), schedule.event_id(latest), latest)
     except Exception:  # noqa: BLE001 - ``publish_due`` meets the same error, which becomes the schedule's problem
         return None
 
@@ -64,7 +64,7 @@ def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
     """Publishes a schedule's events that are due, and with a delay those due within ``AHEAD``, unless the queue
     takes no delayed events. A disabled schedule only advances. Returns the fields to update in its row."""
     times = schedule.times()
-    route = find_route(schedule.queue)
+    route = find_route(schedule.target())
     until = now + AHEAD if route.queue.order is None and not route.unique else now
     due, following = due_times(times, schedule.next.astimezone(UTC), now, until)
     if times.missed != "all" and len(due) > 1 and due[1] - due[0] > AHEAD:

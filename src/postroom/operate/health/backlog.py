@@ -28,7 +28,8 @@ def queues_by_consumer(excluded: Sequence[str] = ()) -> dict[str, list[str]]:
     for queue, each in assignments.items():
         if queue not in companions and queue not in left_out:
             name = kubernetes_label(f"queue-{queue}") if each.options.dedicated else SHARED_CONSUMER
-            found.setdefault(name, []).extend([queue, *each.companions])
+            served = [companion for companion in each.companions if companion not in left_out]
+            found.setdefault(name, []).extend([queue, *served])
     return {name: list(dict.fromkeys(queues)) for name, queues in found.items()}
 
 

@@ -2,7 +2,7 @@
 
 from django.apps import AppConfig
 
-from postroom.django.schedules import event_namers
+from postroom.django.schedules import event_namers, queue_routers
 
 from .calls import TaskCall, event_name
 
@@ -13,10 +13,12 @@ class TasksConfig(AppConfig):
     verbose_name = "Tasks"
 
     def ready(self) -> None:
-        """Registers the check that validates the task and the arguments of a schedule in the database."""
+        """Lets the schedules in the database validate a task's call, and find its queue."""
         from postroom.django.toolkit import payload_checks
 
         from .queues import check_payload, task_queues
+        from .routing import queue_of_schedule
 
         payload_checks.update(dict.fromkeys(task_queues, check_payload))
         event_namers[TaskCall] = event_name
+        queue_routers.add(queue_of_schedule)

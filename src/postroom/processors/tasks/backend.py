@@ -103,6 +103,12 @@ class PostroomBackend(BaseTaskBackend):
         task_enqueued.send_robust(type(self), task_result=result)
         return result
 
+    def definition_of(self, task: PostroomTask) -> object:
+        """Returns what lets the task stand for its queue."""
+        from .routing import TaskDefinition
+
+        return TaskDefinition(task)
+
     def accepted_options(self) -> dict[str, Any]:
         """Returns the OPTIONS that a backend takes. ``check`` reports the others."""
         return {name: value for name, value in self.options.items() if name in option_names(Api.TASK_BACKEND)}

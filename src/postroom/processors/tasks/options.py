@@ -95,6 +95,12 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
         """The names of the given options that only the task's own queue can apply."""
         return [name for name in self._given_options() if name not in PER_CALL_OPTIONS]
 
+    @property
+    def _postroom_definition(self) -> object:
+        """What ``published`` and ``cancel_event`` read from a job, under the name ``DEFINITION``."""
+        backend = self.get_backend()
+        return backend.definition_of(self) if hasattr(backend, "definition_of") else None
+
     def _given_options(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in option_names(Api.TASK) if getattr(self, name) is not None}
 

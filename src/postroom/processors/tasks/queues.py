@@ -3,12 +3,14 @@
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from django.core.exceptions import SuspiciousOperation
 
-from postroom import Queue
+from postroom import Queue, RetryRule
+from postroom.django.toolkit import payload_checks
 from postroom.errors import WrongPayload
 from postroom.extend import (
     OPTIONS,
@@ -16,13 +18,24 @@ from postroom.extend import (
 )
 
 from .api import task_backends
-from .backend import PostroomBackend
 from .calls import TaskCall, own_queue_name, queue_for
 from .discovery import is_task_module, task_modules
 from .options import PostroomTask, defined_task
 from .results import check_arguments, import_task
 
 _declaration_lock = threading.Lock()
+
+
+@runtime_checkable
+class QueueBackend(Protocol):
+    """What queues need of a ``PostroomBackend``, which imports this module."""
+
+    alias: str
+    keep: float
+    queue_per_task: bool
+
+    def accepted_options(self) -> dict[str, Any]: ...
+    def retry_rules(self) -> dict[type[Exception], RetryRule]: ...
 
 
 @dataclass(frozen=True)
@@ -36,7 +49,7 @@ class TaskQueue:
     """
 
     queue: Queue[TaskCall]
-    backend: PostroomBackend
+    backend: QueueBackend
     name: str
     level: int
     task: PostroomTask | None = None
@@ -70,6 +83,7 @@ def own_queue(path: str) -> TaskQueue | None:
         with _declaration_lock:
             if name not in task_queues:
                 queue = _declare_queue(name, shared.backend.accepted_options() | task.parse_options())
+                payload_checks[name] = partial(_check_own_payload, path)
                 task_queues[name] = TaskQueue(queue, shared.backend, shared.name, shared.level, task)
     return task_queues[name]
 
@@ -80,7 +94,7 @@ def _declare_shared_queues() -> dict[str, TaskQueue]:
     declared = {}
     for alias in task_backends:
         backend = task_backends[alias]
-        if not isinstance(backend, PostroomBackend):
+        if not isinstance(backend, QueueBackend):
             continue
         for name in sorted(backend.queues):
             for level in (0, 1, -1):
@@ -105,6 +119,12 @@ def check_payload(call: TaskCall) -> None:
         check_arguments(task, call.args, call.kwargs)
     except TypeError as error:
         raise WrongPayload(f"the task {call.task!r} does not take these arguments: {error}") from error
+
+
+def _check_own_payload(path: str, call: TaskCall) -> None:
+    check_payload(call)
+    if import_task(call.task).module_path != path:
+        raise WrongPayload(f"this queue is only for the task {path!r}; choose another one for {call.task!r}")
 
 
 task_queues = _declare_shared_queues()

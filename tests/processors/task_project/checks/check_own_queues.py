@@ -1,0 +1,145 @@
+"""Django's tasks with ``queue_per_task``."""
+
+import django
+import pytest
+from shop import elsewhere, tasks
+
+from postroom import cancel_event
+from postroom.base.wire.headers import KEY
+from postroom.core.queues import registry
+from postroom.core.queues.groups import declared_groups
+from postroom.core.runtime.runtime import broker
+from postroom.django.schedules.models import Schedule
+from postroom.errors import WrongPayload
+from postroom.operate.health.backlog import queues_by_consumer
+from postroom.processors.tasks import PostroomBackend
+from postroom.processors.tasks.api import InvalidTask
+
+pytestmark = pytest.mark.usefixtures("db", "postroom")
+needs_options = pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0 passes no options to a task")
+
+
+@pytest.mark.parametrize(("task", "value"), [(tasks.double, 8), (tasks.halve, 2)], ids=["sync", "async"])
+def test_a_task_runs_in_its_own_queue(postroom, task, value):
+    result = task.enqueue(4)
+    assert len(postroom.published(f"task.{task.module_path}")) == 1
+    postroom.drain()
+    result.refresh()
+    assert result.return_value == value
+
+
+def test_an_async_task_runs_on_the_loop():
+    assert registry.find_assignment("task.shop.tasks.halve").kind.is_async
+
+
+def test_a_task_with_a_reserved_name_gets_a_queue():
+    assert registry.find_queue(tasks.stream).name.startswith("task.shop.tasks.stream-")
+
+
+def test_other_modules_and_backends_use_the_shared_queues(postroom):
+    elsewhere.notify.enqueue()
+    tasks.sweep.enqueue()
+    assert len(postroom.published("tasks.default")) == len(postroom.published("tasks.shared.default")) == 1
+
+
+def test_published_has_the_calls_of_one_task_in_all_queues(postroom):
+    tasks.double.enqueue(1)
+    tasks.double.using(priority=5).enqueue(number=2)
+    tasks.halve.using(priority=5).enqueue(3)
+    assert [(call.args, call.kwargs) for call in postroom.published(tasks.double)] == [([1], {}), ([], {"number": 2})]
+    assert len(postroom.published("tasks.default.high")) == 2
+
+
+def test_a_cancelled_task_is_finished(postroom):
+    result = tasks.double.enqueue(1)
+    postroom.published(tasks.double)  # This simulates the commit.
+    cancel_event(tasks.double, result.id)
+    postroom.drain()
+    result.refresh()
+    assert result.status == "FAILED"
+
+
+def test_a_django_queue_is_a_group_only_with_the_option():
+    assert registry.find_assignment("tasks.gpu.high").companions == ("task.shop.tasks.render",)
+    groups = declared_groups()
+    assert groups["tasks.gpu"] == ["task.shop.tasks.render", "tasks.gpu", "tasks.gpu.high", "tasks.gpu.low"]
+    assert "tasks.shared.default" not in groups
+
+
+def test_priorities_take_precedence():
+    queues = [
+        "task.shop.tasks.render",
+        "tasks.shared.default.high",
+        "tasks.shared.default",
+        "tasks.shared.default.low",
+    ]
+    assert [registry.find_assignment(queue).options.priority for queue in queues] == [1, 1, 0, -1]
+
+
+@needs_options
+def test_a_deployment_separates_dedicated_and_excluded_tasks():
+    dedicated = registry.find_assignment("task.shop.tasks.convert").queue.name
+    consumers = queues_by_consumer(["task.shop.tasks.export"])
+    assert [dedicated] in consumers.values()
+    assert not {dedicated, "task.shop.tasks.export"} & set(consumers["shared"])
+
+
+@needs_options
+@pytest.mark.parametrize("task", [tasks.bill, tasks.refund], ids=["name", "function"])
+def test_a_key_is_the_same_however_the_argument_is_passed(postroom, task):
+    results = [task.enqueue(1), task.enqueue(2, 7), task.enqueue(customer=7, amount=3), task.enqueue(4, 8)]
+    postroom.published(task)  # This simulates the commit.
+    events = [broker().find(f"task.{task.module_path}", result.id) for result in results]
+    assert [event.message.headers[KEY] for event in events] == ["7", "7", "7", "8"]
+
+
+@needs_options
+def test_a_key_must_name_a_parameter():
+    with pytest.raises(InvalidTask, match="not one of its parameters; did you mean 'number'"):
+        tasks.task(limit_by="numbr")(tasks.double.func)
+
+
+@needs_options
+def test_a_limit_needs_the_option_except_on_the_eager_backend():
+    with pytest.raises(InvalidTask, match='for limit: add "queue_per_task": True'):
+        tasks.task(backend="shared", limit=1)(tasks.double.func)
+    assert tasks.task(backend="eager", limit=1)(tasks.double.func).enqueue(1).return_value == 2
+
+
+@needs_options
+def test_no_enqueue_escapes_a_limit():
+    for task in (elsewhere.archive, tasks.export.using(priority=1), tasks.export.using(backend="shared")):
+        with pytest.raises(InvalidTask, match="has limit, which the shared queue"):
+            task.enqueue()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [({"queue_per_task": True, "limit": 2}, "limit cannot apply"), ({"queue_per_task": "yes"}, "has 'yes' for")],
+)
+def test_the_check_reports_wrong_options(options, message):
+    (error,) = PostroomBackend("default", {"OPTIONS": options}).check()
+    assert message in error.msg
+
+
+@pytest.mark.parametrize(
+    ("queue", "task", "target"),
+    [
+        ("tasks.default", "export", "task.shop.tasks.export"),
+        ("task.shop.tasks.export", "export", "task.shop.tasks.export"),
+        pytest.param("tasks.gpu.low", "export", "task.shop.tasks.export", marks=needs_options),
+        ("tasks.default", "render", "tasks.default"),
+        ("task.shop.tasks.sweep", "sweep", "tasks.shared.default"),
+    ],
+)
+def test_a_schedule_follows_its_task(postroom, queue, task, target):
+    schedule = Schedule.objects.create(name="a", queue=queue, payload={"task": f"shop.tasks.{task}"}, every="1h")
+    schedule.publish()
+    assert len(postroom.published(target)) == 1
+
+
+def test_a_schedule_cannot_use_the_queue_of_another_task():
+    with pytest.raises(WrongPayload, match="only for the task"):
+        Schedule.objects.create(
+            name="a", queue="task.shop.tasks.double", payload={"task": "shop.tasks.export"}, every="1h"
+        )

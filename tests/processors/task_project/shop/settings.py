@@ -1,0 +1,29 @@
+"""A project whose tasks have their own queues, unless PROJECT_SHARED_QUEUES is set."""
+
+import os
+
+import django
+
+SECRET_KEY = "for tests"
+INSTALLED_APPS = ["postroom.django", "postroom.django.schedules", "postroom.processors.tasks", "shop"]
+if django.VERSION < (6,):
+    INSTALLED_APPS.append("django_tasks")
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": os.environ.get("PROJECT_DATABASE", ":memory:"),
+        "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 20},
+    }
+}
+POSTROOM = {"BROKER": "memory://"}
+
+QUEUE_PER_TASK = "PROJECT_SHARED_QUEUES" not in os.environ
+TASKS = {
+    "default": {
+        "BACKEND": "postroom.processors.tasks.PostroomBackend",
+        "QUEUES": ["default", "gpu"],
+        "OPTIONS": {"queue_per_task": QUEUE_PER_TASK},
+    },
+    "shared": {"BACKEND": "postroom.processors.tasks.PostroomBackend"},
+    "eager": {"BACKEND": "postroom.processors.tasks.EagerBackend"},
+}
