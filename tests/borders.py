@@ -27,8 +27,14 @@ PARTS = (
 APPS = "processors"
 MAY_EXTEND = ("processors.erasing", "processors.tasks")
 """The extension of the apps, and the backend for Django's tasks, which declares work as ``@job`` does."""
-OPEN_TO_TASKS = ("postroom.django.connections", "postroom.django.receivers", "postroom.django.schedules")
-"""The private modules of the Django integration that the backend for Django's tasks may import."""
+OPEN_TO_TASKS = (
+    "postroom.base.system.module_source",
+    "postroom.base.wire.flow_queues",
+    "postroom.django.connections",
+    "postroom.django.receivers",
+    "postroom.django.schedules",
+)
+"""The private modules that the backend for Django's tasks may import."""
 NAMES_ANY_MODULE = {
     "postroom": "it assembles the runtime",
     "postroom.core.queues.declaring": "it compares the modules of stack frames with these names",

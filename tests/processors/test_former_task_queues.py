@@ -22,7 +22,9 @@ queue_json_publish(Queue("task.shop.tasks.renamed"), {"task": "shop.tasks.rename
 from postroom.extend import broker
 from testbed.waiting import eventually
 queues = [f"task.shop.tasks.{name}" for name in ("double", "export", "bill")]
-eventually(lambda: all(broker().has_queue(queue) and broker().figures(queue).ready == 3 for queue in queues))
+def are_relayed():
+    return all(broker().has_queue(queue) and broker().figures(queue).ready == 3 for queue in queues)
+eventually(are_relayed, lambda: broker().all_figures(queues))
 """
 
 CLEAN_UP = """

@@ -102,13 +102,20 @@ def _is_sent_by_name(message: Message) -> bool:
     return not has_own_handler and not h.awaits_result(message.headers) and not is_tick_id(message.id)
 
 
+def _without_keys(message: Message) -> Message:
+    """Removes the keys that an event had in its former queue."""
+    key_headers = (h.KEY, h.ORDER_BY, h.FAIR_KEY, h.FAIR_BY, h.LIMIT_KEY, h.LIMIT_BY)
+    headers = {name: value for name, value in message.headers.items() if name not in key_headers}
+    return Message(message.id, message.body, headers, message.published)
+
+
 def forward_events(
     broker: Broker,
     source: str,
     target: str,
     *,
     accept: Callable[[Message], bool] = lambda message: True,
-    convert: Callable[[Message], Message] = lambda message: message,
+    convert: Callable[[Message], Message] = _without_keys,
 ) -> int:
     """Moves a batch of due events to another queue, up to the first that ``accept`` refuses, and returns their
     number. Raises BrokerError and PublishError."""

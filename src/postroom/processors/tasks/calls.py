@@ -5,10 +5,12 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
 
+from postroom.base.wire.flow_queues import role_by_name
+
 OWN_QUEUE_PREFIX: Final = "task."
 
 _MAX_NAME_LENGTH: Final = 100
-_RESERVED_SUFFIXES: Final = (".dead", ".stream", ".steps", ".signals")
+_RESERVED_SUFFIXES: Final = (".dead", ".stream")
 
 MAX_NAME_LENGTH = 200
 """The longest name that an event may have."""
@@ -41,7 +43,8 @@ def own_queue_name(path: str) -> str:
     """Returns the name of the own queue of the task with this dotted path. It contains neither the Django queue nor
     the priority, so that a change of those leaves no call behind."""
     name = OWN_QUEUE_PREFIX + path
-    if name.isascii() and len(name) <= _MAX_NAME_LENGTH and not name.endswith(_RESERVED_SUFFIXES):
+    is_reserved = name.endswith(_RESERVED_SUFFIXES) or role_by_name(name).accompanies_flow
+    if name.isascii() and len(name) <= _MAX_NAME_LENGTH and not is_reserved:
         return name
     suffix = "-" + hashlib.sha256(path.encode()).hexdigest()[:8]
     room = _MAX_NAME_LENGTH - len(OWN_QUEUE_PREFIX) - len(suffix)

@@ -7,8 +7,6 @@ from contextlib import suppress
 
 from django.core.exceptions import SuspiciousOperation
 
-from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message
 from postroom.extend import Broker, current, forward_events, unserved_queues
 
 from .calls import OWN_QUEUE_PREFIX, own_queue_name, queue_for
@@ -17,8 +15,6 @@ from .queues import task_queues
 from .results import import_task
 
 log = logging.getLogger(__name__)
-
-_KEY_HEADERS = (h.KEY, h.ORDER_BY, h.FAIR_KEY, h.FAIR_BY, h.LIMIT_KEY, h.LIMIT_BY)
 
 
 def forward_calls(broker: Broker) -> Generator[None, None, None]:
@@ -53,7 +49,7 @@ def _shared_queue_of(path: str) -> str | None:
 
 
 def _forward_queue(broker: Broker, name: str, target: str) -> Generator[None, None, None]:
-    while count := forward_events(broker, name, target, convert=_without_keys):
+    while count := forward_events(broker, name, target):
         log.info("forwarded %d of the calls in %r to %r, because their task has no queue now", count, name, target)
         yield
     if unserved_queues(broker, {name}):
@@ -62,9 +58,3 @@ def _forward_queue(broker: Broker, name: str, target: str) -> Generator[None, No
             "task's options until they have run",
             name,
         )
-
-
-def _without_keys(message: Message) -> Message:
-    """Removes the keys of the former queue, by which a broker would also file the event in the shared one."""
-    headers = {name: value for name, value in message.headers.items() if name not in _KEY_HEADERS}
-    return Message(message.id, message.body, headers, message.published)
