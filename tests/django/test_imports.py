@@ -133,7 +133,5 @@ def test_an_enqueue_loads_no_worker_and_no_operations(tmp_path: Path, queue_per_
 
 
 def test_the_bundled_apps_load_no_worker_and_no_operations(tmp_path: Path) -> None:
-    settings = (
-        f"INSTALLED_APPS = INSTALLED_APPS + [app for app in {BUNDLED_APPS} if app not in INSTALLED_APPS]"
-    )
+    settings = f"INSTALLED_APPS = INSTALLED_APPS + [app for app in {BUNDLED_APPS} if app not in INSTALLED_APPS]"
     assert_not_imported(tmp_path, CHECK, NOT_FOR_THE_WEB, settings=settings)

@@ -1,7 +1,7 @@
 """Reads the broker's password from the file that the setting ``secrets`` names."""
 
-import configparser
 import codecs
+import configparser
 import json
 import re
 from collections.abc import Iterator
