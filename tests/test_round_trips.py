@@ -38,8 +38,10 @@ REQUEST = [
 ]
 REQUEST_WITH_TASK = [
     "own",
+    "SAVEPOINT",  # If the request catches an error of the enqueue, neither of the two rows remains.
     "INSERT events",
     "INSERT postroom_task_result",  # get_result() must find the task as READY.
+    "RELEASE",
     "COMMIT writes",
     "BEGIN",
 ]

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import lru_cache
 from traceback import format_exception
@@ -13,7 +13,7 @@ from django.db import connections, router, transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from postroom.django.toolkit import in_test_environment, signature
+from postroom.django.toolkit import signature
 
 from . import statements
 from .api import Task, TaskError, TaskResult, TaskResultStatus
@@ -26,8 +26,6 @@ _SHARED_FIELDS = ("id", "backend", "enqueued_at", "started_at", "last_attempted_
 """The fields that have the same name in ``TaskResult`` and in ``StoredResult``."""
 
 _shared_connection = SharedConnection()
-_databases_with_results: set[str] = set()
-"""The aliases on which an enqueue of this process has succeeded."""
 
 _signature = lru_cache(1024)(signature)
 
@@ -87,22 +85,10 @@ def inserting(result: "TaskResult[Any, Any]", keep: float) -> Iterator[None]:
         yield
         return
     database = _database()
-    with transaction.atomic(database.alias) if _needs_atomic(database) else nullcontext():
+    with transaction.atomic(database.alias):
         yield
         columns = _columns(result, keep)
         statements.insert(database, {name: value for name, value in columns.items() if value is not None})
-    _databases_with_results.add(database.alias)
-
-
-def _needs_atomic(database: Any) -> bool:
-    """Returns whether an enqueue needs a transaction or a savepoint of its own.
-
-    A savepoint doubles the round trips, and a wrong call is refused before the first statement. So on PostgreSQL only
-    the first enqueue has one, in case a table or a privilege is missing. In tests each has one, so that their numbers
-    of queries do not depend on their order."""
-    if database.vendor != "postgresql" or not database.in_atomic_block:
-        return True
-    return database.alias not in _databases_with_results or in_test_environment()
 
 
 def find_row(task_path: str, result_id: str) -> StoredResult | None:
