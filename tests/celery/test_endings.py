@@ -251,7 +251,7 @@ def test_a_task_survives_when_its_neighbour_on_another_thread_is_stopped(simulat
     tasks = Tasks(simulated)
     tasks.linked("healthy", do="wait", seconds=60).delay()
     tasks.linked("slow", do=act).set(time_limit=3 if stop == "time limit" else None).delay()
-    tasks.consumer("--threads", "4")
+    tasks.consumer("--processes", "1", "--threads", "4")
     simulated.until(lambda: len(simulated.ns("begin")) == 2)
     if stop == "terminate":
         tasks.app.control.revoke("slow", terminate=True)
@@ -270,7 +270,7 @@ def test_a_task_that_holds_the_gil_is_killed_although_its_neighbour_has_not_ende
     tasks = Tasks(simulated)
     tasks.linked("neighbour", do="wait", seconds=5).delay()
     tasks.linked("stuck", do="wait", seconds=1, then="in C").set(time_limit=3).delay()
-    tasks.consumer("--threads", "4")
+    tasks.consumer("--processes", "1", "--threads", "4")
     time.sleep(25)
     assert tasks.story("neighbour") == ["begin"]
     time.sleep(25)
