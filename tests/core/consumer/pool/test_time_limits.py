@@ -214,8 +214,11 @@ def test_an_events_hard_timeout_does_not_wait_for_other_events(simulated, do):
 def test_an_events_hard_timeout_may_be_later_than_the_usual_one(simulated):
     simulated.publish("first", {"do": "swallow"}, headers={h.TIMEOUT: 0.1, h.HARD_TIMEOUT: 2})
     pooled(simulated, "--kill-after", "0")
+    simulated.until(lambda: simulated.effects("begin"))
+    (start,) = simulated.effects("begin")
+    simulated.machine.kernel.processes[start["pid"]].wait(10)
+    assert time.monotonic() - start["at"] == pytest.approx(2.2, abs=0.2)
     simulated.until(lambda: simulated.dead("first"))
-    assert time.monotonic() - simulated.effects("begin")[0]["at"] == pytest.approx(2.2, abs=0.2)
 
 
 @pytest.mark.medium
