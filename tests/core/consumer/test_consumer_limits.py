@@ -74,7 +74,7 @@ def test_an_event_that_replaced_others_survives_its_consumer(simulated: Simulate
     first = simulated.consumer("--queue", "pages", app="tests.apps.limited")
     simulated.until(lambda: simulated.ns("begin"))
     publish_pages(simulated, *({"page": "a", "n": number} for number in range(20, 40)))
-    simulated.until(lambda: simulated.broker.figures("pages").in_hand == 2)
+    simulated.until(lambda: (figures := simulated.broker.figures("pages")).in_hand == 1 and figures.ready == 1)
     kill(first.pid)
     first.wait()
     simulated.open_gate()
