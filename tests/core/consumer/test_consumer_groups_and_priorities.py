@@ -66,7 +66,9 @@ def test_group_and_priority_hold_with_other_options(simulated, options):
     declare("pay", 40, seconds=1, group="shop", priority=1, **options)
     # A job competes only with those that use the same threads.
     alike = {option: options[option] for option in options.keys() & {"thread_safe"}}
-    declare("tidy", 40, seconds=1, group="shop", **alike)
+    # Equal run times free all threads in the same millisecond, in which a rate lets "pay" take only some of them.
+    seconds = 0.97 if "rate" in options else 1
+    declare("tidy", 40, seconds=seconds, group="shop", **alike)
     declare("render", 1, group="gpu", priority=2)
     worker(simulated, "shop", *THREE_THREADS)
     starts = first_starts(simulated, 40)
