@@ -74,3 +74,10 @@ def test_the_consumer_can_decode_each_merged_option(name):
 def test_a_released_mistake_loads_with_a_warning(decorator, options, warning, caplog):
     decorator("report", **options)(lambda argument: None)
     assert caplog.text.count(warning) == 1
+
+
+def test_the_backend_for_tasks_takes_every_option_that_a_release_took():
+    released = {"backoff", "max_attempts", "max_crashes", "retry_rules", "timeout", "limit", "rate", "max_bytes"}
+    released |= {"concurrency", "dedicated", "max_concurrency", "processes", "recycle_events", "recycle_memory"}
+    released |= {"keep_details", "keep_results", "search_by"}
+    assert released <= set(option_names(Api.TASK_BACKEND))

@@ -283,7 +283,7 @@ _TABLE: Final = (
         parse.search_paths,
         Scope.QUEUE,
         Merge.QUEUE_ONLY,
-        refusals={Api.TASK_BACKEND: "a task's positional arguments are stored without their names; use @job"},
+        refusals={Api.TASK: "a task's positional arguments are stored without their names; use @job"},
         also_for=(Api.CELERY,),
     ),
     Option("keep_details", False, parse.flag, Scope.QUEUE, Merge.QUEUE_ONLY, also_for=(Api.CELERY,), for_steps=True),
