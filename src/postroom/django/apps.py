@@ -192,8 +192,8 @@ class PostroomConfig(AppConfig):
             from .live_logins import connect_receivers
 
             connect_receivers()
-        current().extensions.install(Migrations())
-        current().extensions.install(Receivers())
+        current().extensions.install_once(Migrations())
+        current().extensions.install_once(Receivers())
         current().registry.find_handlers_with(import_handlers)
         _import("queues")
         self.imported_at_start = frozenset(sys.modules)

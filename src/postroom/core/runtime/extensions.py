@@ -67,6 +67,12 @@ class Extensions:
         """Adds an extension for all queues. For a handler that has started, it applies from the next event on."""
         self.installed.insert(0 if outermost else len(self.installed), extension)
 
+    def install_once(self, extension: Extension) -> None:
+        """Adds an extension unless one of its class is installed. Django prepares its apps again whenever a test
+        overrides INSTALLED_APPS."""
+        if type(extension) not in map(type, self.installed):
+            self.install(extension)
+
     def load_integrations(self) -> None:
         """Imports the applications of other libraries that the settings name, and declares their queues."""
         for load in self.integrations:

@@ -12,4 +12,4 @@ class SchedulesConfig(AppConfig):
     def ready(self) -> None:
         from .extension import StoredSchedules  # it imports models
 
-        current().extensions.install(StoredSchedules())
+        current().extensions.install_once(StoredSchedules())
