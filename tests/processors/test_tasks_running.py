@@ -178,6 +178,14 @@ def test_an_async_task_that_times_out_ends_before_its_retry(shop: Shop, options:
     assert shop.notes("step") == ["began", "cleaned up"] * 2
 
 
+def test_a_timeout_stops_the_async_tasks_on_all_threads_of_a_shared_queue(shop: Shop) -> None:
+    shop.create(timeout=2, max_attempts=1, concurrency=3, processes=1)
+    shop.run("for _ in range(3): tasks.wait.enqueue()")
+    shop.start()
+    assert shop.notes("finished", at_least=3) == [["FAILED", "TimeLimitReached"]] * 3
+    assert shop.notes("step").count("cleaned up") == 3
+
+
 @on_both_queues
 def test_a_cancellation_stops_an_async_task_and_finishes_it_once(shop: Shop, options: dict[str, Any]) -> None:
     shop.create(**options)

@@ -4,12 +4,15 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from asgiref.current_thread_executor import CurrentThreadExecutor
 from asgiref.sync import AsyncToSync, async_to_sync
 
 T = TypeVar("T")
+
+WAKE_INTERVAL: Final = 0.25
+"""Seconds after which the waiting thread notices an interruption."""
 
 
 def call_cancellably(function: Callable[[], Awaitable[T]]) -> T:
@@ -23,7 +26,9 @@ def call_cancellably(function: Callable[[], Awaitable[T]]) -> T:
             raise asyncio.CancelledError
         task = asyncio.current_task()
         assert task is not None
-        started.set_result((task, AsyncToSync.executors.current))
+        executor = AsyncToSync.executors.current
+        started.set_result((task, executor))
+        task.get_loop().call_later(WAKE_INTERVAL, _keep_waking, executor, ended)
         try:
             return await function()
         finally:
@@ -39,3 +44,13 @@ def call_cancellably(function: Callable[[], Awaitable[T]]) -> T:
                 task.get_loop().call_soon_threadsafe(task.cancel)
             # The coroutine's cleanup may use the ORM, whose calls run on this thread.
             executor.run_until_future(ended)
+
+
+def _keep_waking(executor: CurrentThreadExecutor, ended: Future[None]) -> None:
+    """Wakes the executor's thread regularly until the coroutine has ended. That thread waits for a lock, and only the
+    main thread can receive an exception during such a wait."""
+    if ended.done():
+        return
+    # The call is cancelled, because the executor would swallow an interruption that arrives within it.
+    executor.submit(lambda: None).cancel()
+    asyncio.get_running_loop().call_later(WAKE_INTERVAL, _keep_waking, executor, ended)
