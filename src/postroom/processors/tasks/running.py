@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from inspect import iscoroutinefunction
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
@@ -53,8 +53,9 @@ log = logging.getLogger("postroom.processors.tasks.workers")
 
 T = TypeVar("T")
 
-MAX_ASYNC_WRITES: Final = 4
-"""How many async tasks of a process store their results at once. Each needs a thread and a connection for that."""
+MAX_ASYNC_WRITES: Final = 16
+"""How many async tasks of a process store their results at once. Each needs a thread for that. Their writes usually
+share one statement and one commit, so a small number would limit their rate."""
 
 _write_semaphores: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakValueDictionary()
 
@@ -198,10 +199,16 @@ def _mark_running(result: "TaskResult[Any, Any]", attempt: int) -> "TaskResult[A
         started_at=result.started_at or now,
         last_attempted_at=now,
         finished_at=None,
-        worker_ids=[*earlier, f"{socket.gethostname()}:{os.getpid()}"],
+        worker_ids=[*earlier, _worker_id(os.getpid())],
         errors=result.errors[: attempt - 1],
     )
     return result
+
+
+@cache
+def _worker_id(pid: int) -> str:
+    """It is cached because ``gethostname`` releases the GIL, which may cost each task a switch of threads."""
+    return f"{socket.gethostname()}:{pid}"
 
 
 def _call_task(result: "TaskResult[Any, Any]") -> Any:

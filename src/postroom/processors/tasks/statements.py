@@ -3,12 +3,12 @@
 Except for ``insert``, each function is an ``Operation`` of ``shared_connection``, and handles several results.
 """
 
-import json
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from datetime import datetime
 from typing import Any, Final
 
+import msgspec
 from django.db import transaction
 
 from .models import StoredResult
@@ -68,8 +68,10 @@ def start(database: Any, rows: Mapping[str, Columns]) -> dict[str, datetime]:
 
 
 def _update_many(database: Any, statement: str, rows: Mapping[str, Columns]) -> list[Any]:
+    # The hook is for subclasses of str and datetime, which msgspec refuses.
+    given = msgspec.json.encode(list(rows.values()), enc_hook=str).decode()
     with database.cursor() as cursor:
-        cursor.execute(statement, [json.dumps(list(rows.values()), default=datetime.isoformat), list(rows)])
+        cursor.execute(statement, [given, list(rows)])
         return list(cursor.fetchall())
 
 
