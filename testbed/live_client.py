@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 
 from postroom.base.policy.retry import backoff
-from postroom.live.from_browsers import Refused
+from postroom.live.from_browsers import RequestRefused
 
 Transport = Literal["websocket", "stream", "poll"]
 SILENT: Final = 60.0  # seconds after which a connection is dead: the server sends something every 25
@@ -99,7 +99,7 @@ class LiveClient:
                 if answer["status"] == 202:
                     return
                 if answer["status"] in LASTING:
-                    raise Refused(answer["status"], answer["error"])
+                    raise RequestRefused(answer["status"], answer["error"])
                 await asyncio.sleep(backoff(failures, 0.5, random.random(), LONGEST_PAUSE))
 
     async def _ask(self, text: str) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from postroom import Schedules, job, write_output
-from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.extensions.schedules.changes import StoredSchedule
 from postroom.extensions.schedules.store import ScheduleStore
 from testbed.descriptors import open_files
@@ -36,7 +36,7 @@ async def stream(seconds: int, rate: int) -> None:
 def store_schedules(count: int, due_in: float) -> dict[str, float]:
     """Writes the schedules' rows, which is quicker than setting them."""
     store, due = ScheduleStore(), datetime.fromtimestamp(int(time.time() + due_in), UTC)
-    times = Schedule(cron=f"{due.second} {due.minute} {due.hour} * * *")
+    times = ScheduleTimes(cron=f"{due.second} {due.minute} {due.hour} * * *")
 
     def add(customer: int) -> None:
         store.swap(

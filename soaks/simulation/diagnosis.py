@@ -12,7 +12,7 @@ from pathlib import Path
 from random import Random
 
 from postroom import queue_json_publish
-from postroom.base.policy.checks import Bounds, CheckState
+from postroom.base.policy.checks import CheckState, CheckThresholds
 from postroom.operate.health.listing import list_queues_in_broker
 from postroom.operate.health.problems import ProblemFinder
 from soaks.simulator.kernel import Process
@@ -21,7 +21,7 @@ from testbed.scene import until
 
 RULE = "diagnosis"
 APP = f"{__package__}.incident_app"
-BOUNDS = Bounds(stuck=5.0)
+BOUNDS = CheckThresholds(stuck=5.0)
 TIMEOUT = 30.0
 RELOAD_TIME = 5.0
 

@@ -19,7 +19,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.states import EventState
 from postroom.base.wire.stream import Entry
-from postroom.brokers.interface.inspection import Browsed
+from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.brokers.memory import MemoryBroker, MemorySession
 from postroom.brokers.questions import Answer, Question
 from postroom.brokers.session import Delivery, Listener
@@ -129,9 +129,9 @@ class SimulatedBroker(MemoryBroker):
         reader.read = read
         return reader
 
-    def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+    def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         held = [event.message for session in self.sessions for event in session.held[queue].values()]
-        if state is not EventState.READY or not any(visit(Browsed(EventState.IN_HAND, each)) for each in held):
+        if state is not EventState.READY or not any(visit(InspectedEvent(EventState.IN_HAND, each)) for each in held):
             super().browse(queue, state, visit)
 
     def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> "SimulatedSession":

@@ -59,13 +59,15 @@ class Popen:
         return self._process.status
 
 
-def fork_executor(channel: executor.Channel, request: Fork, declared: Declared, start: Start) -> executor.Channel:
+def fork_executor(
+    channel: executor.ConsumerChannel, request: Fork, declared: Declared, start: Start
+) -> executor.ConsumerChannel:
     """Replaces the executor's ``_forked``. A greenlet cannot be copied, so the copy begins where a fork returns."""
     original, descriptors = current().process, channel.received
 
     def main() -> None:
         time.sleep(FORK_SECONDS)
-        own = executor.Channel(*descriptors)
+        own = executor.ConsumerChannel(*descriptors)
         own.send(Forked(os.getpid()), *([] if request.template else [declared]))
         executor.work(own, declared, start, HandlerLog(start.log))
 

@@ -33,17 +33,17 @@ To publish
     ``in_callers_transaction`` tie an async one to its caller's transaction, and ``uncommitted`` says whether that
     transaction still holds an event.
 To use the broker
-    ``Broker``, with ``Figures``, ``Browsed``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``,
-    and its errors ``MissingQueue`` and ``Refused``. A ``Stream`` has ``Record``s of one type, and ``store_of``
-    returns the history. ``closure_of`` finds the pause or hold for which an event waits.
-    ``check_broker_url`` validates a URL without loading its broker. ``unserved_queues`` finds events that wait for
-    no worker, and ``forward_events`` moves them.
+    ``Broker``, with ``Figures``, ``InspectedEvent``, ``SweepAction``, ``CancelMode``, ``ResultsTable`` and
+    ``Transactions``, and its errors ``MissingQueue`` and ``ValueRefused``. A ``TypedStream`` has ``DecodedEntry``s of
+    one type, and ``store_of`` returns the history. ``closure_of`` finds the pause or hold for which an event waits.
+    ``check_broker_url`` validates a URL without loading its broker. ``unserved_queues`` finds events that wait for no
+    worker, and ``forward_events`` moves them.
 To connect an ORM
-    Implement ``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A ``QueueOperation`` is a
-    publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a connection. Each
-    outbox is a ``Source`` that opens an ``OutboxDatabase``, and ``sources`` lists them. ``relay_of_process`` and
-    ``wake_after_session`` relay what was committed. ``StatementScope`` and ``StatementWatch`` let a time limit cancel
-    a statement.
+    Implement ``ApplicationDatabase``, with its ``InboxStore``, ``AsyncBridge`` and ``UncommittedPublish``. A
+    ``QueueOperation`` is a publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that
+    for a connection. Each outbox is a ``OutboxSource`` that opens an ``OutboxDatabase``, and ``sources`` lists them.
+    ``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and
+    ``StatementWatch`` let a time limit cancel a statement.
 To work in batches
     A ``ServiceThread`` takes requests from other threads, each of which waits at a ``gate``.
 To interrupt a call on another thread
@@ -66,29 +66,31 @@ __all__ = [
     "Api",
     "ApplicationDatabase",
     "Assignment",
+    "AsyncBridge",
     "Attempt",
     "BatchWorker",
-    "Bridge",
     "Broker",
-    "Browsed",
     "Builtin",
+    "CancelMode",
     "CancelRequest",
-    "Cancelling",
     "Cause",
     "Chore",
     "ConsumeMiddleware",
     "DeclaredBy",
+    "DecodedEntry",
     "Ending",
     "Erasure",
     "Extension",
     "Figures",
     "Handler",
     "HandlerDecorator",
-    "Inbox",
+    "InboxStore",
+    "InspectedEvent",
     "Interest",
     "LimitOptions",
     "MissingQueue",
     "OutboxDatabase",
+    "OutboxSource",
     "PlannedSchedule",
     "PoolRequest",
     "PublishOptions",
@@ -97,22 +99,20 @@ __all__ = [
     "QueueOperation",
     "QueueOptions",
     "QueuePolicy",
-    "Record",
-    "Refused",
     "ResultsTable",
     "Route",
     "Runtime",
     "Scope",
     "ServiceThread",
-    "Source",
     "Specification",
     "StatementScope",
     "StatementWatch",
-    "Stream",
     "SweepAction",
     "Transaction",
     "Transactions",
-    "Uncommitted",
+    "TypedStream",
+    "UncommittedPublish",
+    "ValueRefused",
     "Waker",
     "Worker",
     "acancel_event",
@@ -184,13 +184,13 @@ if TYPE_CHECKING:
     from postroom.brokers.base import Broker
     from postroom.brokers.connect import check_broker_url
     from postroom.brokers.interface.dead_letters import SweepAction
-    from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
-    from postroom.brokers.interface.publishing import Refused
+    from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
+    from postroom.brokers.interface.publishing import ValueRefused
     from postroom.brokers.interface.storage import ResultsTable
     from postroom.brokers.lines.closures import closure_of
-    from postroom.brokers.questions import Cancelling
+    from postroom.brokers.questions import CancelMode
     from postroom.brokers.transactions import Transactions
-    from postroom.brokers.typed_stream import Record, Stream
+    from postroom.brokers.typed_stream import DecodedEntry, TypedStream
     from postroom.core.executor.waker import Waker, start_waker
     from postroom.core.history.store import store_of
     from postroom.core.outbox.after_commit import wake_after_session
@@ -242,10 +242,10 @@ if TYPE_CHECKING:
     from postroom.core.queues.unimported import find_unimported
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
-    from postroom.core.relay.sources import Source, sources
+    from postroom.core.relay.sources import OutboxSource, sources
     from postroom.core.relay.stray_calls import forward_events, unserved_queues
     from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, queues_by_code, running
-    from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox, Uncommitted
+    from postroom.core.runtime.database import ApplicationDatabase, AsyncBridge, InboxStore, UncommittedPublish
     from postroom.core.runtime.ending import Cause, Ending, Interest
     from postroom.core.runtime.erasure import Erasure
     from postroom.core.runtime.extension import (
@@ -269,8 +269,8 @@ else:
             ".brokers.lines.closures": ("closure_of",),
             ".core.history.store": ("store_of",),
             ".brokers.typed_stream": (
-                "Record",
-                "Stream",
+                "DecodedEntry",
+                "TypedStream",
             ),
             ".core.runtime.ending": (
                 "Cause",
@@ -280,10 +280,10 @@ else:
             ".brokers.base": ("Broker",),
             ".brokers.connect": ("check_broker_url",),
             ".brokers.interface.dead_letters": ("SweepAction",),
-            ".brokers.interface.inspection": ("Browsed", "Figures", "MissingQueue"),
-            ".brokers.interface.publishing": ("Refused",),
+            ".brokers.interface.inspection": ("InspectedEvent", "Figures", "MissingQueue"),
+            ".brokers.interface.publishing": ("ValueRefused",),
             ".brokers.interface.storage": ("ResultsTable",),
-            ".brokers.questions": ("Cancelling",),
+            ".brokers.questions": ("CancelMode",),
             ".brokers.transactions": ("Transactions",),
             ".core.outbox.after_commit": ("wake_after_session",),
             ".core.outbox.connection": ("join_transaction",),
@@ -336,10 +336,10 @@ else:
             ".core.queues.roles": ("has_flows", "owning_queue", "role_of"),
             ".core.relay.background_relay": ("relay_of_process",),
             ".core.relay.operations": ("QueueOperation",),
-            ".core.relay.sources": ("Source", "sources"),
+            ".core.relay.sources": ("OutboxSource", "sources"),
             ".core.relay.stray_calls": ("forward_events", "unserved_queues"),
             ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "queues_by_code", "running"),
-            ".core.runtime.database": ("ApplicationDatabase", "Bridge", "Inbox", "Uncommitted"),
+            ".core.runtime.database": ("ApplicationDatabase", "AsyncBridge", "InboxStore", "UncommittedPublish"),
             ".core.runtime.erasure": ("Erasure",),
             ".core.runtime.extension": (
                 "CancelRequest",

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from postroom import cli
-from postroom.base.formatting import clipped, moment, payload, span
+from postroom.base.formatting import format_duration, format_payload, format_time, truncate
 from postroom.base.text.printable import json_line, safe, safe_lines
 from postroom.base.wire.headers import NAME
 from postroom.base.wire.message import Message
 from postroom.brokers.connect import connect
-from postroom.cli.supervise.output import Output
+from postroom.cli.supervise.output import ProgramOutput
 from postroom.cli.verbs import typed
 from postroom.core.runtime.runtime import override
 from testbed.waiting import PATIENCE
@@ -118,7 +118,7 @@ def test_commands_print_through_show() -> None:
 
 
 def test_run_keeps_the_colours_of_its_programs_but_no_other_controls(capsys: pytest.CaptureFixture[str]) -> None:
-    Output(["web"], as_json=False).line("web", "\x1b[31mred\x1b[0m\r\x1b[2J\u2028x\r".encode())
+    ProgramOutput(["web"], as_json=False).line("web", "\x1b[31mred\x1b[0m\r\x1b[2J\u2028x\r".encode())
     assert capsys.readouterr().out == "web | \x1b[31mred\x1b[0m\\r\\x1b[2J\\u2028x\n"
 
 
@@ -142,10 +142,10 @@ def test_text() -> None:
     assert json.loads(json_line({"a": NASTY})) == {"a": NASTY}
     assert "\x9b" not in json_line({"a": NASTY})
     assert "\u202e" not in json_line({"a": NASTY})
-    assert payload(b"\xff{") == "\\xff{"
-    assert payload(b'{\n "a": 1.50}') == '{"a":1.50}'
-    assert clipped("abcdef", 4) == "abc…"
-    assert [span(n) for n in (None, 0.012, 59.9, 61, 3600, 90061)] == [
+    assert format_payload(b"\xff{") == "\\xff{"
+    assert format_payload(b'{\n "a": 1.50}') == '{"a":1.50}'
+    assert truncate("abcdef", 4) == "abc…"
+    assert [format_duration(n) for n in (None, 0.012, 59.9, 61, 3600, 90061)] == [
         "–",  # noqa: RUF001
         "12 ms",
         "59 s",
@@ -153,7 +153,7 @@ def test_text() -> None:
         "1 h",
         "1 d 1 h",
     ]
-    assert moment(1e300) == "–"  # noqa: RUF001
+    assert format_time(1e300) == "–"  # noqa: RUF001
 
 
 @pytest.fixture

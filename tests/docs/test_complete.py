@@ -12,7 +12,7 @@ import postroom
 from postroom import errors
 from postroom.base.settings import SETTINGS
 from postroom.base.wire import headers
-from postroom.core.queues.options import Options
+from postroom.core.queues.options import HandlerOptions
 from postroom.extensions.jobs.decorator import JobOptions
 from postroom.extensions.jobs.enqueuer import EnqueueOptions, Enqueuer
 from postroom.extensions.jobs.observer import Observer
@@ -124,7 +124,7 @@ def test_the_reference_of_job_has_the_true_defaults() -> None:
     queue = postroom.Queue("defaults")
     for option in ("max_attempts", "backoff", "max_crashes"):
         assert re.search(rf"The default is {getattr(queue, option):g}\b", texts[option])
-    options = Options()
+    options = HandlerOptions()
     assert f"The default is {options.timeout:g}." in texts["timeout"]
     for option in ("burst", "steady"):
         warning, critical = getattr(options, option)

@@ -30,7 +30,7 @@ from postroom.base.wire.message import Message
 from postroom.core.runtime import runtime
 from postroom.errors import NotPublished, PostroomError
 from postroom.live import revoke
-from postroom.live.from_browsers import PUBLISHER, Refused
+from postroom.live.from_browsers import PUBLISHER, RequestRefused
 from postroom.live.outcomes import tell_publishers
 from postroom.live.token import issue
 from postroom.testing.room import Room
@@ -266,7 +266,7 @@ def test_a_client_sends_again_until_the_broker_has_it(start: Start, tmp_path: Pa
                 assert not publishing.done()
                 database.execute("ROLLBACK")
                 await asyncio.wait_for(publishing, PATIENCE)
-                with pytest.raises(Refused, match="you may not publish"):
+                with pytest.raises(RequestRefused, match="you may not publish"):
                     await client.publish("secrets", {"text": "hello"}, "7:b")
 
     asyncio.run(ask())

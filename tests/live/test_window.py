@@ -7,7 +7,7 @@ import pytest
 from postroom.base.wire.message import Message
 from postroom.base.wire.stream import Entry
 from postroom.live import window as window_module
-from postroom.live.window import Ahead, Window, position_of
+from postroom.live.window import PositionAhead, Window, position_of
 
 
 def entry(offset: int, to: str = "all", key: str = "", event_id: str = "", body: bytes = b"1") -> Entry:
@@ -67,7 +67,7 @@ def test_a_position_that_was_never_given_out_is_missed(position: str) -> None:
 def test_a_position_that_another_server_has_reached_first_is_ahead() -> None:
     window = Window()
     window.add(entry(1))
-    with pytest.raises(Ahead):
+    with pytest.raises(PositionAhead):
         window.since(position_of(entry(2)), ["all"])
 
 

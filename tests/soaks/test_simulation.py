@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from postroom.cli import process_queue
-from postroom.core.queues.options import Options
+from postroom.core.queues.options import HandlerOptions
 from postroom.core.queues.queue import Queue, QueueOptions
 from soaks.chaos.workloads import Workload
 from soaks.simulation.faults import FAULTS
@@ -113,7 +113,7 @@ def test_every_option_is_drawn_or_exempted():
     parser = ArgumentParser(add_help=False)
     process_queue.add_arguments(parser)
     flags = {word.rstrip(",") for word in parser.format_help().split("options:")[1].split() if word[:2] == "--"}
-    known = {*QueueOptions.__annotations__, *Options.__struct_fields__, "retry_rules", *flags} - {"--all"}
+    known = {*QueueOptions.__annotations__, *HandlerOptions.__struct_fields__, "retry_rules", *flags} - {"--all"}
     known |= {name for name, each in signature(Queue.__init__).parameters.items() if each.kind is each.KEYWORD_ONLY}
     drawn = {name for plan in plans() for workload in plan.workloads for name in options_of(workload)}
     drawn |= {word for plan in plans() for node in plan.consumers for word in plan.flags(node) if word[:2] == "--"}

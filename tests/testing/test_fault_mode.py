@@ -25,7 +25,7 @@ from postroom.core.runtime.runtime import broker
 from postroom.errors import PostroomError
 from postroom.testing import faults
 from postroom.testing.drained import Drained
-from postroom.testing.fault_mode import Dealt
+from postroom.testing.fault_mode import FaultCounts
 from postroom.testing.room import Room
 from tests import forked
 
@@ -84,7 +84,7 @@ def test_a_worker_that_is_not_idempotent_is_caught_and_one_that_is_passes(postro
 def test_a_seed_deals_the_same_again(postroom: Room) -> None:
     queue, got = listed()
 
-    def deal(seed: int | None) -> tuple[Dealt, list[int]]:
+    def deal(seed: int | None) -> tuple[FaultCounts, list[int]]:
         got.clear()
         queue_json_publish_many(queue, NUMBERS)
         with faults(twice=0.3, out_of_order=0.3, late=0.3, crash_after_effect=0.3, seed=seed) as dealt:

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.policy.report import Bottleneck, ConsumerReport
 from postroom.base.text.advice import TASK_OPTIONS, DeclaredBy
 
@@ -66,4 +66,4 @@ def explain(bottleneck: str, declared_by: str, slots: int) -> str:
     names_option = "=" in reason
     if names_option and declared_by == DeclaredBy.DJANGO_TASKS:
         reason += f" (in {TASK_OPTIONS})"
-    return f"it has {counted(slots, 'slot')}, {reason}"
+    return f"it has {pluralize(slots, 'slot')}, {reason}"

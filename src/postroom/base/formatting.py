@@ -22,7 +22,7 @@ def first_line(text: str) -> str:
     return safe(next((line for line in text.splitlines() if line.strip()), "").strip())
 
 
-def named(name: str, text: str) -> str:
+def prefix_with_name(name: str, text: str) -> str:
     """Puts an event's name before a text about it, if it has a name."""
     return f"{safe(name)}: {text}" if name else text
 
@@ -32,29 +32,29 @@ def with_name(event_id: str, name: str) -> str:
     return safe(f"{event_id} ({name})" if name else event_id)
 
 
-def counted(number: int, noun: str = "job") -> str:
+def pluralize(number: int, noun: str = "job") -> str:
     """Returns a number with its noun: ``1 job``, ``1,204 jobs``."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
-def some_of(names: Sequence[str], most: int = NAMES_SHOWN) -> str:
+def format_names(names: Sequence[str], most: int = NAMES_SHOWN) -> str:
     """Returns the first few names, and how many are left out: ``a, b, c and 297 more``."""
     shown = ", ".join(names[:most])
     return f"{shown} and {len(names) - most:,} more" if len(names) > most else shown
 
 
-def count(number: int | None) -> str:
+def format_count(number: int | None) -> str:
     return UNKNOWN if number is None else f"{number:,}"
 
 
-def per_second(rate: float | None) -> str:
+def format_rate(rate: float | None) -> str:
     """Formats a rate: ``0.4/s``, ``1,204/s``."""
     if rate is None:
         return UNKNOWN
     return f"{rate:.1f}/s" if 0 < rate < 10 else f"{rate:,.0f}/s"
 
 
-def span(seconds: float | None) -> str:
+def format_duration(seconds: float | None) -> str:
     """Formats a duration in its two largest units: ``40 ms``, ``12 s``, ``3 min 5 s``, ``2 d 4 h``."""
     if seconds is None:
         return UNKNOWN
@@ -71,7 +71,7 @@ def span(seconds: float | None) -> str:
     return " ".join(parts[:2])
 
 
-def progress(its: Progress | None) -> str:
+def format_progress(its: Progress | None) -> str:
     """Formats a handler's progress, as in ``3 of 10: page 3``. Returns ``UNKNOWN`` if there is none."""
     if its is None:
         return UNKNOWN
@@ -85,7 +85,7 @@ def _number(value: float) -> str:
     return f"{value:,.0f}" if value % 1 == 0 else f"{value:,.2f}"
 
 
-def moment(seconds: float | None, zone: bool = False) -> str:
+def format_time(seconds: float | None, zone: bool = False) -> str:
     """Formats seconds since the epoch as local time, with the time zone's name if ``zone`` is true. Returns
     ``UNKNOWN`` for None or a value out of range."""
     if seconds is None:
@@ -96,7 +96,7 @@ def moment(seconds: float | None, zone: bool = False) -> str:
         return UNKNOWN
 
 
-def payload(body: bytes, indent: int = -1) -> str:
+def format_payload(body: bytes, indent: int = -1) -> str:
     """Formats a body as JSON, by default in one line. A body that is not JSON is shown as text."""
     try:
         parse(body)
@@ -106,7 +106,7 @@ def payload(body: bytes, indent: int = -1) -> str:
 
 
 def payload_fields(message: Message) -> dict[str, Any]:
-    """Returns a body's fields for JSON output: ``payload``, or ``body`` in base64 if it is not JSON."""
+    """Returns a body's fields for JSON output: ``format_payload``, or ``body`` in base64 if it is not JSON."""
     try:
         parse(message.body)
     except BadBody:
@@ -114,6 +114,6 @@ def payload_fields(message: Message) -> dict[str, Any]:
     return {"payload": msgspec.Raw(msgspec.json.format(message.body, indent=-1))}
 
 
-def clipped(text: str, width: int | None) -> str:
+def truncate(text: str, width: int | None) -> str:
     """Truncates the text to ``width`` characters, the last of which is then an ellipsis. None means no limit."""
     return text if width is None or len(text) <= width else text[: max(width - 1, 0)] + "…"

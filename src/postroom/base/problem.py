@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from msgspec import Struct, field, structs
 
-from .formatting import clipped, first_line
+from .formatting import first_line, truncate
 from .policy.checks import CheckState, Level
 from .policy.failures import MAX_ERRORS
 
@@ -98,4 +98,4 @@ def with_errors(problem: Problem, errors: Mapping[str, int]) -> Problem:
 
 def headline(error: str) -> str:
     """Returns as much of an error or a signature as a problem shows."""
-    return clipped(first_line(error), 300)
+    return truncate(first_line(error), 300)

@@ -26,7 +26,7 @@ class PydanticURL(Protocol):
     def unicode_string(self) -> str: ...
 
 
-class Parts(Struct, frozen=True):
+class UrlParts(Struct, frozen=True):
     """The parts of a URL. Only ``user`` and ``password`` are percent-decoded."""
 
     scheme: str
@@ -40,7 +40,7 @@ class Parts(Struct, frozen=True):
         return f"Parts({self.scheme}://{self.hosts})"
 
 
-def split(url: str) -> Parts:
+def split(url: str) -> UrlParts:
     """Takes ``scheme://user:password@hosts/path?query`` apart.
 
     The login ends at the last ``@`` of the URL, so a password may hold any character. Only a percent sign before two
@@ -61,7 +61,7 @@ def split(url: str) -> Parts:
     names = (login if re.match(r"\d+[/;]", password) else user) + place
     if re.search(r"(?i)(?:password|pwd)\s*=", names) or re.search(r"(?i)[;,?\s](?:password|pwd)\s*=", query):
         raise SettingsError(f"the URL {masked(url)!r} has misplaced options: write ?name=value&name=value")
-    return Parts(scheme, _decoded(user), _decoded(password), hosts, path, query)
+    return UrlParts(scheme, _decoded(user), _decoded(password), hosts, path, query)
 
 
 def _decoded(text: str) -> str:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from postroom.base.wire.states import EventState
 
 from .interface.administration import Administration
-from .interface.asking import Asking
+from .interface.asking import ConsumerQuestions
 from .interface.diagnosis import Diagnosis
 from .interface.inspection import Inspection
 from .interface.publishing import Publishing
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from .interface.controls import ControlStore
 
 
-class Broker(Publishing, Storage, Asking, Inspection, Administration, Diagnosis):
+class Broker(Publishing, Storage, ConsumerQuestions, Inspection, Administration, Diagnosis):
     """Publishes events and manages queues."""
 
     url: str

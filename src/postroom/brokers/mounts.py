@@ -16,7 +16,7 @@ class Location(Struct, frozen=True):
     path: str
 
 
-def trouble(path: str) -> str:
+def find_location_problem(path: str) -> str:
     """Returns an error message if the file at ``path`` is mounted without its folder. Returns an empty string
     otherwise, also if the mounts are unknown or ``path`` is empty, as for an in-memory database."""
     real = os.path.realpath(path)

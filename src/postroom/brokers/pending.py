@@ -12,11 +12,11 @@ MAX_PENDING: Final = 10_000
 
 
 def too_many_requests() -> str:
-    """Returns the reason for which ``Pending.add`` refuses a request."""
+    """Returns the reason for which ``PendingRequests.add`` refuses a request."""
     return f"{MAX_PENDING:,} requests of this process are already waiting for replies"
 
 
-class Pending:
+class PendingRequests:
     """The futures of up to 10,000 requests, by request id. Thread-safe. A future is removed when it is done or
     cancelled, so only the first reply counts, and a caller that gives up leaks nothing."""
 

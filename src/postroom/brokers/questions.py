@@ -16,7 +16,7 @@ WANTS_IDS = "#ids"
 """Stands among the queues of a question if the reports must have the field ``unfinished``."""
 
 
-class Unconfirmed(BrokerError):
+class CancelUnconfirmed(BrokerError):
     """The consumer that holds an event has not answered a request to cancel it, but may still carry it out."""
 
     def __init__(self, queue: str, event_id: str) -> None:
@@ -26,7 +26,7 @@ class Unconfirmed(BrokerError):
         )
 
 
-class Cancelling(enum.StrEnum):
+class CancelMode(enum.StrEnum):
     """How a consumer cancels an event that it holds."""
 
     UNSTARTED = "unstarted"
@@ -37,8 +37,8 @@ class Cancelling(enum.StrEnum):
     """Makes it a dead letter, also if it is running."""
 
 
-class Cancel(Struct, frozen=True):
-    """Asks consumers to cancel an event. ``how`` is a ``Cancelling``, or a value that only a newer version knows."""
+class CancelQuestion(Struct, frozen=True):
+    """Asks consumers to cancel an event. ``how`` is a ``CancelMode``, or a value that only a newer version knows."""
 
     queue: str
     event: str
@@ -50,27 +50,27 @@ class StatusQuestion(Struct, frozen=True):
 
     queue: str
     event: str
-    # It is sent with the fields of a ``Cancel``, which release 0.3 and earlier expect.
+    # It is sent with the fields of a ``CancelQuestion``, which release 0.3 and earlier expect.
     how: ClassVar[str] = "look"
 
 
-def event_question(queue: str, event: str, how: str) -> Cancel | StatusQuestion:
+def event_question(queue: str, event: str, how: str) -> CancelQuestion | StatusQuestion:
     """Returns the question that was sent or stored with these fields."""
-    return StatusQuestion(queue, event) if how == StatusQuestion.how else Cancel(queue, event, how)
+    return StatusQuestion(queue, event) if how == StatusQuestion.how else CancelQuestion(queue, event, how)
 
 
-def is_for_holder(question: Cancel | StatusQuestion) -> bool:
+def is_for_holder(question: CancelQuestion | StatusQuestion) -> bool:
     """Returns whether only the consumer that holds the event can answer. An event whose start is recorded may still
     run in a consumer that has lost its delivery, so the request to stop it goes to all."""
-    return question.how not in (Cancelling.ANY, Cancelling.BURY) or not records_starts(question.queue)
+    return question.how not in (CancelMode.ANY, CancelMode.BURY) or not records_starts(question.queue)
 
 
-Question = Cancel | StatusQuestion | list[str]
+Question = CancelQuestion | StatusQuestion | list[str]
 """A list asks for the state of the handlers of these queues, or of all queues if it is empty."""
 
 Answer = list[ConsumerReport] | bool | InHand | None
-"""A consumer's answer: reports for a list of queues, whether it has cancelled the event for a ``Cancel``, and the
-progress for a ``StatusQuestion``. None means that the consumer does not hold the event."""
+"""A consumer's answer: reports for a list of queues, whether it has cancelled the event for a ``CancelQuestion``, and
+the progress for a ``StatusQuestion``. None means that the consumer does not hold the event."""
 
 AnswerCallback = Callable[[str, Answer], bool]
 """Receives each answer to a question, after a name that identifies the consumer. Returns true to stop waiting."""

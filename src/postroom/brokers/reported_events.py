@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from postroom.base.policy.overlap import RunState, Unfinished
+from postroom.base.policy.overlap import RunState, UnfinishedEvents
 from postroom.base.policy.report import ConsumerReport, complete
 
 from .base import Broker
@@ -14,17 +14,17 @@ STOPPING_TIMEOUT: Final = 0.3
 """Seconds in which stopping consumers may answer. The broker does not count them, so this time is always waited."""
 
 
-def reported_unfinished(broker: Broker, queue: str) -> Unfinished:
+def reported_unfinished(broker: Broker, queue: str) -> UnfinishedEvents:
     """Returns the events that the queue's consumers hold, and the ticks that they have delayed. The others are
     unknown if events are ready, or if a consumer does not name its own. Raises BrokerError."""
     try:
         figures = broker.figures(queue)
     except MissingQueue:
-        return Unfinished()
+        return UnfinishedEvents()
     return all_reported_unfinished(broker, {queue: figures})[queue]
 
 
-def all_reported_unfinished(broker: Broker, figures: Mapping[str, Figures]) -> dict[str, Unfinished]:
+def all_reported_unfinished(broker: Broker, figures: Mapping[str, Figures]) -> dict[str, UnfinishedEvents]:
     """Returns the same for all queues that have these ``figures``, with one question to their consumers."""
     consumers = {queue: counts.consumers for queue, counts in figures.items() if not _is_halted(counts)}
     reports = _ask(broker, consumers) if consumers else {}
@@ -35,15 +35,15 @@ def _is_halted(figures: Figures) -> bool:
     return figures.ready > 0 and (figures.paused or not figures.consumers)
 
 
-def _unfinished(queue: str, figures: Figures, reports: list[ConsumerReport]) -> Unfinished:
+def _unfinished(queue: str, figures: Figures, reports: list[ConsumerReport]) -> UnfinishedEvents:
     if _is_halted(figures):
-        return Unfinished(others=RunState.UNFINISHED)  # Any event may be among them, and no new one could run.
+        return UnfinishedEvents(others=RunState.UNFINISHED)  # Any event may be among them, and no new one could run.
     ids = {running.event for report in reports for running in report.running}
     ids.update(event_id for report in reports for event_id in report.unfinished or ())
     is_known = not figures.ready and _have_all_answered(reports, queue, figures.consumers)
     if is_known and all(map(_names_all, reports)):
-        return Unfinished(frozenset(ids))
-    return Unfinished(frozenset(ids), RunState.UNKNOWN)
+        return UnfinishedEvents(frozenset(ids))
+    return UnfinishedEvents(frozenset(ids), RunState.UNKNOWN)
 
 
 def _ask(broker: Broker, consumers: Mapping[str, int]) -> dict[str, list[ConsumerReport]]:

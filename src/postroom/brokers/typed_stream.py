@@ -25,7 +25,7 @@ CLOCK_TOLERANCE: Final = 60.0
 """Seconds by which the clocks of a writer and the broker may differ. A reader that starts too late gets nothing."""
 
 
-class Record(Struct, Generic[T], frozen=True):
+class DecodedEntry(Struct, Generic[T], frozen=True):
     """A decoded entry. ``appended`` is a Unix time."""
 
     id: str
@@ -34,7 +34,7 @@ class Record(Struct, Generic[T], frozen=True):
     value: T
 
 
-class Stream(Generic[T]):
+class TypedStream(Generic[T]):
     """Appends and reads values of ``value_type``. Readers skip entries of another type, and an entry that was
     appended twice because its confirmation was lost. The methods raise BrokerError, and ``append`` PublishError."""
 
@@ -56,7 +56,7 @@ class Stream(Generic[T]):
         return self._value_of(self.broker.newest(self.name))
 
     def read_since(
-        self, take: Callable[[Record[T]], object], age: float = math.inf, after: int | None = None
+        self, take: Callable[[DecodedEntry[T]], object], age: float = math.inf, after: int | None = None
     ) -> int | None:
         """Passes the records after the offset ``after``, or else those of the last ``age`` seconds, to ``take``.
         Returns the ``after`` for the next call. That is None if the stream was replaced: read it anew."""
@@ -80,7 +80,7 @@ class Stream(Generic[T]):
         return offset
 
     async def follow(
-        self, take: Callable[[Record[T]], object], age: float, on_caught_up: Callable[[], object] = lambda: None
+        self, take: Callable[[DecodedEntry[T]], object], age: float, on_caught_up: Callable[[], object] = lambda: None
     ) -> NoReturn:
         """Passes the records of the last ``age`` seconds to ``take``, calls ``on_caught_up``, and then passes each
         new record. Raises BrokerError also if the stream was replaced."""
@@ -111,7 +111,7 @@ class Stream(Generic[T]):
         finally:
             await reader.close()
 
-    def records(self, entries: Iterable[Entry]) -> Iterator[Record[T]]:
+    def records(self, entries: Iterable[Entry]) -> Iterator[DecodedEntry[T]]:
         for entry in entries:
             message = entry.message
             if message.id in self._seen or (value := self._value_of(entry)) is None:
@@ -119,7 +119,7 @@ class Stream(Generic[T]):
             self._seen[message.id] = None
             if len(self._seen) > MAX_REMEMBERED:
                 del self._seen[next(iter(self._seen))]
-            yield Record(message.id, entry.offset, message.published, value)
+            yield DecodedEntry(message.id, entry.offset, message.published, value)
 
     def _value_of(self, entry: Entry) -> T | None:
         if entry.message.body == b"null":  # A stream begins with this.

@@ -37,7 +37,7 @@ def make_blocking(task: Task) -> None:
 def _complete(coroutine: Coroutine[Any, Any, Any]) -> Any:
     if not hasattr(_thread, "loop"):
         _thread.loop = asyncio.new_event_loop()
-    interruptible = _Interruptible(coroutine)
+    interruptible = _InterruptibleCoroutine(coroutine)
     running = _thread.loop.create_task(interruptible.run())
     try:
         while not running.done():
@@ -54,7 +54,7 @@ def _complete(coroutine: Coroutine[Any, Any, Any]) -> Any:
             running.exception()  # or asyncio would log that nobody has seen it
 
 
-class _Interruptible:
+class _InterruptibleCoroutine:
     """Awaits a coroutine. Once ``error`` is set, the next cancellation reaches the coroutine as that exception."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:

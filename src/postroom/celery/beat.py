@@ -22,7 +22,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
 from postroom.base.finding import Finding
-from postroom.base.schedules.schedule_times import Schedule, Tick, schedule_of
+from postroom.base.schedules.schedule_times import ScheduleTimes, Tick, schedule_of
 from postroom.base.signals import Drop
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX, celery_queue
@@ -100,7 +100,7 @@ class Beat(Extension):
                 if not _is_schedule(when := entry.get("schedule")):  # so `celery beat` cannot run it either
                     self._invalid.append(PlannedSchedule(_queue(name), repr(when), None, None, problem=str(error)))
 
-    def _declare(self, name: str, fields: Mapping[str, Any], schedule: Schedule) -> None:
+    def _declare(self, name: str, fields: Mapping[str, Any], schedule: ScheduleTimes) -> None:
         def publish_task(tick: Tick) -> None:
             deadline = self._app.conf.beat_cron_starting_deadline
             # The wait for a free executor does not count, because `celery beat` would not have waited for one.
@@ -184,8 +184,8 @@ def _own_scheduler(app: Celery) -> str | None:
     return None
 
 
-def _schedule(app: Celery, entry: Mapping[str, Any]) -> Schedule:
-    """Returns an entry's interval or crontab as a ``Schedule``. Raises DeclarationError for any other kind of
+def _schedule(app: Celery, entry: Mapping[str, Any]) -> ScheduleTimes:
+    """Returns an entry's interval or crontab as a ``ScheduleTimes``. Raises DeclarationError for any other kind of
     schedule, and for a crontab with a ``nowfun``."""
     when: Any = entry.get("schedule")
     if _is_schedule(when):
@@ -201,7 +201,7 @@ def _schedule(app: Celery, entry: Mapping[str, Any]) -> Schedule:
     weekdays: tuple[int, ...] = ()
     if fields[2] != "*" and fields[4] != "*":  # Celery requires both days to match, and cron only one of them
         fields[4], weekdays = "*", tuple(sorted(when.day_of_week))
-    return schedule_of(Schedule(cron=" ".join(fields), timezone=str(app.timezone), weekdays=weekdays), "latest")
+    return schedule_of(ScheduleTimes(cron=" ".join(fields), timezone=str(app.timezone), weekdays=weekdays), "latest")
 
 
 def _is_schedule(when: object) -> bool:

@@ -18,7 +18,7 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
-from postroom.extensions.results.chord_rows import ChordRows, Claim, start_body
+from postroom.extensions.results.chord_rows import ChordClaim, ChordRows, start_body
 
 from .message import TaskMessage, headers_of
 
@@ -75,12 +75,12 @@ class Chord:
         header = self._rows.ended_header()
         if header is None:
             return
-        claim = Claim.FAILURE if header.has_failures else Claim.BODY
+        claim = ChordClaim.FAILURE if header.has_failures else ChordClaim.BODY
         claim_id = self._rows.claim(claim, claimant)
         if claim_id is not None:
             self._end(canvas.maybe_signature(request.chord, app=backend.app), claim, claim_id, header.size)
 
-    def _end(self, body: Any, claim: Claim, claim_id: str, size: int) -> None:
+    def _end(self, body: Any, claim: ChordClaim, claim_id: str, size: int) -> None:
         """Publishes the body and deletes the parts. If a header task or the publish has failed, it stores the chord's
         failure and calls its errbacks instead."""
         parts = [self._backend.decode(part) for part in self._rows.parts()]
@@ -88,7 +88,7 @@ class Chord:
             return
         try:
             values = self._values(parts)
-            if claim is Claim.FAILURE:  # the failed task has been requeued meanwhile, and it claims the body
+            if claim is ChordClaim.FAILURE:  # the failed task has been requeued meanwhile, and it claims the body
                 return
             _mark(body, [claim_id, uuid.uuid4().hex])
             body.delay(values)
@@ -99,7 +99,7 @@ class Chord:
             self._backend.chord_error_from_stack(body, failure)
             if isinstance(error, OperationalError):  # the task becomes a dead letter, and can be requeued
                 raise
-            if claim is Claim.BODY:  # the claim stays open, for a header task that is requeued
+            if claim is ChordClaim.BODY:  # the claim stays open, for a header task that is requeued
                 return
         self._rows.finish(claim)
 

@@ -14,7 +14,7 @@ from kombu.common import Broadcast
 from kombu.utils.imports import symbol_by_name
 
 from postroom.base.finding import Finding
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.system.libraries import imported
 from postroom.base.url import masked
 from postroom.base.wire.reserved_names import CELERY_PREFIX
@@ -23,7 +23,7 @@ from postroom.extend import Broker, Extension, Figures, assignments, current
 from .compatibility import Group, Support
 from .publishing import joins_by_default
 from .queues import priorities
-from .usage import Use, not_honoured, own_tasks
+from .usage import UsedFeature, not_honoured, own_tasks
 
 log = logging.getLogger("postroom")
 
@@ -58,7 +58,7 @@ class Doctor(Extension):
 
     def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
         app = self._app
-        yield Finding.ok(ABOUT, f"the application has {counted(len(own_tasks(app)), 'task')}")
+        yield Finding.ok(ABOUT, f"the application has {pluralize(len(own_tasks(app)), 'task')}")
         yield from _structure(app)
         yield from _grouped(list(not_honoured(app)))
         for check in (_pickle, _side_effects, _monitoring):
@@ -67,9 +67,9 @@ class Doctor(Extension):
             yield from _unnamed_queues(broker)
 
 
-def _grouped(uses: list[Use]) -> Iterator[Finding]:
+def _grouped(uses: list[UsedFeature]) -> Iterator[Finding]:
     """Yields one finding for all uses that share a reason. It shows no values, because they may be secrets."""
-    by_group: defaultdict[Group, list[Use]] = defaultdict(list)
+    by_group: defaultdict[Group, list[UsedFeature]] = defaultdict(list)
     for use in uses:
         by_group[use.group].append(use)
     for group, members in by_group.items():
@@ -78,7 +78,7 @@ def _grouped(uses: list[Use]) -> Iterator[Finding]:
         yield Finding("problem" if group.is_problem else "warning", ABOUT, what, remedy)
 
 
-def _listed(uses: list[Use]) -> str:
+def _listed(uses: list[UsedFeature]) -> str:
     forms = {"setting": "{name}", "task option": "the option {name} (of {tasks})", "signal": "the signal {name}"}
     return ", ".join(forms[use.kind].format(name=use.name, tasks=_some(use.tasks)) for use in uses)
 
@@ -237,7 +237,7 @@ def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
         if isinstance(figures, Figures) and (figures.ready or figures.delayed) and not figures.consumers:
             yield Finding.problem(
                 f"queue {name}",
-                f"{counted(figures.ready + (figures.delayed or 0), 'task')} waiting, and no worker",
+                f"{pluralize(figures.ready + (figures.delayed or 0), 'task')} waiting, and no worker",
                 f"add it to task_queues, or run postroom worker -Q {name.removeprefix(CELERY_PREFIX)}",
             )
 

@@ -19,7 +19,7 @@ from . import backend_extension, beat, endings
 from .doctor import Doctor
 from .message import TaskMessage
 from .queues import assign_tasks, names, queue_of
-from .revocations import Revocations
+from .revocations import TaskRevocations
 
 if TYPE_CHECKING:
     from .lifecycle import Lifecycle
@@ -41,7 +41,7 @@ class CeleryExtension(Extension):
             self._is_attached = True
             backend_extension.install(self.app)
             beat.install(self.app)
-            current().extensions.install(Revocations(self.app))
+            current().extensions.install(TaskRevocations(self.app))
             current().extensions.install(Doctor(self.app))
         for name in names(self.app) if queues is None else queues:
             self.declare(queue_of(name).name)

@@ -28,7 +28,7 @@ from kombu.common import Broadcast
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.system import process_hooks
-from postroom.base.text.log_lines import Escaping, Lines
+from postroom.base.text.log_lines import Escaping, LineFormatter
 from postroom.base.wire.reserved_names import celery_queue
 
 from . import bootsteps
@@ -195,7 +195,9 @@ class Lifecycle:
 
     def _set_up_logging(self) -> None:
         """Lets Celery configure logging. Its records are escaped, and with ``--json`` they get Postroom's format."""
-        ours = next((each.formatter for each in logging.root.handlers if isinstance(each.formatter, Lines)), None)
+        ours = next(
+            (each.formatter for each in logging.root.handlers if isinstance(each.formatter, LineFormatter)), None
+        )
         self._has_own_logging = bool(self.app.log.setup(self.loglevel, hostname=self.hostname))
         for handler in (*logging.root.handlers, *logging.getLogger("celery.task").handlers):
             if not isinstance(handler.formatter, ColorFormatter):

@@ -23,7 +23,7 @@ _decode: Final = msgspec.json.Decoder().decode
 _split: Final = msgspec.json.Decoder(tuple[Raw, Raw, Raw]).decode
 
 
-class Encoded(Struct):
+class EncodedBody(Struct):
     """A body that is not plain JSON. ``data`` is in Base64."""
 
     content_type: str
@@ -39,7 +39,7 @@ class TaskMessage(Struct, omit_defaults=True, gc=False):
     args: Raw = _NO_ITEMS
     kwargs: Raw = _NO_FIELDS
     canvas: Raw = _NO_FIELDS
-    encoded: Encoded | None = None
+    encoded: EncodedBody | None = None
     headers: Raw = _NO_FIELDS
     properties: Raw = _NO_FIELDS
 
@@ -69,7 +69,7 @@ def pack(
                 message.canvas = raw_canvas
             return message
     data = body.encode() if isinstance(body, str) else body
-    message.encoded = Encoded(content_type, content_encoding, base64.b64encode(data).decode())
+    message.encoded = EncodedBody(content_type, content_encoding, base64.b64encode(data).decode())
     return message
 
 

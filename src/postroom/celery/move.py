@@ -7,7 +7,7 @@ from amqp import NotFound  # type: ignore[import-untyped]
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.url import masked_url
 from postroom.base.wire.reserved_names import celery_queue
 from postroom.errors import BrokerError, PostroomError
@@ -42,7 +42,7 @@ def move(app: Celery, url: str, queues: list[str], progress: Callable[[int], Non
                     progress(total := total + 1)
                 yield celery_queue(queue), total - before
             if delayed := _in_delay_queues(connection):
-                left.append(f"{counted(delayed, 'task')} in the queues celery_delayed_*, until they are due")
+                left.append(f"{pluralize(delayed, 'task')} in the queues celery_delayed_*, until they are due")
         except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
             raise PostroomError(f"Celery's broker {masked_url(url)} cannot be used: {error}") from error
     if left:
@@ -88,7 +88,7 @@ def _move_queue(app: Celery, connection: Any, queue: str, left: list[str]) -> It
         for message, _ in refused:
             message.requeue()
     if refused:
-        left.append(f"{counted(len(refused), 'message')} in {queue}, the first because {refused[0][1]}")
+        left.append(f"{pluralize(len(refused), 'message')} in {queue}, the first because {refused[0][1]}")
 
 
 def _publish(app: Celery, queue: str, message: Any) -> str:

@@ -27,7 +27,7 @@ from postroom.base.wire.headers import CRASHES
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.errors import BrokerError
-from postroom.extend import Attempt, Broker, Extension, Handler, Record, Stream, broker, current, settings
+from postroom.extend import Attempt, Broker, DecodedEntry, Extension, Handler, TypedStream, broker, current, settings
 
 from . import endings
 from .message import headers_of
@@ -57,7 +57,7 @@ def revoke(keys: list[Key], terminate: bool) -> None:
     ``terminate``, running tasks are stopped. Raises PublishError."""
     revocation = Revocation(keys, terminate)
     if broker().other_processes:
-        Stream(broker(), STREAM, Revocation).append(revocation, settings().publish_timeout)
+        TypedStream(broker(), STREAM, Revocation).append(revocation, settings().publish_timeout)
     if not broker().other_processes or current() in _known:
         _revoked().add(revocation, time.time())
 
@@ -72,7 +72,7 @@ def stamp_keys(stamps: Mapping[str, Any]) -> list[Key]:
     return [(header, str(value)) for header, values in stamps.items() for value in maybe_list(values) or ()]
 
 
-class Revocations(Extension):
+class TaskRevocations(Extension):
     """Drops the revoked tasks of ``app`` instead of running them."""
 
     def __init__(self, app: Celery) -> None:
@@ -101,7 +101,7 @@ class Revocations(Extension):
             endings.revoke(task, request, "revoked")
 
 
-class _Revoked:
+class _RevocationState:
     """The revocations that this process knows of, and the attempts that run in it."""
 
     def __init__(self, source: Broker) -> None:
@@ -139,14 +139,14 @@ class _Revoked:
     async def _follow(self) -> None:
         while True:
             try:
-                await Stream(self._broker, STREAM, Revocation).follow(
+                await TypedStream(self._broker, STREAM, Revocation).follow(
                     self._on_record, REMEMBERED_FOR, self._caught_up.set
                 )
             except BrokerError as error:
                 log.debug("the stream %s cannot be read: %s", STREAM, error)
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    def _on_record(self, record: Record[Revocation]) -> None:
+    def _on_record(self, record: DecodedEntry[Revocation]) -> None:
         self.add(record.value, record.appended)
         if record.value.terminate and self._caught_up.is_set():
             self._terminate(set(record.value.keys))
@@ -157,11 +157,13 @@ class _Revoked:
                 self._broker.cancel_in_hand(attempt.queue, attempt.events[0].id)
 
 
-_known: Final[WeakKeyDictionary[object, _Revoked]] = WeakKeyDictionary()  # by runtime, as each test has its own
+_known: Final[WeakKeyDictionary[object, _RevocationState]] = (
+    WeakKeyDictionary()
+)  # by runtime, as each test has its own
 register_at_fork(after_in_child=_known.clear)
 
 
-def _revoked() -> _Revoked:
+def _revoked() -> _RevocationState:
     if current() not in _known:
-        _known[current()] = _Revoked(broker())
+        _known[current()] = _RevocationState(broker())
     return _known[current()]

@@ -17,7 +17,7 @@ from postroom.base import exception_text
 from .endings import ResultNotStored, send_failure
 
 
-class Progress(Struct):
+class TraceState(Struct):
     """``error`` is the first failure that the tracer has tried to record. ``outcome`` is what it has
     recorded, or the retry that the task has published."""
 
@@ -25,7 +25,7 @@ class Progress(Struct):
     outcome: trace.TraceInfo | None = None
 
 
-progress: Final[ContextVar[Progress | None]] = ContextVar("postroom_celery_progress", default=None)
+progress: Final[ContextVar[TraceState | None]] = ContextVar("postroom_celery_progress", default=None)
 
 
 def build_tracer(app: Celery, task: Task, hostname: str) -> Any:
@@ -39,11 +39,11 @@ class _OneOutcome(trace.TraceInfo):  # type: ignore[misc]
     would call its errbacks twice, or in addition to its retry or its callbacks."""
 
     def handle_retry(self, task: Task, request: Any, **options: Any) -> Any:
-        (progress.get() or Progress()).outcome = self
+        (progress.get() or TraceState()).outcome = self
         return super().handle_retry(task, request, **options)
 
     def handle_failure(self, task: Task, request: Any, **options: Any) -> Any:
-        run, error = progress.get() or Progress(), self.retval
+        run, error = progress.get() or TraceState(), self.retval
         if run.outcome is not None:
             return None
         # Older versions of Celery would fail the stored success. The tracer calls these handlers directly.

@@ -5,9 +5,9 @@ from weakref import WeakKeyDictionary
 
 from postroom.base.system.libraries import imported
 from postroom.base.wire.message import Message
-from postroom.extend import Uncommitted, current, send_messages, uncommitted
+from postroom.extend import UncommittedPublish, current, send_messages, uncommitted
 
-_bodies: Final[WeakKeyDictionary[Uncommitted, bytes]] = WeakKeyDictionary()
+_bodies: Final[WeakKeyDictionary[UncommittedPublish, bytes]] = WeakKeyDictionary()
 """The tasks that wait for a commit. An entry ends with its transaction."""
 
 

@@ -31,7 +31,7 @@ PIDBOX: Final = ".pidbox"
 _binding: Final = threading.Lock()
 
 
-class Channel(memory.Channel):  # type: ignore[misc]
+class KombuChannel(memory.Channel):  # type: ignore[misc]
     """Raises kombu's OperationalError if the broker fails. Kombu does not publish again after that error, so it makes
     no duplicates: Postroom has already tried for ``publish_timeout``."""
 
@@ -106,7 +106,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         if not queue or queue.endswith(PIDBOX):
             return super().queue_declare(queue, passive, **options)
-        return _Declared(queue)
+        return _DeclareReply(queue)
 
     def queue_purge(self, queue: str, **options: Any) -> int:
         """Deletes the ready and the delayed tasks. Dead letters stay."""
@@ -134,12 +134,12 @@ class Channel(memory.Channel):  # type: ignore[misc]
         _refuse_to_consume(queue)
 
     @property
-    def client(self) -> "_Client":
-        return _Client()
+    def client(self) -> "_RedisClientStandIn":
+        return _RedisClientStandIn()
 
 
 class Transport(memory.Transport):  # type: ignore[misc]
-    Channel = Channel
+    Channel = KombuChannel
     driver_type = driver_name = "postroom"
 
     @property
@@ -152,7 +152,7 @@ class Transport(memory.Transport):  # type: ignore[misc]
         virtual.Transport.drain_events(self, connection, 0)
 
 
-class _Declared:
+class _DeclareReply:
     """The answer to ``queue_declare``. It asks the broker only if a number is read, which a publish does not."""
 
     def __init__(self, queue: str) -> None:
@@ -174,7 +174,7 @@ class _Declared:
         return getattr(self, ("queue", "message_count", "consumer_count")[index])
 
 
-class _Client:
+class _RedisClientStandIn:
     """Stands for the Redis client of kombu's channel, which projects ask for the length of a queue."""
 
     def llen(self, name: str) -> int:

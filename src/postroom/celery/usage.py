@@ -28,7 +28,7 @@ HONOURED_VALUES: Final[dict[str, Callable[[Any], bool]]] = {
 """Recognizes the values of a setting, besides its default, that ask for what Postroom does."""
 
 
-class Use(Struct, frozen=True):
+class UsedFeature(Struct, frozen=True):
     """A name that an application uses. For a task option, ``tasks`` has the names of the tasks that set it."""
 
     kind: Kind
@@ -37,7 +37,7 @@ class Use(Struct, frozen=True):
     tasks: tuple[str, ...] = ()
 
 
-def not_honoured(app: Celery) -> Iterator[Use]:
+def not_honoured(app: Celery) -> Iterator[UsedFeature]:
     """Yields everything that the application uses, and that Postroom does not honour or does not know."""
     tasks = own_tasks(app)
     for kind, name in defined():
@@ -46,9 +46,9 @@ def not_honoured(app: Celery) -> Iterator[Use]:
             continue
         if kind == "task option":
             if users := tuple(task.name for task in tasks if _has_option(task, name)):
-                yield Use(kind, name, group, users)
+                yield UsedFeature(kind, name, group, users)
         elif _has_setting(app, name) if kind == "setting" else _has_receiver(getattr(signals, name)):
-            yield Use(kind, name, group)
+            yield UsedFeature(kind, name, group)
 
 
 def own_tasks(app: Celery) -> list[Task]:

@@ -40,7 +40,7 @@ from postroom.extend import Attempt, current_attempt
 from . import async_tasks, endings
 from .message import TaskMessage, add_body, envelope_of, request_of
 from .queues import MAX_RUNS
-from .tracer import Progress, build_tracer, progress
+from .tracer import TraceState, build_tracer, progress
 
 log = logging.getLogger("postroom")
 
@@ -81,7 +81,7 @@ class TaskRunner:
         attempt.max_attempts = 1  # from here on it has started, even if Celery then fails to store its result
         if hard or soft:
             _limit(attempt, hard, soft)
-        run, pid = Progress(), os.getpid()
+        run, pid = TraceState(), os.getpid()
         progress.set(run)
         try:
             _, info, _, _ = tracer(request["id"], request["args"], request["kwargs"], request)

@@ -10,7 +10,7 @@ Each JSON object has ``id``, ``at``, ``who``, ``via``, ``host``, ``action``, ``q
 import sys
 from typing import Any
 
-from postroom.base.formatting import moment, span
+from postroom.base.formatting import format_duration, format_time
 from postroom.base.text.printable import json_line, safe, show
 from postroom.operate.events.audit import AuditEntry, audit_entries, audit_retention
 
@@ -39,11 +39,11 @@ def run(args: Any) -> None:
             show(json_line(entry))
     else:
         rows = [
-            [moment(each.at), *map(safe, (each.who, f"{each.via} on {each.host}", _what(each), each.reason))]
+            [format_time(each.at), *map(safe, (each.who, f"{each.via} on {each.host}", _what(each), each.reason))]
             for each in entries
         ]
         shown = table(("WHEN", "WHO", "WHERE", "WHAT", "WHY"), rows)
-        show(shown or f"no change is recorded in the last {span(audit_retention(broker))}")
+        show(shown or f"no change is recorded in the last {format_duration(audit_retention(broker))}")
     if args.n is None and len(latest) > count:
         show("there are older changes; -n N shows more", file=sys.stderr)
 

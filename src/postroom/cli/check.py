@@ -30,8 +30,8 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import counted, span
-from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
+from postroom.base.formatting import format_duration, pluralize
+from postroom.base.policy.checks import SEVERITY, CheckState, CheckThresholds, Level
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe, show
 from postroom.core.queues import registry
@@ -85,11 +85,11 @@ def add_arguments(parser: Any) -> None:
         help="the same for an older backlog; by default the job's own, or 30,60",
     )
     empty = "a backlog counts as a burst if the queue was empty within this time"
-    add_seconds(parser, "--steady-after", Bounds().steady_after, empty)
+    add_seconds(parser, "--steady-after", CheckThresholds().steady_after, empty)
     add_seconds(
         parser,
         "--stuck",
-        Bounds().stuck,
+        CheckThresholds().stuck,
         "how long workers may finish none of the waiting jobs before the queue can be reported as stuck, which "
         "is CRITICAL (longer for slow or rate-limited queues)",
     )
@@ -97,7 +97,7 @@ def add_arguments(parser: Any) -> None:
         "--dead",
         metavar="N",
         type=_count,
-        default=Bounds().dead,
+        default=CheckThresholds().dead,
         help="WARNING if there are more dead letters than this; %(default)s by default",
     )
     warning, critical = OUTBOX_BOUNDS
@@ -169,7 +169,7 @@ def _of_queues(args: Any) -> CheckResult:
     broker = broker_for(args)  # This imports the application, which declares the bounds.
     declared_bounds_of = declared_bounds()
 
-    def bounds(queue: str) -> Bounds:
+    def bounds(queue: str) -> CheckThresholds:
         declared = declared_bounds_of(queue)
         return structs.replace(
             declared,
@@ -227,7 +227,7 @@ def _forbidden_file() -> str | None:
 
 def _lines(what: str, outcome: CheckResult) -> list[str]:
     statuses = sorted(outcome.statuses, key=lambda status: -SEVERITY.index(status.level))
-    text = outcome.fine or counted(len({status.subject for status in statuses}), "queue")
+    text = outcome.fine or pluralize(len({status.subject for status in statuses}), "queue")
     if bad := [status for status in statuses if status.level]:
         others = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""
         text = f"{_sentence(bad[0])}{others}"
@@ -285,7 +285,7 @@ def _read(path: str, what: str, most: float) -> tuple[int, str]:
     except (OSError, ValueError) as error:
         return _old(what, f"{path} cannot be read ({error}): install what `postroom deploy cron` prints")
     if age > most:
-        return _old(what, f"{path} was written {span(age)} ago, so the current state is unknown")
+        return _old(what, f"{path} was written {format_duration(age)} ago, so the current state is unknown")
     return level.value, _restore_performance_data(text)
 
 

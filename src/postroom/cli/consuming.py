@@ -148,7 +148,7 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
 
     from postroom.base.policy.startup import PoolFlags
     from postroom.base.system.container import allow_open_files, cores
-    from postroom.core.consumer.consumer import Options, consume
+    from postroom.core.consumer.consumer import ConsumerOptions, consume
     from postroom.core.consumer.planning.presets import PROCESS_QUEUE, WORKER
 
     preset = WORKER if is_worker else PROCESS_QUEUE
@@ -162,7 +162,7 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
         open_files = allow_open_files(OPEN_FILES)
         if open_files < OPEN_FILES:
             pool = structs.replace(pool, open_files=open_files)
-    options = Options(
+    options = ConsumerOptions(
         app=app,
         queues=queues,
         flags=flags,

@@ -17,7 +17,15 @@ from typing import Any
 
 import msgspec
 
-from postroom.base.formatting import count, counted, first_line, moment, named, payload, payload_fields
+from postroom.base.formatting import (
+    first_line,
+    format_count,
+    format_payload,
+    format_time,
+    payload_fields,
+    pluralize,
+    prefix_with_name,
+)
 from postroom.base.policy.error_groups import in_step
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
@@ -40,7 +48,7 @@ from postroom.operate.events.dead import (
 from .app_and_broker import broker_for, broker_with_queue
 from .errors import UsageError
 from .input import confirmed, positive
-from .output import Progress, table
+from .output import ProgressCounter, table
 from .recording import add_reason, record
 
 
@@ -126,22 +134,22 @@ def _list(broker: Broker, args: Any) -> int:
     chooser = _chooser(args)
     if args.name is None:
         return _list_groups(broker, args, chooser)
-    with Progress("dead letters") as progress:
+    with ProgressCounter("dead letters") as progress:
         letters, total = list_dead_letters(broker, args.name, chooser, args.n, progress)
     if args.json:
         for each in letters:
             show(json_line(each))
         return 0
-    rows = [[safe(each.id), moment(each.died), count(each.attempts), _reason(each)] for each in letters]
+    rows = [[safe(each.id), format_time(each.died), format_count(each.attempts), _reason(each)] for each in letters]
     shown = table(("ID", "DIED", "ATTEMPTS", "REASON"), rows, right=(2,), fit=True)
     show(shown or f"{args.name} has no dead letters{_with_text(args)}")
     if total > len(letters):
-        show(f"the latest {count(len(letters))} of {count(total)}; -n N shows more")
+        show(f"the latest {format_count(len(letters))} of {format_count(total)}; -n N shows more")
     return 0
 
 
 def _list_groups(broker: Broker, args: Any, chooser: LetterChooser) -> int:
-    with Progress("dead letters") as progress:
+    with ProgressCounter("dead letters") as progress:
         groups = group_dead_letters(broker, queues_with_dead_letters(broker), chooser, progress)
     groups.sort(key=lambda each: (each.queue, -each.count))
     if args.json:
@@ -151,22 +159,22 @@ def _list_groups(broker: Broker, args: Any, chooser: LetterChooser) -> int:
             show(json_line(fields))
         return 0
     rows = [
-        [safe(each.queue), count(each.count), moment(each.latest.died), _reason(each.latest)]
+        [safe(each.queue), format_count(each.count), format_time(each.latest.died), _reason(each.latest)]
         for each in groups[: args.n]
     ]
     shown = table(("QUEUE", "LETTERS", "LATEST", "ITS REASON"), rows, right=(1,), fit=True)
     show(shown or f"there are no dead letters{_with_text(args)}")
     if len(groups) > args.n:
-        show(f"{count(args.n)} of {count(len(groups))} errors; -n N shows more")
+        show(f"{format_count(args.n)} of {format_count(len(groups))} errors; -n N shows more")
     return 0
 
 
 def _reason(its: Letter) -> str:
-    return named(its.name, first_line(in_step(its.step, its.reason)))
+    return prefix_with_name(its.name, first_line(in_step(its.step, its.reason)))
 
 
 def _show(broker: Broker, args: Any) -> int:
-    with Progress("dead letters") as progress:
+    with ProgressCounter("dead letters") as progress:
         (messages,) = find_dead_letters(broker, args.name, args.ids, progress).values()
     for message in messages:
         show(json_line(_fields(message)) if args.json else _page(message))
@@ -189,12 +197,13 @@ def _page(message: Message) -> str:
         f"id            {safe(dead_letter.id)}",
         *([f"name          {safe(dead_letter.name)}"] if dead_letter.name else []),
         *([f"step          {safe(dead_letter.step)}"] if dead_letter.step else []),
-        f"died          {moment(dead_letter.died)}" + (f" on {safe(dead_letter.host)}" if dead_letter.host else ""),
+        f"died          {format_time(dead_letter.died)}"
+        + (f" on {safe(dead_letter.host)}" if dead_letter.host else ""),
         f"reason        {first_line(dead_letter.reason)}",
         f"attempts      {dead_letter.attempts}"
         + (f", of which {dead_letter.crashes} killed the executor" if dead_letter.crashes else ""),
-        f"enqueued      {moment(dead_letter.published)}",
-        f"first failed  {moment(dead_letter.first_failed)}",
+        f"enqueued      {format_time(dead_letter.published)}",
+        f"first failed  {format_time(dead_letter.first_failed)}",
     ]
     last = h.text(message.headers, h.LAST_ERROR)
     if last:
@@ -203,7 +212,7 @@ def _page(message: Message) -> str:
     own = {name: value for name, value in message.headers.items() if not name.startswith(h.PREFIX)}
     if own:
         lines += ["", "headers", *(f"  {safe(name)}: {safe(str(value))}" for name, value in sorted(own.items()))]
-    lines += ["", "payload", *("  " + line for line in payload(message.body, indent=2).splitlines())]
+    lines += ["", "payload", *("  " + line for line in format_payload(message.body, indent=2).splitlines())]
     traceback = h.text(message.headers, h.TRACEBACK).rstrip()
     if traceback:
         lines += ["", *safe_lines(traceback).splitlines()]
@@ -217,20 +226,20 @@ def _requeue_or_drop(broker: Broker, args: Any) -> int:
     queues = queues_with_dead_letters(broker) if args.name is None else [args.name]
     choose = _chooser(args)
     if args.ids:
-        with Progress("dead letters") as progress:
+        with ProgressCounter("dead letters") as progress:
             ids = find_dead_letters(broker, args.name, args.ids, progress)
         choose = choose_dead_letters(ids=ids)
     elif drops and not args.yes:
-        with Progress("dead letters") as progress:
+        with ProgressCounter("dead letters") as progress:
             choose, number = pin_dead_letters(broker, queues, choose, progress)
-        which = counted(number, "dead letter") + (", all of them," if args.all else _with_text(args))
+        which = pluralize(number, "dead letter") + (", all of them," if args.all else _with_text(args))
         if number and not confirmed(f"{where}: {which} will be gone for good. Drop?", False):
             show("nothing was dropped", file=sys.stderr)
             return 1
-    with Progress("dead letters") as progress:
+    with ProgressCounter("dead letters") as progress:
         moved = move(broker, queues, choose, progress)
-    record(broker, args, args.action, args.name or "", f"{done} {counted(moved, 'dead letter')} of {where}")
-    show(f"{counted(moved, 'dead letter')} of {where} {done}")
+    record(broker, args, args.action, args.name or "", f"{done} {pluralize(moved, 'dead letter')} of {where}")
+    show(f"{pluralize(moved, 'dead letter')} of {where} {done}")
     if not moved and drops and args.payload is not None:
         show(f"{args.payload!r} must be a whole value of the payload, not a part of one", file=sys.stderr)
     return 0

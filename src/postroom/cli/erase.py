@@ -11,7 +11,7 @@ with the number for each place, ``left`` and ``never_reached``.
 import sys
 from typing import Any
 
-from postroom.base.formatting import count, counted
+from postroom.base.formatting import format_count, pluralize
 from postroom.base.text.matching import Value
 from postroom.base.text.printable import json_line, safe, show
 from postroom.core.runtime.erasure import Erasure
@@ -41,12 +41,12 @@ def run(args: Any) -> int:
         if args.dry_run or not report.counts:
             return _show(report, args, "FOUND")
         show(_table(report, "FOUND"), file=sys.stderr)
-        if not confirmed(f"Erase {counted(report.counts.total(), 'item')}, for good?", False):
+        if not confirmed(f"Erase {pluralize(report.counts.total(), 'item')}, for good?", False):
             show("nothing was erased", file=sys.stderr)
             return 1
     report = erase_value(broker, value, delete=True)
     args.reason = value.removed_from(args.reason)
-    places = ", ".join(f"{place} ({count(number)})" for place, number in report.counts.items())
+    places = ", ".join(f"{place} ({format_count(number)})" for place, number in report.counts.items())
     rest = ", but not everywhere" if report.left else ""
     record(broker, args, "erase", "", value.removed_from(f"erased a value{rest}: {places or 'nothing had it'}"))
     return _show(report, args, "ERASED")
@@ -62,4 +62,6 @@ def _show(report: Erasure, args: Any, head: str) -> int:
 
 
 def _table(report: Erasure, head: str) -> str:
-    return table((head, "PLACE"), [(count(number), safe(place)) for place, number in report.counts.items()], (0,))
+    return table(
+        (head, "PLACE"), [(format_count(number), safe(place)) for place, number in report.counts.items()], (0,)
+    )

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, count, moment, span
+from postroom.base.formatting import UNKNOWN, format_count, format_duration, format_time
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.text.state_words import word
 from postroom.brokers.base import Broker
@@ -76,7 +76,7 @@ def _count(broker: Broker, args: Any) -> None:
             show(json_line({"queue": queue, **{state: states.get(state, 0) for state in UNFINISHED_FLOW_STATES}}))
     else:
         rows = [
-            [safe(queue), *(count(states.get(state, 0)) for state in UNFINISHED_FLOW_STATES)]
+            [safe(queue), *(format_count(states.get(state, 0)) for state in UNFINISHED_FLOW_STATES)]
             for queue, states in counts.items()
         ]
         heads = ("QUEUE", *map(str.upper, UNFINISHED_FLOW_STATES))
@@ -89,7 +89,7 @@ def _list(broker: Broker, args: Any) -> None:
         for flow in listed:
             show(json_line(flow))
         return
-    rows = [[safe(flow.id), flow.state, span(flow.age), summarize_flow(flow)] for flow in listed]
+    rows = [[safe(flow.id), flow.state, format_duration(flow.age), summarize_flow(flow)] for flow in listed]
     shown = table(("ID", "STATE", "FOR", ""), rows, right=(2,), fit=True)
     show(shown or f"no flow of {args.name} is in progress")
     for state, number in count_flows(broker, [args.name]).get(args.name, {}).items():
@@ -109,7 +109,7 @@ def _show(broker: Broker, args: Any) -> None:
         return
     flow, since = its.flow, ""
     if flow.since is not None:
-        since = f" for {span(flow.age)}, since {moment(flow.since)}"
+        since = f" for {format_duration(flow.age)}, since {format_time(flow.since)}"
     lines = [f"id         {safe(flow.id)}", f"state      {word(flow.state)}{since}"]
     if what := its.situation:
         label = "now" if what == FLOW_IS_RESUMING else LABELS.get(flow.state, "")
@@ -132,5 +132,5 @@ def _show(broker: Broker, args: Any) -> None:
 
 
 def _row(step: FlowStep, indent: str = "") -> list[str]:
-    ended = UNKNOWN if step.state in ("begun", "cancelled") else moment(step.at)
+    ended = UNKNOWN if step.state in ("begun", "cancelled") else format_time(step.at)
     return [indent + safe(step.name), ended, ": ".join(filter(None, (safe(step.function), step.outcome)))]

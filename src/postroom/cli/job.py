@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import first_line, moment, payload, payload_fields, span
+from postroom.base.formatting import first_line, format_duration, format_payload, format_time, payload_fields
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.text.state_words import word
 from postroom.base.wire import headers as h
@@ -77,18 +77,18 @@ def _page(story: EventStory) -> str:
         "id": story.id,
         "queue": story.queue,
         "name": now.name,
-        "state": f"{state_of(now)}, {now.time_label} {moment(now.at)}",
+        "state": f"{state_of(now)}, {now.time_label} {format_time(now.at)}",
         "blocked": describe_closure(story.closure),
         "error": first_line(now.error),
-        "enqueued": moment(story.published) if story.published else "",
+        "enqueued": format_time(story.published) if story.published else "",
         "enqueued by": " ".join(story.parent).strip(),
         "steps": typed(f"postroom flows {story.queue} {story.id}") if story.is_flow else "",
         **story.fields,
     }
     width = max(map(len, facts))
     lines = [f"{safe(name):{width}}  {safe(text)}" for name, text in facts.items() if text]
-    lines += _section("payload", "is not kept" if story.body is None else payload(story.body, indent=2))
-    lines += _section("result", payload(story.result, indent=2) if story.result else "")
+    lines += _section("payload", "is not kept" if story.body is None else format_payload(story.body, indent=2))
+    lines += _section("result", format_payload(story.result, indent=2) if story.result else "")
     for attempt in story.attempts:
         lines += _attempt(attempt)
     if not any(each.traceback for each in story.attempts):
@@ -103,9 +103,9 @@ def _attempt(attempt: RecordedAttempt) -> list[str]:
     outcome = "suspended" if is_suspension else word(attempt.outcome)
     if attempt.step:
         outcome += f" at step {attempt.step}"
-    when = f"{moment(attempt.started)}, {span(attempt.seconds)}"
+    when = f"{format_time(attempt.started)}, {format_duration(attempt.seconds)}"
     head = f"attempt {attempt.attempt}: {outcome}, {when} on {attempt.host}{release}"
-    log = [f"{moment(line.at)} {line.level} {line.text}" for line in attempt.log]
+    log = [f"{format_time(line.at)} {line.level} {line.text}" for line in attempt.log]
     return ["", safe(head), *_section("", safe_lines("\n".join([*log, attempt.traceback or attempt.error])))[2:]]
 
 

@@ -7,7 +7,7 @@ value. It needs SQLite or PostgreSQL.
 import math
 from typing import Any
 
-from postroom.base.formatting import moment, span
+from postroom.base.formatting import format_duration, format_time
 from postroom.base.text.printable import json_line, safe, show
 from postroom.operate import limits
 from postroom.operate.limits import KeyLimits, LimitValues, QueueLimits, describe_limit
@@ -86,15 +86,15 @@ def _cells(declared: LimitValues | None, changed: LimitValues) -> list[str]:
 def _queue_state(closed_for: float) -> str:
     if closed_for == math.inf:
         return "paused"
-    return f"held for {span(closed_for)}" if closed_for > 0 else ""
+    return f"held for {format_duration(closed_for)}" if closed_for > 0 else ""
 
 
 def _state(key: KeyLimits) -> str:
     states = []
     if key.paused_at is not None:
-        states.append(f"paused since {moment(key.paused_at)}")
+        states.append(f"paused since {format_time(key.paused_at)}")
     if key.held_for is not None:
-        states.append(f"held for {span(key.held_for)}")
+        states.append(f"held for {format_duration(key.held_for)}")
     if key.unused:
         states.append(f"unused: {', '.join(key.unused)}")
     return "; ".join(states)

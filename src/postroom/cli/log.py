@@ -4,7 +4,7 @@ import logging
 import sys
 from typing import Any
 
-from postroom.base.text.log_lines import Lines, LogStyle
+from postroom.base.text.log_lines import LineFormatter, LogStyle
 
 from .verbs import typed
 
@@ -15,7 +15,7 @@ def log_to_stderr(as_json: bool = False, verbose: bool = False) -> LogStyle:
     event."""
     style = LogStyle(as_json, "%H:%M:%S") if sys.stderr.isatty() else LogStyle(as_json)
     handler = logging.StreamHandler()
-    handler.setFormatter(Lines(style, _described))
+    handler.setFormatter(LineFormatter(style, _described))
     log = logging.getLogger("postroom")
     log.handlers[:] = [handler]
     log.setLevel(logging.DEBUG if verbose else logging.INFO)

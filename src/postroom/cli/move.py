@@ -11,7 +11,7 @@ Stop the workers of the other broker first. You can interrupt the command and ru
 from pathlib import Path
 from typing import Any
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.pasted import broker_url
 from postroom.base.settings import names_database
 from postroom.base.text.printable import safe, show
@@ -24,7 +24,7 @@ from postroom.errors import PostroomError
 from postroom.operate.events.move import move_events
 
 from .app_and_broker import broker_for
-from .output import Progress
+from .output import ProgressCounter
 from .recording import add_reason, record
 
 
@@ -64,13 +64,13 @@ def run(args: Any) -> None:
         raise PostroomError(f"there is no file {old.file}: correct the URL of --from")
     anything = False
     try:
-        with Progress("jobs") as progress:
+        with ProgressCounter("jobs") as progress:
             for moved in move_events(old, new, args.names, current.publish_timeout, progress):
-                what = [f"the steps and results of {counted(moved.results, 'job')}"] if moved.results else []
+                what = [f"the steps and results of {pluralize(moved.results, 'job')}"] if moved.results else []
                 if moved.events or moved.letters:
-                    what.append(f"{counted(moved.events, 'job')} and {counted(moved.letters, 'dead letter')}")
+                    what.append(f"{pluralize(moved.events, 'job')} and {pluralize(moved.letters, 'dead letter')}")
                 if moved.controls:
-                    what.append(counted(moved.controls, "run-time setting"))
+                    what.append(pluralize(moved.controls, "run-time setting"))
                 for warning in moved.left_behind:
                     progress.wipe()
                     show(f"{safe(moved.queue)}: {warning}", flush=True)
@@ -90,9 +90,9 @@ def _from_celery(broker: Broker, args: Any) -> None:
         raise PostroomError('name the Celery application in the setting celery, such as "proj.celery:app"')
     extensions = runtime.current().extensions
     extensions.load_integrations()
-    with Progress("tasks") as progress:
+    with ProgressCounter("tasks") as progress:
         for extension in extensions.select(Extension.move_in):
             for queue, tasks in extension.move_in(args.from_celery, args.names, progress):
-                record(broker, args, "move", queue, f"moved {counted(tasks, 'task')} into {queue}")
+                record(broker, args, "move", queue, f"moved {pluralize(tasks, 'task')} into {queue}")
                 progress.wipe()
-                show(f"{safe(queue)}: {counted(tasks, 'task')} moved", flush=True)
+                show(f"{safe(queue)}: {pluralize(tasks, 'task')} moved", flush=True)

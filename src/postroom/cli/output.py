@@ -4,7 +4,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 
-from postroom.base.formatting import clipped
+from postroom.base.formatting import truncate
 from postroom.base.text.printable import safe
 
 
@@ -19,18 +19,18 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[i
     lines = []
     for row in (heads, *rows):
         cells = [cell.rjust(widths[n]) if n in right else cell.ljust(widths[n]) for n, cell in enumerate(row)]
-        lines.append(clipped("  ".join(cells).rstrip(), width))
+        lines.append(truncate("  ".join(cells).rstrip(), width))
     return "\n".join(lines)
 
 
-class Progress:
+class ProgressCounter:
     """Shows a running count on the terminal, and erases it at the end of the ``with`` block."""
 
     def __init__(self, noun: str) -> None:
         self._noun = noun
         self._shown = False
 
-    def __enter__(self) -> "Progress":
+    def __enter__(self) -> "ProgressCounter":
         return self
 
     def __call__(self, number: int) -> None:

@@ -9,7 +9,15 @@ twice may run in isolation, so do not peek repeatedly at urgent jobs.
 import time
 from typing import Any
 
-from postroom.base.formatting import UNKNOWN, clipped, first_line, payload, payload_fields, span, with_name
+from postroom.base.formatting import (
+    UNKNOWN,
+    first_line,
+    format_duration,
+    format_payload,
+    payload_fields,
+    truncate,
+    with_name,
+)
 from postroom.base.policy.failures import places
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
@@ -63,8 +71,14 @@ def _show_delayed(args: Any, events: list[tuple[float, Message]]) -> None:
 
 
 def _delayed_row(queue: str, seconds: float, message: Message) -> list[str]:
-    error = clipped(first_line(h.text(message.headers, h.LAST_ERROR)), MAX_ERROR_LENGTH) or UNKNOWN
-    return [_label(message), span(seconds), str(event_of(queue, message).attempt), error, payload(message.body)]
+    error = truncate(first_line(h.text(message.headers, h.LAST_ERROR)), MAX_ERROR_LENGTH) or UNKNOWN
+    return [
+        _label(message),
+        format_duration(seconds),
+        str(event_of(queue, message).attempt),
+        error,
+        format_payload(message.body),
+    ]
 
 
 def _label(message: Message) -> str:
@@ -85,5 +99,5 @@ def _fields(queue: str, message: Message) -> dict[str, Any]:
 
 def _row(queue: str, message: Message) -> list[str]:
     event = event_of(queue, message)
-    age = span(max(0.0, time.time() - event.published))
-    return [_label(message), age, str(event.attempt), payload(message.body)]
+    age = format_duration(max(0.0, time.time() - event.published))
+    return [_label(message), age, str(event.attempt), format_payload(message.body)]

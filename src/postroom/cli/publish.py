@@ -10,7 +10,7 @@ from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE, getincrementaldecoder
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.text.printable import show
 from postroom.base.wire.codec import BadBody, parse_exactly
 from postroom.base.wire.encryption import has_key
@@ -87,8 +87,10 @@ def run(args: Any) -> None:
             published += _publish(declared, window, args, published)
     finally:
         if published:
-            record(broker, args, "publish", declared.name, f"enqueued {counted(published, 'job')} in {declared.name}")
-    show(f"{counted(published, 'job')} enqueued in {declared.name}")
+            record(
+                broker, args, "publish", declared.name, f"enqueued {pluralize(published, 'job')} in {declared.name}"
+            )
+    show(f"{pluralize(published, 'job')} enqueued in {declared.name}")
 
 
 def _windows(read: Callable[[], bytes]) -> Iterator[Lines]:
@@ -139,10 +141,10 @@ def _publish(route: Route[Any], window: Lines, args: Any, before: int) -> int:
         sure = before + len(messages) - len(error.unpublished)
         raise PostroomError(
             f"lines {window[0][0]} to {window[len(messages) - 1][0]}: {error}. "
-            f"{counted(sure, 'job')} enqueued for certain"
+            f"{pluralize(sure, 'job')} enqueued for certain"
         ) from error
     if bad:
         raise PostroomError(
-            f"{bad}. {counted(before + len(messages), 'job')} enqueued, but not this line or those after it"
+            f"{bad}. {pluralize(before + len(messages), 'job')} enqueued, but not this line or those after it"
         )
     return len(messages)

@@ -11,7 +11,7 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
@@ -53,14 +53,14 @@ def run(args: Any) -> int:
         queues = {args.name: broker.figures(args.name)}
     noun = "dead letter" if args.dead else "job"
     there = sum(each.dead if args.dead else each.ready + (each.delayed or 0) for each in queues.values())
-    which = counted(len(queues), "queue") if args.all else args.name
-    if not confirmed(f"Delete {counted(there, noun)} of {which}, for good?", args.yes):
+    which = pluralize(len(queues), "queue") if args.all else args.name
+    if not confirmed(f"Delete {pluralize(there, noun)} of {which}, for good?", args.yes):
         show("nothing was deleted", file=sys.stderr)
         return 1
     for name in queues:
         gone = purge_dead_letters(broker, name) if args.dead else purge_queue(broker, name)
-        record(broker, args, "purge", name, f"deleted {counted(gone, noun)} of {name}")
-        show(f"{counted(gone, noun)} of {name} deleted")
+        record(broker, args, "purge", name, f"deleted {pluralize(gone, noun)} of {name}")
+        show(f"{pluralize(gone, noun)} of {name} deleted")
     if not args.dead and any(each.delayed is None for each in queues.values()) and broker.delayed():
         show("delayed jobs are not deleted, because RabbitMQ does not store them by queue: they will still arrive")
     return 0

@@ -17,13 +17,13 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, count, counted, first_line, per_second, span
-from postroom.base.policy.checks import Bounds, CheckState
+from postroom.base.formatting import UNKNOWN, first_line, format_count, format_duration, format_rate, pluralize
+from postroom.base.policy.checks import CheckState, CheckThresholds
 from postroom.base.policy.failures import endless_retries
 from postroom.base.text.printable import json_line, safe, show
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
-from postroom.core.outbox.database import Waiting
+from postroom.core.outbox.database import OutboxBacklog
 from postroom.errors import BrokerError
 from postroom.operate.events.outbox import read_outboxes
 from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
@@ -124,27 +124,27 @@ def _print(
             row.insert(1, _waiting(state.outbox))
     show(table(heads, rows, right=range(1, len(heads) - 1)))
     if listed.delayed_together is not None:
-        show(f"retrying and scheduled jobs of all queues together: {count(listed.delayed)}")
+        show(f"retrying and scheduled jobs of all queues together: {format_count(listed.delayed)}")
     for queue, number in without_queue.items():
         show(f"{safe(queue)}: {describe_overdue(number)}")
 
 
-def _row(state: ListedQueue, delayed: DelayedCounts | None, bounds: Bounds) -> list[str]:
+def _row(state: ListedQueue, delayed: DelayedCounts | None, bounds: CheckThresholds) -> list[str]:
     figures = state.figures
     if figures is None:
         why = state.error or ("a stream" if is_stream(state.queue) else "not created yet")
         return [safe(state.queue), *[UNKNOWN] * (len(HEADS) - 2), first_line(why)]
     return [
         safe(state.queue),
-        count(figures.ready),
-        count(running_count(state)),
-        span(state.running.seconds) if state.running else UNKNOWN,
-        count(figures.consumers),
+        format_count(figures.ready),
+        format_count(running_count(state)),
+        format_duration(state.running.seconds) if state.running else UNKNOWN,
+        format_count(figures.consumers),
         *_retrying_and_scheduled(delayed),
-        count(figures.dead),
-        span(figures.oldest),
-        per_second(figures.rate),
-        span(state.clear),
+        format_count(figures.dead),
+        format_duration(figures.oldest),
+        format_rate(figures.rate),
+        format_duration(state.clear),
         _remark(state, bounds),
     ]
 
@@ -153,29 +153,31 @@ def _retrying_and_scheduled(delayed: DelayedCounts | None) -> tuple[str, str]:
     if delayed is None:
         return UNKNOWN, UNKNOWN
     if delayed.unread:
-        return f"≥{count(delayed.retrying)}", f"≤{count(delayed.scheduled + delayed.unread)}"
-    return count(delayed.retrying), count(delayed.scheduled)
+        return f"≥{format_count(delayed.retrying)}", f"≤{format_count(delayed.scheduled + delayed.unread)}"
+    return format_count(delayed.retrying), format_count(delayed.scheduled)
 
 
-def _remark(state: ListedQueue, bounds: Bounds) -> str:
+def _remark(state: ListedQueue, bounds: CheckThresholds) -> str:
     """Returns the last column: a problem that no other column shows or else the postponed events, then the prefetched
     events and the waiting flows."""
     states = [problem.state for problem in judge(state, bounds) if problem.state in REMARKS]
-    remark = (REMARKS[states[0]] if states else "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
+    remark = (REMARKS[states[0]] if states else "") or (
+        f"{format_count(state.put_off)} POSTPONED" if state.put_off else ""
+    )
     if not states and endless_retries([report.failures for report in state.reports]):
         remark = "ONLY RETRIES"
     if states[:1] == [CheckState.LONG_RUNNING] and state.running:
         remark = f"{safe(state.running.event)} RUNS TOO LONG"
-    flows = counted(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""
+    flows = pluralize(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""
     prefetched = (state.figures_or_empty.in_hand or 0) - (running_count(state) or 0)
-    held = f"{count(prefetched)} PREFETCHED" if prefetched > 0 and state.reports else ""
-    hold = f"HELD BY A RETRY FOR {span(state.held_for)}" if state.held_for else ""
+    held = f"{format_count(prefetched)} PREFETCHED" if prefetched > 0 and state.reports else ""
+    hold = f"HELD BY A RETRY FOR {format_duration(state.held_for)}" if state.held_for else ""
     return ", ".join(filter(None, (hold, remark, held, flows)))
 
 
-def _waiting(outbox: Waiting | None) -> str:
+def _waiting(outbox: OutboxBacklog | None) -> str:
     if outbox is None:
         return UNKNOWN
     if not outbox.depth:
         return "0"
-    return f"{count(outbox.depth)} ({span(outbox.age)})"
+    return f"{format_count(outbox.depth)} ({format_duration(outbox.age)})"

@@ -5,7 +5,7 @@
 
 from typing import Any
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.text.printable import show
 from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
 
@@ -42,7 +42,7 @@ def run(args: Any) -> int:
         show_closures(broker, args.name)
         return status
     number = retry_failed_events(broker, args.name)
-    record(broker, args, "retry", args.name, f"made {counted(number, 'job')} of {args.name} due")
-    show(f"{counted(number, 'job')} of {args.name} {'is' if number == 1 else 'are'} due")
+    record(broker, args, "retry", args.name, f"made {pluralize(number, 'job')} of {args.name} due")
+    show(f"{pluralize(number, 'job')} of {args.name} {'is' if number == 1 else 'are'} due")
     show_closures(broker, args.name)
     return 0

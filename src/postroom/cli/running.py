@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, counted, first_line, progress, span, with_name
+from postroom.base.formatting import UNKNOWN, first_line, format_duration, format_progress, pluralize, with_name
 from postroom.base.policy.report import ConsumerReport, main_occupant
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.operate.health.listing import REPORT_TIMEOUT, list_queues
@@ -47,11 +47,11 @@ def run(args: Any) -> None:
         [
             safe(report.queue),
             with_name(each.event, each.name),
-            span(each.seconds),
-            span(each.limit),
+            format_duration(each.seconds),
+            format_duration(each.limit),
             str(each.executor),
             safe(report.consumer) + (": stopping" if report.stopping else ""),
-            progress(each.progress),
+            format_progress(each.progress),
         ]
         for each, report in running
     ]
@@ -72,8 +72,8 @@ def run(args: Any) -> None:
 def _other_activity(reports: list[ConsumerReport]) -> str:
     """Returns what a consumer does apart from running the events in its reports, or an empty string."""
     if orphans := sum(report.orphans for report in reports):
-        return f"holds {counted(orphans, 'task')} that a disconnected worker may still be running"
+        return f"holds {pluralize(orphans, 'task')} that a disconnected worker may still be running"
     if any(report.running for report in reports):
         return ""
     occupant = next(filter(None, (main_occupant([report]) for report in reports)), None)
-    return f"busy with {counted(occupant.events, 'job')} of {safe(occupant.queue)}" if occupant else "idle"
+    return f"busy with {pluralize(occupant.events, 'job')} of {safe(occupant.queue)}" if occupant else "idle"

@@ -7,7 +7,7 @@ In the JSON output, ``event`` is the id of a stored schedule's latest job.
 
 from typing import Any
 
-from postroom.base.formatting import first_line, moment
+from postroom.base.formatting import first_line, format_time
 from postroom.base.text.printable import json_line, safe, show
 from postroom.operate.health.schedule_list import list_schedules, run_schedule_now
 
@@ -46,8 +46,8 @@ def run(args: Any) -> None:
         [
             each.queue,
             safe(each.schedule),
-            moment(each.latest.timestamp() if each.latest else None, zone=True),
-            moment(each.next.timestamp() if each.next else None, zone=True),
+            format_time(each.latest.timestamp() if each.latest else None, zone=True),
+            format_time(each.next.timestamp() if each.next else None, zone=True),
             safe(each.name or ""),
             first_line(each.problem) or ("" if each.next else "PAUSED"),
         ]

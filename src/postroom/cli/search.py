@@ -12,12 +12,12 @@ from typing import Any
 
 from postroom.base.formatting import (
     UNKNOWN,
-    clipped,
-    counted,
     first_line,
-    moment,
-    payload,
+    format_payload,
+    format_time,
     payload_fields,
+    pluralize,
+    truncate,
     with_name,
 )
 from postroom.base.policy.error_groups import in_step, raised
@@ -116,10 +116,10 @@ def hit_fields(hit: SearchHit) -> dict[str, Any]:
 
 
 def _row(hit: SearchHit) -> list[str]:
-    error = clipped(first_line(hit.error and in_step(hit.step, raised(hit.error))), MAX_ERROR_LENGTH) or UNKNOWN
+    error = truncate(first_line(hit.error and in_step(hit.step, raised(hit.error))), MAX_ERROR_LENGTH) or UNKNOWN
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
-    content = fields or UNKNOWN if hit.body is None else clipped(payload(hit.body), 300)
-    return [state_of(hit), safe(hit.queue), with_name(hit.id, hit.name), moment(hit.at), error, content]
+    content = fields or UNKNOWN if hit.body is None else truncate(format_payload(hit.body), 300)
+    return [state_of(hit), safe(hit.queue), with_name(hit.id, hit.name), format_time(hit.at), error, content]
 
 
 def _show(result: SearchResult, args: Any, nothing: str) -> None:
@@ -150,9 +150,9 @@ def _act(broker: Broker, query: SearchQuery, args: Any) -> int:
     sys.stdout.flush()
     if not args.yes and not sys.stdin.isatty():
         raise UsageError(
-            f"{counted(selection.total, 'job')} would be {done}: without a terminal to ask on, add --yes"
+            f"{pluralize(selection.total, 'job')} would be {done}: without a terminal to ask on, add --yes"
         )
-    if not confirmed(f"{effect} {args.action.capitalize()} {counted(selection.total, 'job')}?", args.yes):
+    if not confirmed(f"{effect} {args.action.capitalize()} {pluralize(selection.total, 'job')}?", args.yes):
         show(f"nothing was {done}", file=sys.stderr)
         return 1
     for queue, marks in selection.marks.items():
@@ -161,7 +161,7 @@ def _act(broker: Broker, query: SearchQuery, args: Any) -> int:
         except (PostroomError, KeyboardInterrupt):  # some events may have been changed
             record(broker, args, args.action, queue, f"{done} jobs of {queue}, but not all")
             raise
-        record(broker, args, args.action, queue, f"{done} {counted(number, 'job')} of {queue}")
+        record(broker, args, args.action, queue, f"{done} {pluralize(number, 'job')} of {queue}")
         gone = f"; {len(marks) - number:,} had started or changed meanwhile" if number < len(marks) else ""
-        show(f"{counted(number, 'job')} of {queue} {done}{gone}", file=sys.stderr if args.json else sys.stdout)
+        show(f"{pluralize(number, 'job')} of {queue} {done}{gone}", file=sys.stderr if args.json else sys.stdout)
     return 0

@@ -26,7 +26,7 @@ from postroom.extend import StatementScope, current, job_modules
 from . import database_broker, manage, migrating
 from .connection_pools import connection_pools
 from .doctor import Migrations, Receivers
-from .inbox import Inbox
+from .inbox import DjangoInbox
 from .management.light import become_consumer_early
 from .outbox import (
     cancel_in_transaction,
@@ -66,7 +66,7 @@ class DjangoDatabase:
 
     publish = staticmethod(publish_in_transaction)
     cancel = staticmethod(cancel_in_transaction)
-    inbox = staticmethod(Inbox)
+    inbox = staticmethod(DjangoInbox)
     results = DjangoResults
     outboxes = staticmethod(databases)
     open_outbox = staticmethod(opened)

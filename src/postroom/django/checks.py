@@ -21,11 +21,11 @@ from postroom.base.exception_text import describe_import_error
 from postroom.base.system.submodules import import_submodule
 from postroom.base.system.threads import in_background
 from postroom.base.system.windows import IS_WINDOWS
-from postroom.base.wire.decodable import trouble
+from postroom.base.wire.decodable import find_decoding_problem
 from postroom.errors import DeclarationError, SettingsError
 from postroom.extend import Assignment, assignments, check_broker_url, find_queue, job_modules, settings
 
-from .inbox import Inbox
+from .inbox import DjangoInbox
 from .models import Inbox as InboxTable
 from .outbox import databases, is_deferred
 from .settings import KEYS
@@ -94,7 +94,7 @@ def _unimported(jobs: list[str], with_workers: set[str]) -> Iterator[CheckMessag
 
 def _undecodable() -> Iterator[CheckMessage]:
     for queue in map(find_queue, sorted(extend.current().registry.queues)):
-        what = trouble(queue.payload)
+        what = find_decoding_problem(queue.payload)
         if what:
             yield Error(
                 f"No job of queue {queue.name!r} could run: {what}.",
@@ -150,7 +150,7 @@ def _cannot_record() -> Iterator[CheckMessage]:
 def _why_not_once(assignment: Assignment) -> str:
     name, alias = assignment.queue.name, assignment.options.using or DEFAULT_DB_ALIAS
     try:
-        Inbox(name, alias)
+        DjangoInbox(name, alias)
     except DeclarationError as error:
         return str(error)
     # A router may look at this thread's connection: django-tenants runs the checks in each tenant's schema.

@@ -186,34 +186,34 @@ def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[No
             pass
 
 
-class _Unfinished(threading.local):
+class _UnfinishedUses(threading.local):
     """The uses on this thread that have not ended, each with a weak reference to the generator that will end it.
     ``strays`` are the wrappers that the current delivery has connected outside a use."""
 
     def __init__(self) -> None:
-        self.uses: dict[_Use, weakref.ref[Any]] = {}
-        self.latest: _Use | None = None
+        self.uses: dict[_ConnectionUse, weakref.ref[Any]] = {}
+        self.latest: _ConnectionUse | None = None
         self.strays: dict[str, Any] = {}
 
 
-_unfinished = _Unfinished()
+_unfinished = _UnfinishedUses()
 
 
 def _on_this_thread() -> Iterator[None]:
-    """Begins a ``_Use`` of this thread's connections, and returns a generator that yields once and then ends it.
-    First it ends the uses whose generator a time limit has interrupted. One whose generator still waits belongs to an
-    event that is running this one, as in a test."""
+    """Begins a ``_ConnectionUse`` of this thread's connections, and returns a generator that yields once and then
+    ends it. First it ends the uses whose generator a time limit has interrupted. One whose generator still waits
+    belongs to an event that is running this one, as in a test."""
     uses = _unfinished.uses
     for earlier in reversed([*uses]) if uses else ():
         if getattr(uses[earlier](), "gi_frame", None) is None:
             earlier.end(succeeded=False)
-    use = _Use()
+    use = _ConnectionUse()
     generator = _ending(use)
     uses[use] = weakref.ref(generator)
     return generator
 
 
-def _ending(use: "_Use") -> Iterator[None]:
+def _ending(use: "_ConnectionUse") -> Iterator[None]:
     try:
         yield
     except GeneratorExit:
@@ -249,7 +249,7 @@ class _EventThread:
     cannot, so an event that has one open stays on its thread."""
 
     def __init__(self) -> None:
-        self._taken: tuple[ShrinkingThreadPool, Future[_Use]] | None = None
+        self._taken: tuple[ShrinkingThreadPool, Future[_ConnectionUse]] | None = None
         self._late: dict[asyncio.Task[Any], _EventThread] | None = None
         self._calls: list[tuple[Future[Any], asyncio.Task[Any] | None]] = []  # with the tasks that have made them
 
@@ -301,15 +301,15 @@ class _EventThread:
             cleaned.add_done_callback(lambda _: _idle.append(thread))
 
 
-def _begin(tenants: _Tenants) -> "_Use":
-    use = _Use()
+def _begin(tenants: _Tenants) -> "_ConnectionUse":
+    use = _ConnectionUse()
     for alias, tenant in tenants.items():
         connections[alias].set_tenant(*tenant)  # type: ignore[attr-defined]
     use.tenants = tenants
     return use
 
 
-def _call(use: "Future[_Use]", call: StatementScope, function: Callable[[], Any]) -> Any:
+def _call(use: "Future[_ConnectionUse]", call: StatementScope, function: Callable[[], Any]) -> Any:
     with call:
         use.result().change_scope()
         try:
@@ -341,13 +341,13 @@ _IN_AN_EVENT: Final = ThreadSensitiveContext()
 SyncToAsync.context_to_thread_executor[_IN_AN_EVENT] = _OnEventThread()
 
 
-class _Use:
+class _ConnectionUse:
     """One event's use of the calling thread's connections. It begins when it is created."""
 
     def __init__(self) -> None:
         self._held: set[str] = set()
         self._states: dict[str, WrapperState] = {}
-        self._loans: dict[str, persistent_connections.Loan] = {}
+        self._loans: dict[str, persistent_connections.ConnectionLoan] = {}
         self._databases: dict[str, Any] = {}
         self.watch: StatementWatch | None = None  # it begins with the first connection
         self.tenants: _Tenants = {}
@@ -362,7 +362,7 @@ class _Use:
             if each.connection is not None:
                 self._adopt(each)
             if persistent_connections.applies_to(each):
-                loan = self._loans[each.alias] = persistent_connections.Loan(each, self._adopt)
+                loan = self._loans[each.alias] = persistent_connections.ConnectionLoan(each, self._adopt)
                 loan.begin()
                 self._states[each.alias] = WrapperState(each, loan.connect)
             else:

@@ -9,7 +9,7 @@ from django.core.checks import CheckMessage, Warning
 from django.db import connections, router
 
 from postroom.base.policy.checks import unrelayed
-from postroom.extend import Source
+from postroom.extend import OutboxSource
 from postroom.operate.events.outbox import read_outbox
 
 from . import manage
@@ -60,7 +60,7 @@ def _unrelayed(alias: str) -> Iterator[CheckMessage]:
     used = {source.name: source.used for source in databases()}
     if alias not in used:
         return
-    outbox = read_outbox(Source(alias, lambda: on_this_connection(alias), used[alias]))
+    outbox = read_outbox(OutboxSource(alias, lambda: on_this_connection(alias), used[alias]))
     if outbox is not None and unrelayed(outbox.age(), outbox.relays):
         waiting = sum(each.depth for each in outbox.waiting.values())
         yield Warning(

@@ -13,7 +13,7 @@ from django.db import connections, router
 from django.dispatch import Signal
 
 from postroom.base.finding import Finding
-from postroom.base.formatting import clipped, counted, first_line
+from postroom.base.formatting import first_line, pluralize, truncate
 from postroom.base.system.threads import in_background
 from postroom.extend import Extension
 
@@ -69,8 +69,8 @@ def _diagnose_database(alias: str, labels: set[str]) -> list[Finding]:
     if not missing:
         return []
     is_ours = any(apps.get_app_config(label).name.startswith("postroom.") for label, _ in missing)
-    names = clipped(", ".join(map(".".join, missing)), 200)
-    what = f"database {alias!r} has {counted(len(missing), 'unapplied migration')}: {names}"
+    names = truncate(", ".join(map(".".join, missing)), 200)
+    what = f"database {alias!r} has {pluralize(len(missing), 'unapplied migration')}: {names}"
     level = Finding.problem if is_ours else Finding.warning
     return [level("migrations", what, f"manage.py migrate --database {alias}")]
 

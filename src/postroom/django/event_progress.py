@@ -14,7 +14,7 @@ from django.urls import get_script_prefix
 from django.utils.safestring import SafeString
 from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, progress
+from postroom.base.formatting import UNKNOWN, format_progress
 from postroom.base.wire.message import created
 from postroom.errors import PostroomError
 
@@ -96,7 +96,7 @@ def shown(queue: str, event_id: str, status: "EventStatus") -> SafeString:
         "job_id": event_id,
         "event_id": event_id,
         "status": status,
-        "progress": progress(status.progress).removeprefix(UNKNOWN),
+        "progress": format_progress(status.progress).removeprefix(UNKNOWN),
         "fraction": "" if fraction is None else f"{fraction:.3f}",
     }
     return render_to_string(TEMPLATES, context)

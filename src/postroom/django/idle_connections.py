@@ -37,7 +37,7 @@ MAX_UNWANTED: Final = 4  # idle connections to other databases that may stay whe
 _LASTING: Final = re.compile(r"""set(?:seed|_config\s*\((?!\s*'\w+')|\s+(?:session\s+|local\s+)?[\w"]+\.)""")
 
 
-class Reusable(Protocol):
+class ReusableConnection(Protocol):
     """A connection of one driver. ``connection`` is the object that Django uses, or has used last."""
 
     connection: Any
@@ -54,7 +54,7 @@ class Reusable(Protocol):
     def close(self) -> None: ...
 
 
-class Parked(ABC):
+class ParkedConnection(ABC):
     """A connection that can wait here for an event which asks for the same ``alias`` and ``parameters``."""
 
     def __init__(self, alias: str, parameters: dict[str, Any]) -> None:
@@ -75,7 +75,7 @@ class Parked(ABC):
         """Gives it up in a forked child, without ending the parent's session."""
 
 
-P = TypeVar("P", bound=Parked)
+P = TypeVar("P", bound=ParkedConnection)
 
 
 def prepare(database: Any) -> None:
@@ -86,7 +86,7 @@ def prepare(database: Any) -> None:
     # A backend that closes in its own way may have a pool.
     plain = type(database)._close.__module__ == "django.db.backends.postgresql.base"
     if plain and not database.settings_dict["OPTIONS"].get("pool") and database.settings_dict["CONN_MAX_AGE"] == 0:
-        driver = _Driver(database.Database, database.alias)
+        driver = _DriverProxy(database.Database, database.alias)
         database.execute_wrappers.insert(0, driver.watch)
         database.Database = driver
         connection_created.connect(close_idle_for_test_runner)
@@ -97,7 +97,7 @@ def release(database: Any, succeeded: bool) -> None:
     if the reset fails. Leaves the connection open if it cannot be reused: after a failed event or a database error,
     in ``atomic()``, after a fork, or past ``MAX_AGE``."""
     driver = getattr(database, "Database", None)  # a project without DATABASES has a dummy backend
-    if not isinstance(driver, _Driver) or (kept := driver.in_use) is None:
+    if not isinstance(driver, _DriverProxy) or (kept := driver.in_use) is None:
         return
     driver.in_use = None
     if (
@@ -124,7 +124,7 @@ def release(database: Any, succeeded: bool) -> None:
     park(kept)
 
 
-def park(parked: Parked) -> None:
+def park(parked: ParkedConnection) -> None:
     """Keeps a connection until it is claimed, or has been idle for too long."""
     parked.since = time.monotonic()
     _idle.append(parked)
@@ -157,10 +157,10 @@ def close_idle() -> None:
         _close(kept)
 
 
-class _Kept(Parked):
+class _KeptConnection(ParkedConnection):
     """A connection whose session is reset between events."""
 
-    def __init__(self, reusable: Reusable, alias: str, parameters: dict[str, Any]) -> None:
+    def __init__(self, reusable: ReusableConnection, alias: str, parameters: dict[str, Any]) -> None:
         super().__init__(alias, parameters)
         self.reusable = reusable
         self.expires = self.since + MAX_AGE
@@ -174,18 +174,18 @@ class _Kept(Parked):
             os.close(self.reusable.fileno())
 
 
-_idle: list[Parked] = []
+_idle: list[ParkedConnection] = []
 """The oldest first. The newest is used first, so that those that are not needed expire."""
 
 _closing = new_lock()
 """Held by the thread that closes idle connections. It runs only while there are some."""
 
 
-class _Driver:
+class _DriverProxy:
     """Stands for the module psycopg or psycopg2 in one Django connection."""
 
     def __init__(self, module: Any, alias: str) -> None:
-        self.in_use: _Kept | None = None
+        self.in_use: _KeptConnection | None = None
         self._module = module
         self._alias = alias
         self._refused: dict[str, Any] | None = None  # the latest parameters whose connection cannot be reused
@@ -204,7 +204,7 @@ class _Driver:
             if reusable is None:
                 self._refused = parameters
                 return connection
-            kept = _Kept(reusable, self._alias, parameters)
+            kept = _KeptConnection(reusable, self._alias, parameters)
         self.in_use = kept
         return kept.reusable.connection
 
@@ -216,12 +216,12 @@ class _Driver:
         return execute(sql, *arguments)
 
 
-def _take(alias: str, parameters: dict[str, Any]) -> _Kept | None:
+def _take(alias: str, parameters: dict[str, Any]) -> _KeptConnection | None:
     """Claims and reopens the newest idle connection with these parameters. Returns None if it is broken, or if there
     is none; in the latter case it closes an outdated or surplus one to make room."""
-    kept = claim_newest(_Kept, parameters)
+    kept = claim_newest(_KeptConnection, parameters)
     if kept is None:
-        idle = [each for each in _idle.copy() if isinstance(each, _Kept)]
+        idle = [each for each in _idle.copy() if isinstance(each, _KeptConnection)]
         # The parameters of an alias change with a tenant or a password.
         outdated = [each for each in idle if each.alias == alias and each.parameters != parameters]
         for each in outdated[:1] or idle[:-MAX_UNWANTED][:1]:
@@ -236,9 +236,10 @@ def _take(alias: str, parameters: dict[str, Any]) -> _Kept | None:
     return kept if works else None
 
 
-def _reusable(module: Any, connection: Any) -> Reusable | None:
-    """Wraps a new connection of the driver ``module`` as a ``Reusable``. Returns None for an unknown driver or class,
-    and for a connection to a pooler such as PgBouncer, where a reset might reach the session of another client."""
+def _reusable(module: Any, connection: Any) -> ReusableConnection | None:
+    """Wraps a new connection of the driver ``module`` as a ``ReusableConnection``. Returns None for an unknown driver
+    or class, and for a connection to a pooler such as PgBouncer, where a reset might reach the session of another
+    client."""
     if module.__name__ == "psycopg":
         from .reusable_psycopg import reusable
     elif module.__name__ == "psycopg2":
@@ -264,7 +265,7 @@ def _is_direct(connection: Any) -> bool:
     return direct
 
 
-def _claim(kept: Parked) -> bool:
+def _claim(kept: ParkedConnection) -> bool:
     try:
         _idle.remove(kept)
     except ValueError:  # another thread was faster
@@ -272,7 +273,7 @@ def _claim(kept: Parked) -> bool:
     return True
 
 
-def _close(kept: Parked) -> None:
+def _close(kept: ParkedConnection) -> None:
     if _claim(kept):
         kept.close()
 

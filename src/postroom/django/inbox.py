@@ -17,7 +17,7 @@ from postroom.extensions.inbox.inbox import SQLInbox
 T = TypeVar("T")
 
 
-class Inbox(SQLInbox):
+class DjangoInbox(SQLInbox):
     """The inbox of one queue in one of the project's databases."""
 
     def __init__(self, queue: str, using: str | None) -> None:

@@ -25,10 +25,10 @@ from postroom.base.wire.states import CancelOutcome
 from postroom.errors import OutboxError, PostroomError
 from postroom.extend import (
     OutboxDatabase,
+    OutboxSource,
     QueueOperation,
-    Source,
     Transaction,
-    Uncommitted,
+    UncommittedPublish,
     current,
     relay_of_process,
 )
@@ -40,10 +40,10 @@ from .read_only import is_read_only
 VENDORS = ("postgresql", "mysql", "sqlite")
 
 
-def databases() -> list[Source]:
+def databases() -> list[OutboxSource]:
     """Returns the project's databases that have an outbox, according to its routers."""
     return [
-        Source(alias, partial(opened, alias), not _is_broker(alias), f"manage.py migrate --database {alias}")
+        OutboxSource(alias, partial(opened, alias), not _is_broker(alias), f"manage.py migrate --database {alias}")
         for alias in connections
         if connections[alias].vendor in VENDORS and _may_have_outbox(alias)
     ]
@@ -196,14 +196,14 @@ def _write(alias: str, operation: QueueOperation) -> None:
         _in_outbox(alias, operation.queue, events)
 
 
-def _on_commit(connection: Any, callback: Callable[[], object], events: Uncommitted | None) -> None:
+def _on_commit(connection: Any, callback: Callable[[], object], events: UncommittedPublish | None) -> None:
     """Registers ``callback`` for the commit, with ``events`` attached so that ``uncommitted`` finds them. Django
     forgets the callback at the commit, and at any rollback that undoes the events."""
     vars(callback)["postroom_events"] = events
     connection.on_commit(callback)
 
 
-def uncommitted(event_id: str) -> Uncommitted | None:
+def uncommitted(event_id: str) -> UncommittedPublish | None:
     """Returns the publish of this event if an ``atomic()`` of this thread holds it. That of a test does not count."""
     for connection in _with_transactions(None):
         if not connection.in_atomic_block or _belongs_to_test(connection):
@@ -211,7 +211,7 @@ def uncommitted(event_id: str) -> Uncommitted | None:
         for entry in reversed(connection.run_on_commit):
             callback = entry[1]
             events = getattr(callback, "postroom_events", None)
-            if isinstance(events, Uncommitted) and event_id in events.ids:
+            if isinstance(events, UncommittedPublish) and event_id in events.ids:
                 return events
     return None
 
@@ -289,7 +289,7 @@ def _publish_leftovers(alias: str, place: ConnectionTarget) -> bool:
     return True
 
 
-def _in_outbox(alias: str, queue: str, events: Uncommitted | None) -> None:
+def _in_outbox(alias: str, queue: str, events: UncommittedPublish | None) -> None:
     """Arranges that a background thread publishes this queue's outbox rows after the commit."""
     _written.places.add((alias, queue))
     connection = connections[alias]
@@ -306,7 +306,7 @@ def _refuse_lost_log(alias: str) -> None:
     database.refuse_lost_log()
 
 
-class _Written(threading.local):
+class _UncommittedWrites(threading.local):
     """The databases and queues for which this thread has written outbox rows, and has not yet seen a commit. The
     transaction may have been rolled back."""
 
@@ -314,7 +314,7 @@ class _Written(threading.local):
         self.places: set[tuple[str, str]] = set()
 
 
-_written = _Written()
+_written = _UncommittedWrites()
 
 
 def _put_committed(queue: str) -> None:

@@ -42,7 +42,7 @@ def applies_to(database: Any) -> bool:
     )
 
 
-class Loan:
+class ConnectionLoan:
     """One event's use of a persistent connection on the wrapper ``database``.
 
     ``adopt`` is called when a parked connection has been attached to the wrapper. It closes one that is unusable."""
@@ -50,7 +50,7 @@ class Loan:
     def __init__(self, database: Any, adopt: Callable[[Any], None]) -> None:
         self._database = database
         self._adopt = adopt
-        self._persistent: _Persistent | None = None
+        self._persistent: _PersistentConnection | None = None
         self._commit_hooks = database.run_on_commit
         # A backend that connects in its own way may choose the database by something other than its settings.
         self._is_shared = _is_djangos(database.__class__, "connect", "get_connection_params", "get_new_connection")
@@ -69,7 +69,7 @@ class Loan:
             idle_connections.make_room(database.alias)
         connection_created.connect(idle_connections.close_idle_for_test_runner)
         connect()
-        self._persistent = _Persistent(database, parameters)
+        self._persistent = _PersistentConnection(database, parameters)
         _have_connected.add(database)
 
     def end(self) -> None:
@@ -94,7 +94,7 @@ class Loan:
     def _take(self, parameters: dict[str, Any]) -> bool:
         """Attaches the most recently parked connection to the wrapper. Returns False if there is no usable one."""
         database = self._database
-        self._persistent = persistent = idle_connections.claim_newest(_Persistent, parameters)
+        self._persistent = persistent = idle_connections.claim_newest(_PersistentConnection, parameters)
         if persistent is None:
             return False
         database.autocommit = database.settings_dict["AUTOCOMMIT"]
@@ -116,7 +116,7 @@ class Loan:
         return parameters
 
 
-class _Persistent(idle_connections.Parked):
+class _PersistentConnection(idle_connections.ParkedConnection):
     """A driver's connection, with the monotonic time at which CONN_MAX_AGE ends it."""
 
     def __init__(self, database: Any, parameters: dict[str, Any]) -> None:

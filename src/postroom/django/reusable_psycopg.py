@@ -23,13 +23,13 @@ _OPTIONS: Final = ("cursor_factory", "server_cursor_factory", "row_factory", "pr
 
 
 def reusable(connection: Any) -> Any:
-    """Returns an ``idle_connections.Reusable`` for this new connection, or None if its class is not the known one or
-    libpq has no pipeline mode."""
+    """Returns an ``idle_connections.ReusableConnection`` for this new connection, or None if its class is not the
+    known one or libpq has no pipeline mode."""
     known = type(connection) is psycopg.Connection and hasattr(connection, "_adapters")
-    return _Reusable(connection) if known and psycopg.Pipeline.is_supported() else None
+    return _PsycopgConnection(connection) if known and psycopg.Pipeline.is_supported() else None
 
 
-class _Reusable:
+class _PsycopgConnection:
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self.connection = connection
         self._pgconn = connection.pgconn

@@ -10,12 +10,12 @@ from postroom.base.databases.drivers import CHECK_CLIENT
 
 
 def reusable(connection: Any) -> Any:
-    """Returns an ``idle_connections.Reusable`` for this new connection, or None unless it has psycopg2's own
-    class."""
-    return _Reusable(connection) if type(connection) is psycopg2.extensions.connection else None
+    """Returns an ``idle_connections.ReusableConnection`` for this new connection, or None unless it has psycopg2's
+    own class."""
+    return _Psycopg2Connection(connection) if type(connection) is psycopg2.extensions.connection else None
 
 
-class _Reusable:
+class _Psycopg2Connection:
     def __init__(self, connection: Any) -> None:
         self.connection = connection
         self._socket: int = connection.fileno()

@@ -17,7 +17,7 @@ from postroom.base.system.module_source import ANY_MODULE, Module, Sources
 from postroom.extend import assignments, current, find_unimported, job_modules
 
 
-class Declared(NamedTuple):
+class DeclaredHandler(NamedTuple):
     """A job, a flow or a handler, the module that must be imported to declare it, and its file and line."""
 
     name: str
@@ -25,7 +25,7 @@ class Declared(NamedTuple):
     place: str
 
 
-def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared]:
+def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[DeclaredHandler]:
     """Returns the jobs, flows and handlers that are declared in modules which no consumer imports. Call it after
     importing the handlers and the modules ``jobs``; ``with_workers`` are the modules that this added to
     ``sys.modules``."""
@@ -76,18 +76,18 @@ def _urlconfs(resolver: URLResolver) -> Iterator[str]:
             yield from _urlconfs(pattern)
 
 
-def _in_registry() -> Iterator[Declared]:
-    """Yields a ``Declared`` for each registered handler or job with the module of its function, and another with the
-    module of its declaration, which differs if the function is wrapped."""
+def _in_registry() -> Iterator[DeclaredHandler]:
+    """Yields a ``DeclaredHandler`` for each registered handler or job with the module of its function, and another
+    with the module of its declaration, which differs if the function is wrapped."""
     assigned = assignments()
     companions = {name for each in assigned.values() for name in each.companions}
     for queue, assignment in assigned.items():
         for each in (assignment.jobs.values() or [assignment]) if queue not in companions else ():
             modules = each.target.__module__, each.place.module and each.place.module.__name__
-            yield from (Declared(each.where, module, str(each.place)) for module in modules if module)
+            yield from (DeclaredHandler(each.where, module, str(each.place)) for module in modules if module)
 
 
-def _in_source(sources: Sources, jobs: list[str]) -> Iterator[Declared]:
+def _in_source(sources: Sources, jobs: list[str]) -> Iterator[DeclaredHandler]:
     """Yields the declarations in those modules of the project's apps that this process has not imported. In the apps'
     ``jobs`` and ``tasks``, it also yields the calls of factories, unless discovery has found the module."""
     app_names = [app.name for app in apps.get_app_configs()]
@@ -105,10 +105,10 @@ def _in_source(sources: Sources, jobs: list[str]) -> Iterator[Declared]:
         module = found.module
         for name, line in found.declarations:
             if name:
-                yield Declared(f"{module.name}.{name}", module.name, f"{module.file}:{line}")
+                yield DeclaredHandler(f"{module.name}.{name}", module.name, f"{module.file}:{line}")
         if is_job_module(module):
             for name, line in found.factory_calls:
-                yield Declared(f"What {name}(…) declares", module.name, f"{module.file}:{line}")
+                yield DeclaredHandler(f"What {name}(…) declares", module.name, f"{module.file}:{line}")
 
 
 def _imported_by_consumers(sources: Sources, jobs: list[str]) -> Iterator[str]:

@@ -41,15 +41,15 @@ from .flows import signals, step_handler
 from .flows.calling import call_in_thread
 from .flows.definition import Definition
 from .flows.handler import run_async_flow, run_flow
-from .flows.messages import Call, Cancellation, Notification, Signal
+from .flows.messages import FlowCancellation, FlowNotification, ParallelCall, Signal
 from .flows.run import AsyncRun, Run
 from .jobs.enqueuer import EnqueueOptions, Enqueuer, add_methods
-from .jobs.observer import Observed
+from .jobs.observer import ObserverMethods
 from .results.results import DEFAULT_RETENTION
 
 MAX_SIGNAL_THREADS: Final = 8
 
-StepPayload = Call | Notification | Cancellation
+StepPayload = ParallelCall | FlowNotification | FlowCancellation
 """Release 0.2 has sent notifications and cancellations through the queue of steps."""
 
 P = ParamSpec("P")
@@ -60,7 +60,7 @@ RunType = TypeVar("RunType")
 RunType_contra = TypeVar("RunType_contra", contravariant=True)
 
 
-class FlowFunction(Observed[R_co], Protocol[RunType_contra, P, R_co]):
+class FlowFunction(ObserverMethods[R_co], Protocol[RunType_contra, P, R_co]):
     """A function that is decorated with ``@flow``. ``P`` are its parameters after the ``Run``."""
 
     queue: Queue[Any]
@@ -262,7 +262,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         add_methods(job)
 
 
-class _Decorator(Protocol[P]):
+class _FlowDecorator(Protocol[P]):
     @overload
     def __call__(  # type: ignore[overload-overlap]  # P has a queue first, which is no function
         self, function: Callable[Concatenate[RunType, Q], R], /
@@ -271,13 +271,13 @@ class _Decorator(Protocol[P]):
     def __call__(self, *given: P.args, **options: P.kwargs) -> DeclareFlow: ...
 
 
-def _also_without_parentheses(declare: Callable[P, DeclareFlow]) -> _Decorator[P]:
+def _also_without_parentheses(declare: Callable[P, DeclareFlow]) -> _FlowDecorator[P]:
     @wraps(declare, updated=())
     def declaring(*given: Any, **options: Any) -> Any:
         declare_with: Callable[..., DeclareFlow] = declare
         return declare_with(**options)(*given) if given and callable(given[0]) else declare_with(*given, **options)
 
-    return cast(_Decorator[P], declaring)
+    return cast(_FlowDecorator[P], declaring)
 
 
 flow = _also_without_parentheses(declares(Api.FLOW)(DeclareFlow))
@@ -344,13 +344,13 @@ def _declare_steps(
 
     def run_step(event: StepPayload) -> Any:
         attempt = current_attempt()
-        if isinstance(event, Call):
+        if isinstance(event, ParallelCall):
             return step_handler.run_call(definition(), attempt, event)
         return signals.receive(name, attempt.messages[0], event)
 
     async def run_async_step(event: StepPayload) -> Any:
         attempt = current_attempt()
-        if isinstance(event, Call):
+        if isinstance(event, ParallelCall):
             return await step_handler.run_call_async(definition(), attempt, event)
         return await call_in_thread(partial(signals.receive, name, attempt.messages[0], event))
 

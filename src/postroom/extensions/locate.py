@@ -10,14 +10,14 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from postroom.base.policy.overlap import RunState, Unfinished
+from postroom.base.policy.overlap import RunState, UnfinishedEvents
 from postroom.base.policy.report import Closure
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.retries import is_retry
 from postroom.base.wire.states import EventState, Outcome
 from postroom.errors import BrokerError, PostroomError
-from postroom.extend import Broker, Browsed, MissingQueue, closure_of, current, store_of
+from postroom.extend import Broker, InspectedEvent, MissingQueue, closure_of, current, store_of
 
 from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow
@@ -39,7 +39,7 @@ class EventFacts(Struct):
     error: str = ""
     due: float | None = None
     progress: Progress | None = None
-    found: Browsed | None = None
+    found: InspectedEvent | None = None
     stored: StoredOutcome | None = None
     is_guess: bool = False
 
@@ -79,7 +79,7 @@ class RunLookup:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._reported: dict[str, Unfinished] = {}
+        self._reported: dict[str, UnfinishedEvents] = {}
 
     def states(self, queue: str, event_ids: Sequence[str]) -> dict[str, RunState]:
         """Asks the broker once, and the table ``results`` once for flows. Only an event about which these say nothing
@@ -94,7 +94,7 @@ class RunLookup:
                 states[event_id] = RunState.ENDED
         return states
 
-    def _unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+    def _unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         if self._broker.shows_events:
             return self._broker.unfinished(queue, event_ids)
         if queue not in self._reported:

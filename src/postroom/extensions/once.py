@@ -17,12 +17,12 @@ from postroom.errors import HOW_TO_GIVE, NAME_THE_FACTORY, DeclarationError, Pos
 from postroom.extend import (
     ApplicationDatabase,
     Assignment,
+    AsyncBridge,
     Attempt,
-    Bridge,
     CancelRequest,
     Extension,
     Handler,
-    Inbox,
+    InboxStore,
     assignments,
     current,
     running,
@@ -35,7 +35,7 @@ class Once(Extension):
     """The extension for handlers declared ``once=True``, and for events that cancel another event."""
 
     def __init__(self) -> None:
-        self._inboxes: dict[str, Inbox] = {}  # of the handlers that have started
+        self._inboxes: dict[str, InboxStore] = {}  # of the handlers that have started
         self._assignments: dict[str, Assignment] = {}
 
     def check(self, queue: str) -> None:
@@ -125,11 +125,11 @@ def _is_once_for_certain(request: CancelRequest) -> bool:
     return not jobs or (request.job in jobs and jobs[request.job].options.once)
 
 
-def _inbox(queue: str) -> Inbox:
+def _inbox(queue: str) -> InboxStore:
     return _database(queue).inbox(queue, assignments()[queue].options.using)
 
 
-def _bridge(queue: str) -> Bridge | None:
+def _bridge(queue: str) -> AsyncBridge | None:
     is_async = assignments()[queue].kind.is_async
     return _database(queue).bridge(f"the async handler of queue {queue!r}") if is_async else None
 

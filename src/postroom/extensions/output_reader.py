@@ -93,12 +93,12 @@ class Output:
             await asyncio.sleep(reading.pause())
         reading.raise_failure()
 
-    def _begin(self) -> "_Reading":
+    def _begin(self) -> "_OutputCursor":
         rows = OutputRows(results(self._queue).table, self._queue, self._wait.event_id)
-        return _Reading(rows, self._wait, *self._position)
+        return _OutputCursor(rows, self._wait, *self._position)
 
 
-class _Reading:
+class _OutputCursor:
     """One pass over an output. It has read ``index`` chunks of the batch ``item``, and knows of the restarts up to
     the item ``restart``. It ends with the first short page that was read after the event had ended."""
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from postroom.base.databases.batches import Batches
 from postroom.base.databases.tables import MissingTables
-from postroom.extend import Broker, Chore, Extension, OutboxDatabase, Source, current
+from postroom.extend import Broker, Chore, Extension, OutboxDatabase, OutboxSource, current
 
 from .inbox.cleanup import delete_old_ids
 from .results.application_table import translated
@@ -26,7 +26,7 @@ class Retention(Extension):
             yield f"deleting expired results in database {source.name!r}", partial(_within, source, _delete_results)
 
 
-def _within(source: Source, clean_up: Callable[[OutboxDatabase], Batches]) -> Batches:
+def _within(source: OutboxSource, clean_up: Callable[[OutboxDatabase], Batches]) -> Batches:
     """Cleans one of the application's databases, unless it is read-only or lacks the table."""
     with suppress(MissingTables), closing(source.open()) as database:
         if database.writable():

@@ -8,7 +8,15 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from postroom.base.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
+from postroom.base.policy.verdict import (
+    AckVerdict,
+    BuryVerdict,
+    FailedAttempt,
+    FailureKind,
+    Moment,
+    RetryOptions,
+    after_failure,
+)
 from postroom.base.system.libraries import imported
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -66,9 +74,13 @@ class Sentry(Extension):
             error = error.__cause__
         try:
             declared = find_queue(queue)
-            limits = Limits(declared.max_attempts, declared.backoff, declared.max_crashes, h.KEY in message.headers)
+            limits = RetryOptions(
+                declared.max_attempts, declared.backoff, declared.max_crashes, h.KEY in message.headers
+            )
             verdict = after_failure(message, failed, limits, Moment(time.time(), "", 0.0))
-            if isinstance(verdict, Bury) or (isinstance(verdict, Ack) and failed.kind is FailureKind.FAILED):
+            if isinstance(verdict, BuryVerdict) or (
+                isinstance(verdict, AckVerdict) and failed.kind is FailureKind.FAILED
+            ):
                 with sdk.new_scope() as scope:
                     scope.set_tag("event", message.id)
                     scope.set_tag("attempt", str(h.number(message.headers, h.ATTEMPTS) + 1))

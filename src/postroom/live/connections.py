@@ -20,20 +20,20 @@ MAX_UNSENT_BYTES: Final = 1_048_576
 clients is in memory only once."""
 
 
-class Kind(enum.IntEnum):
+class ConnectionKind(enum.IntEnum):
     SOCKET = 0
     STREAM = 1  # of server-sent events, in HTTP's chunks
     PLAIN_STREAM = 2  # the same over HTTP/1.0, as nginx speaks it by default
     POLL = 3
 
 
-class Client:
+class LiveClient:
     """One connection. ``closed`` resolves to the reason when this server ends it, or for a poll at the next event.
     ``listens``: the client has caught up, and now gets each new event."""
 
     __slots__ = ("claims", "closed", "kind", "listens", "transport")
 
-    def __init__(self, kind: Kind, transport: asyncio.WriteTransport, claims: Claims) -> None:
+    def __init__(self, kind: ConnectionKind, transport: asyncio.WriteTransport, claims: Claims) -> None:
         self.kind = kind
         self.transport = transport
         self.claims = claims
@@ -53,29 +53,29 @@ class Client:
             self.closed.set_result(reason)
 
 
-class Clients:
+class LiveClients:
     """All clients of this server, by audience and by user."""
 
     def __init__(self) -> None:
-        self.by_user: dict[str, set[Client]] = {}
-        self._by_audience: dict[str, set[Client]] = {}
+        self.by_user: dict[str, set[LiveClient]] = {}
+        self._by_audience: dict[str, set[LiveClient]] = {}
         self.dropped = 0
         """How many were disconnected because they were too slow."""
 
     def __len__(self) -> int:
         return sum(map(len, self.by_user.values()))
 
-    def add(self, client: Client) -> None:
+    def add(self, client: LiveClient) -> None:
         """Adds a new connection. It gets no new events until ``listen``, because it first gets what it has missed."""
         self.by_user.setdefault(client.claims.user, set()).add(client)
 
-    def listen(self, client: Client) -> None:
+    def listen(self, client: LiveClient) -> None:
         """Subscribes the client to its audiences, so that ``send`` gives it their events from now on."""
         client.listens = True
         for audience in client.claims.audiences:
             self._by_audience.setdefault(audience, set()).add(client)
 
-    def remove(self, client: Client) -> None:
+    def remove(self, client: LiveClient) -> None:
         audiences = client.claims.audiences if client.listens else ()
         for index, names in ((self.by_user, (client.claims.user,)), (self._by_audience, audiences)):
             for name in names:
@@ -83,23 +83,23 @@ class Clients:
                 if not index[name]:
                     del index[name]
 
-    def all(self) -> list[Client]:
+    def all(self) -> list[LiveClient]:
         return [client for clients in self.by_user.values() for client in clients]
 
     def send(self, events: Iterable[StreamEvent]) -> None:
         """Sends the events, in order, to every client that listens to one of their audiences; a waiting poll is only
         woken. Each client gets all its events in one system call, because that costs ten times as much as everything
         else."""
-        unsent: defaultdict[Client, list[bytes]] = defaultdict(list)
+        unsent: defaultdict[LiveClient, list[bytes]] = defaultdict(list)
         for event in events:
             if len(event.to) == 1:
-                clients: Iterable[Client] = self._by_audience.get(event.to[0], ())
+                clients: Iterable[LiveClient] = self._by_audience.get(event.to[0], ())
             else:
                 clients = set().union(*(self._by_audience.get(audience, ()) for audience in event.to))
             encoded: list[bytes | None] = [None, None, None]
             for client in clients:
                 kind = client.kind
-                if kind is Kind.POLL:
+                if kind is ConnectionKind.POLL:
                     client.close("")
                     continue
                 data = encoded[kind]
@@ -116,13 +116,13 @@ class Clients:
             everybody = self.all()
             pause = every / (len(everybody) // SLICE + 1)
             for start in range(0, len(everybody) or 1, SLICE):
-                encoded = [encode(kind, position()) for kind in Kind if kind is not Kind.POLL]
+                encoded = [encode(kind, position()) for kind in ConnectionKind if kind is not ConnectionKind.POLL]
                 for client in everybody[start : start + SLICE]:
-                    if client.listens and client.kind is not Kind.POLL:
+                    if client.listens and client.kind is not ConnectionKind.POLL:
                         self._write(client, [encoded[client.kind]])
                 await asyncio.sleep(pause)
 
-    def _write(self, client: Client, pieces: list[bytes]) -> None:
+    def _write(self, client: LiveClient, pieces: list[bytes]) -> None:
         transport = client.transport
         if client.closed.done():
             return
@@ -152,14 +152,14 @@ def message(position: str, name: str = "", data: bytes = b"") -> bytes:
     return b'{"id":"%s"%s}' % (position.encode(), b',"%s":%s' % (name.encode(), data) if name else b"")
 
 
-def encode(kind: Kind, position: str, name: str = "", data: bytes = b"") -> bytes:
+def encode(kind: ConnectionKind, position: str, name: str = "", data: bytes = b"") -> bytes:
     """Frames a message for this kind of connection. ``name`` is ``event``, or the control message ``reload``."""
-    if kind is Kind.SOCKET:
+    if kind is ConnectionKind.SOCKET:
         return frame(message(position, name, data))
     # A message without data changes what EventSource sends as Last-Event-ID, and nothing else.
     named = b"event: %s\n" % name.encode() if name not in ("", "event") else b""
     lines = b"id: %s\n%s%s\n" % (position.encode(), named, b"data: %s\n" % data if data else b"")
-    return lines if kind is Kind.PLAIN_STREAM else b"%x\r\n%s\r\n" % (len(lines), lines)
+    return lines if kind is ConnectionKind.PLAIN_STREAM else b"%x\r\n%s\r\n" % (len(lines), lines)
 
 
 def frame(text: bytes) -> bytes:

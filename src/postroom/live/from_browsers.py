@@ -28,7 +28,7 @@ EVENTS_AT_ONCE: Final = 50
 _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,36}")
 
 
-class Refused(Exception):
+class RequestRefused(Exception):
     """A request, or an event, is answered with this HTTP status. A WebSocket is closed with 4000 + the status."""
 
     def __init__(self, status: int, reason: str) -> None:
@@ -54,25 +54,27 @@ async def publish(claims: Claims, data: str | bytes) -> None:
         text = data if isinstance(data, str) else data.decode()
         event = msgspec.json.decode(text, type=BrowserEvent)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise Refused(400, f"this is not an event: {error}") from None
+        raise RequestRefused(400, f"this is not an event: {error}") from None
     if event.queue not in claims.queues:
-        raise Refused(403, f"you may not publish to queue {event.queue[:100]!r}")
+        raise RequestRefused(403, f"you may not publish to queue {event.queue[:100]!r}")
     user, _, own = event.id.rpartition(":")
     if user != claims.user or not _ID.fullmatch(own):
-        raise Refused(403, "you may not use this id: write your user, a colon, and 1 to 36 letters, digits, _ or -")
+        raise RequestRefused(
+            403, "you may not use this id: write your user, a colon, and 1 to 36 letters, digits, _ or -"
+        )
     try:
         if event.cancel:
             await apublish_cancellation(event.queue, event.payload, event.id)
         else:
             await aqueue_json_publish(event.queue, event.payload, event_id=event.id, headers={PUBLISHER: user})
     except WrongPayload as error:
-        raise Refused(400, str(error)) from None
+        raise RequestRefused(400, str(error)) from None
     except BrokerError as error:
         log.warning("an event of user %s for queue %s is not accepted: %s", user, event.queue, error)
-        raise Refused(503, "the broker does not answer: send it again") from None
+        raise RequestRefused(503, "the broker does not answer: send it again") from None
     except PostroomError as error:
         log.error("an event of user %s for queue %s is refused: %s", user, event.queue, error)
-        raise Refused(500, "this event cannot be published") from None
+        raise RequestRefused(500, "this event cannot be published") from None
 
 
 async def apublish_cancellation(queue: QueueLike, payload: Any, event_id: str) -> None:

@@ -21,13 +21,13 @@ from postroom.errors import BrokerError
 from postroom.extend import Broker
 
 from . import from_browsers, presence
-from .connections import TOKEN_EXPIRED, TOKEN_REVOKED, Client, Clients, Kind, encode, message
-from .from_browsers import Refused
-from .revocations import Revocations
+from .connections import TOKEN_EXPIRED, TOKEN_REVOKED, ConnectionKind, LiveClient, LiveClients, encode, message
+from .from_browsers import RequestRefused
+from .revocations import TokenRevocations
 from .send import EVENTS
 from .token import COOKIE, BadToken, Claims, check
 from .token_bucket import RateLimit
-from .window import REPEATS_WITHIN, Ahead, StreamEvent, Window
+from .window import REPEATS_WITHIN, PositionAhead, StreamEvent, Window
 
 log = logging.getLogger("postroom.live")
 
@@ -77,12 +77,12 @@ class Hub:
         self._broker = broker
         self._secret = secret
         self._origins = origins
-        self.clients = Clients()
+        self.clients = LiveClients()
         self._window = Window()
         self._reader: StreamReader | None = None
         self._filled = False
         self._polled: set[str] | None = None  # None if nobody asks who is online
-        self._revocations = Revocations(broker, self._retry, self._close_void)
+        self._revocations = TokenRevocations(broker, self._retry, self._close_void)
         self.connecting = RateLimit(CONNECTIONS_AT_ONCE, CONNECTIONS_EACH_SECOND, FINE)
         self._publishing = RateLimit(from_browsers.EVENTS_AT_ONCE, from_browsers.EVENTS_EACH_SECOND)
 
@@ -170,7 +170,7 @@ class Hub:
 
     def _send_reload(self) -> None:
         for client in self.clients.all():
-            if client.kind is Kind.POLL:
+            if client.kind is ConnectionKind.POLL:
                 client.close("")
             else:
                 client.write(encode(client.kind, self._window.position, "reload", b"true"))
@@ -215,7 +215,7 @@ class Hub:
             return common
         site = _host(origin)  # none for "null", which pages in a sandbox send
         if not site or (site != _host(f"//{host}") and origin not in self._origins):
-            raise Refused(403, f"pages of {origin[:200]} may not connect: add it to the setting live_origins")
+            raise RequestRefused(403, f"pages of {origin[:200]} may not connect: add it to the setting live_origins")
         return {**common, "Access-Control-Allow-Origin": origin, "Access-Control-Allow-Credentials": "true"}
 
     def claims(
@@ -224,15 +224,15 @@ class Hub:
         """Returns the claims of the page's own ``token``, or else of the bearer token in ``authorization``, or else
         of the token in the cookie. Raises Refused if the token is missing, invalid, expired or revoked."""
         if "legacy" in query:  # after a failed attempt, live.js tries whether the server knows only the cookie
-            raise Refused(503, "this server needs the page's own token")
+            raise RequestRefused(503, "this server needs the page's own token")
         kind, _, bearer = authorization.partition(" ")  # any other kind is for a proxy
         token = token or (bearer if kind == "Bearer" else cookie(COOKIE) or "")
         try:
             claims = check(self._secret, token, cookie)
         except BadToken as error:
-            raise Refused(401, str(error)) from None
+            raise RequestRefused(401, str(error)) from None
         if reason := self._revocations.void(claims):
-            raise Refused(STATUSES[reason], reason)
+            raise RequestRefused(STATUSES[reason], reason)
         return claims
 
     def may_connect(self, claims: Claims) -> None:
@@ -241,15 +241,15 @@ class Hub:
         if not claims.user:  # nobody in particular: the proxy in front limits by address
             return
         if len(self.clients.by_user.get(claims.user, ())) >= MAX_PER_USER:
-            raise Refused(429, f"a user may have {MAX_PER_USER} connections")
+            raise RequestRefused(429, f"a user may have {MAX_PER_USER} connections")
         if not self.connecting.take(claims.user):
-            raise Refused(429, f"a user may connect {CONNECTIONS_EACH_SECOND} times a second")
+            raise RequestRefused(429, f"a user may connect {CONNECTIONS_EACH_SECOND} times a second")
 
     async def publish(self, claims: Claims, data: str | bytes) -> None:
         """Publishes the event that a client sent. Raises Refused if the user exceeds the rate limit, or the event is
         not accepted."""
         if not self._publishing.take(claims.user):
-            raise Refused(
+            raise RequestRefused(
                 429, f"a user may publish {from_browsers.EVENTS_EACH_SECOND} events a second: send it again later"
             )
         await from_browsers.publish(claims, data)
@@ -264,13 +264,15 @@ class Hub:
         while position:
             try:
                 return self._window.since(position, audiences)
-            except Ahead:
+            except PositionAhead:
                 if time.monotonic() > until:
                     return None
             await asyncio.sleep(0.02)
         return []
 
-    async def stream(self, kind: Kind, transport: asyncio.WriteTransport, claims: Claims, position: str) -> None:
+    async def stream(
+        self, kind: ConnectionKind, transport: asyncio.WriteTransport, claims: Claims, position: str
+    ) -> None:
         """Writes the events after ``position`` to ``transport`` as server-sent events, until the client is closed.
         Writes nothing if the token is no longer valid, or the broker stays unavailable for ``KEEP_ALIVE`` seconds."""
         until = time.monotonic() + KEEP_ALIVE  # then another server may know more
@@ -293,7 +295,7 @@ class Hub:
         Refused if the client is disconnected meanwhile."""
         if self._polled is not None:
             self._polled.add(claims.user)
-        async with self.connected(Kind.POLL, transport, claims) as client:
+        async with self.connected(ConnectionKind.POLL, transport, claims) as client:
             missed = await self._missed(position, claims.audiences)
             if position and missed == [] and wait:
                 self.clients.listen(client)
@@ -302,15 +304,17 @@ class Hub:
                 missed = await self._missed(position, claims.audiences)
             reason = client.closed.result() if client.closed.done() else ""
             if reason:
-                raise Refused(STATUSES.get(reason, 503), reason)
+                raise RequestRefused(STATUSES.get(reason, 503), reason)
         if missed is None:
             return message(self._window.position, "reload", b"true")
         events = b",".join(message(event.position, "event", event.data) for event in missed)
         return message(missed[-1].position if missed else self._window.position, "events", b"[%s]" % events)
 
     @asynccontextmanager
-    async def connected(self, kind: Kind, transport: asyncio.WriteTransport, claims: Claims) -> AsyncIterator[Client]:
-        client = Client(kind, transport, claims)
+    async def connected(
+        self, kind: ConnectionKind, transport: asyncio.WriteTransport, claims: Claims
+    ) -> AsyncIterator[LiveClient]:
+        client = LiveClient(kind, transport, claims)
         self.clients.add(client)
         if reason := self._revocations.void(claims):  # the request may have waited since its token was checked
             client.close(reason)
@@ -321,7 +325,7 @@ class Hub:
             expiry.cancel()
             self.clients.remove(client)
 
-    async def catch_up(self, client: Client, position: str) -> None:
+    async def catch_up(self, client: LiveClient, position: str) -> None:
         """Sends the events after ``position`` and then the current position, or ``reload`` if this server cannot
         resume from there, and subscribes the client. Sends only as fast as the client reads, so one that asks for
         much and reads nothing costs little memory."""

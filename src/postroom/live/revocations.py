@@ -31,7 +31,7 @@ Revoked = str | tuple[str, str]
 """The subject of a revocation: a user, or one session of a user."""
 
 
-class Revocations:
+class TokenRevocations:
     """Tracks revoked tokens. ``retry`` repeats a failed read. ``changed`` is called after a revocation."""
 
     def __init__(

@@ -26,8 +26,8 @@ from postroom.base.system.endpoint import ALL_INTERFACES
 from postroom.extend import Broker
 
 from . import from_browsers, heartbeat
-from .connections import Client, Kind, frame
-from .from_browsers import Refused
+from .connections import ConnectionKind, LiveClient, frame
+from .from_browsers import RequestRefused
 from .hub import BROKER_LOST, MODULE, MODULE_HEADERS, RECONNECT, SCOPED, SLOWEST_READ, STATUSES, Hub
 from .token import HEADER, Claims
 
@@ -86,7 +86,7 @@ class LiveServer:
             claims = self._hub.claims(_page_token(request), authorization, request.cookies.get, request.query)
             position = request.headers.get("Last-Event-ID") or request.query.get("since", "")
             if self._hub.broker_lost and not streams:
-                raise Refused(503, BROKER_LOST)
+                raise RequestRefused(503, BROKER_LOST)
             if posted:
                 await self._hub.publish(claims, await _body(request))
                 return web.json_response({"status": 202}, status=202, headers=headers)
@@ -98,7 +98,7 @@ class LiveServer:
             await asyncio.sleep(self._hub.haste(claims))
             body = await self._hub.poll(_transport(request), claims, position, "now" not in request.query)
             return web.Response(body=body, content_type="application/json", headers=headers)
-        except Refused as refused:
+        except RequestRefused as refused:
             if refused.status != 503:
                 await asyncio.sleep(REFUSED_AFTER)
             if upgrade and refused.status != 429:  # who asks too often gets the cheapest answer
@@ -131,7 +131,7 @@ class LiveServer:
             compress=False, autoping=False, max_msg_size=most, timeout=2.0, protocols=[PROTOCOL]
         )
         await response.prepare(request)
-        async with self._hub.connected(Kind.SOCKET, _transport(request), claims) as client:
+        async with self._hub.connected(ConnectionKind.SOCKET, _transport(request), claims) as client:
             await self._hub.catch_up(client, position)
             receiving = asyncio.create_task(self._receive(response, client))
             receiving.add_done_callback(lambda _: client.close(""))
@@ -146,7 +146,7 @@ class LiveServer:
             await response.close(code=4000 + STATUSES.get(reason, 503), message=reason.encode())
         return response
 
-    async def _receive(self, response: web.WebSocketResponse, client: Client) -> bool:
+    async def _receive(self, response: web.WebSocketResponse, client: LiveClient) -> bool:
         """Publishes the client's events one by one, and answers each event and ping. Returns False when the client
         closes the connection or breaks the protocol, and True for a flood of pings, which would keep all other
         clients waiting."""
@@ -171,7 +171,7 @@ class LiveServer:
         """Publishes an event from a WebSocket, and returns the JSON that a POST would get."""
         try:
             await self._hub.publish(claims, data)
-        except Refused as refused:
+        except RequestRefused as refused:
             if refused.status != 503:
                 await asyncio.sleep(REFUSED_AFTER)
             return {"status": refused.status, "error": str(refused)}
@@ -183,7 +183,7 @@ class LiveServer:
         response = web.StreamResponse(headers={**headers, "Content-Type": "text/event-stream"})
         await response.prepare(request)
         await response.write(RECONNECT)
-        kind = Kind.STREAM if request.version >= (1, 1) else Kind.PLAIN_STREAM
+        kind = ConnectionKind.STREAM if request.version >= (1, 1) else ConnectionKind.PLAIN_STREAM
         await self._hub.stream(kind, _transport(request), claims, position)
         return response
 
@@ -206,9 +206,9 @@ async def _body(request: web.BaseRequest) -> bytes:
             async for piece in request.content.iter_any():
                 body += piece
                 if len(body) > from_browsers.MAX_BYTES:
-                    raise Refused(413, f"an event may have {from_browsers.MAX_BYTES:,} bytes")
+                    raise RequestRefused(413, f"an event may have {from_browsers.MAX_BYTES:,} bytes")
     except TimeoutError:
-        raise Refused(408, "the event did not arrive in time") from None
+        raise RequestRefused(408, "the event did not arrive in time") from None
     return bytes(body)
 
 

@@ -43,7 +43,7 @@ def position_of(entry: Entry) -> str:
     return f"{entry.offset}-{crc32(entry.message.id.encode('utf-8', 'replace')):08x}"
 
 
-class Ahead(Exception):
+class PositionAhead(Exception):
     """The position is newer than anything that has arrived here: another server was faster."""
 
 
@@ -96,7 +96,7 @@ class Window:
             return None
         offset = int(number)
         if offset > self._latest:
-            raise Ahead
+            raise PositionAhead
         if self._positions.get(offset) != position:
             return None
         later = []

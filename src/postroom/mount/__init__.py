@@ -14,7 +14,7 @@ from postroom.errors import PostroomError
 
 from .dashboard import Dashboard
 from .live import Live
-from .route import Route
+from .route import HttpRoute
 
 __all__ = ["mount_dashboard", "mount_live"]
 
@@ -53,7 +53,7 @@ def mount_dashboard(
     if find_spec("django") is None:
         raise PostroomError("the dashboard renders its pages with Django: pip install 'postroom[dashboard]'")
     dashboard = Dashboard(visible_to, payloads_visible_to, changed_by)
-    return cast(App, _mount(app, [Route(_checked(prefix), None, dashboard.answer, user)]))
+    return cast(App, _mount(app, [HttpRoute(_checked(prefix), None, dashboard.answer, user)]))
 
 
 def mount_live(
@@ -79,7 +79,9 @@ def mount_live(
         SettingsError: The secret is too short.
     """
     live, prefix = Live(audiences, queues, secret), _checked(prefix)
-    return cast(App, _mount(app, [Route(prefix, "token", live.token, user), Route(prefix, None, live.answer, None)]))
+    return cast(
+        App, _mount(app, [HttpRoute(prefix, "token", live.token, user), HttpRoute(prefix, None, live.answer, None)])
+    )
 
 
 def _checked(prefix: str) -> str:
@@ -88,7 +90,7 @@ def _checked(prefix: str) -> str:
     return prefix.rstrip("/")
 
 
-def _mount(app: Any, routes: Sequence[Route]) -> Any:
+def _mount(app: Any, routes: Sequence[HttpRoute]) -> Any:
     if not callable(user := routes[0].user):
         raise PostroomError(f"user must be a function that returns the request's user, not {type(user).__name__}")
     if _is(app, "starlette.routing", "Router") or not callable(app):

@@ -15,13 +15,13 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from postroom.base.system.libraries import imported
 
-from .route import MAX_BODY, METHODS, Request, Response, Route
+from .route import MAX_BODY, METHODS, HttpRoute, Request, Response
 
 SLOWEST_READ: Final = 20.0
 """Seconds in which a browser must read a piece of a stream."""
 
 
-def add_to_asgi(app: ASGIApp, routes: Sequence[Route]) -> ASGIApp:
+def add_to_asgi(app: ASGIApp, routes: Sequence[HttpRoute]) -> ASGIApp:
     if isinstance(app, Starlette):
         for route in routes:
             _add(app, route)
@@ -36,7 +36,7 @@ def add_to_asgi(app: ASGIApp, routes: Sequence[Route]) -> ASGIApp:
     return both
 
 
-def _add(app: Starlette, route: Route) -> None:
+def _add(app: Starlette, route: HttpRoute) -> None:
     """Adds the route's paths to the application. They are routes instead of a ``Mount``, so that FastAPI resolves
     ``user`` as a dependency, with the application's overrides."""
     paths = [f"{route.prefix}/{route.path}"] if route.path else [f"{route.prefix}/{{below:path}}", route.prefix]
@@ -71,7 +71,7 @@ async def _user(function: Callable[..., Any], request: requests.Request) -> Any:
     return await user if inspect.isawaitable(user) else user
 
 
-async def _answer(route: Route, request: requests.Request, began: float, user: Any) -> responses.Response:
+async def _answer(route: HttpRoute, request: requests.Request, began: float, user: Any) -> responses.Response:
     if isinstance(user, responses.Response):
         return user
     scope, loop = request.scope, asyncio.get_running_loop()
@@ -97,7 +97,7 @@ async def _answer(route: Route, request: requests.Request, began: float, user: A
         user,
         lambda result: asyncio.run_coroutine_threadsafe(awaited(result), loop).result(),
     )
-    return _Sent(await asyncio.wrap_future(route.answer(ours)))
+    return _AsgiResponse(await asyncio.wrap_future(route.answer(ours)))
 
 
 async def _body(request: requests.Request) -> bytes:
@@ -110,7 +110,7 @@ async def _body(request: requests.Request) -> bytes:
     return bytes(body)
 
 
-class _Sent(responses.Response):
+class _AsgiResponse(responses.Response):
     """Sends a response. Unlike ``StreamingResponse``, it always notices a browser that has left or reads nothing."""
 
     def __init__(self, response: Response) -> None:

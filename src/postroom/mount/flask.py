@@ -11,11 +11,11 @@ from werkzeug.wrappers import Response
 
 from postroom.errors import PostroomError
 
-from .route import MAX_BODY, METHODS, Route
+from .route import MAX_BODY, METHODS, HttpRoute
 from .wsgi import answer
 
 
-def add_to_flask(app: flask.Flask, routes: Sequence[Route]) -> flask.Flask:
+def add_to_flask(app: flask.Flask, routes: Sequence[HttpRoute]) -> flask.Flask:
     if isinstance(routes[0].user, LocalProxy):
         raise PostroomError("user must be a function: write user=lambda: current_user")
     blueprint = flask.Blueprint("postroom" + routes[0].prefix.replace("/", "_").replace(".", "_"), __name__)
@@ -34,7 +34,7 @@ def add_to_flask(app: flask.Flask, routes: Sequence[Route]) -> flask.Flask:
     return app
 
 
-def _add(blueprint: flask.Blueprint, route: Route) -> None:
+def _add(blueprint: flask.Blueprint, route: HttpRoute) -> None:
     def view(below: str = "") -> Any:
         began, user = time.time(), route.user and flask.current_app.ensure_sync(route.user)()
         if isinstance(user, LocalProxy):

@@ -20,8 +20,8 @@ import msgspec
 from postroom import extend
 from postroom.base.system import threads
 from postroom.live import from_browsers, heartbeat
-from postroom.live.connections import Kind
-from postroom.live.from_browsers import Refused
+from postroom.live.connections import ConnectionKind
+from postroom.live.from_browsers import RequestRefused
 from postroom.live.hub import BROKER_LOST, RECONNECT, SCOPED, STOPS, Hub
 from postroom.live.token import HEADER, Claims
 
@@ -103,17 +103,17 @@ class MountedServer:
         streams = request.method == "GET" and "text/event-stream" in request.headers.get("accept", "")
         try:
             if hub is None:
-                raise Refused(503, BROKER_LOST)
+                raise RequestRefused(503, BROKER_LOST)
             if request.path == "/health":
                 return _json(*hub.health(), {"Cache-Control": "no-store"})
             headers = hub.headers(request.headers.get("origin"), request.headers.get("host", ""))
             token, authorization = request.headers.get(HEADER.lower(), ""), request.headers.get("authorization", "")
             claims = hub.claims(token, authorization, request.cookie, request.parameters())
             if hub.broker_lost:
-                raise Refused(503, BROKER_LOST)
+                raise RequestRefused(503, BROKER_LOST)
             if request.method == "POST":
                 if len(request.body) > from_browsers.MAX_BYTES:
-                    raise Refused(413, f"an event may have {from_browsers.MAX_BYTES:,} bytes")
+                    raise RequestRefused(413, f"an event may have {from_browsers.MAX_BYTES:,} bytes")
                 await hub.publish(claims, request.body)
                 return _json(202, {"status": 202}, headers)
             hub.may_connect(claims)
@@ -121,9 +121,9 @@ class MountedServer:
             if not streams:
                 return await _poll(hub, request, claims, position, headers)
             if request.wait_for is None:
-                raise Refused(406, "a WSGI application sends no streams: poll, or run postroom live")
+                raise RequestRefused(406, "a WSGI application sends no streams: poll, or run postroom live")
             return _event_stream(headers, self._stream(hub, claims, position))
-        except Refused as refused:
+        except RequestRefused as refused:
             if streams and refused.status in (429, 503):  # an EventSource would give up
                 return _event_stream(headers, None)
             said = {"status": refused.status, "error": str(refused)}
@@ -180,7 +180,9 @@ class _Pipe(asyncio.WriteTransport):
         then closes the pipe."""
         try:
             with suppress(TimeoutError):
-                await asyncio.wait_for(hub.stream(Kind.PLAIN_STREAM, self, claims, position), STREAM_LIFETIME)
+                await asyncio.wait_for(
+                    hub.stream(ConnectionKind.PLAIN_STREAM, self, claims, position), STREAM_LIFETIME
+                )
         finally:
             self._closed = True
             self._changed.set()

@@ -68,7 +68,7 @@ class Response(Struct):
     stream: AsyncIterator[bytes] | None = None
 
 
-class Route(Struct, frozen=True):
+class HttpRoute(Struct, frozen=True):
     """Answers the requests for ``path`` below ``prefix``, or for all paths there if that is None. ``answer`` does not
     block: the work is done on another thread. ``user`` is the application's function, if the route needs a login."""
 

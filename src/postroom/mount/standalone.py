@@ -54,12 +54,12 @@ def server(app: WSGIApplication, host: str, port: int) -> WSGIServer:
         daemon_threads = True
         request_queue_size = 64
 
-    listening = Server((host, port), Handler)
+    listening = Server((host, port), SilentRequestHandler)
     listening.set_app(app)
     return listening
 
 
-class Handler(WSGIRequestHandler):
+class SilentRequestHandler(WSGIRequestHandler):
     """Logs nothing, because a URL may contain the token."""
 
     timeout = IDLE_TIMEOUT

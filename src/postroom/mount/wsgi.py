@@ -7,10 +7,10 @@ from http import HTTPStatus
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from .route import MAX_BODY, METHODS, Request, Response, Route, plain
+from .route import MAX_BODY, METHODS, HttpRoute, Request, Response, plain
 
 
-def add_to_wsgi(app: WSGIApplication, routes: Sequence[Route]) -> WSGIApplication:
+def add_to_wsgi(app: WSGIApplication, routes: Sequence[HttpRoute]) -> WSGIApplication:
     """Returns a WSGI application that serves these routes, and passes all other requests to ``app``. If a route's
     ``user`` returns a WSGI application, such as a response of Werkzeug or WebOb, that answers the request."""
 
@@ -33,7 +33,7 @@ def add_to_wsgi(app: WSGIApplication, routes: Sequence[Route]) -> WSGIApplicatio
     return both
 
 
-def answer(route: Route, environ: WSGIEnvironment, began: float, user: Any, body: bytes) -> Response:
+def answer(route: HttpRoute, environ: WSGIEnvironment, began: float, user: Any, body: bytes) -> Response:
     """Passes a WSGI request to the route, and waits for and returns its response. ``began`` is the time before
     ``user`` was read."""
     request = Request(
@@ -51,7 +51,7 @@ def answer(route: Route, environ: WSGIEnvironment, began: float, user: Any, body
     return route.answer(request).result()
 
 
-def _matches(route: Route, path: str) -> bool:
+def _matches(route: HttpRoute, path: str) -> bool:
     return path == f"{route.prefix}/{route.path}" if route.path else f"{path}/".startswith(f"{route.prefix}/")
 
 

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.policy.controls import Control, Setting, new_controls
-from postroom.base.policy.key_rules import QUEUE, KeyRules, Limits
+from postroom.base.policy.key_rules import QUEUE, KeyRules, StartLimits
 from postroom.base.system.durations import UNIT_SECONDS
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole, steps_queue
@@ -278,7 +278,7 @@ def _is_unused(control: Control, rules: KeyRules | None) -> bool:
     return control.line_in(rules) is None
 
 
-def _values_of(limits: Limits) -> LimitValues:
+def _values_of(limits: StartLimits) -> LimitValues:
     return LimitValues(limits.at_once or None, _rate_text(limits.interval) if limits.interval else None)
 
 

@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.wire.flow_queues import QueueRole, signals_queue, steps_queue
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -84,4 +84,4 @@ OVERDUE_REMEDY = "postroom worker runs them; postroom cancel deletes one"
 
 def describe_overdue(count: int) -> str:
     """Returns a sentence about events that came due while their queue did not exist."""
-    return f"{counted(count, 'job')} came due while it did not exist, and wait for it and its worker"
+    return f"{pluralize(count, 'job')} came due while it did not exist, and wait for it and its worker"

@@ -19,18 +19,18 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
 from postroom.errors import NAME_THE_URL, DeclarationError, PostroomError, SettingsError
 from postroom.extend import (
-    Bridge,
+    AsyncBridge,
     Broker,
     Extension,
     Handler,
-    Inbox,
+    InboxStore,
     OutboxDatabase,
+    OutboxSource,
     QueueOperation,
     ResultsTable,
-    Source,
     StatementScope,
     Transaction,
-    Uncommitted,
+    UncommittedPublish,
     current,
 )
 from postroom.live.send import EVENTS
@@ -39,9 +39,9 @@ from . import blocking, event_sessions, held, internals, on_flask, on_starlette,
 from .binding import Binding
 from .connection_pools import connection_pools
 from .inbox import SQLAlchemyInbox
-from .outbox import Outbox
+from .outbox import EngineOutbox
 from .results import SQLAlchemyResults
-from .sessions import Scope, Use
+from .sessions import SessionScope, SessionUse
 from .tracking import track_sessions
 from .version import refuse_old_version
 from .watching import watch_connections
@@ -142,7 +142,7 @@ class SQLAlchemyDatabase:
 
     def __init__(self, binding: Binding) -> None:
         self.binding = binding
-        self._outbox = Outbox(binding)
+        self._outbox = EngineOutbox(binding)
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
         if using is not None:
@@ -166,7 +166,7 @@ class SQLAlchemyDatabase:
         else:
             await asyncio.to_thread(sessions.for_thread(publish, uses))
 
-    def _publish(self, uses: list[Use], operation: QueueOperation) -> None:
+    def _publish(self, uses: list[SessionUse], operation: QueueOperation) -> None:
         if not (uses := [use for use in uses if use.is_open]):
             sessions.refuse_if_late(operation.describe())
             blocking.call_blocking(operation.run)
@@ -183,13 +183,13 @@ class SQLAlchemyDatabase:
         self._hold(uses, operation)
         return CancelOutcome.DEFERRED
 
-    def _hold(self, uses: list[Use], operation: QueueOperation) -> None:
-        its = held.Held(
+    def _hold(self, uses: list[SessionUse], operation: QueueOperation) -> None:
+        its = held.HeldOperation(
             operation.describe(), operation.write, operation.release, self.binding, operation.uncommitted()
         )
         operation.join(partial(held.hold, uses, its))
 
-    def _candidates(self, what: str) -> list[Use]:
+    def _candidates(self, what: str) -> list[SessionUse]:
         uses = sessions.candidates(self.binding)
         if not uses:
             sessions.warn_of_unjoined_transaction(what, self.binding)
@@ -198,7 +198,7 @@ class SQLAlchemyDatabase:
     def in_transaction(self) -> bool:
         return bool(sessions.candidates(self.binding))
 
-    def uncommitted(self, event_id: str) -> Uncommitted | None:
+    def uncommitted(self, event_id: str) -> UncommittedPublish | None:
         return held.uncommitted(event_id, self.binding)
 
     def prepare(self, transaction: Transaction) -> None:
@@ -223,10 +223,10 @@ class SQLAlchemyDatabase:
     call_blocking = staticmethod(blocking.call_blocking)
 
     def around_step(self) -> AbstractContextManager[object]:
-        return scopes.blocking_scope(Scope(is_long=True))
+        return scopes.blocking_scope(SessionScope(is_long=True))
 
     def around_async_step(self) -> AbstractAsyncContextManager[object]:
-        return scopes.async_scope(Scope(is_long=True))
+        return scopes.async_scope(SessionScope(is_long=True))
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         return asyncio.to_thread(act)
@@ -234,7 +234,7 @@ class SQLAlchemyDatabase:
     def open_transactions(self) -> int:
         return 0
 
-    def outboxes(self) -> list[Source]:
+    def outboxes(self) -> list[OutboxSource]:
         return self._outbox.sources()
 
     def open_outbox(self, name: str) -> OutboxDatabase:
@@ -263,7 +263,7 @@ class SQLAlchemyDatabase:
             )
         return url.set(drivername="postgresql").render_as_string(hide_password=False), False
 
-    def inbox(self, queue: str, using: str | None) -> Inbox:
+    def inbox(self, queue: str, using: str | None) -> InboxStore:
         if using is not None:
             raise DeclarationError(
                 f"queue {queue!r}: using={using!r} names a Django database; leave it out, and the bound "
@@ -271,7 +271,7 @@ class SQLAlchemyDatabase:
             )
         return SQLAlchemyInbox(queue, self.binding)
 
-    def bridge(self, what: str) -> Bridge:
+    def bridge(self, what: str) -> AsyncBridge:
         if self.binding.async_engine is None:
             raise DeclarationError(
                 f"{what} cannot run once, because no async engine is bound: pass one to postroom.sqlalchemy.bind(), "
@@ -284,13 +284,13 @@ class SQLAlchemyDatabase:
 
 
 class _Greenlets:
-    """Implements ``runtime.database.Bridge`` as SQLAlchemy implements its async API."""
+    """Implements ``runtime.database.AsyncBridge`` as SQLAlchemy implements its async API."""
 
     run = staticmethod(internals.run_in_greenlet)
     wait = staticmethod(internals.wait_in_greenlet)
 
 
-def _joined_only_for_writes(queue: str, uses: list[Use]) -> list[Use]:
+def _joined_only_for_writes(queue: str, uses: list[SessionUse]) -> list[SessionUse]:
     """Returns those of ``uses`` that a publish joins only if they have written, because the event would wait for
     long. These are the sessions that a background task has not used, and for a live event those of a handler or a
     WebSocket, unless one of them is managed or has an explicit transaction."""
@@ -303,7 +303,7 @@ def _joined_only_for_writes(queue: str, uses: list[Use]) -> list[Use]:
     return list(filter(scope.is_left_over, uses))
 
 
-def _has_written(use: Use) -> bool:
+def _has_written(use: SessionUse) -> bool:
     """Returns whether the session has uncommitted writes. Returns False if its transaction has failed, because that
     will never commit."""
     if (session := use.session()) is None:

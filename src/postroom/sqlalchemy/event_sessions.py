@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from postroom.extend import current
 
 from . import sessions
-from .sessions import Caller, Scope, caller
+from .sessions import Caller, SessionScope, caller
 
 log = logging.getLogger("postroom")
 
@@ -33,7 +33,7 @@ running: Final[ContextVar["EventSessions | None"]] = ContextVar("postroom_event_
 class EventSessions:
     """The sessions of one run of a handler, on all threads and tasks that have its context."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: SessionScope) -> None:
         self.scope = scope
         self.scoped: dict[Hashable, tuple[Any, Caller]] = {}
         self.begun: weakref.WeakKeyDictionary[SessionTransaction, Caller] = weakref.WeakKeyDictionary()
@@ -65,7 +65,7 @@ class EventSessions:
         return any(its is session and owner.thread in self._busy for its, owner in self._transactions())
 
     @contextmanager
-    def on_thread(self, scope: Scope | None) -> Iterator[None]:
+    def on_thread(self, scope: SessionScope | None) -> Iterator[None]:
         """Makes this event and ``scope`` current on a pool's thread, and marks the thread as busy meanwhile. If the
         event has ended by the end of the block, it ends the sessions that the thread has left open."""
         thread, outer_event, outer_scope = threading.get_ident(), running.set(self), sessions.scope.set(scope)
@@ -107,11 +107,11 @@ def note_transaction(transaction: SessionTransaction) -> None:
 
 def separate_by_event(scoped: Any) -> None:
     """Gives each event its own instances of a ``scoped_session`` or ``async_scoped_session``. It is idempotent."""
-    if not isinstance(scoped.registry, _Registry):
-        scoped.registry = _Registry(scoped.registry, scoped.session_factory)
+    if not isinstance(scoped.registry, _SessionRegistry):
+        scoped.registry = _SessionRegistry(scoped.registry, scoped.session_factory)
 
 
-class _Registry:
+class _SessionRegistry:
     """Takes the place of a scoped session's registry. Outside events it leaves everything to the original."""
 
     def __init__(self, original: Any, create: Callable[[], Any]) -> None:

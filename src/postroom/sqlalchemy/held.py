@@ -37,12 +37,12 @@ from postroom.base.system import process_hooks
 from postroom.base.system.threads import start
 from postroom.base.system.windows import register_at_fork
 from postroom.errors import NotPublished, PostroomError, PublishUnknown
-from postroom.extend import Transaction, Uncommitted, current, join_transaction
+from postroom.extend import Transaction, UncommittedPublish, current, join_transaction
 
 from . import sessions, unbound_app
 from .binding import Binding
 from .blocking import call_blocking
-from .sessions import Scope, Use
+from .sessions import SessionScope, SessionUse
 from .writes import Evidence, Writes, writes_of
 
 log = logging.getLogger("postroom")
@@ -53,17 +53,17 @@ Publish = Callable[[], None] | None
 """A blocking function that publishes events and raises PostroomError, or None if there are none."""
 
 
-class Held(Struct, eq=False):
+class HeldOperation(Struct, eq=False):
     """A publish or a cancellation. ``write`` makes it part of a transaction, and ``at_once`` does it without one."""
 
     name: str
     write: Callable[[Transaction], object]
     at_once: Callable[[], object]
     binding: Binding
-    events: Uncommitted | None = None
+    events: UncommittedPublish | None = None
     """What it publishes, unless it is a cancellation."""
-    scope: Scope | None = None
-    outer: list[tuple[Use, int]] = []
+    scope: SessionScope | None = None
+    outer: list[tuple[SessionUse, int]] = []
     """The other sessions that were open, each with its number of rollbacks."""
     handling: int = 0
     """The ``id`` of the exception that was being handled, which therefore does not mean that the session failed."""
@@ -74,20 +74,20 @@ class Held(Struct, eq=False):
     """The savepoints that were open when it was written early, or None if it has not been written."""
 
 
-class _Holding(Struct):
+class _SessionOperations(Struct):
     """The events of one session. ``writes`` keeps its connections, which can still be asked if it is collected."""
 
     writes: Writes
-    events: list[Held] = []
+    events: list[HeldOperation] = []
 
 
-_held: Final[dict[Use, _Holding]] = {}
+_held: Final[dict[SessionUse, _SessionOperations]] = {}
 _collected: Final = threading.Lock()
 """Held while the events of a garbage-collected session are published, so that the process does not exit meanwhile."""
-_watched: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
+_watched: Final[weakref.WeakSet[SessionUse]] = weakref.WeakSet()
 
 
-def hold(uses: list[Use], held: Held) -> None:
+def hold(uses: list[SessionUse], held: HeldOperation) -> None:
     """Adds a publish or a cancellation to the first of these sessions, and notes the others as the sessions around
     it. Raises PostroomError if the transaction for which it was called has been discarded."""
     sessions.refuse_if_late(held.name)
@@ -101,13 +101,13 @@ def hold(uses: list[Use], held: Held) -> None:
     _add(joined, held)
 
 
-def _add(use: Use, held: Held) -> None:
+def _add(use: SessionUse, held: HeldOperation) -> None:
     session = use.session()
     assert session is not None
     writes = writes_of(session)
     held.savepoints = _savepoints(session)
     held.errors = writes.errors
-    _held.setdefault(use, _Holding(writes)).events.append(held)
+    _held.setdefault(use, _SessionOperations(writes)).events.append(held)
     scope = held.scope
     if scope is not None:
         # A WebSocket's scope may see any number of sessions, so it forgets those that hold no events any more.
@@ -132,11 +132,11 @@ def _savepoints(session: Session) -> "list[weakref.ref[SessionTransaction]]":
     return savepoints
 
 
-def is_holding(use: Use) -> bool:
+def is_holding(use: SessionUse) -> bool:
     return bool(_events_of(use))
 
 
-def uncommitted(event_id: str, binding: Binding) -> Uncommitted | None:
+def uncommitted(event_id: str, binding: Binding) -> UncommittedPublish | None:
     """Returns the publish of this event if one of the caller's sessions holds it."""
     for use in reversed(list(_held)):
         for held in reversed(_events_of(use)):
@@ -150,7 +150,7 @@ def names() -> list[str]:
     return [held.name for use in list(_held) for held in _events_of(use)]
 
 
-def _events_of(use: Use) -> list[Held]:
+def _events_of(use: SessionUse) -> list[HeldOperation]:
     holding = _held.get(use)
     return [] if holding is None else holding.events
 
@@ -158,7 +158,7 @@ def _events_of(use: Use) -> list[Held]:
 # Writing
 
 
-def before_commit(session: Session, use: Use) -> None:
+def before_commit(session: Session, use: SessionUse) -> None:
     """Writes the held events into the session's transaction, unless ``_has_place`` is false even after a flush."""
     events = _events_of(use)
     if events and not _has_place(session, events[0].binding):
@@ -177,12 +177,12 @@ def _has_place(session: Session, binding: Binding) -> bool:
     return binding.bind_in(session) is not None and not binding.is_in_memory
 
 
-def _write(session: Session, use: Use) -> None:
+def _write(session: Session, use: SessionUse) -> None:
     if any(held.written_in is None for held in _events_of(use)):
         join_transaction(session, partial(write_into, use=use))
 
 
-def write_into(transaction: Transaction, use: Use) -> None:
+def write_into(transaction: Transaction, use: SessionUse) -> None:
     """Writes the session's held events that are not written yet into its transaction. It is also called before a
     publish with ``connection=``, which must not overtake them."""
     writes_of(transaction.connection).has_events = True
@@ -197,7 +197,7 @@ def write_into(transaction: Transaction, use: Use) -> None:
 # The end of a transaction
 
 
-def committed(use: Use) -> Publish:
+def committed(use: SessionUse) -> Publish:
     """Removes a session's held events after its commit, and returns the ``Publish`` for those that were not
     written."""
     holding = _held.pop(use, None)
@@ -206,7 +206,7 @@ def committed(use: Use) -> Publish:
     return _publisher([held for held in holding.events if held.written_in is None])
 
 
-def rolled_back(use: Use, savepoint: SessionTransaction | None = None) -> None:
+def rolled_back(use: SessionUse, savepoint: SessionTransaction | None = None) -> None:
     """Discards the events that were published in a savepoint, or without one all that the session holds. Earlier
     events that were written inside the savepoint count as not written again."""
     if savepoint is None:
@@ -227,7 +227,7 @@ def rolled_back(use: Use, savepoint: SessionTransaction | None = None) -> None:
 # Settling without a commit or a rollback
 
 
-def before_response(use: Use) -> Publish:
+def before_response(use: SessionUse) -> Publish:
     """Returns the ``Publish`` for the held events that depend on no write, and writes the others into their
     transaction where it can. Raises PostroomError or the database's error if an event cannot be stored."""
     publish = _release_for_client(use)
@@ -238,7 +238,7 @@ def before_response(use: Use) -> Publish:
     return publish
 
 
-def before_chunk(started: int, use: Use) -> Publish:
+def before_chunk(started: int, use: SessionUse) -> Publish:
     """Returns the ``Publish`` for the held events that depend on no write, before a chunk of a streamed response. A
     transaction that was begun explicitly after ``started``, the moment of the response's start, keeps its events."""
     session = use.session()
@@ -250,7 +250,7 @@ def before_chunk(started: int, use: Use) -> Publish:
     return _release_for_client(use)
 
 
-def _release_for_client(use: Use) -> Publish:
+def _release_for_client(use: SessionUse) -> Publish:
     holding = _held.get(use)
     if use.managed or holding is None:
         return None
@@ -264,7 +264,7 @@ def _release_for_client(use: Use) -> Publish:
     return _release(use, [held for held, depends in dependence.items() if not depends])
 
 
-def _can_store_early(session: Session, holding: _Holding) -> bool:
+def _can_store_early(session: Session, holding: _SessionOperations) -> bool:
     writes = holding.writes
     if writes.is_rolled_back or not _has_place(session, holding.events[0].binding):
         return False
@@ -274,7 +274,7 @@ def _can_store_early(session: Session, holding: _Holding) -> bool:
     return not writes.errors or writes.are_in_database() is not None
 
 
-def scope_ended(use: Use) -> Publish:
+def scope_ended(use: SessionUse) -> Publish:
     """Returns the ``Publish`` for the held events that depend on no write, when a session outlives its request,
     handler or step. The other events stay held, and so do all those of a managed session."""
     holding = _held.get(use)
@@ -283,7 +283,7 @@ def scope_ended(use: Use) -> Publish:
     return _release(use, [held for held, depends in _dependence(holding).items() if depends is False])
 
 
-def closed(use: Use, error: BaseException | None = None, may_ask: bool = True) -> Publish:
+def closed(use: SessionUse, error: BaseException | None = None, may_ask: bool = True) -> Publish:
     """Returns the ``Publish`` for the held events that depend on no write, when nothing will commit a session, and
     discards the others with a warning. A managed session keeps the former.
 
@@ -305,10 +305,10 @@ def closed(use: Use, error: BaseException | None = None, may_ask: bool = True) -
     return _release(use, released, error)
 
 
-def collect_in(managed: Use) -> None:
+def collect_in(managed: SessionUse) -> None:
     """Moves the events that depend on no write from the sessions that a ``once`` handler has left open to its
     ``managed`` session."""
-    seen: set[Use] = set()
+    seen: set[SessionUse] = set()
     while True:
         inner = [use for use in list(_held) if use not in seen and _holds_events_inside(use, managed)]
         if not inner:
@@ -321,7 +321,7 @@ def collect_in(managed: Use) -> None:
             call_blocking(publish)  # These events are from before the transaction.
 
 
-def _holds_events_inside(use: Use, outer: Use) -> bool:
+def _holds_events_inside(use: SessionUse, outer: SessionUse) -> bool:
     """Returns whether the session holds an event that was published while ``outer`` was open around it."""
     return any(outer in dict(held.outer) for held in _events_of(use))
 
@@ -347,7 +347,7 @@ def release_after_commit() -> None:
             publish()
 
 
-def _dependence(holding: _Holding, may_ask: bool = True) -> dict[Held, bool | None]:
+def _dependence(holding: _SessionOperations, may_ask: bool = True) -> dict[HeldOperation, bool | None]:
     """Returns for each held event whether it depends on uncommitted writes, or None if that cannot be known. Without
     ``may_ask``, the database is not queried."""
     writes = holding.writes
@@ -357,7 +357,7 @@ def _dependence(holding: _Holding, may_ask: bool = True) -> dict[Held, bool | No
     return {held: _dependence_without_answer(held, writes) for held in holding.events}
 
 
-def _dependence_without_answer(held: Held, writes: Writes) -> bool | None:
+def _dependence_without_answer(held: HeldOperation, writes: Writes) -> bool | None:
     if writes.is_rolled_back:
         return True
     if writes.evidence is Evidence.ONLY_READS:
@@ -371,7 +371,7 @@ def _dependence_without_answer(held: Held, writes: Writes) -> bool | None:
     return None
 
 
-def _release(use: Use, events: list[Held], error: BaseException | None = None) -> Publish:
+def _release(use: SessionUse, events: list[HeldOperation], error: BaseException | None = None) -> Publish:
     """Removes these events from a session that has not written, and returns the ``Publish`` for those that no open
     session around it takes over. An event is discarded with a warning if the code that published it has failed before
     the session committed, or if a session around it was rolled back."""
@@ -409,7 +409,7 @@ def _release(use: Use, events: list[Held], error: BaseException | None = None) -
     return _publisher(to_publish)
 
 
-def _first_open_outer(held: Held) -> Use | None:
+def _first_open_outer(held: HeldOperation) -> SessionUse | None:
     for outer, _ in held.outer:
         if outer.is_open and outer.session() is not None:
             return outer
@@ -419,11 +419,11 @@ def _first_open_outer(held: Held) -> Use | None:
 # Publishing
 
 
-def _publisher(events: list[Held]) -> Publish:
+def _publisher(events: list[HeldOperation]) -> Publish:
     return partial(_publish, events) if events else None
 
 
-def _publish(events: list[Held]) -> None:
+def _publish(events: list[HeldOperation]) -> None:
     """Publishes at once, or through the outbox if the broker is unavailable. Raises PostroomError if both fail."""
     for index, held in enumerate(events):
         try:
@@ -444,7 +444,7 @@ def _publish(events: list[Held]) -> None:
             raise
 
 
-def _write_to_outbox(events: list[Held]) -> bool:
+def _write_to_outbox(events: list[HeldOperation]) -> bool:
     """Writes the events in a transaction of their own. Returns whether it has committed."""
     binding = events[0].binding
     with suppress(PostroomError, SQLAlchemyError):  # The caller raises the broker's error instead.
@@ -458,13 +458,13 @@ def _write_to_outbox(events: list[Held]) -> bool:
 # Sessions that are never closed
 
 
-def _when_collected(use: Use) -> None:
+def _when_collected(use: SessionUse) -> None:
     if is_holding(use):
         with suppress(RuntimeError):  # The process is exiting, so ``_at_exit`` settles the events.
             start(partial(_abandoned, use), "postroom-session")  # A destructor must not wait for a database.
 
 
-def _abandoned(use: Use, error: Any = None) -> None:
+def _abandoned(use: SessionUse, error: Any = None) -> None:
     with _collected, suppress(PostroomError):  # ``_publish`` has logged the error.
         holding = _held.get(use)
         marks = [] if holding is None else holding.writes.marks

@@ -94,7 +94,7 @@ class SQLAlchemyInbox(SQLInbox):
             if current().test_relay is not None:  # ``start`` has not created the tables
                 connected(source_of(self._binding), bool)
             name = f"the record that cancels job {event_id} of queue {self._named!r}"
-            held.hold(uses, held.Held(name, write, partial(self.recording, [event_id], bool), self._binding))
+            held.hold(uses, held.HeldOperation(name, write, partial(self.recording, [event_id], bool), self._binding))
         return bool(uses)
 
     def _in_transaction(self, act: Callable[[Execute], T]) -> T:

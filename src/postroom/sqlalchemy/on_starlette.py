@@ -7,7 +7,7 @@ from weakref import WeakSet
 from postroom.errors import SettingsError
 
 from . import held, scopes, sessions
-from .sessions import Scope, Use
+from .sessions import SessionScope, SessionUse
 
 _followed: Final[WeakSet[Any]] = WeakSet()
 
@@ -48,7 +48,7 @@ class _Middleware:
         if request["type"] == "lifespan":
             await self.app(request, receive, send)
             return
-        scope = Scope(is_long=request["type"] == "websocket")
+        scope = SessionScope(is_long=request["type"] == "websocket")
         _adopt_sessions_of_middleware(request, scope)
 
         async def store_and_send(message: Any) -> None:
@@ -73,19 +73,19 @@ class _Middleware:
                 _leave_to_middleware(scope)
 
 
-def _adopt_sessions_of_middleware(request: Any, scope: Scope) -> None:
+def _adopt_sessions_of_middleware(request: Any, scope: SessionScope) -> None:
     """Lets the endpoint's task join the sessions that middleware has opened, perhaps in another task."""
     outer = scope.outer
     in_state = [getattr(value, "sync_session", value) for value in request.get("state", {}).values()]
 
-    def is_meant(task: object, use: Use) -> bool:
+    def is_meant(task: object, use: SessionUse) -> bool:
         is_of_outer = outer is not None and task == outer.task and use.number > outer.began
         return is_of_outer or any(use.session() is each for each in in_state)
 
     sessions.adopt(is_meant)
 
 
-def _leave_to_middleware(scope: Scope) -> None:
+def _leave_to_middleware(scope: SessionScope) -> None:
     """Moves the sessions that were opened before this scope from its ``holding`` to that of the outer scope. Once the
     response has started, the middleware that has opened them may be ending them in another task."""
     if (outer := scope.outer) is not None:

@@ -10,7 +10,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from postroom.base.databases.dialect import SQLALCHEMY_VENDORS, Dialect
 from postroom.base.databases.tables import OUTBOX
 from postroom.errors import OutboxError, PostroomError, SettingsError
-from postroom.extend import OutboxDatabase, Source, Transaction, current, relay_of_process
+from postroom.extend import OutboxDatabase, OutboxSource, Transaction, current, relay_of_process
 
 from .binding import Binding
 from .tables import create_tables
@@ -24,18 +24,18 @@ _EXISTS: Final = {
 }
 
 
-class Outbox:
+class EngineOutbox:
     """Creates its tables when they are first needed, except in a test."""
 
     def __init__(self, binding: Binding) -> None:
         self._binding = binding
         self._exists = False
 
-    def sources(self) -> list[Source]:
+    def sources(self) -> list[OutboxSource]:
         """Returns the outbox, unless no other connection could read it."""
         with suppress(SettingsError):  # the application has no engine yet
             if not self._binding.is_in_memory and self._binding.url.get_backend_name() in SQLALCHEMY_VENDORS:
-                return [Source(NAME, self.open, not self._binding.is_broker, file=self._binding.file)]
+                return [OutboxSource(NAME, self.open, not self._binding.is_broker, file=self._binding.file)]
         return []
 
     def open(self) -> OutboxDatabase:

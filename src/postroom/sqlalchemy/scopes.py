@@ -1,4 +1,5 @@
-"""Gives each request, and each run of a handler or a step, a ``Scope``, in which no event waits longer than it must.
+"""Gives each request, and each run of a handler or a step, a ``SessionScope``, in which no event waits longer than it
+must.
 
 ``on_starlette.py`` and ``on_flask.py`` open the scopes of requests."""
 
@@ -13,9 +14,9 @@ from postroom.extend import Attempt, Handler, current
 from . import event_sessions, held, sessions
 from .blocking import call_on_session, in_thread
 from .event_sessions import EventSessions
-from .sessions import Scope, Use
+from .sessions import SessionScope, SessionUse
 
-Settle = Callable[[Use], held.Publish]
+Settle = Callable[[SessionUse], held.Publish]
 """``held.before_response``, ``held.before_chunk`` or ``held.scope_ended``."""
 
 
@@ -37,7 +38,7 @@ def around_handler(handler: Handler) -> Handler:
 def blocking_event() -> Iterator[None]:
     """Gives a blocking handler, or a function of ``on_buried``, a scope and sessions of its own. Afterwards it closes
     the scoped sessions, and after a failure rolls back the transactions that the block has begun."""
-    event = EventSessions(Scope(is_long=True))
+    event = EventSessions(SessionScope(is_long=True))
     try:
         with _running(event), blocking_scope(event.scope):
             yield
@@ -50,7 +51,7 @@ def blocking_event() -> Iterator[None]:
 
 @asynccontextmanager
 async def _async_event() -> AsyncIterator[None]:
-    event = EventSessions(Scope(is_long=True))
+    event = EventSessions(SessionScope(is_long=True))
     try:
         with _running(event):
             async with async_scope(event.scope):
@@ -73,7 +74,7 @@ def _running(event: EventSessions) -> Iterator[None]:
 
 
 @contextmanager
-def blocking_scope(scope: Scope) -> Iterator[None]:
+def blocking_scope(scope: SessionScope) -> Iterator[None]:
     """Makes ``scope`` current, and marks it as failed if the block raises. Afterwards it settles the events that open
     sessions still hold, which may wait for the broker."""
     try:
@@ -84,7 +85,7 @@ def blocking_scope(scope: Scope) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def async_scope(scope: Scope) -> AsyncIterator[None]:
+async def async_scope(scope: SessionScope) -> AsyncIterator[None]:
     """Does what ``blocking_scope`` does, without blocking the event loop."""
     try:
         with _entered(scope):
@@ -94,7 +95,7 @@ async def async_scope(scope: Scope) -> AsyncIterator[None]:
 
 
 @contextmanager
-def _entered(scope: Scope) -> Iterator[None]:
+def _entered(scope: SessionScope) -> Iterator[None]:
     token = sessions.scope.set(scope)
     try:
         yield
@@ -105,7 +106,7 @@ def _entered(scope: Scope) -> Iterator[None]:
         sessions.scope.reset(token)
 
 
-def settle(scope: Scope, how: Settle) -> None:
+def settle(scope: SessionScope, how: Settle) -> None:
     """Calls ``how`` for each idle session that holds events of this scope, and publishes what it releases. Raises
     what ``how`` and the publish raise."""
     for use in _holders(scope):
@@ -114,7 +115,7 @@ def settle(scope: Scope, how: Settle) -> None:
             current().workers.after_enqueue()
 
 
-async def asettle(scope: Scope, how: Settle) -> None:
+async def asettle(scope: SessionScope, how: Settle) -> None:
     """Does what ``settle`` does, without blocking the event loop."""
     for use in _holders(scope):
         if (publish := await call_on_session(use.session(), partial(_settle, how, use))) is not None:
@@ -122,7 +123,7 @@ async def asettle(scope: Scope, how: Settle) -> None:
         await current().workers.after_enqueue_async()
 
 
-def _settle(how: Settle, use: Use) -> held.Publish:
+def _settle(how: Settle, use: SessionUse) -> held.Publish:
     publish = how(use)
     if publish is None or sessions.caller().task is not None:
         return publish
@@ -130,10 +131,10 @@ def _settle(how: Settle, use: Use) -> held.Publish:
     return None
 
 
-def _holders(scope: Scope) -> Iterator[Use]:
+def _holders(scope: SessionScope) -> Iterator[SessionUse]:
     """Yields the sessions that hold events and that nothing else is using. The newest comes first, because it may
     hand its events to an older one."""
-    event, seen = event_sessions.running.get(), set[Use]()
+    event, seen = event_sessions.running.get(), set[SessionUse]()
     while waiting := scope.holding.keys() - seen:
         seen.add(use := max(waiting, key=lambda each: each.number))
         if not held.is_holding(use):

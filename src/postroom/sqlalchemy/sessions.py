@@ -3,7 +3,7 @@
 A context variable lists the sessions that were created or used in a context. Child tasks inherit that list, so each
 entry names its task, and other tasks ignore it. A thread that has inherited the list works for the task that waits
 for it, and may use every entry. FastAPI runs a blocking dependency in a copy of the context that it then discards, so
-such sessions are also listed in the ``Scope`` of their request.
+such sessions are also listed in the ``SessionScope`` of their request.
 
 ``asyncio.gather(a.aenqueue(), b.aenqueue())`` and ``wait_for`` join the caller's session, but a task with a coroutine
 of the application's does not until it has used that session. A background task of Starlette joins the request's
@@ -50,7 +50,7 @@ class Caller(NamedTuple):
     is_pooled: bool
 
 
-class Use:
+class SessionUse:
     """A session from its creation, or its first use after ``close``, until it is closed.
 
     ``committed``: it has committed before, most recently in the scope ``committed_in``. ``committer``: the code that
@@ -66,7 +66,7 @@ class Use:
         self.is_spare = False
         """Whether Postroom has created this scoped session for a publish to join, and nothing has used it."""
         self.committed = False
-        self.committed_in: Scope | None = None
+        self.committed_in: SessionScope | None = None
         self.committer: Caller | None = None
         self.managed = False
         self.rollbacks = self.discards = 0
@@ -76,20 +76,20 @@ class Use:
         self.last_used, self.user, self.is_spare = next(moments), caller(), False
 
 
-class _Call(NamedTuple):
+class _DelegatedPublish(NamedTuple):
     """A publish that another thread or task carries out: the caller's session, its ``discards``, and the moment."""
 
-    use: Use
+    use: SessionUse
     discards: int
     moment: int
 
 
-class _Entry(Struct, frozen=True):
-    use: Use
+class _TaskSessionUse(Struct, frozen=True):
+    use: SessionUse
     task: _Task | None
 
 
-class Scope:
+class SessionScope:
     """A request, or the run of a handler or a step. ``is_long``: it is not a request, and may run for hours.
 
     ``holding`` has the sessions that events of this scope have joined. A request keeps them from being garbage
@@ -98,8 +98,8 @@ class Scope:
     def __init__(self, is_long: bool = False) -> None:
         self.is_long = is_long
         self.task = _task()
-        self.shared: list[Use] = []
-        self.holding: dict[Use, Session | None] = {}
+        self.shared: list[SessionUse] = []
+        self.holding: dict[SessionUse, Session | None] = {}
         self.failed = False
         self.outer = scope.get()
         self.began = next(moments)
@@ -107,7 +107,7 @@ class Scope:
         """The moment at which the response started."""
         self._answered: int | None = None
 
-    def may_settle(self, use: Use) -> bool:
+    def may_settle(self, use: SessionUse) -> bool:
         """Returns whether the calling code may use this session now, because nothing else is using it. A session is
         not safe for concurrent use, and one that another task or thread is using will be ended there."""
         here, user = caller(), use.user
@@ -136,26 +136,26 @@ class Scope:
     def is_answered(self) -> bool:
         return self._answered is not None
 
-    def is_left_over(self, use: Use) -> bool:
+    def is_left_over(self, use: SessionUse) -> bool:
         """Returns whether the response is complete, and no background task has used this session since."""
         if self._answered is None or (session := use.session()) is None:
             return False
         return max(use.last_used, writes_of(session).latest_statement) < self._answered
 
 
-scope: Final[ContextVar[Scope | None]] = ContextVar("postroom_scope", default=None)
-_entries: Final[ContextVar[tuple[_Entry, ...]]] = ContextVar("postroom_sessions", default=())
-_chosen: Final[ContextVar[tuple[Use, ...] | None]] = ContextVar("postroom_chosen_sessions", default=None)
-_called_in: Final[ContextVar[_Call | None]] = ContextVar("postroom_called_in", default=None)
+scope: Final[ContextVar[SessionScope | None]] = ContextVar("postroom_scope", default=None)
+_entries: Final[ContextVar[tuple[_TaskSessionUse, ...]]] = ContextVar("postroom_sessions", default=())
+_chosen: Final[ContextVar[tuple[SessionUse, ...] | None]] = ContextVar("postroom_chosen_sessions", default=None)
+_called_in: Final[ContextVar[_DelegatedPublish | None]] = ContextVar("postroom_called_in", default=None)
 _sender: Final[ContextVar[_Task | None]] = ContextVar("postroom_sender", default=None)
-_unreachable: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
+_unreachable: Final[weakref.WeakSet[SessionUse]] = weakref.WeakSet()
 """The open sessions of blocking dependencies whose request has no scope."""
 
 
 # Choosing the session
 
 
-def candidates(binding: Binding) -> list[Use]:
+def candidates(binding: Binding) -> list[SessionUse]:
     """Returns the open sessions of this request, task or handler, beginning with the one that a publish joins. That
     is the newest, unless it has committed and is idle, or is that of ``once``, which surrounds all others. Raises
     SettingsError if a session may be out of reach."""
@@ -193,7 +193,7 @@ def warn_of_unjoined_transaction(what: str, binding: Binding) -> None:
             continue
         if _of_database({use}, binding):
             where = "the code that started this task"
-        elif task is None or _Entry(use, task) in _entries.get() or (its_scope and its_scope.task == task):
+        elif task is None or _TaskSessionUse(use, task) in _entries.get() or (its_scope and its_scope.task == task):
             where = "a session whose engine was not passed to bind()"
         else:
             continue
@@ -206,18 +206,18 @@ def warn_of_unjoined_transaction(what: str, binding: Binding) -> None:
         return
 
 
-def _open(uses: Iterable[Use]) -> list[tuple[Use, Session]]:
+def _open(uses: Iterable[SessionUse]) -> list[tuple[SessionUse, Session]]:
     return [(use, session) for use in uses if use.is_open and (session := use.session()) is not None]
 
 
-def _of_database(uses: set[Use], binding: Binding) -> list[Use]:
+def _of_database(uses: set[SessionUse], binding: Binding) -> list[SessionUse]:
     sessions = _open(uses)
     bound = [use for use, session in sessions if binding.bind_in(session) is not None]
     # A test may replace the application's sessions by those of an engine of its own.
     return bound if bound or current().test_relay is None else [use for use, _ in sessions]
 
 
-def _is_idle(use: Use) -> bool:
+def _is_idle(use: SessionUse) -> bool:
     """Returns whether a session has done nothing since its commit."""
     session = use.session()
     is_resumed = (its := scope.get()) is not None and use.committed_in is not its and use.last_used > its.began
@@ -241,7 +241,7 @@ def joining(session: Any) -> Iterator[None]:
 
 
 @contextmanager
-def among(uses: tuple[Use, ...] | None) -> Iterator[None]:
+def among(uses: tuple[SessionUse, ...] | None) -> Iterator[None]:
     """Hides the sessions that this context has opened so far, for the block. The candidates for a publish are then
     ``uses`` and the sessions opened in the block. With None, the scope's and the scoped sessions count too, as
     usual."""
@@ -256,7 +256,7 @@ def among(uses: tuple[Use, ...] | None) -> Iterator[None]:
             _entries.reset(entries)
 
 
-def for_thread(act: Callable[[], T], uses: Sequence[Use]) -> Callable[[], T]:
+def for_thread(act: Callable[[], T], uses: Sequence[SessionUse]) -> Callable[[], T]:
     """Returns a function for another thread to call. It calls ``act`` so that its publishes join these sessions."""
     called_in = _called_in.get() or _first_of(uses)
 
@@ -285,12 +285,12 @@ def for_task(start: Callable[[], Awaitable[T]], binding: Binding) -> Coroutine[A
     return publish()
 
 
-def _first_of(uses: Sequence[Use]) -> _Call | None:
-    return _Call(uses[0], uses[0].discards, next(moments)) if uses else None
+def _first_of(uses: Sequence[SessionUse]) -> _DelegatedPublish | None:
+    return _DelegatedPublish(uses[0], uses[0].discards, next(moments)) if uses else None
 
 
 @contextmanager
-def _on_behalf_of(uses: Sequence[Use], called_in: _Call | None) -> Iterator[None]:
+def _on_behalf_of(uses: Sequence[SessionUse], called_in: _DelegatedPublish | None) -> Iterator[None]:
     token = _called_in.set(called_in)
     try:
         with among(tuple(uses)):
@@ -316,22 +316,22 @@ def refuse_if_late(what: str) -> None:
 # Recording where sessions are used
 
 
-def use_of(session: Session) -> Use:
-    use: Use | None = session.info.get(_USE)
+def use_of(session: Session) -> SessionUse:
+    use: SessionUse | None = session.info.get(_USE)
     if use is None or not use.is_open or use.session() is not session:
-        use = session.info[_USE] = Use(session)
+        use = session.info[_USE] = SessionUse(session)
     return use
 
 
-def known_use(session: Session) -> Use | None:
-    """Returns the session's open ``Use``, without beginning one."""
-    use: Use | None = session.info.get(_USE)
+def known_use(session: Session) -> SessionUse | None:
+    """Returns the session's open ``SessionUse``, without beginning one."""
+    use: SessionUse | None = session.info.get(_USE)
     return use if use is not None and use.is_open else None
 
 
-def note(session: Session) -> Use:
+def note(session: Session) -> SessionUse:
     """Records that the calling code uses the session, so that publishes in this context can join it. Returns its
-    ``Use``."""
+    ``SessionUse``."""
     use = use_of(session)
     use.touch()
     if _list(use, use.user.task) and use.user.is_pooled:
@@ -342,20 +342,20 @@ def note(session: Session) -> Use:
     return use
 
 
-def adopt(is_meant: Callable[[_Task | None, Use], bool], others: Sequence[Use] = ()) -> None:
+def adopt(is_meant: Callable[[_Task | None, SessionUse], bool], others: Sequence[SessionUse] = ()) -> None:
     """Lets this task join ``others``, and the inherited sessions that ``is_meant`` selects by their task."""
     for use in [*(entry.use for entry in _entries.get() if is_meant(entry.task, entry.use)), *others]:
         if use.is_open:
             _list(use, _task())
 
 
-def _list(use: Use, task: _Task | None) -> bool:
+def _list(use: SessionUse, task: _Task | None) -> bool:
     """Adds a session to those of this task. Returns False if it is among them already."""
     entries = _entries.get()
     for entry in entries:
         if entry.use is use and entry.task == task:
             return False
-    _entries.set((*(each for each in entries if each.use.is_open and each.use.session()), _Entry(use, task)))
+    _entries.set((*(each for each in entries if each.use.is_open and each.use.session()), _TaskSessionUse(use, task)))
     return True
 
 

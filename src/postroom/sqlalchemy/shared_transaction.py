@@ -30,7 +30,7 @@ from postroom.errors import DeclarationError, PostroomError
 
 from .binding import Binding
 from .internals import BorrowedConnection, intercept_connections, is_autocommit
-from .writes import BOOKKEEPING, Evidence, Mark, evidence_of
+from .writes import BOOKKEEPING, Evidence, TransactionMark, evidence_of
 
 T = TypeVar("T")
 
@@ -60,11 +60,11 @@ class SharedTransaction:
         self._binding = binding
         self._queue = queue
         self._savepoints = count()
-        self._guests: list[Guest] = []
-        self._open: list[Guest] = []  # those with a savepoint, in the order of their savepoints
-        self._latest: Guest | None = None  # the one that has run the latest statement
-        self._mark = Mark(connection)  # where the turn of that guest has begun
-        self._outsiders: dict[Connection, Mark] = {}
+        self._guests: list[GuestConnection] = []
+        self._open: list[GuestConnection] = []  # those with a savepoint, in the order of their savepoints
+        self._latest: GuestConnection | None = None  # the one that has run the latest statement
+        self._mark = TransactionMark(connection)  # where the turn of that guest has begun
+        self._outsiders: dict[Connection, TransactionMark] = {}
 
     def run(self, act: Callable[[], T]) -> T:
         """Calls ``act`` in the transaction, and returns its result. Unless it raises, this commits and runs the
@@ -86,7 +86,7 @@ class SharedTransaction:
                     self.dismiss_guests()
         finally:
             _current.reset(token)
-        if isinstance(connection, Guest):
+        if isinstance(connection, GuestConnection):
             connection.after_real_commit += self.after_commit
         else:
             for call in self.after_commit:
@@ -120,7 +120,7 @@ class SharedTransaction:
         if self._is_outside(connection, context):
             if evidence_of(context) is Evidence.WRITES:
                 self._refuse_outside_write(connection)
-            self._outsiders[connection] = Mark(connection)
+            self._outsiders[connection] = TransactionMark(connection)
 
     def after_outside_statement(self, connection: Connection) -> None:
         """Raises PostroomError if a statement outside this transaction has written, and invalidates its connection,
@@ -131,7 +131,7 @@ class SharedTransaction:
             self._refuse_outside_write(connection)
 
     def _is_outside(self, connection: Connection, context: Any) -> bool:
-        is_inside = isinstance(connection, Guest) or connection is self.connection
+        is_inside = isinstance(connection, GuestConnection) or connection is self.connection
         is_postrooms = context is not None and OWN_STATEMENT in context.execution_options
         return not (is_inside or is_postrooms) and self._binding.owns(connection)
 
@@ -148,7 +148,7 @@ class SharedTransaction:
 
     # What the guests do
 
-    def enter(self, guest: "Guest") -> None:
+    def enter(self, guest: "GuestConnection") -> None:
         self._guests = [each for each in self._guests if not each.closed] + [guest]
 
     def dismiss_guests(self) -> None:
@@ -156,11 +156,11 @@ class SharedTransaction:
             guest.leave()
 
     def savepoint_name(self) -> str:
-        if isinstance(self.connection, Guest):
+        if isinstance(self.connection, GuestConnection):
             return self.connection.shared.savepoint_name()
         return f"postroom_{next(self._savepoints)}"
 
-    def before_statement(self, guest: "Guest") -> None:
+    def before_statement(self, guest: "GuestConnection") -> None:
         if guest is not self._latest or guest not in self._open:
             self._end_turn()
             self._latest = guest
@@ -172,13 +172,13 @@ class SharedTransaction:
             self._open.append(guest)
             self._execute(f"SAVEPOINT {guest.savepoint}")
 
-    def has_written(self, guest: "Guest") -> bool:
+    def has_written(self, guest: "GuestConnection") -> bool:
         """Returns whether the guest has uncommitted writes."""
         if guest is self._latest:
             self._end_turn()
         return guest in self._open and guest.is_writer
 
-    def commit(self, guest: "Guest") -> None:
+    def commit(self, guest: "GuestConnection") -> None:
         if guest not in self._open:
             return
         if len(self._open) > 1 or guest.is_followed:
@@ -188,7 +188,7 @@ class SharedTransaction:
         if self._withdraw(guest) and not self.is_ending:
             self._execute(f"RELEASE SAVEPOINT {guest.savepoint}")
 
-    def roll_back(self, guest: "Guest") -> None:
+    def roll_back(self, guest: "GuestConnection") -> None:
         if guest not in self._open:
             return
         if guest.is_followed:
@@ -218,7 +218,7 @@ class SharedTransaction:
             for later in self._open[self._open.index(guest) + 1 :]:
                 later.is_entangled = True
 
-    def _withdraw(self, guest: "Guest") -> bool:
+    def _withdraw(self, guest: "GuestConnection") -> bool:
         """Removes a guest from the open ones, and returns whether its savepoint can be ended, which also ends all
         later ones. It can if no other guest has run a statement since, or if only this one has written. Other guests
         may have set savepoints of their own."""
@@ -234,7 +234,7 @@ class SharedTransaction:
         self.connection.exec_driver_sql(statement, execution_options=BOOKKEEPING)
 
 
-class Guest(BorrowedConnection):
+class GuestConnection(BorrowedConnection):
     """A connection that takes part in a shared transaction."""
 
     def __init__(self, engine: Engine, shared: SharedTransaction) -> None:
@@ -322,13 +322,13 @@ def _intercept_connections() -> None:
     event.listen(Engine, "after_cursor_execute", _after_statement)
 
 
-def _guest_for(engine: Engine) -> Guest | None:
+def _guest_for(engine: Engine) -> GuestConnection | None:
     shared = current_transaction()
-    return Guest(engine, shared) if shared is not None and shared.admits(engine) else None
+    return GuestConnection(engine, shared) if shared is not None and shared.admits(engine) else None
 
 
 def _before_statement(connection: Connection, cursor: Any, statement: str, _: Any, context: Any, many: bool) -> None:
-    if isinstance(connection, Guest):
+    if isinstance(connection, GuestConnection):
         connection.shared.before_statement(connection)
     elif (shared := current_transaction()) is not None:
         shared.before_outside_statement(connection, context)

@@ -13,8 +13,8 @@ from postroom.extend import current, wake_after_session
 from . import event_sessions, held, internals
 from .blocking import call_blocking
 from .sessions import known_use, note, scope
-from .shared_transaction import Guest
-from .writes import Evidence, Mark, count_statements, moments, writes_of
+from .shared_transaction import GuestConnection
+from .writes import Evidence, TransactionMark, count_statements, moments, writes_of
 
 _COMMITTED: Final = "postroom.committed"
 _CLOSING: Final = "postroom.closing"
@@ -95,7 +95,9 @@ def _transaction_created(session: Session, transaction: SessionTransaction) -> N
 
 def _connection_taken(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     if transaction.parent is None:
-        writes_of(session).begin(Mark(connection, connection.has_written if isinstance(connection, Guest) else None))
+        writes_of(session).begin(
+            TransactionMark(connection, connection.has_written if isinstance(connection, GuestConnection) else None)
+        )
 
 
 def _added(session: Session, instance: object) -> None:

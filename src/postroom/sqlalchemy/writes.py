@@ -64,7 +64,7 @@ class Evidence(IntEnum):
     WRITES = 2
 
 
-class _Tally:
+class _StatementCounter:
     """Counts the statements of one driver's connection by their ``Evidence``, and those that have failed."""
 
     def __init__(self) -> None:
@@ -74,10 +74,10 @@ class _Tally:
         self.changes = 0
         """The writes that have succeeded."""
         self.bookkeeping_rows = 0
-        self.marks: weakref.WeakSet[Mark] = weakref.WeakSet()
+        self.marks: weakref.WeakSet[TransactionMark] = weakref.WeakSet()
 
 
-class Mark:
+class TransactionMark:
     """A moment in the transaction of a connection. If the connection is a guest of ``once``, ``ask`` knows
     whether it has written."""
 
@@ -169,7 +169,7 @@ class Writes:
 
     def __init__(self, session: Session) -> None:
         self._session = weakref.ref(session)
-        self.marks: list[Mark] = []
+        self.marks: list[TransactionMark] = []
         """A mark at the beginning of each connection that the session has taken."""
         self.has_added = False
         self.has_events = False
@@ -178,10 +178,12 @@ class Writes:
         """Whether the database has rolled back, as after a failed flush, while the session's transaction goes on."""
         self.began = -1
         """The moment at which the transaction began."""
-        self._paused: list[Mark] = []  # those of other sessions on the same connection, which had not written
-        self._written_before: dict[weakref.ref[SessionTransaction], list[Mark]] = {}
+        self._paused: list[
+            TransactionMark
+        ] = []  # those of other sessions on the same connection, which had not written
+        self._written_before: dict[weakref.ref[SessionTransaction], list[TransactionMark]] = {}
 
-    def begin(self, mark: Mark) -> None:
+    def begin(self, mark: TransactionMark) -> None:
         """Adds the mark of a connection that the session has taken. In tests several sessions share a connection, so
         the marks of the others that have not written are noted for ``end`` to reset."""
         others = mark._tally.marks
@@ -191,7 +193,10 @@ class Writes:
 
     def begin_savepoint(self, savepoint: SessionTransaction) -> None:
         before = {each: its for each, its in self._written_before.items() if each() is not None}
-        self._written_before = {**before, weakref.ref(savepoint): [*filter(Mark.has_written, self._counted())]}
+        self._written_before = {
+            **before,
+            weakref.ref(savepoint): [*filter(TransactionMark.has_written, self._counted())],
+        }
 
     def undo_savepoint(self, savepoint: SessionTransaction) -> None:
         """Resets the marks that had no writes before a savepoint that is rolled back. Except on PostgreSQL, writes
@@ -201,7 +206,7 @@ class Writes:
             if mark not in written:
                 mark.reset()
 
-    def _counted(self) -> list[Mark]:
+    def _counted(self) -> list[TransactionMark]:
         return [mark for mark in self.marks if mark._is_counted and mark._ask is None]
 
     def end(self) -> None:
@@ -275,9 +280,9 @@ def count_statements() -> None:
     event.listen(Engine, "handle_error", _failed)
 
 
-def _tally_of(connection: Connection) -> _Tally:
-    tally: _Tally | None = connection.info.get(_TALLY)
-    return tally or connection.info.setdefault(_TALLY, _Tally())
+def _tally_of(connection: Connection) -> _StatementCounter:
+    tally: _StatementCounter | None = connection.info.get(_TALLY)
+    return tally or connection.info.setdefault(_TALLY, _StatementCounter())
 
 
 def _executed(connection: Connection, cursor: Any, statement: str, values: Any, context: Any, many: bool) -> None:

@@ -15,14 +15,14 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from postroom.base.system.libraries import imported
-from postroom.core.outbox.rows import Row, Transaction
+from postroom.core.outbox.rows import OutboxRow, Transaction
 from postroom.core.publish.publish import deliver
 from postroom.core.queues.deleted_events import cancel_now
 from postroom.core.runtime.runtime import broker
 
 from .commits_driver import PostgreSQLWatcher, SQLiteWatcher
 from .handed_over import HandedOver
-from .write import Write
+from .write import OutboxWrite
 
 if TYPE_CHECKING:
     from .commits_sqlalchemy import SQLAlchemyWatcher
@@ -38,7 +38,7 @@ class Commits:
     def __init__(self, commit: Callable[[], None]) -> None:
         self.commit = commit
         self._lock = threading.RLock()
-        self._writes: list[Write] = []
+        self._writes: list[OutboxWrite] = []
         self._at_end = ExitStack()
         self._postgresql = PostgreSQLWatcher(self._at_end)
         self._sqlite = SQLiteWatcher()
@@ -47,8 +47,8 @@ class Commits:
         if imported("sqlalchemy.orm") and hasattr(imported("sqlalchemy"), "Connection"):  # version 2
             self._of_sqlalchemy()  # it also looks for the test's own transaction
 
-    def take(self, transaction: Transaction, rows: Sequence[Row]) -> bool:
-        write = Write(rows)
+    def take(self, transaction: Transaction, rows: Sequence[OutboxRow]) -> bool:
+        write = OutboxWrite(rows)
         if transaction.core is not None:
             self._of_sqlalchemy().watch(transaction, write)
         elif transaction.connection is None:  # Django's, whose test databases have the outbox
@@ -113,7 +113,7 @@ class Commits:
             return self._sqlalchemy
 
 
-def _publish(row: Row) -> None:
+def _publish(row: OutboxRow) -> None:
     if row.meta.cancel:
         cancel_now(broker(), row.queue, row.message.id, row.meta.running)
     else:

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from postroom.core.outbox.rows import Transaction
 
-from .write import Write
+from .write import OutboxWrite
 
 ATTACHED: Final = "postroom_test"
 
@@ -27,11 +27,11 @@ class PostgreSQLWatcher:
     def __init__(self, at_end: ExitStack) -> None:
         self._at_end = at_end
         self._channel = f"postroom_test_{uuid.uuid4().hex}"
-        self._writes: dict[str, Write] = {}
+        self._writes: dict[str, OutboxWrite] = {}
         self._handled: list[Any] = []
         self._polled: list[Any] = []
 
-    def watch(self, transaction: Transaction, write: Write) -> None:
+    def watch(self, transaction: Transaction, write: OutboxWrite) -> None:
         self._writes[str(write.number)] = write
         connection = getattr(transaction.connection, "dbapi_connection", transaction.connection)
         if hasattr(connection, "add_listener"):  # asyncpg, whose loop waits for this thread
@@ -70,9 +70,9 @@ class SQLiteWatcher:
     """The mark is a row in a temporary file, which stays attached to the connection."""
 
     def __init__(self) -> None:
-        self._writes: dict[str, dict[int, Write]] = {}  # by their file and their number
+        self._writes: dict[str, dict[int, OutboxWrite]] = {}  # by their file and their number
 
-    def watch(self, transaction: Transaction, write: Write) -> None:
+    def watch(self, transaction: Transaction, write: OutboxWrite) -> None:
         with closing(transaction.connection.cursor()) as cursor:
             cursor.row_factory = None
             file = {name: file for _, name, file in cursor.execute("PRAGMA database_list")}.get(ATTACHED)

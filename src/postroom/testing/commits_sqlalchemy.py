@@ -22,7 +22,7 @@ from postroom.sqlalchemy.binding import Binding
 from postroom.sqlalchemy.internals import all_sessions, connections_of, in_greenlet, is_autocommit
 
 from .async_connection import call_with
-from .write import Write, next_number
+from .write import OutboxWrite, next_number
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ T = TypeVar("T")
 class SQLAlchemyWatcher:
     def __init__(self, at_end: ExitStack) -> None:
         self._at_end = at_end
-        self._connections: dict[Connection, _Watched] = {}
+        self._connections: dict[Connection, _WatchedTransaction] = {}
         self._engines: list[Engine] = []
         self._outer: list[Connection] = []
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -41,14 +41,16 @@ class SQLAlchemyWatcher:
         self._listen(Session, "after_commit", self._committed)
         self._listen(Session, "after_rollback", self._rolled_back)
 
-    def watch(self, transaction: Transaction, write: Write) -> None:
+    def watch(self, transaction: Transaction, write: OutboxWrite) -> None:
         connection = transaction.core
         transaction.execute("SELECT 1", ())  # like an insert, this begins a transaction and fails in a broken one
         if is_autocommit(connection):
             write.commit()
             return
         if connection not in self._connections:
-            watched = self._connections[connection] = _Watched(getattr(connection, "after_real_commit", None))
+            watched = self._connections[connection] = _WatchedTransaction(
+                getattr(connection, "after_real_commit", None)
+            )
             for name in ("begin", "commit", "rollback", "savepoint", "release_savepoint", "rollback_savepoint"):
                 event.listen(connection, name, getattr(watched, name))
                 self._at_end.callback(event.remove, connection, name, getattr(watched, name))
@@ -102,17 +104,17 @@ class SQLAlchemyWatcher:
             watched.failed(aborts)
 
 
-class _Watched:
+class _WatchedTransaction:
     """The transaction of one connection. Its events come before the statements that they announce.
 
     ``later`` is given if the connection takes part in the transaction of ``once``, whose commit calls its items."""
 
     def __init__(self, later: list[Callable[[], None]] | None) -> None:
         self._later = later
-        self.open: dict[Write, weakref.ref[Session] | None] = {}
+        self.open: dict[OutboxWrite, weakref.ref[Session] | None] = {}
         self._savepoints: list[int] = []  # only those that began after the first write
-        self._committing: list[Write] = []
-        self._undone: dict[Write, int] = {}  # what the last rollback took from sessions that had committed it
+        self._committing: list[OutboxWrite] = []
+        self._undone: dict[OutboxWrite, int] = {}  # what the last rollback took from sessions that had committed it
         self._aborted = False
 
     def begin(self, *_: Any) -> None:

@@ -23,7 +23,7 @@ from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.failure import Undecodable
 from postroom.core.executor.protocol import Done, Failed, QueueDeclaration
 from postroom.core.executor.runner import QueueRunner
-from postroom.core.history.recorder import Recorder, RecordOptions
+from postroom.core.history.recorder import HistoryRecorder, RecordOptions
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
@@ -248,7 +248,7 @@ class _SilentLog(Log):
     def __init__(self, broker: MemoryBroker) -> None:
         super().__init__()
         kept = {name: RecordOptions(role=assignment.role) for name, assignment in registry.assignments().items()}
-        self._history = self._recorder = Recorder(store_of(broker), kept, "", has_thread=False)
+        self._history = self._recorder = HistoryRecorder(store_of(broker), kept, "", has_thread=False)
 
     def write_history(self) -> None:
         self._recorder.close(0.0)

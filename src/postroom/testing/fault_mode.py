@@ -18,7 +18,7 @@ MAX_TRIES = {"twice": 1, "out_of_order": 3, "late": 1, "crashed": 2}
 """How often each fault is tried on one event, so that a drain ends even if the probability is 1."""
 
 
-class Dealt(Struct):
+class FaultCounts(Struct):
     """The simulated faults: how many events came ``twice``, ``out_of_order`` and ``late``, and how often an executor
     ``crashed`` (once for a whole batch). ``seed`` repeats them."""
 
@@ -76,11 +76,11 @@ class Faults(ContextDecorator):
         self._chances = chances
         self._seed = seed
 
-    def __enter__(self) -> Dealt:
+    def __enter__(self) -> FaultCounts:
         """Makes drains simulate faults, and returns the counts. Raises PostroomError inside another ``faults``."""
         if Faults.active is not None:
             raise PostroomError("faults are already simulated: leave the first `with faults(…)` before the next")
-        self.dealt = Dealt(random.randrange(1_000_000) if self._seed is None else self._seed)
+        self.dealt = FaultCounts(random.randrange(1_000_000) if self._seed is None else self._seed)
         self.dice = random.Random(self.dealt.seed)
         self._thrown: Counter[tuple[str, str, str]] = Counter()
         self.done: set[tuple[str, str]] = set()  # queue and id of each event that is done

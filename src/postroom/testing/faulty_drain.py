@@ -1,7 +1,7 @@
 """A drain that simulates faults: see ``fault_mode``."""
 
 from postroom.base.policy.blame import ExitCause, ExitKind, blame
-from postroom.base.policy.verdict import Bury, after_crash
+from postroom.base.policy.verdict import BuryVerdict, after_crash
 from postroom.core.consumer.inline import InlineOutcome
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.state.in_flight import InFlightEvent
@@ -84,7 +84,7 @@ class FaultyDrain(Drain):
             verdict = after_crash(
                 event.delivery.message, SIMULATED_CRASH, self.settlement.limits(event), self.settlement.moment()
             )
-            if isinstance(verdict, Bury):
+            if isinstance(verdict, BuryVerdict):
                 # A simulated crash must not bury the event. So act as if the whole host had died, which is not
                 # counted.
                 self.settlement.wait_again([event], alone=True)

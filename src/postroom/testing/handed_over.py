@@ -4,7 +4,7 @@ such a transaction has committed, and no relay runs in a test."""
 from collections.abc import Sequence
 from contextlib import closing
 
-from postroom.core.outbox.rows import Row
+from postroom.core.outbox.rows import OutboxRow
 from postroom.core.relay.drain import publish_rows
 from postroom.core.relay.sources import sources
 
@@ -15,7 +15,7 @@ class HandedOver:
     def __init__(self) -> None:
         self._ids: dict[str, set[str]] = {}
 
-    def record(self, rows: Sequence[Row]) -> None:
+    def record(self, rows: Sequence[OutboxRow]) -> None:
         """Records rows that are written to the outbox. Their transaction may never commit."""
         for row in rows:
             self._ids.setdefault(row.queue, set()).add(row.message.id)

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from postroom.core.queues.queue import QueueLike
 
     from .drained import Drained
-    from .room import LiveEvent, Outcome, Room
+    from .room import LiveEvent, LiveOutcome, Room
 
 
 class PostroomMixin:
@@ -64,7 +64,7 @@ class PostroomMixin:
     def live_events(self) -> "list[LiveEvent]":
         return _room().live_events()
 
-    def outcomes(self) -> "list[Outcome]":
+    def outcomes(self) -> "list[LiveOutcome]":
         return _room().outcomes()
 
     def revoked(self) -> list[str]:

@@ -53,7 +53,7 @@ class LiveEvent(Struct, frozen=True):
     key: str | None
 
 
-class Outcome(Struct, frozen=True):
+class LiveOutcome(Struct, frozen=True):
     """The outcome that ``user`` was sent for an event from their page. ``state``: ``done`` or ``failed``."""
 
     user: str
@@ -70,7 +70,7 @@ class PostroomFixture:
         self._broker = broker
         self._published: list[tuple[str, str, bytes]] = []
         self._live: list[LiveEvent] = []
-        self._outcomes: list[Outcome] = []
+        self._outcomes: list[LiveOutcome] = []
         self._revoked: list[str] = []
         self._transaction = transaction
         self.commits = Commits(self._commit)
@@ -128,7 +128,7 @@ class PostroomFixture:
         self._commit()
         return list(self._live)
 
-    def outcomes(self) -> list[Outcome]:
+    def outcomes(self) -> list[LiveOutcome]:
         """Returns the outcomes that users were sent for the events that their pages have published, in order. First
         simulates the commit, as ``published`` does.
 
@@ -207,7 +207,7 @@ class PostroomFixture:
             for each in messages:
                 payload, to = parse(each.body), str(each.headers[TO])
                 if isinstance(payload, dict) and OUTCOME in payload:
-                    self._outcomes.append(Outcome(to.removeprefix(own_audience("")), **payload[OUTCOME]))
+                    self._outcomes.append(LiveOutcome(to.removeprefix(own_audience("")), **payload[OUTCOME]))
                 else:
                     self._live.append(LiveEvent(payload, to.split(), text(each.headers, LATEST) or None))
         elif queue == REVOKED:
@@ -240,7 +240,7 @@ Room = PostroomFixture
 """Its name inside Postroom."""
 
 
-class _Runtime(Runtime):
+class _TestRuntime(Runtime):
     """Publishes what is committed before each use of the broker, so that the tested code finds it there."""
 
     def broker_for(self, messages: Sequence[Message]) -> tuple[Broker, float]:
@@ -284,7 +284,9 @@ def open_room() -> Iterator[Room]:
     _room = room = Room(broker, TestTransaction())
     # Modules that the test imports stay imported, so what they declare and configure is shared with the real runtime.
     real = current()
-    swap(_Runtime(real.configuration, real.registry, real.extensions, broker.clock, _room.commits, _room._workers))
+    swap(
+        _TestRuntime(real.configuration, real.registry, real.extensions, broker.clock, _room.commits, _room._workers)
+    )
     try:
         yield room
     finally:

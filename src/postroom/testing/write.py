@@ -3,17 +3,17 @@
 import itertools
 from collections.abc import Sequence
 
-from postroom.core.outbox.rows import Row
+from postroom.core.outbox.rows import OutboxRow
 
 _order = itertools.count(1)
 
 
-class Write:
+class OutboxWrite:
     """Rows that a transaction in a test would have inserted into the outbox.
 
     ``number`` orders the writes, and ``committed`` their commits. The latter is 0 without a commit."""
 
-    def __init__(self, rows: Sequence[Row]) -> None:
+    def __init__(self, rows: Sequence[OutboxRow]) -> None:
         self.rows = rows
         self.number = next_number()
         self.committed = 0

@@ -3,12 +3,12 @@
 import pytest
 
 from postroom.base.policy import budgets
-from postroom.base.policy.budgets import Budget, Limits, SlotPurpose
+from postroom.base.policy.budgets import Budget, BudgetLimits, SlotPurpose
 from postroom.base.policy.report import Bottleneck
 
 
 def test_long_jobs_cannot_take_the_whole_reserve_and_short_ones_do_not_shut_them_out():
-    budget = Budget(Bottleneck.CONNECTIONS, Limits(growth=6, long=8, first=10, urgent=11))
+    budget = Budget(Bottleneck.CONNECTIONS, BudgetLimits(growth=6, long=8, first=10, urgent=11))
     budget.charge(8, is_long=True)
     assert [budget.room(1, claim) for claim in SlotPurpose] == [-2, 0, 2, 3]
     budget.charge(-8, is_long=True)

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from postroom.base.policy import checks
-from postroom.base.policy.checks import Bounds, CheckState, Level, Seen
-from postroom.base.policy.failures import Failure, FailureReport
+from postroom.base.policy.checks import CheckState, CheckThresholds, Level, QueueObservation
+from postroom.base.policy.failures import FailureReport, RecentFailure
 from postroom.base.policy.report import ConsumerReport, KeyBacklog, KeyShare, Limited, Running
 
 
@@ -27,9 +27,9 @@ def told(**other: Any) -> ConsumerReport:
     return ConsumerReport(**{**usual, **other})
 
 
-def seen(ready: int = 0, *reports: ConsumerReport, **other: Any) -> Seen:
+def seen(ready: int = 0, *reports: ConsumerReport, **other: Any) -> QueueObservation:
     usual: dict[str, Any] = {"consumers": len(reports), "dead": 0, "paused": False}
-    return Seen(ready=ready, reports=reports, **{**usual, **other})
+    return QueueObservation(ready=ready, reports=reports, **{**usual, **other})
 
 
 def runs(seconds: float, limit: float | None) -> Running:
@@ -38,7 +38,7 @@ def runs(seconds: float, limit: float | None) -> Running:
 
 STOPPING = (told(stopping=True),)
 LONG_AGO = {"emptied": 301.0}
-FAILING = {"failures": FailureReport(9.0, [Failure(event, 5.0, 1, "ValueError") for event in "abc"])}
+FAILING = {"failures": FailureReport(9.0, [RecentFailure(event, 5.0, 1, "ValueError") for event in "abc"])}
 NEW: dict[str, Any] = {"up": 2.0, "mean": None, "quiet": None, "emptied": None, "done": 0}
 
 
@@ -104,8 +104,8 @@ NEW: dict[str, Any] = {"up": 2.0, "mean": None, "quiet": None, "emptied": None, 
         pytest.param(seen(0, paused=True), Level.OK, CheckState.PAUSED, id="paused, and nothing waits"),
     ],
 )
-def test_waiting(figures: Seen, level: Level, state: CheckState) -> None:
-    judgement = checks.waiting(figures, Bounds())
+def test_waiting(figures: QueueObservation, level: Level, state: CheckState) -> None:
+    judgement = checks.waiting(figures, CheckThresholds())
     assert (judgement.level, judgement.state) == (level, state)
 
 
@@ -120,7 +120,7 @@ def test_waiting(figures: Seen, level: Level, state: CheckState) -> None:
         pytest.param(seen(1, told(quiet=181.0, **LONG_AGO)), Level.CRITICAL, CheckState.STUCK, id="stuck"),
         pytest.param(seen(0, told(**FAILING)), Level.CRITICAL, CheckState.FAILING, id="every event fails"),
         pytest.param(
-            seen(0, told(failures=FailureReport(None, [Failure("a", 5.0, 3, "ValueError")]))),
+            seen(0, told(failures=FailureReport(None, [RecentFailure("a", 5.0, 3, "ValueError")]))),
             Level.WARNING,
             CheckState.FAILING,
             id="its first event fails again and again",
@@ -157,8 +157,8 @@ def test_waiting(figures: Seen, level: Level, state: CheckState) -> None:
         ),
     ],
 )
-def test_working(figures: Seen, level: Level, state: CheckState) -> None:
-    judgement = checks.working(figures, Bounds())
+def test_working(figures: QueueObservation, level: Level, state: CheckState) -> None:
+    judgement = checks.working(figures, CheckThresholds())
     assert (judgement.level, judgement.state) == (level, state)
 
 
@@ -171,8 +171,8 @@ def test_working(figures: Seen, level: Level, state: CheckState) -> None:
         (seen(0, consumers=0, paused=True), Level.WARNING, CheckState.PAUSED),
     ],
 )
-def test_consumers(figures: Seen, level: Level, state: CheckState) -> None:
-    (judgement,) = checks.judge(figures, Bounds())
+def test_consumers(figures: QueueObservation, level: Level, state: CheckState) -> None:
+    (judgement,) = checks.judge(figures, CheckThresholds())
     assert (judgement.level, judgement.state) == (level, state)
 
 
@@ -180,9 +180,9 @@ def test_dead_letters() -> None:
     def has_problem(dead, bounds):
         return CheckState.DEAD_LETTERS in [judgement.state for judgement in checks.judge(seen(dead=dead), bounds)]
 
-    assert has_problem(1, Bounds())
-    assert not has_problem(1, Bounds(dead=1))
-    assert has_problem(2, Bounds(dead=1))
+    assert has_problem(1, CheckThresholds())
+    assert not has_problem(1, CheckThresholds(dead=1))
+    assert has_problem(2, CheckThresholds(dead=1))
 
 
 def test_what_is_not_known_is_worse_than_a_warning() -> None:
@@ -218,7 +218,7 @@ def test_an_outbox_that_nobody_empties() -> None:
 @pytest.mark.parametrize("consumers", [0, 1])
 def test_a_restart_does_not_make_an_old_backlog_fine(consumers: int) -> None:
     new = told(up=1.0, mean=None, quiet=None, emptied=None)
-    found = checks.waiting(Seen(40, consumers, 0, False, [new], oldest=600.0), Bounds())
+    found = checks.waiting(QueueObservation(40, consumers, 0, False, [new], oldest=600.0), CheckThresholds())
     assert (found.level, found.state) == (Level.WARNING, CheckState.STARTING)
 
 
@@ -242,5 +242,5 @@ IDLE: dict[str, Any] = {"in_hand": 0, "emptied": 0.5}
         pytest.param(seen(5, told(**IDLE, limited=Limited(0, 60.0, 1, None))), False, id="limited"),
     ],
 )
-def test_events_are_overlooked_only_if_nothing_explains_their_wait(figures: Seen, expected: bool) -> None:
-    assert checks.is_overlooked(figures, Bounds()) is expected
+def test_events_are_overlooked_only_if_nothing_explains_their_wait(figures: QueueObservation, expected: bool) -> None:
+    assert checks.is_overlooked(figures, CheckThresholds()) is expected

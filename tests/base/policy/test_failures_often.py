@@ -3,7 +3,7 @@ from collections.abc import Callable
 import pytest
 
 from postroom.base.policy import checks
-from postroom.base.policy.failures import Failure, FailureReport, Failures, often_failing, together
+from postroom.base.policy.failures import FailureReport, Failures, RecentFailure, often_failing, together
 from tests.base.policy.test_checks import seen, told
 
 
@@ -52,5 +52,5 @@ def test_rare_retries_and_one_bad_event_are_fine() -> None:
     ],
 )
 def test_a_worker_fails_only_while_its_events_are_left(fate: str, left: dict[str, int], is_failing: bool) -> None:
-    failures = FailureReport(9.0, [Failure(event, 5.0, 1, "ValueError", fate) for event in "abc"])
+    failures = FailureReport(9.0, [RecentFailure(event, 5.0, 1, "ValueError", fate) for event in "abc"])
     assert (checks.failing(seen(0, told(failures=failures, in_hand=0), **left)) is not None) is is_failing

@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.base.policy.prefetch import Tally, ahead, held, smooth
+from postroom.base.policy.prefetch import ThroughputTally, ahead, held, smooth
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_one_slow_event_stops_hoarding_and_many_fast_ones_begin_it_again() -> No
 
 
 def test_a_tally_forgets() -> None:
-    tally = Tally(0.0)
+    tally = ThroughputTally(0.0)
     assert (tally.rate(100.0), tally.mean) == (0.0, None)
     for second in range(1, 601):
         tally.add(float(second), 2.0, 10)
@@ -63,7 +63,7 @@ def test_a_tally_forgets() -> None:
 
 
 def test_a_tally_knows_the_rate_from_its_first_minute_on() -> None:
-    tally = Tally(0.0)
+    tally = ThroughputTally(0.0)
     for second in range(1, 11):
         tally.add(float(second), 1.0, 10)
     assert tally.rate(10.0) == pytest.approx(10, rel=0.1)

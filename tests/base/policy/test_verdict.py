@@ -7,13 +7,13 @@ from msgspec import structs
 
 from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.verdict import (
-    Ack,
-    Bury,
+    AckVerdict,
+    BuryVerdict,
     FailedAttempt,
     FailureKind,
-    Limits,
     Moment,
-    Reschedule,
+    RescheduleVerdict,
+    RetryOptions,
     Verdict,
     after_crash,
     after_failure,
@@ -31,7 +31,7 @@ from postroom.base.wire.steps import StepReport
 OVERDUE = ExitCause(ExitKind.TIME_LIMIT)
 EXITED = ExitCause.from_status(3)
 SEGFAULT = ExitCause.from_status(-signal.SIGSEGV)
-LIMITS = Limits(max_attempts=3, backoff=4.0, max_crashes=2)
+LIMITS = RetryOptions(max_attempts=3, backoff=4.0, max_crashes=2)
 NOW = Moment(1000.0, "here", 0.5)
 
 
@@ -41,7 +41,7 @@ def message(**headers: str | float) -> Message:
     return Message("id", b"{}", its, 900.0)
 
 
-def after(kind: FailureKind, message: Message, after: float = 0.0, limits: Limits = LIMITS) -> Verdict:
+def after(kind: FailureKind, message: Message, after: float = 0.0, limits: RetryOptions = LIMITS) -> Verdict:
     return after_failure(
         message,
         FailedAttempt(kind, ErrorInfo.from_stored("ValueError: no"), "the traceback", after, 0.1),
@@ -52,7 +52,7 @@ def after(kind: FailureKind, message: Message, after: float = 0.0, limits: Limit
 
 def test_the_first_failure() -> None:
     verdict = after(FailureKind.FAILED, message())
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     assert verdict.delay == 2.0
     assert verdict.headers == {
         "tenant": "ada",
@@ -71,7 +71,7 @@ def test_a_retried_event_has_a_short_traceback() -> None:
         LIMITS,
         NOW,
     )
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     traceback = h.text(verdict.headers, h.TRACEBACK)
     assert traceback.startswith("beginx")
     assert traceback.endswith("xend")
@@ -80,7 +80,7 @@ def test_a_retried_event_has_a_short_traceback() -> None:
 
 def test_the_second_failure_keeps_the_first_ones_time() -> None:
     verdict = after(FailureKind.FAILED, message(attempts=1, first_failed=950.0, generation=4))
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     assert verdict.delay == 4.0
     assert verdict.headers[h.FIRST_FAILED] == 950.0
     assert verdict.headers[h.GENERATION] == 5
@@ -88,7 +88,7 @@ def test_the_second_failure_keeps_the_first_ones_time() -> None:
 
 def test_the_last_failure_buries() -> None:
     verdict = after(FailureKind.FAILED, message(attempts=2, first_failed=950.0))
-    assert isinstance(verdict, Bury)
+    assert isinstance(verdict, BuryVerdict)
     assert verdict.headers[h.REASON] == "all 3 attempts failed, the last with ValueError: no"
     assert verdict.headers[h.TRACEBACK] == "the traceback"
     assert verdict.headers[h.HOST] == "here"
@@ -103,55 +103,55 @@ def test_foreign_nonsense_in_the_headers_counts_as_absent(attempts: object) -> N
     nonsense.headers[h.ATTEMPTS] = attempts  # type: ignore[assignment]
     nonsense.headers[h.FIRST_FAILED] = attempts  # type: ignore[assignment]
     verdict = after(FailureKind.FAILED, nonsense)
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     assert verdict.headers[h.ATTEMPTS] == 1
 
 
 def test_the_signals() -> None:
-    assert after(FailureKind.DROP, message()) == Ack()
+    assert after(FailureKind.DROP, message()) == AckVerdict()
     snoozed = after(FailureKind.RETRY, message(attempts=2), 7.0)
-    assert isinstance(snoozed, Reschedule)
+    assert isinstance(snoozed, RescheduleVerdict)
     assert snoozed.delay == 7.0
     assert snoozed.headers[h.ATTEMPTS] == 2
     buried = after(FailureKind.BURY, message())
-    assert isinstance(buried, Bury)
+    assert isinstance(buried, BuryVerdict)
     assert buried.headers[h.REASON] == "the handler buried it: ValueError: no"
     rubbish = after(FailureKind.UNDECODABLE, message())
-    assert isinstance(rubbish, Bury)
+    assert isinstance(rubbish, BuryVerdict)
 
 
 def test_a_counted_retry_is_a_failure_after_the_pause_that_the_worker_wants() -> None:
     busy = FailedAttempt(FailureKind.RETRY, ErrorInfo.from_stored("busy"), "", 60.0, 0.1, max_attempts=3)
     first = after_failure(message(), busy, LIMITS, NOW)
-    assert isinstance(first, Reschedule)
+    assert isinstance(first, RescheduleVerdict)
     assert (first.delay, first.headers[h.ATTEMPTS]) == (60.0, 1)
     last = after_failure(message(attempts=2), busy, LIMITS, NOW)
-    assert isinstance(last, Bury)
+    assert isinstance(last, BuryVerdict)
     assert last.headers[h.REASON] == "all 3 attempts failed, the last with busy"
 
 
 def test_a_newer_version_waits_for_newer_workers() -> None:
     """It has not begun, so no attempt is counted, however many are allowed."""
     first = after(FailureKind.NEWER, message(attempts=2, suspect=True))
-    assert isinstance(first, Reschedule)
+    assert isinstance(first, RescheduleVerdict)
     assert (first.delay, first.headers[h.NEWER_SINCE], first.headers[h.ATTEMPTS]) == (3.75, 1000.0, 2)
     assert first.headers[h.LAST_ERROR] == "waits for newer code: ValueError: no"
     assert h.SUSPECT not in first.headers
     later = after(FailureKind.NEWER, message(newer_since=1000.0 - 86_399))
-    assert isinstance(later, Reschedule)
+    assert isinstance(later, RescheduleVerdict)
     assert later.delay == 225.0
     last = after(FailureKind.NEWER, message(newer_since=1000.0 - 86_400))
-    assert isinstance(last, Bury)
+    assert isinstance(last, BuryVerdict)
     assert h.text(last.headers, h.REASON) == "no worker with newer code came within a day: ValueError: no"
 
 
 @pytest.mark.parametrize("kind", [FailureKind.FAILED, FailureKind.RETRY])
 def test_an_event_that_has_begun_has_found_its_code(kind: FailureKind) -> None:
     verdict = after(kind, message(newer_since=990.0))
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     assert h.NEWER_SINCE not in verdict.headers
     crashed = after_crash(message(newer_since=990.0), EXITED, LIMITS, NOW)
-    assert isinstance(crashed, Reschedule)
+    assert isinstance(crashed, RescheduleVerdict)
     assert h.NEWER_SINCE not in crashed.headers
 
 
@@ -163,55 +163,55 @@ def test_an_event_with_a_key_waits_in_its_place_for_newer_code() -> None:
         limits,
         NOW,
     )
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     assert verdict.headers[h.GENERATION] == 4
 
 
 def test_a_failure_clears_a_suspicion() -> None:
     verdict = after(FailureKind.FAILED, message(suspect=True))
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     assert h.SUSPECT not in verdict.headers
 
 
 def test_kills_at_the_time_limit_do_not_count_towards_max_crashes() -> None:
-    event, limits = message(), Limits(max_attempts=10, backoff=4.0, max_crashes=2)
+    event, limits = message(), RetryOptions(max_attempts=10, backoff=4.0, max_crashes=2)
     for cause in (OVERDUE, OVERDUE, EXITED, OVERDUE):
         verdict = after_crash(event, cause, limits, NOW)
-        assert isinstance(verdict, Reschedule)
+        assert isinstance(verdict, RescheduleVerdict)
         event = Message(event.id, event.body, verdict.headers, event.published)
     last = after_crash(event, EXITED, limits, NOW)
-    assert isinstance(last, Bury)
+    assert isinstance(last, BuryVerdict)
     assert last.headers[h.REASON] == "it killed 2 executors; the last exited with status 3"
 
 
 def test_a_crash_is_an_attempt() -> None:
     first = after_crash(message(attempts=1), SEGFAULT, LIMITS, NOW)
-    assert isinstance(first, Reschedule)
+    assert isinstance(first, RescheduleVerdict)
     assert (first.headers[h.CRASHES], first.headers[h.ATTEMPTS]) == (1, 2)
     assert first.headers[h.LAST_ERROR] == "its executor was killed by signal SIGSEGV"
     second = after_crash(message(crashes=1), EXITED, LIMITS, NOW)
-    assert isinstance(second, Bury)
+    assert isinstance(second, BuryVerdict)
     assert second.headers[h.REASON] == "it killed 2 executors; the last exited with status 3"
     last = after_crash(message(attempts=2), EXITED, LIMITS, NOW)
-    assert isinstance(last, Bury)
+    assert isinstance(last, BuryVerdict)
     assert last.headers[h.REASON] == "all 3 attempts failed; in the last its executor exited with status 3"
 
 
 def test_what_a_worker_buries_was_an_attempt() -> None:
     verdict = after(FailureKind.BURY, message(attempts=1))
-    assert isinstance(verdict, Bury)
+    assert isinstance(verdict, BuryVerdict)
     assert verdict.headers[h.ATTEMPTS] == 2
 
 
 def test_too_large() -> None:
     verdict = too_large(message(), 1, NOW)
-    assert isinstance(verdict, Bury)
+    assert isinstance(verdict, BuryVerdict)
     assert verdict.headers[h.REASON] == "it is 2 bytes, the queue's max_bytes is 1"
 
 
 def test_a_suspect_is_marked_and_nothing_counted() -> None:
     verdict = suspected(message())
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     assert (verdict.delay, verdict.headers[h.SUSPECT]) == (0.0, True)
     assert h.ATTEMPTS not in verdict.headers
     assert h.CRASHES not in verdict.headers
@@ -219,7 +219,7 @@ def test_a_suspect_is_marked_and_nothing_counted() -> None:
 
 def test_a_revived_letter_starts_anew() -> None:
     dead = after(FailureKind.FAILED, message(attempts=2, crashes=1))
-    assert isinstance(dead, Bury)
+    assert isinstance(dead, BuryVerdict)
     assert h.revived(dead.headers) == {"tenant": "ada", h.GENERATION: 3}
 
 
@@ -227,7 +227,7 @@ def test_in_place_until_the_last_attempt() -> None:
     limits = structs.replace(LIMITS, in_place=True)
     fails = message(generation=4)
     verdict = after(FailureKind.FAILED, fails, limits=limits)
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     assert verdict.delay == 2.0
     assert verdict.headers == {
         **fails.headers,
@@ -238,12 +238,12 @@ def test_in_place_until_the_last_attempt() -> None:
         h.HELD: 1000.0,
     }
     verdict = after(FailureKind.RETRY, message(held=10.0), 3600.0, limits)
-    assert isinstance(verdict, Reschedule)
+    assert isinstance(verdict, RescheduleVerdict)
     assert verdict.delay == 3600.0
     assert h.GENERATION not in verdict.headers
-    assert isinstance(after(FailureKind.FAILED, message(held=10.0), limits=limits), Reschedule)
+    assert isinstance(after(FailureKind.FAILED, message(held=10.0), limits=limits), RescheduleVerdict)
     buried = after(FailureKind.FAILED, message(held=10.0, attempts=limits.max_attempts - 1), limits=limits)
-    assert isinstance(buried, Bury)
+    assert isinstance(buried, BuryVerdict)
     assert h.HELD not in h.revived(buried.headers)
 
 
@@ -254,14 +254,14 @@ ASKED: dict[str, str | float] = {"reply_to": "here", "deadline": 1010.0}
     "kind", [FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER, FailureKind.DROP, FailureKind.EXPIRED]
 )
 def test_a_request_that_fails_is_done(kind: FailureKind) -> None:
-    assert after(kind, message(**ASKED)) == Ack()
+    assert after(kind, message(**ASKED)) == AckVerdict()
 
 
 def test_a_request_is_retried_up_to_its_deadline() -> None:
     retried = message(generation=1, retries=1, last_error="ValueError: no", **ASKED)
-    assert after(FailureKind.RETRY, message(**ASKED), 9.9) == Reschedule(retried.headers, 9.9)
-    assert after(FailureKind.RETRY, message(**ASKED), 10.0) == Ack()
-    assert isinstance(after(FailureKind.RETRY, message(reply_to="here"), 1e6), Reschedule)
+    assert after(FailureKind.RETRY, message(**ASKED), 9.9) == RescheduleVerdict(retried.headers, 9.9)
+    assert after(FailureKind.RETRY, message(**ASKED), 10.0) == AckVerdict()
+    assert isinstance(after(FailureKind.RETRY, message(reply_to="here"), 1e6), RescheduleVerdict)
 
 
 def test_a_buried_request_is_none_any_more() -> None:
@@ -269,7 +269,7 @@ def test_a_buried_request_is_none_any_more() -> None:
         after(FailureKind.BURY, message(**ASKED, correlation_id="7")),
         after_crash(message(**ASKED, crashes=1), SEGFAULT, LIMITS, NOW),
     ):
-        assert isinstance(verdict, Bury)
+        assert isinstance(verdict, BuryVerdict)
         assert not {h.REPLY_TO, h.DEADLINE, h.CORRELATION} & verdict.headers.keys()
 
 
@@ -286,23 +286,23 @@ def test_a_buried_request_is_none_any_more() -> None:
     ],
 )
 def test_an_error_by_name(kind: FailureKind, error: str, name: str, text: str) -> None:
-    assert reply_to_failure(kind, ErrorInfo.from_stored(error), Ack()) == of_error(name, text)
+    assert reply_to_failure(kind, ErrorInfo.from_stored(error), AckVerdict()) == of_error(name, text)
 
 
 def test_nothing_while_it_is_retried_or_nobody_waits() -> None:
-    assert reply_to_failure(FailureKind.RETRY, "not yet", Reschedule({}, 1.0)) is None
-    assert reply_to_failure(FailureKind.EXPIRED, "too late", Ack()) is None
+    assert reply_to_failure(FailureKind.RETRY, "not yet", RescheduleVerdict({}, 1.0)) is None
+    assert reply_to_failure(FailureKind.EXPIRED, "too late", AckVerdict()) is None
 
 
 def test_a_burial() -> None:
-    assert reply_to_burial("Crashed", Bury({h.REASON: "it killed 3 executors"})) == of_error(
+    assert reply_to_burial("Crashed", BuryVerdict({h.REASON: "it killed 3 executors"})) == of_error(
         "Crashed", "it killed 3 executors"
     )
-    assert reply_to_burial("Crashed", Reschedule({}, 1.0)) is None
+    assert reply_to_burial("Crashed", RescheduleVerdict({}, 1.0)) is None
 
 
 def test_the_headers_say_where_and_how_the_latest_attempt_has_failed() -> None:
-    event, limits, seen = message(), Limits(9, 1.0, 9), []
+    event, limits, seen = message(), RetryOptions(9, 1.0, 9), []
     for step in ("charge", None, "pack", ""):
         failed = FailedAttempt(
             FailureKind.FAILED,
@@ -315,7 +315,7 @@ def test_the_headers_say_where_and_how_the_latest_attempt_has_failed() -> None:
         verdict = (
             after_crash(event, EXITED, limits, NOW) if step is None else after_failure(event, failed, limits, NOW)
         )
-        assert isinstance(verdict, Reschedule)
+        assert isinstance(verdict, RescheduleVerdict)
         event.headers = verdict.headers
         seen.append((h.step_of(event.headers), h.has_just_crashed(event.headers)))
     assert seen == [("charge", False), ("", True), ("pack", False), ("", False)]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from postroom import Queue, Tick, assign_queue, cron
 from postroom.base.schedules.schedule_doubts import doubt
-from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.usefixtures("own_registry")
 BERLIN = ZoneInfo("Europe/Berlin")
 
 
-def declared(every: Any, missed: Any = "latest") -> Schedule:
+def declared(every: Any, missed: Any = "latest") -> ScheduleTimes:
     @assign_queue("report", every=every, missed=missed)
     def report(tick: Tick) -> None: ...
 
@@ -37,7 +37,7 @@ def berlin(text: str) -> datetime:
     return datetime.fromisoformat(text).replace(tzinfo=BERLIN)
 
 
-def times(schedule: Schedule, start: datetime, count: int) -> list[datetime]:
+def times(schedule: ScheduleTimes, start: datetime, count: int) -> list[datetime]:
     found = [start]
     for _ in range(count):
         found.append(schedule.after(found[-1]))

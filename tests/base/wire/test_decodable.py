@@ -15,7 +15,7 @@ import pydantic
 import pytest
 
 from postroom.base.wire.codec import BadBody, Codec
-from postroom.base.wire.decodable import trouble
+from postroom.base.wire.decodable import find_decoding_problem
 from postroom.errors import DeclarationError
 
 T = TypeVar("T")
@@ -122,7 +122,7 @@ class Frozen:
     ],
 )
 def test_what_no_json_becomes(kind: Any, body: bytes, found: str) -> None:
-    assert trouble(kind).startswith(found)
+    assert find_decoding_problem(kind).startswith(found)
     with pytest.raises((BadBody, TypeError, pydantic.PydanticUserError)):
         Codec(kind).decode(body)
 
@@ -149,7 +149,7 @@ def test_what_no_json_becomes(kind: Any, body: bytes, found: str) -> None:
     ],
 )
 def test_what_works(kind: Any, body: bytes) -> None:
-    assert trouble(kind) == ""
+    assert find_decoding_problem(kind) == ""
     Codec(kind).decode(body)
 
 

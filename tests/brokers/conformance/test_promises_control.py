@@ -12,8 +12,8 @@ from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
-from postroom.brokers.questions import Cancelling
+from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
+from postroom.brokers.questions import CancelMode
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue
 
@@ -152,10 +152,10 @@ def test_peek_consumes_nothing_and_keeps_the_order(site: Site, broker: Broker, q
 
 
 def test_browsing_reads_each_state_and_can_stop_early(site: Site, broker: Broker, queue: str) -> None:
-    def browse(state: EventState, most: int = 9999) -> list[Browsed]:
-        seen: list[Browsed] = []
+    def browse(state: EventState, most: int = 9999) -> list[InspectedEvent]:
+        seen: list[InspectedEvent] = []
 
-        def visit(event: Browsed) -> bool:
+        def visit(event: InspectedEvent) -> bool:
             seen.append(event)
             return len(seen) == most
 
@@ -392,14 +392,14 @@ def test_the_consumer_that_has_an_event_is_asked_to_cancel_it(site: Site, broker
     holders = [site.consumer() for _ in range(2)]
     for each, (first, second) in [(each, ids(each.take(queue, 2))) for each in holders]:
         each.answers = {(queue, first): True, (queue, second): False}
-        assert broker.cancel_in_hand(queue, first, Cancelling.BURY).answer is True
+        assert broker.cancel_in_hand(queue, first, CancelMode.BURY).answer is True
         assert broker.cancel(queue, second, running=False).answer is False
-        asked = [(first, Cancelling.BURY), (second, Cancelling.UNSTARTED)]
+        asked = [(first, CancelMode.BURY), (second, CancelMode.UNSTARTED)]
         assert [(event, how) for _, event, how in each.cancelled if event in (first, second)] == asked
         assert broker.cancel(queue, second, running=True).answer is False
-        assert each.cancelled[-1][1:] == (second, Cancelling.ANY)
+        assert each.cancelled[-1][1:] == (second, CancelMode.ANY)
         assert broker.cancel(queue, first, running=True).answer is True
-    assert broker.cancel_in_hand(queue, "unknown", Cancelling.ANY).answer is None
+    assert broker.cancel_in_hand(queue, "unknown", CancelMode.ANY).answer is None
     assert broker.cancel(new_queue(), sent[0].id, running=True).answer is False
 
 

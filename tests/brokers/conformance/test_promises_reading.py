@@ -12,7 +12,7 @@ from postroom.base.wire import headers as past
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Browsed
+from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.errors import BrokerError
 from testbed.waiting import PATIENCE, eventually
 from tests import long_runs
@@ -128,10 +128,10 @@ class Stock:
     def diagnose(self, broker: Broker, draw: random.Random) -> None:
         list(broker.diagnose([self.queue]))
 
-    def _browse(self, broker: Broker, state: EventState, limit: int) -> list[Browsed]:
-        seen: list[Browsed] = []
+    def _browse(self, broker: Broker, state: EventState, limit: int) -> list[InspectedEvent]:
+        seen: list[InspectedEvent] = []
 
-        def visit(each: Browsed) -> bool:
+        def visit(each: InspectedEvent) -> bool:
             seen.append(each)
             return len(seen) == limit
 

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from postroom.base.policy.controls import Setting, new_controls
-from postroom.base.policy.key_rules import KeyRules, Limits, Throttle
+from postroom.base.policy.key_rules import KeyRules, StartLimits, Throttle
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.lines import closures
@@ -60,7 +60,7 @@ def tenants(site, broker, queue):
 
 def test_a_total_counts_beside_the_limit_of_each_tenant(tenants):
     tenants.enqueue("aaabbb")
-    tenants.serve(KeyRules(TWO_EACH.throttle, total=Limits(at_once=3)), followers=5)
+    tenants.serve(KeyRules(TWO_EACH.throttle, total=StartLimits(at_once=3)), followers=5)
     first = tenants.consumer.next(tenants.queue, 3)
     tenants.expect("", waiting=3)
     tenants.consumer.ack(first[:1])

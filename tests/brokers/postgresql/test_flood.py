@@ -6,7 +6,7 @@ from collections import defaultdict
 import pytest
 
 from postroom.brokers.postgresql import flood, session_thread
-from postroom.brokers.postgresql.connection import Connection
+from postroom.brokers.postgresql.connection import PostgreSQLConnection
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import ids, message, new_queue
 
@@ -33,7 +33,7 @@ def send_flood(site):
 def switches(monkeypatch):
     """Records each LISTEN and UNLISTEN, which the server shows to no other session."""
     sent = []
-    execute = Connection.execute
+    execute = PostgreSQLConnection.execute
 
     def recording(self, statement, values=()):
         rows = execute(self, statement, values)
@@ -41,7 +41,7 @@ def switches(monkeypatch):
             sent.append(statement.split()[0])
         return rows
 
-    monkeypatch.setattr(Connection, "execute", recording)
+    monkeypatch.setattr(PostgreSQLConnection, "execute", recording)
     return sent
 
 

@@ -8,7 +8,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import notifications, session_thread
 from postroom.brokers.postgresql.address import server
-from postroom.brokers.postgresql.link import Listening
+from postroom.brokers.postgresql.link import ListeningLink
 from testbed.pgbouncer import PgBouncer
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.consumer import Consumer
@@ -37,7 +37,7 @@ def test_a_consumer_listens_although_its_process_id_is_invented(
 def test_a_connection_works_without_listening_if_the_trial_fails(site: PostgreSQL, settings: list[str]) -> None:
     with (
         PgBouncer(site.server, *settings) as pooler,
-        closing(Listening(server(pooler.address(site.database, site.database)))) as link,
+        closing(ListeningLink(server(pooler.address(site.database, site.database)))) as link,
     ):
         assert link.connection().execute("SELECT pg_listening_channels()") == []
         assert not link.listening

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from postroom.brokers.interface.publishing import Refused
+from postroom.brokers.interface.publishing import ValueRefused
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import StepState
 from testbed.waiting import eventually
@@ -50,7 +50,7 @@ def test_an_event_whose_retry_is_refused_stays_in_hand(latin1: Site, queue: str)
     consumer.ack(done)
     with ThreadPoolExecutor(2) as pool:
         first, second = (pool.submit(consumer.reschedule, each, {}, 3600.0) for each in (refused, retried))
-    with pytest.raises(Refused, match="larger than PostgreSQL can keep"):
+    with pytest.raises(ValueRefused, match="larger than PostgreSQL can keep"):
         first.result()
     assert second.result()
     eventually(lambda: broker.figures(queue).in_hand == 1, "the others have left")
@@ -68,7 +68,7 @@ def test_a_result_that_is_refused_fails_alone(latin1: Site, queue: str) -> None:
     steps = ["€" if number == 10 else f"step {number}" for number in range(20)]
     with ThreadPoolExecutor(len(steps)) as pool:
         added = [pool.submit(results.add, "flow", step, 0, StepState.DONE, "", b"1") for step in steps]
-    with pytest.raises(Refused, match="cannot keep this text"):
+    with pytest.raises(ValueRefused, match="cannot keep this text"):
         added.pop(10).result()
     assert all(each.result() for each in added)
     assert len(results.steps_of("flow")) == 19

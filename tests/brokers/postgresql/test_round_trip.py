@@ -8,7 +8,7 @@ import pytest
 from psycopg import errors
 
 from postroom.brokers.postgresql.address import server
-from postroom.brokers.postgresql.connection import Connection
+from postroom.brokers.postgresql.connection import PostgreSQLConnection
 from postroom.brokers.postgresql.link import Link
 from testbed.pgbouncer import PgBouncer
 from testbed.proxy import Proxy
@@ -22,7 +22,7 @@ BURIED = "SELECT id FROM postroom.dead ORDER BY seq"
 
 
 @pytest.fixture(params=["direct", "pooled"])
-def connection(site: PostgreSQL, request: pytest.FixtureRequest) -> Iterator[Connection]:
+def connection(site: PostgreSQL, request: pytest.FixtureRequest) -> Iterator[PostgreSQLConnection]:
     with Link(server(site.url)).use() as connection:
         connection.direct = request.param == "direct"
         yield connection
@@ -33,14 +33,16 @@ def connection(site: PostgreSQL, request: pytest.FixtureRequest) -> Iterator[Con
 def test_no_timeout_of_the_role_applies(site: PostgreSQL, bouncer: PgBouncer, pooled: bool) -> None:
     url = bouncer.address(site.database, site.database) if pooled else site.url
     timeouts = [name for name in site.settings if name.endswith("_timeout")]
-    with closing(Connection(server(url))) as connection:
+    with closing(PostgreSQLConnection(server(url))) as connection:
         assert connection.direct != pooled
         found = {name: connection.execute("SELECT current_setting($1)", (name,))[0][0] for name in timeouts}
     assert found == dict.fromkeys(timeouts, "0") | {"lock_timeout": "1min"}
 
 
 @pytest.mark.medium
-def test_nothing_is_locked_before_the_transaction_is_complete(site: PostgreSQL, connection: Connection) -> None:
+def test_nothing_is_locked_before_the_transaction_is_complete(
+    site: PostgreSQL, connection: PostgreSQLConnection
+) -> None:
     """A process may be stopped at any moment, and then keeps its locks."""
     with connection.round_trip() as trip, psycopg.connect(site.server.address(site.database)) as other:
         trip.execute("SELECT pg_advisory_xact_lock(7)")
@@ -49,7 +51,7 @@ def test_nothing_is_locked_before_the_transaction_is_complete(site: PostgreSQL, 
 
 
 @pytest.mark.medium
-def test_a_transaction_fails_as_a_whole(connection: Connection) -> None:
+def test_a_transaction_fails_as_a_whole(connection: PostgreSQLConnection) -> None:
     def both() -> None:
         with connection.round_trip() as trip:
             trip.execute(BURY, ("undone", b""))
@@ -68,7 +70,7 @@ def test_a_transaction_fails_as_a_whole(connection: Connection) -> None:
 
 
 @pytest.mark.medium
-def test_what_is_interrupted_is_not_committed(site: PostgreSQL, connection: Connection) -> None:
+def test_what_is_interrupted_is_not_committed(site: PostgreSQL, connection: PostgreSQLConnection) -> None:
     def interrupted() -> None:
         with connection.round_trip() as trip:
             trip.execute(BURY, ("whole", b""))
@@ -85,7 +87,7 @@ def test_what_is_interrupted_is_not_committed(site: PostgreSQL, connection: Conn
 
 
 @pytest.mark.medium
-def test_results_can_be_asked_for_in_between(connection: Connection) -> None:
+def test_results_can_be_asked_for_in_between(connection: PostgreSQLConnection) -> None:
     with connection.round_trip() as trip:
         first = trip.execute("SELECT 1")
         assert first.fetchall() == [(1,)]

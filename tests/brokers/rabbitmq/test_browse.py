@@ -31,7 +31,7 @@ def test_events_can_be_browsed_again_at_once_although_the_disk_is_slow(
     queue, sent, seen, close = new_queue(), messages(3), [], Channel.close
 
     async def close_while_the_disk_is_slow(channel: Channel) -> None:
-        if isinstance(getattr(channel.on_messages, "__self__", None), browse.Browser):
+        if isinstance(getattr(channel.on_messages, "__self__", None), browse.QueueBrowser):
             monkeypatch.setattr(Channel, "close", close)
             rabbit_node.evaluate(SLOW_DISK)
         await close(channel)
@@ -123,7 +123,7 @@ def test_a_busy_channel_is_not_mistaken_for_a_queue_that_answers_late(
         asked.append(name)
         return await find(channel, kind, name)
 
-    async def count_together(connected: connection.Connection) -> list:
+    async def count_together(connected: connection.AMQPConnection) -> list:
         async with await connected.channel() as channel:
             return await asyncio.gather(*(channel.counts(queue) for _ in range(30)))
 

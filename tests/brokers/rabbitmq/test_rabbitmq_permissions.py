@@ -22,7 +22,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import delays, unroutable
-from postroom.brokers.rabbitmq.amqp.connection import Channel, Connection
+from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection, Channel
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import declare_all
 from postroom.brokers.rabbitmq.readers import QueueLocked
@@ -161,10 +161,10 @@ def test_who_may_not_make_queues_leaves_it_to_others_to_free_the_delay_queues(
     deploy, worker = (RabbitMQBroker(accounts.url(f"shop-{name}"), None) for name in ("deploy", "worker"))
     deploy.publish("plain", [message()], 3600, 30)
 
-    async def delete_mark(connection: Connection) -> None:
+    async def delete_mark(connection: AMQPConnection) -> None:
         await (await connection.channel()).call("exchange_delete", exchange=delays.FREED.name)
 
-    async def free(connection: Connection) -> bool:
+    async def free(connection: AMQPConnection) -> bool:
         async with asyncio.timeout(PATIENCE):
             await unroutable.free_stuck(worker._connect)
         return await delays.is_free(connection)
@@ -202,7 +202,7 @@ def test_who_may_not_declare_goes_on_with_what_an_older_version_has_declared(acc
     )
     admin.declare("limited", keys=True)
 
-    async def make_older(connection: Connection) -> None:
+    async def make_older(connection: AMQPConnection) -> None:
         await (await connection.channel()).call("exchange_delete", exchange=delays.KNOWN)
 
     admin._request(make_older)

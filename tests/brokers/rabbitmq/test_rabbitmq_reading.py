@@ -15,9 +15,9 @@ from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import delays, readers
-from postroom.brokers.rabbitmq.amqp.connection import Connection
+from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
-from postroom.brokers.rabbitmq.browse import IDLE_TIMEOUT, PAGE_SIZE, PREFETCH, Browser
+from postroom.brokers.rabbitmq.browse import IDLE_TIMEOUT, PAGE_SIZE, PREFETCH, QueueBrowser
 from postroom.errors import BrokerError, NotPublished
 from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems.finder import ProblemFinder
@@ -118,7 +118,7 @@ def test_an_event_that_is_made_due_does_not_wait_again(host: Host) -> None:
 
 @pytest.mark.slow
 def test_events_without_a_queue_outlast_a_delivery_limit(host: Host) -> None:
-    async def delete(connection: Connection) -> None:
+    async def delete(connection: AMQPConnection) -> None:
         await (await connection.channel()).call("queue_delete", queue="mails")
 
     host.set_policy(LIMIT)
@@ -200,8 +200,8 @@ def test_the_management_api_tells_a_read_only_account_whether_it_may_read(host: 
 def test_events_that_another_reader_holds_are_not_reported_as_absent(
     host: Host, monkeypatch: pytest.MonkeyPatch, held: str, act: Callable[[Broker], object]
 ) -> None:
-    async def hold(connection: Connection) -> None:
-        browser = await Browser.on(connection, held, 1)
+    async def hold(connection: AMQPConnection) -> None:
+        browser = await QueueBrowser.on(connection, held, 1)
         assert await browser.page(timeout=PATIENCE)
         await browser.stop()  # a cancelled consumer still holds its events
         with pytest.raises(BrokerError, match=f"another program is looking at the RabbitMQ queue '{held}'"):
@@ -318,16 +318,16 @@ def test_dead_letters_are_managed_at_the_limit_of_queues(host: Host) -> None:
 def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
     host: Host, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    async def subscribe_and_stall(connection: Connection, queue: str, *options: object) -> Browser:
+    async def subscribe_and_stall(connection: AMQPConnection, queue: str, *options: object) -> QueueBrowser:
         browser = await subscribe(connection, queue, *options)
         proxy.down.held = True
         threading.Timer(IDLE_TIMEOUT + 0.3, setattr, (proxy.down, "held", False)).start()
         return browser
 
-    subscribe, found = Browser.on, []
+    subscribe, found = QueueBrowser.on, []
     large = Message(new_id(), b'"%s"' % (b"x" * 4_000_000), {}, time.time())  # so it is still on its way at the stall
     host.broker.publish("mails", [large], 0, PATIENCE)
-    monkeypatch.setattr(Browser, "on", subscribe_and_stall)
+    monkeypatch.setattr(QueueBrowser, "on", subscribe_and_stall)
     with closing(Proxy(host.node.port)) as proxy, closing(RabbitMQBroker(proxy.through(host.url), None)) as far:
         if how == "peek":
             found += far.peek("mails", 10)

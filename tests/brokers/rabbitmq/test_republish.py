@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from postroom.base.wire import headers as h
-from postroom.brokers.interface.publishing import Refused
+from postroom.brokers.interface.publishing import ValueRefused
 from postroom.brokers.rabbitmq import delays, republish, topology
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.confirms import ConfirmChannel
@@ -59,7 +59,7 @@ def refuse_copies(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
         nonlocal count
         count -= 1
         if count >= 0:
-            raise Refused("the queue is full")
+            raise ValueRefused("the queue is full")
         await publish(*arguments)
 
     monkeypatch.setattr(ConfirmChannel, "republish", refuse_or_publish)
@@ -83,7 +83,7 @@ def test_a_queue_that_was_full_earlier_may_refuse_for_a_moment_again(broker, con
     (delivery,) = consumer.take(queue, 1)
     with monkeypatch.context() as while_full:
         refuse_copies(while_full, 1_000_000)
-        with pytest.raises(Refused):
+        with pytest.raises(ValueRefused):
             consumer.reschedule(delivery, {}, 1)
     time.sleep(republish.FULL_AFTER)  # The time without a refusal is what is tested.
     refuse_copies(monkeypatch, 1)
@@ -142,7 +142,7 @@ def test_an_event_near_the_limit_of_which_no_copy_is_accepted_is_not_returned(
     broker, consumer, rabbit_node, monkeypatch, caplog
 ):
     async def refuse(*_: object) -> None:
-        raise Refused("the queue is full")
+        raise ValueRefused("the queue is full")
 
     declare(rabbit_node, queue := new_queue(), {"x-queue-type": "quorum"})
     broker.publish(queue, messages(1), 0, 30)

@@ -11,7 +11,7 @@ from postroom.base.wire.headers import KEY, LIMIT_KEY, URGENT
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import control, topology
-from postroom.brokers.rabbitmq.amqp.connection import Connection
+from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import QUORUM
 from postroom.brokers.rabbitmq.session import RabbitMQSession
@@ -122,7 +122,7 @@ def test_a_shard_that_is_given_up_while_it_is_subscribed_to_can_be_taken_up_agai
     declare = Shard._declare
     given_up = set()
 
-    async def declare_and_give_up(shard: Shard, connection: Connection) -> None:
+    async def declare_and_give_up(shard: Shard, connection: AMQPConnection) -> None:
         await declare(shard, connection)
         if shard not in given_up:
             given_up.add(shard)
@@ -289,7 +289,7 @@ def test_a_standby_passes_on_no_urgent_events(
     foreign.basic_consume(shard, lambda *_: None)
     count, misled = RabbitMQSession.count, []
 
-    async def count_too_early(session: RabbitMQSession, connection: Connection, name: str) -> tuple[int, int]:
+    async def count_too_early(session: RabbitMQSession, connection: AMQPConnection, name: str) -> tuple[int, int]:
         if name == shard and not misled:
             misled.append(name)
             return 0, 0

@@ -7,7 +7,7 @@ import pytest
 from postroom.base.wire.headers import URGENT
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import topology
-from postroom.brokers.rabbitmq.amqp.connection import Connection
+from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, message, new_queue
@@ -18,13 +18,13 @@ pytestmark = pytest.mark.rabbitmq
 @pytest.fixture
 def counted(monkeypatch):
     """The queues that have been counted. A consumer waits for its urgent queue until that has an event."""
-    counted, counts = [], Connection.counts
+    counted, counts = [], AMQPConnection.counts
 
     async def record_count(connection, name):
         counted.append(name)
         return await counts(connection, name)
 
-    monkeypatch.setattr(Connection, "counts", record_count)
+    monkeypatch.setattr(AMQPConnection, "counts", record_count)
     monkeypatch.setattr(topology, "CREATION_TIMEOUT", PATIENCE)
     return counted
 

@@ -14,7 +14,7 @@ import pytest
 from postroom.base.policy.checks import CheckState
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq import delays, unroutable
-from postroom.brokers.rabbitmq.amqp.connection import Channel, Connection
+from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection, Channel
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import declare_all
 from postroom.core.queues.queue import Queue
@@ -143,7 +143,7 @@ class TestMissingQueues:
         looks = []
         count = delays.count_unroutable
 
-        async def counted(connection: Connection) -> int | None:
+        async def counted(connection: AMQPConnection) -> int | None:
             looks.append(connection)
             return await count(connection)
 
@@ -205,7 +205,7 @@ def test_what_came_only_to_the_copies_while_rabbitmq_started_is_not_lost(
 def test_delay_queues_are_new_also_if_a_program_ends_while_it_makes_them(broker: RabbitMQBroker) -> None:
     """Otherwise all delayed events would be copied for minutes, to find those that an older version left stuck."""
 
-    async def make_some(connection: Connection) -> bool:
+    async def make_some(connection: AMQPConnection) -> bool:
         making = asyncio.create_task(delays.declare_ladder(connection))
         while await connection.counts(delays.rung(2)) is None:
             await asyncio.sleep(0.01)

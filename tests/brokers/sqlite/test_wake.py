@@ -17,7 +17,7 @@ import pytest
 from postroom.base.policy.report import ConsumerReport
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.sqlite import questions, wake
-from postroom.brokers.sqlite.liveness import Registration
+from postroom.brokers.sqlite.liveness import SQLiteRegistration
 from testbed.waiting import PATIENCE
 
 
@@ -99,7 +99,7 @@ def test_a_socket_is_made_as_soon_as_it_can_be(
     Path(f"{database}{wake.SOCKETS}").touch()
     monkeypatch.setattr(wake, "MAX_FOLDER_LENGTH", 1000)
     monkeypatch.setattr(tempfile, "tempdir", f"{database}-missing")
-    registration = Registration(database, "consumer")
+    registration = SQLiteRegistration(database, "consumer")
     for _ in range(3):
         assert registration.prepare()[1] is None
         assert not registration.complete()

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from postroom.base.wire import headers as h
-from postroom.brokers.questions import Cancelling
+from postroom.brokers.questions import CancelMode
 from postroom.errors import BrokerError
 from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.interventions import stop_running_event
@@ -52,7 +52,7 @@ def test_a_cancelled_event_can_be_kept_as_a_dead_letter(simulated: SimulatedStag
     (event,) = simulated.publish("plain", {"do": do, "n": 1})
     simulated.consumer("--queue", "plain", "--grace", "0.5")
     simulated.until(lambda: simulated.ns("begin"))
-    assert simulated.broker.cancel_in_hand("plain", event, Cancelling.BURY)
+    assert simulated.broker.cancel_in_hand("plain", event, CancelMode.BURY)
     simulated.until(lambda: simulated.dead("plain"))
     (letter,) = simulated.dead("plain")
     assert letter.id == event

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from postroom.base.policy.checks import Bounds, CheckState
+from postroom.base.policy.checks import CheckState, CheckThresholds
 from postroom.base.wire import headers as h
 from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
@@ -46,7 +46,7 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, keys: 
     (problem,) = ProblemFinder(stage.broker).of_queues(found)
     assert problem.state is CheckState.BACKLOG_BURST
     assert f"{100 - keys} jobs waiting need about {minutes * 60:,} s to clear" in problem.what
-    (status, *_) = check_queues(stage.broker, "queues", [queue], lambda _: Bounds()).statuses
+    (status, *_) = check_queues(stage.broker, "queues", [queue], lambda _: CheckThresholds()).statuses
     assert (status.level, status.state) == (problem.level, problem.state)
 
 

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from postroom.base.policy.verdict import Ack
+from postroom.base.policy.verdict import AckVerdict
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.cycle import settlement
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.recording.log import Log
-from postroom.core.consumer.state.in_flight import InFlight, InFlightEvent, InFlightState
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents, InFlightState
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
 from tests.core.consumer.queue_states import queue_state
@@ -42,16 +42,16 @@ def delivery(tag: int, returns: int = 0) -> Delivery:
     return Delivery("q", Message("id", b"{}", {}, 0.0), returns, tag)
 
 
-def running(in_flight: InFlight) -> InFlightEvent:
+def running(in_flight: InFlightEvents) -> InFlightEvent:
     event = in_flight.arrived(delivery(1))
     event.state = InFlightState.RUNNING
     return event
 
 
-def settling(act: Callable[[InFlight, Settlement, Session], None]) -> None:
+def settling(act: Callable[[InFlightEvents, Settlement, Session], None]) -> None:
     async def run() -> None:
         session: Any = Session()
-        in_flight = InFlight()
+        in_flight = InFlightEvents()
         queues = {"q": queue_state(DECLARATION)}
         act(in_flight, Settlement(session, in_flight, queues, Log()), session)
 
@@ -59,7 +59,7 @@ def settling(act: Callable[[InFlight, Settlement, Session], None]) -> None:
 
 
 def test_the_outcome_settles_the_new_delivery() -> None:
-    def act(in_flight: InFlight, settlement: Settlement, session: Session) -> None:
+    def act(in_flight: InFlightEvents, settlement: Settlement, session: Session) -> None:
         event = running(in_flight)
         in_flight.take_back()
         again = delivery(2, returns=1)
@@ -72,7 +72,7 @@ def test_the_outcome_settles_the_new_delivery() -> None:
 
 
 def test_an_executor_that_died_meanwhile_leaves_the_event_to_be_run() -> None:
-    def act(in_flight: InFlight, settlement: Settlement, session: Session) -> None:
+    def act(in_flight: InFlightEvents, settlement: Settlement, session: Session) -> None:
         event = running(in_flight)
         in_flight.take_back()
         in_flight.forget(event)
@@ -82,7 +82,7 @@ def test_an_executor_that_died_meanwhile_leaves_the_event_to_be_run() -> None:
 
 
 def test_done_while_the_connection_was_gone_is_not_run_again() -> None:
-    def act(in_flight: InFlight, settlement: Settlement, session: Session) -> None:
+    def act(in_flight: InFlightEvents, settlement: Settlement, session: Session) -> None:
         event = running(in_flight)
         in_flight.take_back()
         settlement.consumed([event], None)
@@ -98,7 +98,7 @@ def test_done_while_the_connection_was_gone_is_not_run_again() -> None:
 
 
 def test_an_acknowledgement_that_was_on_its_way_is_sent_again() -> None:
-    def act(in_flight: InFlight, settlement: Settlement, session: Session) -> None:
+    def act(in_flight: InFlightEvents, settlement: Settlement, session: Session) -> None:
         settlement.consumed([running(in_flight)], None)
         in_flight.take_back()
         session.acked.clear()
@@ -117,7 +117,7 @@ def test_an_acknowledgement_that_was_on_its_way_is_sent_again() -> None:
 def test_a_retry_that_waits_when_the_connection_is_lost_runs() -> None:
     """It has the id of the attempt before, which was acknowledged."""
 
-    def act(in_flight: InFlight, settlement: Settlement, session: Session) -> None:
+    def act(in_flight: InFlightEvents, settlement: Settlement, session: Session) -> None:
         in_flight.acknowledged([delivery(1)])
         retry = Message("id", b"{}", {h.GENERATION: 1}, 0.0)
         in_flight.arrived(Delivery("q", retry, 0, 2))
@@ -132,13 +132,13 @@ def test_an_event_that_was_buried_is_not_buried_again() -> None:
 
     async def run() -> None:
         session: Any = Session()
-        in_flight = InFlight()
+        in_flight = InFlightEvents()
         settlement = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, Log())
         settlement.too_large(running(in_flight), 1)
         await settlement.finish(10)
         in_flight.take_back()
         event = in_flight.arrived(delivery(2, returns=1))
-        assert (event.state, event.verdict) == (InFlightState.SETTLED, Ack())
+        assert (event.state, event.verdict) == (InFlightState.SETTLED, AckVerdict())
 
     asyncio.run(run())
 
@@ -162,7 +162,7 @@ def test_what_cannot_be_put_back_costs_only_that_event(
         mistakes: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: mistakes.append(context))
         session: Any = Broken()
-        in_flight = InFlight()
+        in_flight = InFlightEvents()
         its = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, Log())
         event = running(in_flight)
         event.delivery.message.headers["strange"] = "x"
@@ -222,7 +222,7 @@ def test_urgent_events_that_come_back_stay_before_later_ones() -> None:
 def test_an_event_that_wakes_a_flow_is_not_the_acknowledged_one_before_it() -> None:
     """They have the same id, time and generation."""
     for runner in ("", "A"):
-        in_flight = InFlight()
+        in_flight = InFlightEvents()
         before, after = delivery(1), delivery(2, returns=1)
         before.message.headers[h.GENERATION] = after.message.headers[h.GENERATION] = 3
         if runner:
@@ -234,9 +234,9 @@ def test_an_event_that_wakes_a_flow_is_not_the_acknowledged_one_before_it() -> N
 
 def test_a_remembered_outcome_does_not_settle_a_later_event_with_the_same_id() -> None:
     """Another consumer has finished the first one, so its record is never asked for."""
-    in_flight = InFlight()
+    in_flight = InFlightEvents()
     finished = in_flight.arrived(delivery(1))
-    finished.state, finished.verdict = InFlightState.SETTLED, Ack()
+    finished.state, finished.verdict = InFlightState.SETTLED, AckVerdict()
     in_flight.take_back()
     later = delivery(2, returns=1)
     later.message.published += 1

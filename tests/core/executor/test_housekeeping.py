@@ -17,7 +17,7 @@ from postroom.core.executor.housekeeping import Housekeeping
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay.drain import Attempts, drain
 from postroom.core.relay.leftovers import forward_leftovers, leave
-from postroom.core.relay.sources import Source
+from postroom.core.relay.sources import OutboxSource
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import ResultState
 from postroom.extensions.retention import Retention
@@ -48,7 +48,7 @@ def relays(stage):
 def test_idle_housekeeping_does_not_fail_a_transaction_that_has_read(tmp_path, monkeypatch, journal_mode):
     """SQLite refuses such a transaction's first write at once if another connection is writing, or has written."""
     file = tmp_path / "shop.db"
-    source = Source("shop", lambda: OutboxDatabase.open("shop", connect))
+    source = OutboxSource("shop", lambda: OutboxDatabase.open("shop", connect))
     runtime = SimpleNamespace(database=SimpleNamespace(outboxes=lambda: [source]))
     monkeypatch.setattr("postroom.extensions.retention.current", lambda: runtime)
     statements = []

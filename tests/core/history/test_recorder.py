@@ -147,7 +147,7 @@ def test_a_store_that_is_away_blocks_nothing_and_the_overflow_is_a_gap(stage, mo
         return append(*write)
 
     monkeypatch.setattr(store, "append", append_unless_away)
-    its = recorder.Recorder(store, {"mails": recorder.RecordOptions()}, "")
+    its = recorder.HistoryRecorder(store, {"mails": recorder.RecordOptions()}, "")
     assert tried.acquire(timeout=PATIENCE)
     times = {}
     for n in range(50):
@@ -171,7 +171,7 @@ def test_writes_that_the_database_has_lost_are_a_gap(stage, monkeypatch):  # noq
     monkeypatch.setattr(recorder, "WRITE_INTERVAL", 0.001)
     store = store_at(stage)
     stage.broker.declare("mails")
-    its = recorder.Recorder(store, {"mails": recorder.RecordOptions()}, "")
+    its = recorder.HistoryRecorder(store, {"mails": recorder.RecordOptions()}, "")
     eventually(lambda: len(store.gaps()) == 2, "the recorder has registered")
     backup = shutil.copy(store.where, stage.folder / "backup")
     its.record(delivery("lost"), 0.1, "consumed")

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from postroom import Queue, Run, configure, flow, job
 from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import OUTBOX
-from postroom.base.policy.key_rules import QUEUE, TENANT, Limits
+from postroom.base.policy.key_rules import QUEUE, TENANT, StartLimits
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError, PostroomError
@@ -180,7 +180,7 @@ def test_totals_count_the_queue_beside_the_tenants(partner, decorator):
     def sync(run, tenant: int) -> None: ...
 
     declared = registry.assignments()["sync"].key_rules.limits
-    assert (declared[QUEUE], declared[TENANT]) == (Limits(5, 2.0), Limits(2))
+    assert (declared[QUEUE], declared[TENANT]) == (StartLimits(5, 2.0), StartLimits(2))
 
 
 def test_the_total_of_a_shared_queue_belongs_to_the_queue(partner):

@@ -6,7 +6,7 @@ import pytest
 
 from postroom import BatchWorker, Worker, assign_queue, queue_json_publish
 from postroom.core.queues import registry
-from postroom.core.queues.options import Options
+from postroom.core.queues.options import HandlerOptions
 from postroom.errors import DeclarationError
 from postroom.testing.room import Room
 
@@ -24,7 +24,7 @@ class Pausing(Batch):
         return [self.sleep_delay + self.MAX_CONSUME_SECONDS for _ in range(2)]
 
 
-def options_of(base: type, attributes: dict[str, Any], **given: Any) -> Options:
+def options_of(base: type, attributes: dict[str, Any], **given: Any) -> HandlerOptions:
     assign_queue("links", **given)(type("Links", (base,), attributes))
     return registry.assignments()["links"].options
 
@@ -32,16 +32,16 @@ def options_of(base: type, attributes: dict[str, Any], **given: Any) -> Options:
 @pytest.mark.parametrize(
     ("base", "attributes", "given", "expected"),
     [
-        (Single, {"MAX_CONSUME_SECONDS": 5, "PREFETCH": 7}, {}, Options(timeout=5, prefetch=7)),
-        (Single, {"MAX_CONSUME_SECONDS": None}, {}, Options(timeout=None)),
-        (Single, {"MAX_CONSUME_SECONDS": 5, "PREFETCH": 7}, {"timeout": 300.0, "prefetch": None}, Options()),
-        (Single, {"batch_size": "its own", "sleep_delay": 9}, {}, Options()),
-        (Batch, {"batch_size": 5, "sleep_delay": 9}, {}, Options(batch_size=5, batch_seconds=9)),
+        (Single, {"MAX_CONSUME_SECONDS": 5, "PREFETCH": 7}, {}, HandlerOptions(timeout=5, prefetch=7)),
+        (Single, {"MAX_CONSUME_SECONDS": None}, {}, HandlerOptions(timeout=None)),
+        (Single, {"MAX_CONSUME_SECONDS": 5, "PREFETCH": 7}, {"timeout": 300.0, "prefetch": None}, HandlerOptions()),
+        (Single, {"batch_size": "its own", "sleep_delay": 9}, {}, HandlerOptions()),
+        (Batch, {"batch_size": 5, "sleep_delay": 9}, {}, HandlerOptions(batch_size=5, batch_seconds=9)),
         (
             Batch,
             {"batch_size": 5, "MAX_CONSUME_SECONDS": 2, "PREFETCH": 7},
             {"batch_size": 100},
-            Options(timeout=200, prefetch=100),
+            HandlerOptions(timeout=200, prefetch=100),
         ),
     ],
 )
@@ -60,7 +60,7 @@ def test_attributes_set_the_options_that_are_not_given(base, attributes, given, 
     ],
 )
 def test_attributes_for_other_purposes_are_ignored_with_a_warning(base, attributes, given, caplog) -> None:
-    assert options_of(base, attributes, **given) == Options(**given)
+    assert options_of(base, attributes, **given) == HandlerOptions(**given)
     for attribute in attributes:
         assert f"Postroom ignores Links.{attribute}, because" in caplog.text
 

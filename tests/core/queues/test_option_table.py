@@ -8,7 +8,7 @@ import pytest
 
 from postroom import Queue, assign_queue, flow, job
 from postroom.core.queues.option_table import DEFAULTS, OPTIONS, Api, Scope, option_names
-from postroom.core.queues.options import Options
+from postroom.core.queues.options import HandlerOptions
 from postroom.errors import DeclarationError
 from postroom.extend import find_assignment
 from postroom.extensions.jobs.decorator import JobOptions
@@ -38,7 +38,7 @@ def test_the_typed_options_of_job_are_those_of_the_table():
 
 def test_the_consumer_gets_each_option_of_the_handler():
     defaults = {name: option.default for name, option in OPTIONS.items() if option.scope is Scope.HANDLER}
-    assert msgspec.structs.asdict(Options()) == defaults
+    assert msgspec.structs.asdict(HandlerOptions()) == defaults
 
 
 def test_each_option_has_an_example():
@@ -55,12 +55,12 @@ def test_a_value_of_the_wrong_type_is_refused(name):
         job("report", **{name: object()})(lambda: None)
 
 
-@pytest.mark.parametrize("name", sorted(set(Options.__struct_fields__) & set(option_names(Api.JOB))))
+@pytest.mark.parametrize("name", sorted(set(HandlerOptions.__struct_fields__) & set(option_names(Api.JOB))))
 def test_the_consumer_can_decode_each_merged_option(name):
     for job_name in ("first", "second"):
         job(job_name, queue="reports", **{"once": True, name: EXAMPLES[name]})(lambda: None)
     encoded = msgspec.msgpack.encode(find_assignment("reports").options)
-    assert getattr(msgspec.msgpack.decode(encoded, type=Options), name) == EXAMPLES[name]
+    assert getattr(msgspec.msgpack.decode(encoded, type=HandlerOptions), name) == EXAMPLES[name]
 
 
 @pytest.mark.parametrize(

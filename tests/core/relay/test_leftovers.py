@@ -3,7 +3,7 @@
 from postroom import Queue, queue_json_publish, queue_json_publish_many
 from postroom.core.relay.drain import Attempts
 from postroom.core.relay.leftovers import forward_leftovers
-from postroom.core.relay.sources import Source
+from postroom.core.relay.sources import OutboxSource
 
 from .conftest import opened
 
@@ -19,7 +19,7 @@ def look(database):
         outbox.close = lambda: (events.append("close"), close())
         return outbox
 
-    list(forward_leftovers(Source("shop", open_outbox), "worker", Attempts()))
+    list(forward_leftovers(OutboxSource("shop", open_outbox), "worker", Attempts()))
     assert events == ["open", "close"]
 
 

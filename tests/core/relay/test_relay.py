@@ -13,7 +13,7 @@ from postroom import Queue, queue_json_publish, queue_json_publish_many
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay import relay
-from postroom.core.relay.sources import Source
+from postroom.core.relay.sources import OutboxSource
 from postroom.errors import NotPublished, OutboxError
 from testbed.database import Database as Server
 from testbed.database import DatabaseServer
@@ -23,7 +23,7 @@ from .conftest import opened
 
 
 @contextmanager
-def relaying(*sources: Source) -> Iterator[None]:
+def relaying(*sources: OutboxSource) -> Iterator[None]:
     """A relay on a thread, which ends at the end."""
     end = threading.Event()
     raised: list[BaseException] = []
@@ -45,7 +45,7 @@ def relaying(*sources: Source) -> Iterator[None]:
     assert not raised, raised
 
 
-def source(database: Server) -> Source:
+def source(database: Server) -> OutboxSource:
     """As the relay has it: what the driver raises is an OutboxError."""
 
     def open_it() -> OutboxDatabase:
@@ -54,7 +54,7 @@ def source(database: Server) -> Source:
         except Exception as error:
             raise OutboxError(str(error)) from error
 
-    return Source("shop", open_it)
+    return OutboxSource("shop", open_it)
 
 
 @pytest.fixture
@@ -202,7 +202,7 @@ def test_a_database_that_hangs_keeps_neither_the_others_nor_the_end(
 
     queue_json_publish(jobs, 1, connection=session)
     session.commit()
-    with relaying(Source("away", hangs), source(database)):
+    with relaying(OutboxSource("away", hangs), source(database)):
         eventually(lambda: bodies(broker, "jobs"))
     answer.set()
     assert "postroom-relay-away has not ended in 0.2 s, and is abandoned" in caplog.text
@@ -216,7 +216,7 @@ def test_a_mistake_ends_it(database: Server) -> None:
 
     end = threading.Event()
     with pytest.raises(ZeroDivisionError):
-        relay.relay([Source("shop", fails)], end.wait)
+        relay.relay([OutboxSource("shop", fails)], end.wait)
     end.set()  # its other thread would go on for as long as the tests
 
 
@@ -235,7 +235,7 @@ def test_a_replica_is_left_alone_until_it_is_the_primary(
         looks.append(opened(database))
         return looks[-1]
 
-    with relaying(Source("shop", open_it)):
+    with relaying(OutboxSource("shop", open_it)):
         eventually(lambda: len(looks) > 2)
         assert outbox.queues() == ["jobs"]
         assert outbox.relays() == 0

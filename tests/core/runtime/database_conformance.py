@@ -33,7 +33,7 @@ from postroom import (
     queue_json_request,
 )
 from postroom.core.runtime import runtime
-from postroom.core.runtime.database import Inbox
+from postroom.core.runtime.database import InboxStore
 from postroom.errors import RequestFailed
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import StepState
@@ -137,13 +137,13 @@ def recorded(app: Application) -> list[str]:
     return sorted(event for (event,) in app.sql("SELECT event_id FROM postroom_inbox") if event[0] != "?")
 
 
-def inbox_of(queue: str = "q") -> Inbox:
+def inbox_of(queue: str = "q") -> InboxStore:
     database = runtime.current().database
     assert database is not None
     return database.inbox(queue, None)
 
 
-def record(app: Application, inbox: Inbox, ids: Any, do: Callable[[list[int]], Any] = list) -> Any:
+def record(app: Application, inbox: InboxStore, ids: Any, do: Callable[[list[int]], Any] = list) -> Any:
     return app.call(partial(inbox.recording, list(ids), do))
 
 
@@ -165,7 +165,7 @@ def in_thread(app: Application, act: Callable[[], Any]) -> Future[Any]:
     return future
 
 
-def beside(app: Application, inbox: Inbox, ids: Any, commits: bool = True) -> Future[Any]:
+def beside(app: Application, inbox: InboxStore, ids: Any, commits: bool = True) -> Future[Any]:
     """Records ``ids`` in a thread while this one has recorded A, and checks that the thread waits."""
     futures = []
 

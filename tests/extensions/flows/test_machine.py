@@ -7,21 +7,21 @@ from hypothesis import strategies as st
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.extensions.flows.machine import (
-    Action,
-    Buried,
-    Cancel,
-    Delivered,
-    Dropped,
-    Restarts,
-    Returns,
-    Suspends,
+    BuryInput,
+    CancelInput,
+    DeliveryInput,
+    DropInput,
+    FollowUp,
+    RestartInput,
+    ReturnInput,
+    SuspendInput,
     holds,
     token_of,
     transition,
     wake_up_token,
 )
 from postroom.extensions.flows.record import Suspension, stored_in
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import ENDED, FlowState
 
 START = Message("order-7", b"7", {}, 5.0)
@@ -36,48 +36,48 @@ def test_one_delivery_runs_a_flow_and_an_ended_flow_never_changes(data):
     for number in range(30):
         event, lease = data.draw(st.sampled_from(events[::-1])), data.draw(st.sampled_from(leases[::-1]))
         inputs = [
-            Delivered("shop", event, f"lease-{number}"),
-            *(Suspends(lease, each) for each in SUSPENSIONS),
-            Restarts(lease, START, {}),
-            Buried(event, "it failed"),
-            Cancel(f"request-{number}", lease),
-            Cancel(f"request-{number}", interrupting_until=1.0),
-            Returns(lease, b"1"),
-            Dropped(event),
+            DeliveryInput("shop", event, f"lease-{number}"),
+            *(SuspendInput(lease, each) for each in SUSPENSIONS),
+            RestartInput(lease, START, {}),
+            BuryInput(event, "it failed"),
+            CancelInput(f"request-{number}", lease),
+            CancelInput(f"request-{number}", interrupting_until=1.0),
+            ReturnInput(lease, b"1"),
+            DropInput(event),
         ]
         before, arrived = stored, data.draw(st.sampled_from(inputs))
         stored, action = transition(before, arrived)
         if before is not None and before.state in ENDED:
             assert stored == before
-        if isinstance(arrived, Suspends | Restarts | Returns) and not (before and holds(before, lease)):
-            assert (stored, action) == (before, Action.POSTPONE)
-        if isinstance(arrived, Suspends | Restarts | Returns) and action is not Action.POSTPONE:
+        if isinstance(arrived, SuspendInput | RestartInput | ReturnInput) and not (before and holds(before, lease)):
+            assert (stored, action) == (before, FollowUp.POSTPONE)
+        if isinstance(arrived, SuspendInput | RestartInput | ReturnInput) and action is not FollowUp.POSTPONE:
             # The executor may die before the action, and its event be buried for that.
             (runner, *_) = [each for each in events if token_of(each) == before.runner]
-            assert transition(stored, Buried(runner, "it killed 3 executors")) == (stored, action)
+            assert transition(stored, BuryInput(runner, "it killed 3 executors")) == (stored, action)
         if stored is None:
             assert before is None
             continue
-        assert stored_in(Row("", 0, stored.state, stored.runner, stored.body(), 0.0)) == stored
+        assert stored_in(ResultRow("", 0, stored.state, stored.runner, stored.body(), 0.0)) == stored
         if before is not None and before.record.cancellation:
             assert stored.record.cancellation == before.record.cancellation or stored.state in ENDED
         if before is not None and before.record.cancelled_at:  # A compensation is never interrupted.
             assert stored.record.interrupting_until <= before.record.interrupting_until
-        if action is Action.RUN:
+        if action is FollowUp.RUN:
             assert before is None or before.state is not FlowState.RUNNING or before.runner == token_of(event)
             leases.append(stored.record.lease)
-        if action is Action.ARM:
+        if action is FollowUp.ARM:
             wake_up = Message(START.id, START.body, {h.RUNNER: wake_up_token(stored.record, str(number))}, 5.0)
-            assert transition(stored, Delivered("shop", wake_up, "probe"))[1] is Action.RUN
-            assert transition(None, Delivered("shop", wake_up, "probe")) == (None, Action.IGNORE)
+            assert transition(stored, DeliveryInput("shop", wake_up, "probe"))[1] is FollowUp.RUN
+            assert transition(None, DeliveryInput("shop", wake_up, "probe")) == (None, FollowUp.IGNORE)
             events.append(wake_up)
 
 
 def test_a_redelivered_wake_up_arms_the_suspension_that_it_has_stored():
     """Its executor may have died before it published the timer, and then nothing else would wake the flow."""
-    stored, _ = transition(None, Delivered("shop", START, "first"))
-    stored, _ = transition(stored, Suspends("first", Suspension("sleep", until=9.0)))
+    stored, _ = transition(None, DeliveryInput("shop", START, "first"))
+    stored, _ = transition(stored, SuspendInput("first", Suspension("sleep", until=9.0)))
     wake_up = Message(START.id, START.body, {h.RUNNER: wake_up_token(stored.record, "timer")}, 5.0)
-    stored, _ = transition(stored, Delivered("shop", wake_up, "second"))
-    stored, _ = transition(stored, Suspends("second", Suspension("sleep", until=19.0)))
-    assert transition(stored, Delivered("shop", wake_up, "third")) == (stored, Action.ARM)
+    stored, _ = transition(stored, DeliveryInput("shop", wake_up, "second"))
+    stored, _ = transition(stored, SuspendInput("second", Suspension("sleep", until=19.0)))
+    assert transition(stored, DeliveryInput("shop", wake_up, "third")) == (stored, FollowUp.ARM)

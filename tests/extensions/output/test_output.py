@@ -28,7 +28,7 @@ from postroom.errors import DeclarationError, JobFailed, PostroomError, ResultTi
 from postroom.extend import current_attempt
 from postroom.extensions import output_reader
 from postroom.extensions.output import writer
-from postroom.extensions.results.output_rows import JOB, OutputRows, Part
+from postroom.extensions.results.output_rows import JOB, OutputPart, OutputRows
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import ResultState
 from tests.extensions.conftest import SAAS
@@ -222,7 +222,7 @@ def test_a_silent_attempt_voids_what_a_killed_one_has_left(postroom):
 
 def leave_a_chunk(item: int) -> None:
     if FAILURES.pop("killed", 0):
-        write_as_another_process("story", "killed", Part("model", item))
+        write_as_another_process("story", "killed", OutputPart("model", item))
         raise ValueError("killed")
 
 

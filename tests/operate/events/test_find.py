@@ -12,7 +12,7 @@ from cryptography.fernet import Fernet
 
 from postroom import Bury, FoundJob, Queue, Run, Secret, afind_jobs, find_jobs, flow, job, notify_flow
 from postroom.base.wire.message import Message
-from postroom.core.outbox.database import Waiting
+from postroom.core.outbox.database import OutboxBacklog
 from postroom.core.runtime.runtime import broker, override
 from postroom.errors import PostroomError
 from postroom.operate.events.outbox import OutboxState
@@ -167,7 +167,7 @@ def test_an_incomplete_search_says_so(anywhere, caplog):
 
 @pytest.mark.parametrize("anywhere", ["sqlite"], indirect=True)
 def test_jobs_in_the_outbox_are_not_reported_as_absent(anywhere, monkeypatch):
-    outbox = OutboxState("shop", {"orders": Waiting("orders", 1, 0.0)})
+    outbox = OutboxState("shop", {"orders": OutboxBacklog("orders", 1, 0.0)})
     monkeypatch.setattr("postroom.operate.events.search.read_outboxes", lambda: [outbox])
     assert find_jobs(Queue("orders")).gaps == ["The outbox of shop is not searched, and holds 1 job."]
 

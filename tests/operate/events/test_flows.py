@@ -28,7 +28,7 @@ from postroom.brokers.connect import connect
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.errors import PostroomError, UnknownQueue
-from postroom.extensions.flows.machine import Buried, Delivered, Suspends
+from postroom.extensions.flows.machine import BuryInput, DeliveryInput, SuspendInput
 from postroom.extensions.flows.record import Suspension
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.states import StepState
@@ -333,14 +333,14 @@ def test_flows_are_listed_counted_and_found(stored: Broker) -> None:
 def write_flows(to: Broker) -> None:
     """Stores three flows that wait, one that sleeps, and a dead one. A drain would not leave them in these states."""
     to.declare("shop")
-    store, parsing = FlowStore("shop", to), Suspends("lease", Suspension("parse", 1000))
+    store, parsing = FlowStore("shop", to), SuspendInput("lease", Suspension("parse", 1000))
     inputs = {
         **dict.fromkeys(("order-1", "order-2", "order-3"), parsing),
-        "order-s": Suspends("lease", Suspension("sleep", until=5e9)),
-        "order-d": Buried(Message("order-d", b"1", {}, 1.0), "no \x1b money"),
+        "order-s": SuspendInput("lease", Suspension("sleep", until=5e9)),
+        "order-d": BuryInput(Message("order-d", b"1", {}, 1.0), "no \x1b money"),
     }
     for name, arrived in inputs.items():
-        running, _ = store.apply(name, None, Delivered("shop", Message(name, b"1", {}, 1.0), "lease"))
+        running, _ = store.apply(name, None, DeliveryInput("shop", Message(name, b"1", {}, 1.0), "lease"))
         store.apply(name, running, arrived)
     store.results.add("order-1", "parse", 0, StepState.STARTED, "shop:parse 1", b"1000")
     for item in range(1, 18):

@@ -1,7 +1,7 @@
 import pytest
 
-from postroom.base.policy.checks import Bounds, Seen, waiting
-from postroom.base.policy.failures import Failure, FailureReport
+from postroom.base.policy.checks import CheckThresholds, QueueObservation, waiting
+from postroom.base.policy.failures import FailureReport, RecentFailure
 from postroom.base.policy.report import ConsumerReport
 from postroom.operate.health.check_texts import describe
 
@@ -11,7 +11,7 @@ from postroom.operate.health.check_texts import describe
     [(0, 3, "postroom dead list q"), (1, 3, "postroom peek q --delayed"), (None, 3, "postroom peek q --delayed")],
 )
 def test_the_errors_of_a_worker_that_always_fails(delayed: int | None, dead: int, command: str) -> None:
-    failures = FailureReport(9.0, [Failure(event, 5.0, 1, "ValueError") for event in "abc"])
+    failures = FailureReport(9.0, [RecentFailure(event, 5.0, 1, "ValueError") for event in "abc"])
     report = ConsumerReport("c", "q", 60.0, 1, None, 0.0, 0, 0, None, None, failures=failures)
-    seen = Seen(0, 1, dead, False, [report], delayed=delayed)
-    assert describe("q", seen, waiting(seen, Bounds()), Bounds())[1] == command
+    seen = QueueObservation(0, 1, dead, False, [report], delayed=delayed)
+    assert describe("q", seen, waiting(seen, CheckThresholds()), CheckThresholds())[1] == command

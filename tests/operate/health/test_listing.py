@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 import pytest
 from msgspec import structs
 
-from postroom.base.policy.checks import Bounds, Level
+from postroom.base.policy.checks import CheckThresholds, Level
 from postroom.base.policy.report import ConsumerReport
 from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.brokers.memory import MemoryBroker
 from postroom.cli.queues import _row
-from postroom.core.outbox.database import Waiting
+from postroom.core.outbox.database import OutboxBacklog
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.operate.events.outbox import OutboxState
 from postroom.operate.health.listing import list_queues
@@ -34,9 +34,9 @@ def test_one_silent_queue_does_not_hide_the_others() -> None:
     found = {state.queue: state for state in list_queues(Patchy("memory://patchy"), [], []).queues}
     missing, silent, there = found["missing"], found["silent"], found["there"]
     assert there.figures is not None
-    assert _row(missing, None, Bounds())[-1] == "not created yet"
+    assert _row(missing, None, CheckThresholds())[-1] == "not created yet"
     assert missing.error is None
-    assert _row(silent, None, Bounds())[-1] == "no answer within 10 seconds"
+    assert _row(silent, None, CheckThresholds())[-1] == "no answer within 10 seconds"
 
 
 def test_a_wrong_name_is_an_error() -> None:
@@ -53,13 +53,13 @@ def test_events_for_a_stream_wait_in_the_outbox() -> None:
             return super().all_figures(queues, age)
 
     broker = Strict("memory://strict")
-    outbox = OutboxState("default", {"live.stream": Waiting("live.stream", 2, time.time())})
+    outbox = OutboxState("default", {"live.stream": OutboxBacklog("live.stream", 2, time.time())})
     for names in ([], ["live.stream"]):
         listed = list_queues(broker, names, [outbox])
         (stream,) = [state for state in listed.queues if state.queue == "live.stream"]
         assert stream.outbox is not None
         assert stream.outbox.depth == 2
-        assert _row(stream, None, Bounds())[-1] == "a stream"
+        assert _row(stream, None, CheckThresholds())[-1] == "a stream"
         assert "live.stream" not in [problem.queue for problem in ProblemFinder(broker).of_queues(listed)]
 
 

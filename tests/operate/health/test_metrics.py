@@ -114,7 +114,7 @@ def test_percentiles_of_new_and_released_records() -> None:
     its, event = metrics.Metrics(), Delivery("q", Message(new_id(), b"{}", {}, time.time()), 0, None)
     for number, seconds in ((90, 0.04), (9, 1.2), (1, 5000.0)):
         its.consumed([event] * number, seconds)
-    new = msgspec.json.encode(its.take_counts({"q": metrics_records.Backlog(3)}))
+    new = msgspec.json.encode(its.take_counts({"q": metrics_records.BacklogSample(3)}))
     released = msgspec.json.encode(msgspec.json.decode(new, type=ReleasedRecord))
     for body, bounds in ((new, [0.05, 1.5]), (released, [0.1, 3.0])):
         record = msgspec.json.decode(body, type=metrics_records.MetricsRecord)
@@ -149,7 +149,7 @@ def test_the_events_of_a_running_batch_are_not_prefetched(stage: Stage) -> None:
 
 
 def test_an_idle_consumer_writes_no_record() -> None:
-    assert metrics.Metrics().take_counts({"q": metrics_records.Backlog()}) is None
+    assert metrics.Metrics().take_counts({"q": metrics_records.BacklogSample()}) is None
 
 
 class Away(MemoryBroker):

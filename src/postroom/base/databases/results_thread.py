@@ -51,7 +51,7 @@ class Query(Struct, eq=False):
     locked: bool = False
 
 
-class _Request(Struct, eq=False):
+class _QueryRequest(Struct, eq=False):
     """The queries of one caller. ``answered`` is called when they have run, on ``loop`` if there is one."""
 
     query: Query
@@ -75,7 +75,7 @@ class ResultsThread:
         self._carry_out = carry_out
         self._failure = failure
         self._epoch = ""
-        self._thread: ServiceThread[_Request] = ServiceThread(
+        self._thread: ServiceThread[_QueryRequest] = ServiceThread(
             "postroom-results", self._work, disconnect, IDLE_TIMEOUT
         )
 
@@ -110,7 +110,7 @@ class ResultsThread:
         until = time.monotonic() + STATEMENT_TIMEOUT
         while True:
             answered = gate()
-            request = _Request(Query(*statement, changes, epoch=self._epoch), _check(check), answered.open)
+            request = _QueryRequest(Query(*statement, changes, epoch=self._epoch), _check(check), answered.open)
             self._thread.put(request)
             if not answered.wait(2 * STATEMENT_TIMEOUT):
                 raise BrokerError(f"the table of results was busy for {2 * STATEMENT_TIMEOUT:g} s: try again later")
@@ -125,7 +125,7 @@ class ResultsThread:
         while True:
             answered = asyncio.Event()
             query = Query(*statement, changes, epoch=self._epoch)
-            request = _Request(query, _check(check), answered.set, asyncio.get_running_loop())
+            request = _QueryRequest(query, _check(check), answered.set, asyncio.get_running_loop())
             self._thread.put(request)
             await answered.wait()
             if not request.query.locked or time.monotonic() >= until:
@@ -143,7 +143,7 @@ class ResultsThread:
         """Disconnects. The next statement connects again."""
         self._thread.close(IDLE_TIMEOUT)
 
-    def _work(self, requests: list[_Request]) -> None:
+    def _work(self, requests: list[_QueryRequest]) -> None:
         for first in range(0, len(requests), MAX_BATCH_SIZE):
             batch = requests[first : first + MAX_BATCH_SIZE]
             try:
@@ -158,7 +158,7 @@ def _check(statement: Statement | None) -> Query | None:
     return None if statement is None else Query(*statement, changes=False, after_commit=True)
 
 
-def _share_reads(batch: list[_Request]) -> list[Query]:
+def _share_reads(batch: list[_QueryRequest]) -> list[Query]:
     """Gives the requests with identical reads the same query, and returns the queries to run."""
     queries: dict[object, Query] = {}
     checks: dict[object, Query] = {}
@@ -171,7 +171,7 @@ def _share_reads(batch: list[_Request]) -> list[Query]:
     return [*queries.values(), *checks.values()]
 
 
-def _answer(batch: list[_Request]) -> None:
+def _answer(batch: list[_QueryRequest]) -> None:
     """Withholds each check from the requests after the first one that has changed a row, and wakes the callers. An
     event loop is woken once for all its tasks."""
     taken: set[Query] = set()

@@ -26,7 +26,7 @@ class SlotPurpose(IntEnum):
     """Its next job is urgent, and no other urgent job of it is running."""
 
 
-class Limits(NamedTuple):
+class BudgetLimits(NamedTuple):
     """How much of a resource may be in use for each ``SlotPurpose``. ``long`` counts only queues with long jobs."""
 
     growth: float
@@ -34,21 +34,21 @@ class Limits(NamedTuple):
     first: float
     urgent: float
 
-    def times(self, factor: float) -> "Limits":
-        return Limits(*(limit * factor for limit in self))
+    def times(self, factor: float) -> "BudgetLimits":
+        return BudgetLimits(*(limit * factor for limit in self))
 
 
-UNLIMITED: Final = Limits(math.inf, math.inf, math.inf, math.inf)
-THREADS: Final = Limits(320, 352, 376, 384)
+UNLIMITED: Final = BudgetLimits(math.inf, math.inf, math.inf, math.inf)
+THREADS: Final = BudgetLimits(320, 352, 376, 384)
 """For plain jobs. Several queues at the default ceiling leave others room to grow."""
-TASKS: Final = Limits(1024, 1088, 1136, 1152)
+TASKS: Final = BudgetLimits(1024, 1088, 1136, 1152)
 """For async jobs."""
 MAX_LAG: Final = 0.15
 """A worker whose timers are later than so many seconds cannot keep up with its jobs."""
 FILES_PER_JOB: Final = 16
 """How many of a process's open files each job is charged."""
 
-MEMORY_SHARES: Final = Limits(0.7, 0.8, 0.85, 0.9)
+MEMORY_SHARES: Final = BudgetLimits(0.7, 0.8, 0.85, 0.9)
 """Of the memory that is available to jobs."""
 MIN_MEMORY: Final = 10_000_000
 """The bytes that count as available in any case, so that one job can run."""
@@ -62,18 +62,18 @@ UNPROVEN_MEMORY: Final = 500_000_000
 """The bytes that must be free for each job beyond those that its queue's earlier jobs vouch for."""
 PROOF_SECONDS: Final = 1.0
 
-CONNECTION_SHARES: Final = Limits(0.6, 0.66, 0.7, 0.75)
+CONNECTION_SHARES: Final = BudgetLimits(0.6, 0.66, 0.7, 0.75)
 """Of a server's connections, including those of all other clients."""
 CONNECTIONS_STEP: Final = 8
 """A worker takes one in so many of the spare connections at a time, because other workers see the same ones."""
-FEW_CONNECTIONS: Final = Limits(1, 2, 3, 4)
+FEW_CONNECTIONS: Final = BudgetLimits(1, 2, 3, 4)
 """What a worker may use before it has asked the server, or while others use more than their share."""
-LAST_CONNECTIONS: Final = Limits(1, 1, 1, 2)
+LAST_CONNECTIONS: Final = BudgetLimits(1, 1, 1, 2)
 """What it may use in any case."""
 SHORT_JOBS_SHARE: Final = 0.22
 URGENT_JOBS_SHARE: Final = 0.15
 """While a larger share of the connections is free, a short or an urgent job gets one beside all long jobs."""
-POOLER_CONNECTIONS: Final = Limits(4, 5, 6, 7)
+POOLER_CONNECTIONS: Final = BudgetLimits(4, 5, 6, 7)
 """A pooler does not tell its size. Three workers stay below the 20 connections of PgBouncer's default."""
 ASSUMED_CONNECTIONS: Final = 15
 """For a server that cannot be asked. SQLAlchemy's default pool has as many."""
@@ -91,7 +91,7 @@ class Budget:
     """What the running jobs are charged for one resource. If the resource ``is_shareable``, as cores are, a job may
     start as long as any of it is left."""
 
-    def __init__(self, bottleneck: Bottleneck, limits: Limits = UNLIMITED, is_shareable: bool = False) -> None:
+    def __init__(self, bottleneck: Bottleneck, limits: BudgetLimits = UNLIMITED, is_shareable: bool = False) -> None:
         self.bottleneck = bottleneck
         self.limits = limits
         self.used = 0.0
@@ -140,7 +140,7 @@ class Budget:
         return math.floor(amount / cost + 1e-6)
 
 
-def most_threads(allowed: int | None) -> Limits:
+def most_threads(allowed: int | None) -> BudgetLimits:
     """Returns the highest limits for plain jobs, if the system allows so many threads and processes. Half of these
     are left to the jobs' subprocesses and to other programs."""
     if allowed is None or allowed / 2 >= THREADS.urgent:
@@ -148,7 +148,9 @@ def most_threads(allowed: int | None) -> Limits:
     return THREADS.times(max(2 * BASE, allowed / 2) / THREADS.urgent)
 
 
-def thread_limits(most: Limits, previous: Limits, running: float, running_long: float, lag: float) -> Limits:
+def thread_limits(
+    most: BudgetLimits, previous: BudgetLimits, running: float, running_long: float, lag: float
+) -> BudgetLimits:
     """Returns the limits for plain jobs, after the worker's timer has been late by ``lag`` seconds.
 
     On a machine that is too busy for the worker itself, further jobs only delay all others, urgent ones too. So the
@@ -164,26 +166,26 @@ def thread_limits(most: Limits, previous: Limits, running: float, running_long: 
     return most.times(growth / most.growth)._replace(urgent=most.urgent)
 
 
-def core_limits(cores: int, used_by_long: float) -> Limits:
+def core_limits(cores: int, used_by_long: float) -> BudgetLimits:
     """Returns the limits for the cores that jobs keep busy. The reserve exceeds the cores, which slows all jobs down.
     So it is open only as far as long jobs occupy them. Short ones take turns instead."""
     growth = cores - 0.25  # a job that computes is measured at a little under one core
     reserve = max(1, cores // 2)
     first = growth + min(reserve + 1, used_by_long)
-    return Limits(growth, growth + reserve, first, first + 1)
+    return BudgetLimits(growth, growth + reserve, first, first + 1)
 
 
-def process_limits(cores: int) -> Limits:
+def process_limits(cores: int) -> BudgetLimits:
     """Returns the limits for the jobs that have a process to themselves."""
     growth = max(BASE, 2 * cores)
-    return Limits(growth, growth + 2, growth + 3, growth + 4)
+    return BudgetLimits(growth, growth + 2, growth + 3, growth + 4)
 
 
-def server_limits(running: int, running_long: int, limit: int, free: int) -> Limits:
+def server_limits(running: int, running_long: int, limit: int, free: int) -> BudgetLimits:
     """Returns how many jobs may use a server that has ``free`` of its ``limit`` connections left while ``running``
     jobs use it, of which ``running_long`` are long. A limit of 0 means that it has refused a connection."""
     if not limit:
-        return Limits(*(max(least, running * 3 // 4) for least in LAST_CONNECTIONS))
+        return BudgetLimits(*(max(least, running * 3 // 4) for least in LAST_CONNECTIONS))
     floors = _least_connections(running_long, free / limit)
     limits = []
     for share, least in zip(CONNECTION_SHARES, floors, strict=True):
@@ -195,10 +197,10 @@ def server_limits(running: int, running_long: int, limit: int, free: int) -> Lim
     growth, long, first, urgent = limits
     if running < first:  # rounding the steps must not close the reserve for urgent jobs
         urgent = max(urgent, first + 1)
-    return Limits(growth, long, first, urgent)
+    return BudgetLimits(growth, long, first, urgent)
 
 
-def _least_connections(running_long: int, free_share: float) -> Limits:
+def _least_connections(running_long: int, free_share: float) -> BudgetLimits:
     """Jobs that hang do not give their connections back when other clients need more. So the reserve lies on top."""
     if free_share <= URGENT_JOBS_SHARE:
         return LAST_CONNECTIONS
@@ -208,19 +210,19 @@ def _least_connections(running_long: int, free_share: float) -> Limits:
     return least._replace(first=max(FEW_CONNECTIONS.first, running_long + 1))
 
 
-def pooler_limits(running_long: int, busy: int) -> Limits:
+def pooler_limits(running_long: int, busy: int) -> BudgetLimits:
     """Returns the limits behind a pooler, which has ``busy`` connections in a transaction. Further long jobs hold
     none while they wait, so the reserve lies on top of them. That is bounded, because session pooling keeps one."""
     waiting = min(BASE, max(0, running_long - busy))
     growth, *reserve = POOLER_CONNECTIONS
-    return Limits(growth, *(limit + waiting for limit in reserve))
+    return BudgetLimits(growth, *(limit + waiting for limit in reserve))
 
 
-def given_limits(jobs: int) -> Limits:
+def given_limits(jobs: int) -> BudgetLimits:
     """Returns limits for so many jobs, including the reserve."""
     growth = max(1, jobs * 4 // 5)
     first = min(jobs, max(growth + 1, jobs - 1))
-    return Limits(growth, math.ceil((growth + first) / 2), first, jobs)
+    return BudgetLimits(growth, math.ceil((growth + first) / 2), first, jobs)
 
 
 def proven_slots(before: float, seconds: float, running: int) -> float:

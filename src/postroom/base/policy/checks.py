@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from .failures import MANY, Failure, FailureReport, always_failing, fails_intermittently, needs_newer_code
+from .failures import MANY, FailureReport, RecentFailure, always_failing, fails_intermittently, needs_newer_code
 from .report import ConsumerReport, Running, backlog, main_occupant, pooled, stranger, time_to_clear
 
 LONG = 3600.0  # seconds that an event without a time limit may run before it causes a warning
@@ -79,7 +79,7 @@ class CheckState(enum.StrEnum):
     DELAYS_BLOCKED = "delays-blocked"
 
 
-class Bounds(Struct, frozen=True):
+class CheckThresholds(Struct, frozen=True):
     """The thresholds of the checks. ``burst`` and ``steady`` are (warning, critical) for the estimated drain time, in
     seconds. ``burst`` applies if the queue was empty within ``steady_after`` seconds. ``stuck`` is the seconds for
     which events may wait without any finishing. ``dead`` is the number of dead letters that is tolerated.
@@ -93,7 +93,7 @@ class Bounds(Struct, frozen=True):
     scales_to_zero: bool = False
 
 
-class Seen(Struct, frozen=True):
+class QueueObservation(Struct, frozen=True):
     """The input of a check: the broker's counts for a queue, and its consumers' reports. Reports of consumers that
     are shutting down are in ``stopping``. ``delayed`` and ``oldest`` are None if the broker does not know them.
     ``former`` has the stored failures of consumers that no longer answer, and ``backlog_age`` is the seconds for
@@ -123,7 +123,7 @@ class Judgement(Struct, frozen=True):
     seconds: float | None = None
 
 
-def judge(seen: Seen, bounds: Bounds) -> list[Judgement]:
+def judge(seen: QueueObservation, bounds: CheckThresholds) -> list[Judgement]:
     """Returns everything that is wrong with a queue, the worst first and each state once. The dead letters are a
     matter of their own, and come last."""
     found: dict[CheckState, Judgement] = {}
@@ -142,7 +142,7 @@ def abandoned(ready: int, oldest: float | None, consumers: int, paused: bool) ->
     return ready > 0 and consumers == 0 and not paused and (oldest is None or oldest > ABANDONED)
 
 
-def waiting(seen: Seen, bounds: Bounds) -> Judgement:
+def waiting(seen: QueueObservation, bounds: CheckThresholds) -> Judgement:
     """Judges whether the queue's backlog will be drained within ``bounds``. A queue that is paused, failing, stuck or
     without consumers, or whose consumers do not answer, gets that state instead."""
     events = backlog(seen.ready, seen.reports)
@@ -176,7 +176,7 @@ def waiting(seen: Seen, bounds: Bounds) -> Judgement:
     return _fine(seen, seconds)
 
 
-def working(seen: Seen, bounds: Bounds) -> Judgement:
+def working(seen: QueueObservation, bounds: CheckThresholds) -> Judgement:
     """Judges whether the queue's consumers answer and make progress. Also warns of a pause, a long-running event and
     consumers of different projects. An idle consumer of an empty queue is fine."""
     if seen.paused:
@@ -202,7 +202,7 @@ def working(seen: Seen, bounds: Bounds) -> Judgement:
     return _fine(seen)
 
 
-def is_overlooked(seen: Seen, bounds: Bounds) -> bool:
+def is_overlooked(seen: QueueObservation, bounds: CheckThresholds) -> bool:
     """Returns whether the broker has events that could start, although every consumer finds the queue empty.
     ``waiting`` and ``working`` take that for progress. It may be true for a moment, so the caller must confirm it."""
     if seen.paused or seen.stopping or not 0 < seen.consumers <= len(seen.reports):
@@ -221,7 +221,7 @@ def _finds_empty(report: ConsumerReport) -> bool:
     return report.emptied is not None and report.emptied < JUST_EMPTIED
 
 
-def failing(seen: Seen) -> Judgement | None:
+def failing(seen: QueueObservation) -> Judgement | None:
     """Returns FAILING if every event fails, unless the failed events are gone or one has just succeeded. Fewer than
     ``MANY`` failed events only warn, because the events themselves may be bad."""
     failures = always_failing(seen.failures)
@@ -232,7 +232,7 @@ def failing(seen: Seen) -> Judgement | None:
     )
 
 
-def are_gone(failures: Sequence[Failure], seen: Seen) -> bool:
+def are_gone(failures: Sequence[RecentFailure], seen: QueueObservation) -> bool:
     """Returns whether none of these failed events is left, because somebody has dropped, purged or cancelled them."""
     held = sum(report.in_hand for report in seen.reports)
     is_empty = not (seen.dead or seen.ready or held)
@@ -242,7 +242,7 @@ def are_gone(failures: Sequence[Failure], seen: Seen) -> bool:
     )
 
 
-def answering(seen: Seen) -> int:
+def answering(seen: QueueObservation) -> int:
     """Returns how many consumers answered, including stopping ones, which RabbitMQ counts until they exit."""
     return len(seen.reports) + len(seen.stopping)
 
@@ -284,38 +284,38 @@ def motionless(reports: Sequence[ConsumerReport]) -> float:
     return min(moved) if moved else max((report.up for report in reports), default=0.0)
 
 
-def _stuck_after(reports: Sequence[ConsumerReport], bounds: Bounds) -> float:
+def _stuck_after(reports: Sequence[ConsumerReport], bounds: CheckThresholds) -> float:
     """Returns the seconds without a finished event after which the queue counts as stuck. Slow events and a low rate
     limit extend that time."""
     intervals = [report.limited.interval for report in reports if report.limited]
     return max(bounds.stuck, 3 * (pooled(reports)[0] or 0.0), 3 * max(intervals, default=0.0))
 
 
-def _is_held(seen: Seen) -> bool:
+def _is_held(seen: QueueObservation) -> bool:
     """Returns whether the queue's consumers wait for the end of a ``Retry``'s hold. On RabbitMQ they have
     unsubscribed meanwhile."""
     return bool(seen.reports) and all(report.held_for for report in seen.reports)
 
 
-def _deserted(seen: Seen) -> bool:
+def _deserted(seen: QueueObservation) -> bool:
     """Returns whether the queue has no consumer, or only consumers that are shutting down."""
     return seen.consumers == 0 or (not seen.reports and len(seen.stopping) >= seen.consumers)
 
 
-def _is_scaled_to_zero(seen: Seen, bounds: Bounds) -> bool:
+def _is_scaled_to_zero(seen: QueueObservation, bounds: CheckThresholds) -> bool:
     """Returns whether the queue is without consumers by design: it is idle, or its autoscaler still has time."""
     is_early = not seen.ready or (seen.oldest is not None and seen.oldest < SCALE_UP)
     return bounds.scales_to_zero and _deserted(seen) and not seen.reports and is_early
 
 
-def _fine(seen: Seen, seconds: float | None = None) -> Judgement:
+def _fine(seen: QueueObservation, seconds: float | None = None) -> Judgement:
     """Returns FINE, or a warning if events wait for newer code."""
     if needs_newer_code([report.failures for report in seen.reports]):
         return Judgement(Level.WARNING, CheckState.NEEDS_NEWER_CODE)
     return Judgement(Level.OK, CheckState.FINE, seconds)
 
 
-def _starting(seen: Seen, bounds: Bounds, seconds: float) -> Judgement:
+def _starting(seen: QueueObservation, bounds: CheckThresholds, seconds: float) -> Judgement:
     """Judges a backlog whose consumers have finished nothing in their first ``seconds``. It is too early to call the
     queue stuck, but it may have been before a restart, which does not show that it works."""
     if any(report.limited and seconds < report.limited.interval for report in seen.reports):
@@ -324,7 +324,7 @@ def _starting(seen: Seen, bounds: Bounds, seconds: float) -> Judgement:
     return Judgement(Level.WARNING if is_doubtful else Level.OK, CheckState.STARTING, seconds)
 
 
-def _unconsumed(seen: Seen) -> Judgement:
+def _unconsumed(seen: QueueObservation) -> Judgement:
     """Judges a queue without an active consumer: its consumers are broken, starting, stopping or absent."""
     if any(report.problem for report in seen.reports):
         return Judgement(Level.CRITICAL, CheckState.NOT_CONSUMING)
@@ -335,7 +335,7 @@ def _unconsumed(seen: Seen) -> Judgement:
     return Judgement(Level.CRITICAL, CheckState.NO_CONSUMERS)
 
 
-def _bound(seen: Seen, bounds: Bounds) -> tuple[CheckState, tuple[float, float]]:
+def _bound(seen: QueueObservation, bounds: CheckThresholds) -> tuple[CheckState, tuple[float, float]]:
     emptied = [report.emptied for report in seen.reports if report.emptied is not None]
     since = min(emptied) if emptied else max(seen.backlog_age, *(report.up for report in seen.reports))
     if since > bounds.steady_after:

@@ -51,7 +51,7 @@ class _Round(Struct):
         return math.exp(self.log_seconds / self.successes)
 
 
-class _Step(Struct):
+class _LimitStep(Struct):
     """A limit, with the successes and failures of about the last ten rounds under it."""
 
     limit: int
@@ -62,7 +62,7 @@ class _Step(Struct):
         self.successes = 0.9 * self.successes + ended.successes
         self.failures = 0.9 * self.failures + ended.outcomes - ended.successes
 
-    def new_failures(self, lower: "Sequence[_Step]", *, is_strict: bool = False) -> float:
+    def new_failures(self, lower: "Sequence[_LimitStep]", *, is_strict: bool = False) -> float:
         """Returns how many of this step's failures neither the ``lower`` steps nor chance explain. ``is_strict``
         assumes that the lower steps were unlucky, so that a few stray failures there excuse none here."""
         usual_failures = sum(step.failures for step in lower)
@@ -90,11 +90,11 @@ class ConcurrencyLimit:
 
     def start_over(self, now: float) -> None:
         """Returns to the first limit, and forgets how long the jobs take and how often they fail."""
-        self._steps = [_Step(self._base)]
+        self._steps = [_LimitStep(self._base)]
         self._round = _Round(now)
         self._usual_cost: float | None = None
         self._was_slowed = False
-        self._undone: _Step | None = None
+        self._undone: _LimitStep | None = None
         self._retry_at = -math.inf
 
     def fall_back(self, now: float) -> None:
@@ -208,4 +208,4 @@ class ConcurrencyLimit:
         limit = min(max(self._base, limit), self._ceiling)
         self._steps[1:] = [step for step in self._steps[1:] if step.limit <= limit and step.successes]
         if self.limit < limit:
-            self._steps.append(_Step(limit))
+            self._steps.append(_LimitStep(limit))

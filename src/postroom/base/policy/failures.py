@@ -46,7 +46,7 @@ def places(traceback: str) -> tuple[str, ...]:
     return tuple(line for line in traceback.splitlines() if 'File "' in line)
 
 
-class Failure(Struct, frozen=True):
+class RecentFailure(Struct, frozen=True):
     """A failed event. ``seconds`` is the time since its last failure, and ``attempts`` counts its failed attempts.
     ``error`` is the exception's type without its text, which may contain personal data."""
 
@@ -114,7 +114,7 @@ class Origin(Struct, frozen=True):
     started: float = 0.0
 
 
-class _FailedAttempt(Struct, frozen=True):
+class _FailureSample(Struct, frozen=True):
     at: float
     event: str
     error: str
@@ -139,7 +139,7 @@ class Failures:
         self._latest: dict[str, tuple[float, int, str, Fate]] = {}  # since the last success
         self._newer: float | None = None
         self._buckets: deque[_Bucket] = deque(maxlen=SAMPLE)  # only those with attempts
-        self._errors: deque[_FailedAttempt] = deque(maxlen=100)
+        self._errors: deque[_FailureSample] = deque(maxlen=100)
         self._streak = 0
         self._retries: dict[str, _RetryStreak] = {}  # by the events' name
 
@@ -175,14 +175,14 @@ class Failures:
     def failed(
         self, now: float, event: str, error: str, message: str = "", fate: Fate = "", name: str = "", step: str = ""
     ) -> None:
-        """Records a failed attempt. ``error`` is as in ``Failure``, and ``message`` is the whole error. Only the
-        latest ``MANY`` events are kept."""
+        """Records a failed attempt. ``error`` is as in ``RecentFailure``, and ``message`` is the whole error. Only
+        the latest ``MANY`` events are kept."""
         attempts = self._latest.pop(event, (now, 0, "", ""))[1]
         self._latest[event] = now, attempts + 1, error, fate
         if len(self._latest) > MANY:
             del self._latest[next(iter(self._latest))]
         self._bucket(now).failed += 1
-        self._errors.append(_FailedAttempt(now, event, (message or error)[:300], name, step))
+        self._errors.append(_FailureSample(now, event, (message or error)[:300], name, step))
         self._streak = 0
 
     def expired(self, now: float, name: str) -> None:
@@ -197,7 +197,7 @@ class Failures:
         self._newer = now
 
     def report(self, now: float, release: str = "") -> "FailureReport":
-        failures = [Failure(event, now - its[0], *its[1:]) for event, its in self._latest.items()]
+        failures = [RecentFailure(event, now - its[0], *its[1:]) for event, its in self._latest.items()]
         consumed, newer = (None if at is None else now - at for at in (self._consumed, self._newer))
         streaks = [streak.retries for streak in self._retries.values() if now <= streak.ends]
         retries = [
@@ -242,7 +242,7 @@ class FailureReport(Struct, frozen=True, omit_defaults=True):
     """A consumer's recent failures in one queue."""
 
     consumed: float | None = None  # seconds since the last success; None if there was none
-    latest: list[Failure] = []  # at most ``MANY`` events that have failed since then, oldest first
+    latest: list[RecentFailure] = []  # at most ``MANY`` events that have failed since then, oldest first
     newer: float | None = None  # seconds since an event last needed newer code; None if none did
     recent: RecentAttempts = RecentAttempts()
     expiries: Expiries | None = None
@@ -313,7 +313,7 @@ def needs_newer_code(reports: Sequence[FailureReport]) -> bool:
     return any(report.newer is not None and report.newer < CODE_FOUND for report in reports)
 
 
-def always_failing(reports: Sequence[FailureReport]) -> list[Failure]:
+def always_failing(reports: Sequence[FailureReport]) -> list[RecentFailure]:
     """Returns the latest failures, newest first, if the reports of a queue's consumers show that its handler fails
     for every event. Otherwise returns an empty list."""
     failures = since_success(reports)
@@ -321,11 +321,11 @@ def always_failing(reports: Sequence[FailureReport]) -> list[Failure]:
     return failures if len(failures) >= MANY or (never and sum(each.attempts for each in failures) >= MANY) else []
 
 
-def since_success(reports: Sequence[FailureReport]) -> list[Failure]:
+def since_success(reports: Sequence[FailureReport]) -> list[RecentFailure]:
     """Returns the events that have failed since any consumer of the queue last succeeded, newest first."""
     since = last_success(reports)
     attempts: defaultdict[str, int] = defaultdict(int)
-    latest: dict[str, Failure] = {}
+    latest: dict[str, RecentFailure] = {}
     for failure in sorted((each for report in reports for each in report.latest), key=lambda each: each.seconds):
         if failure.seconds < since and (failure.fate != "retried" or failure.seconds < FORGET_AFTER):
             attempts[failure.event] += failure.attempts

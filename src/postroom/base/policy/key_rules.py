@@ -25,7 +25,7 @@ UNIQUE: Final = "u"
 _SHARED_IF_MISSING: Final = (h.FAIR_KEY, h.LIMIT_KEY)
 
 
-class Limits(Struct, frozen=True, gc=False):
+class StartLimits(Struct, frozen=True, gc=False):
     """The limits of one line, across all machines. ``at_once`` is how many events may run at the same time, and
     ``interval`` is the seconds between two starts; 0 means no limit."""
 
@@ -34,10 +34,10 @@ class Limits(Struct, frozen=True, gc=False):
     is_paused: bool = False
 
 
-UNLIMITED: Final = Limits()
-ONE_AT_A_TIME: Final = Limits(at_once=1)
+UNLIMITED: Final = StartLimits()
+ONE_AT_A_TIME: Final = StartLimits(at_once=1)
 
-LimitedLines = tuple[tuple[str, Limits], ...]
+LimitedLines = tuple[tuple[str, StartLimits], ...]
 """Those of an event's lines that have limits, by name."""
 
 
@@ -79,7 +79,7 @@ class KeyRules(Struct, frozen=True, dict=True):
     unique: dict[str, Uniqueness] = {}
     fields: dict[str, str] = {}
     """Where the payloads have the keys that no function computes: see ``stored_keys``."""
-    total: Limits | None = None
+    total: StartLimits | None = None
     """The limits of the whole queue, if ``throttle`` counts keys."""
     ignores_limits: bool = False
     """Whether only the pauses among the queue's controls apply, as in a test."""
@@ -99,11 +99,11 @@ class KeyRules(Struct, frozen=True, dict=True):
         return {level: headers[level] for level in (TENANT, ORDER, UNIQUE) if level in headers}
 
     @cached_property
-    def limits(self) -> dict[str, Limits]:
+    def limits(self) -> dict[str, StartLimits]:
         """The declared limits of each level."""
         limits = {QUEUE: self.total or UNLIMITED, TENANT: UNLIMITED, ORDER: ONE_AT_A_TIME, UNIQUE: ONE_AT_A_TIME}
         if self.throttle is not None:
-            limits[self.throttle.level] = Limits(self.throttle.at_once, self.throttle.interval)
+            limits[self.throttle.level] = StartLimits(self.throttle.at_once, self.throttle.interval)
         return limits
 
     @cached_property

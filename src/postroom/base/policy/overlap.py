@@ -19,7 +19,7 @@ class RunState(StrEnum):
     UNKNOWN = "unknown"
 
 
-class Unfinished(Struct, frozen=True):
+class UnfinishedEvents(Struct, frozen=True):
     """A broker's answer about some events of a queue. ``ids`` are unfinished, and may include events that nobody has
     asked about. All others have the state ``others``."""
 

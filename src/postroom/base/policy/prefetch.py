@@ -63,7 +63,7 @@ def smooth(mean: float | None, seconds: float, events: int) -> float:
     return mean + weight * (latest - mean)
 
 
-class Tally(Struct):
+class ThroughputTally(Struct):
     """A queue's recent throughput and run time in one consumer, as sums that decay with a half-life of 15 seconds.
     All times are in seconds, and must come from the same clock."""
 

@@ -11,7 +11,7 @@ from postroom.base.system.disks import Disk
 from postroom.base.wire.event import Progress
 
 from .failures import FailureReport
-from .key_rules import Limits
+from .key_rules import StartLimits
 
 MAX_RUNNING: Final = 100
 
@@ -150,7 +150,7 @@ class BusyKey(Struct, frozen=True):
     held: int
     reason: str
     seconds: float | None = None
-    limits: Limits | None = None  # those in force for this key; None before release 0.7
+    limits: StartLimits | None = None  # those in force for this key; None before release 0.7
 
 
 class KeyBacklog(Struct, frozen=True):
@@ -163,7 +163,7 @@ class KeyBacklog(Struct, frozen=True):
     has_timer: bool = False  # the clock alone will let some start
     busiest: list[BusyKey] = []
     paused: int = 0  # those whose key is paused
-    total: Limits | None = None  # the limits in force for the whole queue; None before release 0.7
+    total: StartLimits | None = None  # the limits in force for the whole queue; None before release 0.7
 
     @property
     def delayed(self) -> int:

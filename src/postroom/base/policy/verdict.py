@@ -18,27 +18,27 @@ BURIAL_BACKOFF = (5.0, 600.0)  # the least and the most seconds for which a post
 MAX_TRACEBACK_LENGTH = 4096  # characters in the headers of a retried event; a dead letter keeps more
 
 
-class Ack(Struct, frozen=True):
+class AckVerdict(Struct, frozen=True):
     """The verdict to acknowledge the event, which removes it from its queue."""
 
 
-class Reschedule(Struct, frozen=True):
+class RescheduleVerdict(Struct, frozen=True):
     """The verdict to replace the event by a copy with these headers, due in ``delay`` seconds."""
 
     headers: Headers
     delay: float
 
 
-class Bury(Struct, frozen=True):
+class BuryVerdict(Struct, frozen=True):
     """The verdict to make the event a dead letter with these headers."""
 
     headers: Headers
 
 
-Verdict = Ack | Reschedule | Bury
+Verdict = AckVerdict | RescheduleVerdict | BuryVerdict
 
 
-class Limits(Struct, frozen=True):
+class RetryOptions(Struct, frozen=True):
     """A queue's retry options: see ``Queue``. ``in_place`` is true for an ordered event, which is retried without
     leaving its position, while later events of its key wait. With ``in_lines`` it waits in the broker, and otherwise
     in its consumer. See ``QueuePolicy`` for ``handles_last_crash``."""
@@ -145,12 +145,12 @@ def is_acknowledged(message: Message, failed: FailedAttempt, now: float) -> bool
     return failed.kind is not FailureKind.BURY
 
 
-def after_failure(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
+def after_failure(message: Message, failed: FailedAttempt, limits: RetryOptions, moment: Moment) -> Verdict:
     """Returns the verdict for an event whose attempt has failed. ``FailureKind`` has the rules."""
     if failed.checkpointed:
         message = Message(message.id, b"", h.without_past(message.headers), message.published)
     if is_acknowledged(message, failed, moment.now):
-        return Ack()
+        return AckVerdict()
     if failed.kind is FailureKind.RETRY and failed.max_attempts is None:
         return _after_uncounted_retry(message, failed, limits, moment)
     if failed.kind is FailureKind.NEWER:
@@ -181,11 +181,11 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
     return _retry(message, headers, _backoff(attempts, first_delay, limits, moment), limits, moment)
 
 
-def _backoff(attempts: int, first_delay: float, limits: Limits, moment: Moment) -> float:
+def _backoff(attempts: int, first_delay: float, limits: RetryOptions, moment: Moment) -> float:
     return min(backoff(attempts, first_delay, moment.chance), limits.until_next_run)
 
 
-def _after_uncounted_retry(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
+def _after_uncounted_retry(message: Message, failed: FailedAttempt, limits: RetryOptions, moment: Moment) -> Verdict:
     """Returns the verdict for a ``Retry`` without ``max_attempts``, which does not count as an attempt."""
     retries = h.number(message.headers, h.RETRIES) + 1
     headers = h.rescheduled(message.headers, retries=retries)
@@ -208,7 +208,7 @@ def why_newer(headers: Headers, known: int | None) -> str:
     return ""
 
 
-def _until_newer_code(message: Message, error: str, limits: Limits, moment: Moment) -> Verdict:
+def _until_newer_code(message: Message, error: str, limits: RetryOptions, moment: Moment) -> Verdict:
     """Postpones an event that needs newer code, without counting an attempt. Buries it after a day."""
     since = h.moment(message.headers, h.NEWER_SINCE) or moment.now
     waited = max(0.0, moment.now - since)
@@ -220,16 +220,16 @@ def _until_newer_code(message: Message, error: str, limits: Limits, moment: Mome
     headers[h.NEWER_SINCE] = since
     if limits.in_place and not limits.in_lines:
         headers = _of_same_generation(message, headers)
-    return Reschedule(headers, newer_code_delay(waited, moment.chance))
+    return RescheduleVerdict(headers, newer_code_delay(waited, moment.chance))
 
 
-def _retry(message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment) -> Verdict:
+def _retry(message: Message, headers: Headers, delay: float, limits: RetryOptions, moment: Moment) -> Verdict:
     """Returns the verdict to retry the event with these headers after ``delay`` seconds. An ordered event that its
     consumer holds meanwhile is marked as ``HELD``, and keeps its generation."""
     if not limits.in_place or limits.in_lines:
-        return Reschedule(headers, delay)
+        return RescheduleVerdict(headers, delay)
     held = {h.HELD: moment.now, **headers}
-    return Reschedule(_of_same_generation(message, held), delay)
+    return RescheduleVerdict(_of_same_generation(message, held), delay)
 
 
 def _cleared(headers: Headers) -> Headers:
@@ -240,7 +240,7 @@ def _cleared(headers: Headers) -> Headers:
     return headers
 
 
-def after_crash(message: Message, cause: ExitCause, limits: Limits, moment: Moment) -> Verdict:
+def after_crash(message: Message, cause: ExitCause, limits: RetryOptions, moment: Moment) -> Verdict:
     """Returns the verdict for an event that killed its executor: a retry with backoff, or a burial at ``max_crashes``
     or ``max_attempts``. A crash also counts as a failed attempt. A kill at the time limit is a timeout like any
     other, which only ``max_attempts`` limits."""
@@ -274,7 +274,7 @@ def after_crash(message: Message, cause: ExitCause, limits: Limits, moment: Mome
     # A job that a flow has called reports its last crash to the flow.
     reports_last_crash = limits.handles_last_crash or h.STEP_OPTIONS in message.headers
     if reports_last_crash and h.EXHAUSTED not in message.headers:
-        return Reschedule(headers | {h.EXHAUSTED: exhausted_limit}, 0.0)
+        return RescheduleVerdict(headers | {h.EXHAUSTED: exhausted_limit}, 0.0)
     return buried(headers, reason, "", moment)
 
 
@@ -292,20 +292,20 @@ def too_large(message: Message, max_bytes: int, moment: Moment) -> Verdict:
     return buried(message.headers, f"it is {size} bytes, the queue's max_bytes is {max_bytes}", "", moment)
 
 
-def suspected(message: Message, delay: float = 0.0) -> Reschedule:
+def suspected(message: Message, delay: float = 0.0) -> RescheduleVerdict:
     """Returns the verdict that marks an event as a suspect, so that it runs in isolation. No attempt is counted."""
-    return Reschedule(h.rescheduled(message.headers, suspect=True), delay)
+    return RescheduleVerdict(h.rescheduled(message.headers, suspect=True), delay)
 
 
-def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bury:
+def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> BuryVerdict:
     """Returns the verdict that buries an event, with the reason, traceback, time and host in its headers."""
     kept = h.unasked(headers)
-    return Bury(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
+    return BuryVerdict(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
 
 
-def unrecorded(burial: Bury, ending: Unrecorded) -> Bury:
+def unrecorded(burial: BuryVerdict, ending: Unrecorded) -> BuryVerdict:
     """Returns the burial of an event whose extension must first record the ``ending``."""
-    return Bury(burial.headers | {h.UNRECORDED: ending.value})
+    return BuryVerdict(burial.headers | {h.UNRECORDED: ending.value})
 
 
 def cancelled_unseen(headers: Headers, now: float) -> Headers:
@@ -314,25 +314,25 @@ def cancelled_unseen(headers: Headers, now: float) -> Headers:
     return {**headers, **ending, h.BURYING: True}
 
 
-def recorded(burial: Bury) -> Ack | Bury:
+def recorded(burial: BuryVerdict) -> AckVerdict | BuryVerdict:
     """Returns what is left to do of an ``unrecorded`` burial, once the ending has been recorded."""
     if burial.headers[h.UNRECORDED] in (Unrecorded.DISCARDED, Unrecorded.REPLACED):
-        return Ack()
-    return Bury({name: value for name, value in burial.headers.items() if name != h.UNRECORDED})
+        return AckVerdict()
+    return BuryVerdict({name: value for name, value in burial.headers.items() if name != h.UNRECORDED})
 
 
-def burial_postponed(burial: Bury, now: float) -> Reschedule:
+def burial_postponed(burial: BuryVerdict, now: float) -> RescheduleVerdict:
     """Returns the verdict that reschedules an event whose burial could not be recorded, marked as ``BURYING``. The
     delay is the time since the first try, within ``BURIAL_BACKOFF``."""
     first_try = h.moment(burial.headers, h.DIED) or now
     min_delay, max_delay = BURIAL_BACKOFF
     delay = min(max(min_delay, now - first_try), max_delay)
-    return Reschedule(h.rescheduled(burial.headers, burying=True), delay)
+    return RescheduleVerdict(h.rescheduled(burial.headers, burying=True), delay)
 
 
-def burial_resumed(headers: Headers) -> Bury:
+def burial_resumed(headers: Headers) -> BuryVerdict:
     """Returns the verdict that buries an event which has returned after ``burial_postponed``."""
-    return Bury({name: value for name, value in headers.items() if name != h.BURYING})
+    return BuryVerdict({name: value for name, value in headers.items() if name != h.BURYING})
 
 
 # Requests
@@ -340,7 +340,7 @@ def burial_resumed(headers: Headers) -> Bury:
 
 def reply_to_failure(kind: FailureKind, error: ErrorInfo, verdict: Verdict) -> Reply | None:
     """Returns the error reply for a failed request, or None if it will be retried or its caller has given up."""
-    if isinstance(verdict, Reschedule) or kind is FailureKind.EXPIRED:
+    if isinstance(verdict, RescheduleVerdict) or kind is FailureKind.EXPIRED:
         return None
     if kind is FailureKind.FAILED:
         return of_error(error.type, error.message)
@@ -351,6 +351,6 @@ def reply_to_failure(kind: FailureKind, error: ErrorInfo, verdict: Verdict) -> R
 
 def reply_to_burial(name: str, verdict: Verdict) -> Reply | None:
     """Returns an error reply with this ``name`` and the burial's reason, or None if the verdict is no burial."""
-    if not isinstance(verdict, Bury):
+    if not isinstance(verdict, BuryVerdict):
         return None
     return of_error(name, h.text(verdict.headers, h.REASON))

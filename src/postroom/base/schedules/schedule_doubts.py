@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from .cron_forms import WEEKDAYS
-from .schedule_times import Schedule, zone
+from .schedule_times import ScheduleTimes, zone
 
 WEEK: Final = 7 * 86_400
 _NUMBERS: Final = re.compile(r"[0-9]+(?:[,-][0-9]+)*")
@@ -23,7 +23,7 @@ class Doubt(Struct, frozen=True):
         return f"{self.what}. {self.advice}."
 
 
-def doubt(schedule: Schedule) -> Doubt | None:
+def doubt(schedule: ScheduleTimes) -> Doubt | None:
     """Returns why a schedule is easily misread, or None. Each doubt names a spelling that has the same times and
     raises no doubt."""
     if not schedule.cron:
@@ -68,7 +68,7 @@ def _renamed(weekday: str, sunday: int) -> str:
     return re.sub(r"(?<![#/0-9])0*([0-7])([lL]?)", name, weekday)
 
 
-def _next(schedule: Schedule) -> str:
+def _next(schedule: ScheduleTimes) -> str:
     times = [schedule.after(datetime.now(UTC))]
     while len(times) < 3:
         times.append(schedule.after(times[-1]))

@@ -11,10 +11,10 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
 
-from .schedule_times import Schedule, cron, schedule_of
+from .schedule_times import ScheduleTimes, cron, schedule_of
 
 
-def with_schedule(headers: Headers, schedule: Schedule, *, may_pile_up: bool) -> Headers:
+def with_schedule(headers: Headers, schedule: ScheduleTimes, *, may_pile_up: bool) -> Headers:
     """Returns the headers for a run of the schedule. If runs ``may_pile_up``, the next does not wait for this one,
     which therefore keeps its whole backoff. But runs with an ordering key always wait for each other."""
     if may_pile_up and h.KEY not in headers:

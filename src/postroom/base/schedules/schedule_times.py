@@ -48,7 +48,7 @@ class Tick(Struct, frozen=True):
     due: datetime
 
 
-class Schedule(Struct, frozen=True):
+class ScheduleTimes(Struct, frozen=True):
     """When the events of a queue are due: at each multiple of ``seconds`` since midnight UTC of 1970-01-01, or at the
     times of a ``cron`` expression in a ``timezone``. ``weekdays`` keeps only those times that are on these days,
     where Sunday is 0. The expression cannot say that, because it matches the day of the month *or* the weekday.
@@ -114,7 +114,7 @@ class Schedule(Struct, frozen=True):
         if not self.cron:
             return self.seconds < seconds
         times_of_day = self.cron.split()[:-3]
-        daily = Schedule(cron=" ".join([*times_of_day, "* * *"]))
+        daily = ScheduleTimes(cron=" ".join([*times_of_day, "* * *"]))
         if not daily._has_gap_before(now + timedelta(days=2), seconds, now):
             return False  # Leaving out days only widens the gaps.
         horizon = now + timedelta(days=9 * 366)  # It includes two leap days.
@@ -150,7 +150,7 @@ def _cron_times(expression: str, start: datetime, timezone: tzinfo) -> Iterator[
             yield time.astimezone(timezone)
 
 
-def cron(expression: str, timezone: "str | tzinfo | None" = None) -> Schedule:
+def cron(expression: str, timezone: "str | tzinfo | None" = None) -> ScheduleTimes:
     """Returns a schedule for the option ``every``.
 
     Args:
@@ -160,15 +160,15 @@ def cron(expression: str, timezone: "str | tzinfo | None" = None) -> Schedule:
             in Django.
     """
     if timezone is None:
-        return Schedule(cron=expression, has_default_zone=True)
-    return Schedule(cron=expression, timezone=str(timezone).strip())
+        return ScheduleTimes(cron=expression, has_default_zone=True)
+    return ScheduleTimes(cron=expression, timezone=str(timezone).strip())
 
 
-def schedule_of(every: "str | float | timedelta | Schedule", missed: Missed) -> Schedule:
+def schedule_of(every: "str | float | timedelta | ScheduleTimes", missed: Missed) -> ScheduleTimes:
     """Converts the options ``every`` and ``missed`` of ``assign_queue`` to a schedule. Raises DeclarationError."""
     if missed not in ("latest", "all", "none"):
         raise DeclarationError(f'missed={missed!r}: give "latest", "all" or "none"')
-    if isinstance(every, Schedule):
+    if isinstance(every, ScheduleTimes):
         return structs.replace(_checked(every), missed=missed)
     interval = _INTERVAL.fullmatch(every.strip()) if isinstance(every, str) else None
     if interval is not None:
@@ -181,10 +181,10 @@ def schedule_of(every: "str | float | timedelta | Schedule", missed: Missed) -> 
         raise DeclarationError(f'every={every!r:.80}: write "30s", "5m", "2h" or "1d", or cron("0 7 * * *")')
     if not 0.1 <= seconds <= 366 * 86_400:
         raise DeclarationError(f"every={every!r:.80}: give 0.1 seconds to a year")
-    return Schedule(seconds=seconds, missed=missed)
+    return ScheduleTimes(seconds=seconds, missed=missed)
 
 
-def from_printed(text: str) -> Schedule | str:
+def from_printed(text: str) -> ScheduleTimes | str:
     """Converts ``str(schedule)`` to what ``schedule_of`` takes, and returns any other text unchanged. Raises
     DeclarationError."""
     printed = _PRINTED_CRON.fullmatch(text.strip())
@@ -225,7 +225,7 @@ def _zone_names() -> dict[str, str]:
     return {name.lower(): name for name in available_timezones()}
 
 
-def _checked(given: Schedule) -> Schedule:
+def _checked(given: ScheduleTimes) -> ScheduleTimes:
     """Validates the schedule's expression and time zone, and returns the schedule with the expression in the standard
     form. Raises DeclarationError, also if the schedule is never due."""
     from cronsim import CronSimError

@@ -129,7 +129,7 @@ class Module:
         """Yields the name and line of what this module declares, when it is imported, with one of Postroom's
         functions named in ``kinds``. The name is empty for a call that is not written as a decorator, and may only
         prepare one."""
-        search = _Search(kinds, self)
+        search = _DecoratorSearch(kinds, self)
         for node in _at_import(self._tree.body if self._tree else ()):
             if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
                 if any(search.finds(self, _dotted(each), True) for each in node.decorator_list):
@@ -143,7 +143,7 @@ class Module:
         """Yields the name and line of each call at import whose function, in any module, declares a handler. That
         function may as well be an application's factory, which is why ``declares`` does not count them all."""
         if self.may_declare() and self._tree is not None:
-            search = _Search(HANDLERS, self)
+            search = _DecoratorSearch(HANDLERS, self)
             for node in _at_import(self._tree.body):
                 if isinstance(node, ast.Call) and search.finds(self, _dotted(node), True):
                     yield _dotted(node), node.lineno
@@ -222,7 +222,7 @@ class Module:
         ``DECLARATIONS``. It searches the text, because parsing every module would delay the start."""
         if "postroom" in self.text and self._tree is not None:
             return True
-        search = _Search(DECLARATIONS, self)
+        search = _DecoratorSearch(DECLARATIONS, self)
         names = {*_DECORATOR.findall("\n" + self.text), *(name for name in DECLARATIONS if name in self.text)}
         names.update(_CALL.findall(_DEFINITION.sub("", self.text)))
         return any(search.finds_in(self, self._import_lines, name, True) for name in names)
@@ -274,7 +274,7 @@ def _wrappers_of(name: str, text: str) -> set[str]:
     return wrappers
 
 
-class _Search:
+class _DecoratorSearch:
     """Follows names through imports, assignments and wrappers to one of Postroom's functions ``kinds``."""
 
     def __init__(self, kinds: frozenset[str], start: Module) -> None:

@@ -23,15 +23,23 @@ class Wait(NamedTuple):
     processes: tuple[int, ...] = ()
 
 
-class _Kind(Enum):
+class _SystemCallKind(Enum):
     TRANSFER = auto()  # read, write, readv, writev, connect, sendto, recvfrom, sendmsg, recvmsg and sendfile
     POLL = auto()  # poll and ppoll
     WAIT = auto()  # wait4
 
 
 _NUMBERS: Final = {
-    "x86_64": {_Kind.TRANSFER: (0, 1, 19, 20, 42, 44, 45, 46, 47, 40), _Kind.POLL: (7, 271), _Kind.WAIT: (61,)},
-    "aarch64": {_Kind.TRANSFER: (63, 64, 65, 66, 203, 206, 207, 211, 212, 71), _Kind.POLL: (73,), _Kind.WAIT: (260,)},
+    "x86_64": {
+        _SystemCallKind.TRANSFER: (0, 1, 19, 20, 42, 44, 45, 46, 47, 40),
+        _SystemCallKind.POLL: (7, 271),
+        _SystemCallKind.WAIT: (61,),
+    },
+    "aarch64": {
+        _SystemCallKind.TRANSFER: (63, 64, 65, 66, 203, 206, 207, 211, 212, 71),
+        _SystemCallKind.POLL: (73,),
+        _SystemCallKind.WAIT: (260,),
+    },
 }
 
 
@@ -44,12 +52,12 @@ def wait_of(thread: int) -> Wait:
         kind = _kinds().get(fields[0])
         if kind is None:
             return Wait()
-        if kind is _Kind.POLL:
+        if kind is _SystemCallKind.POLL:
             return Wait(descriptors=_polled(int(fields[1], 16), int(fields[2], 16)))
     except OSError:
         return Wait()
     argument = int(fields[1], 16) & 0xFFFF_FFFF  # it is a C int
-    return Wait(processes=(argument,)) if kind is _Kind.WAIT else Wait(descriptors=(argument,))
+    return Wait(processes=(argument,)) if kind is _SystemCallKind.WAIT else Wait(descriptors=(argument,))
 
 
 def are_waits_visible() -> bool:
@@ -58,7 +66,7 @@ def are_waits_visible() -> bool:
 
 
 @cache
-def _kinds() -> dict[bytes, _Kind]:
+def _kinds() -> dict[bytes, _SystemCallKind]:
     numbers = _NUMBERS.get(os.uname().machine, {}) if sys.maxsize > 2**32 else {}
     return {b"%d" % number: kind for kind, each in numbers.items() for number in each}
 

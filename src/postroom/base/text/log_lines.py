@@ -17,7 +17,7 @@ class LogStyle(Struct, frozen=True, array_like=True):
     clock: str = "%Y-%m-%d %H:%M:%S"
 
 
-class Lines(logging.Formatter):
+class LineFormatter(logging.Formatter):
     """Formats a record as ``12:00:01 warning invites 01J… attempt 2 failed …``, or as JSON. ``describe`` returns a
     record's text and its extra JSON fields. ``local`` converts a timestamp to local time. The further lines of a
     message and its traceback are indented."""

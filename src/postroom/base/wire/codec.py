@@ -20,7 +20,7 @@ from postroom.base.system.libraries import imported
 from postroom.errors import DeclarationError, WrongPayload
 
 from . import encryption, mismatch
-from .round_trip.changes import Change, ChangeKind, first_error, warn_of_changes
+from .round_trip.changes import ChangeKind, ValueChange, first_error, warn_of_changes
 from .round_trip.comparison import compare
 from .round_trip.compounding import mark_compounding
 from .round_trip.expected import Expected
@@ -164,7 +164,7 @@ class BadBody(Exception):
 class ConvertedTwice(BadBody):
     """A value was validated in order to encrypt its secrets, and would change when its JSON is validated again."""
 
-    def __init__(self, change: Change, value: Any, body: bytes) -> None:
+    def __init__(self, change: ValueChange, value: Any, body: bytes) -> None:
         super().__init__(change.describe_error())
         self.value = value
         self.body = body
@@ -433,7 +433,7 @@ def _needs_pydantic(annotation: Any) -> bool:
     )
 
 
-def check_argument(subject: str, changes: list[Change]) -> None:
+def check_argument(subject: str, changes: list[ValueChange]) -> None:
     """Raises BadBody if one of an argument's changes is an error, and otherwise warns of them."""
     error = first_error(changes)
     if error is not None:

@@ -24,7 +24,7 @@ _NO_KEYS = (
 )
 
 
-def trouble(type: Any) -> str:
+def find_decoding_problem(type: Any) -> str:
     """Returns a sentence that names the part of a payload type that cannot be decoded from JSON, or an empty string.
 
     It inspects the type instead of trying sample values, which a validator might rightly refuse.
@@ -32,7 +32,9 @@ def trouble(type: Any) -> str:
     if is_pydantic(type):
         return _of_pydantic(type)
     if decoded_by_pydantic(type):  # pydantic decodes all of it
-        return next(filter(None, (trouble(each) for each in get_args(type) if mentions_pydantic(each))), "")
+        return next(
+            filter(None, (find_decoding_problem(each) for each in get_args(type) if mentions_pydantic(each))), ""
+        )
     where = name_of(type) if inspect.isclass(type) else "the payload"
     try:
         kind = kinds.type_info(type)

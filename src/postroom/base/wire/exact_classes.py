@@ -15,7 +15,7 @@ from postroom.errors import DeclarationError
 
 from .class_names import find_class, stored_name
 from .codec import BadBody, codec_of_class, is_pydantic, parse_exactly, to_json
-from .round_trip.changes import Change, Path, warn_once
+from .round_trip.changes import Path, ValueChange, warn_once
 from .round_trip.expected import ANYTHING, Expected, expected_fields
 from .round_trip.records import field_names, is_record, without_parameters
 
@@ -38,7 +38,9 @@ def with_records(shape: str, records: list[Any]) -> str:
     return msgspec.json.encode(parsed | {_KEY: recorded_in(shape) + records}).decode()
 
 
-def record(value: Any, body: bytes, shape: str, expected: Expected, changes: Sequence[Change]) -> tuple[bytes, str]:
+def record(
+    value: Any, body: bytes, shape: str, expected: Expected, changes: Sequence[ValueChange]
+) -> tuple[bytes, str]:
     """Returns a value's JSON and shape with the classes of the changed parts, and with the fields that pydantic
     leaves out for a subclass. It skips a part that its own class cannot read, or that has no place, as in a set."""
     root = [parse_exactly(body)]
@@ -86,7 +88,7 @@ def restore(value: Any, body: bytes, shape: str, expected: Expected, subject: st
     return value
 
 
-class _Place(msgspec.Struct):
+class _AnnotatedPart(msgspec.Struct):
     field: str
     part: Any
     expected: Expected
@@ -96,7 +98,7 @@ class _Place(msgspec.Struct):
         return sum(field_names(cls) is not None for cls in self.expected.classes) > 1
 
 
-def _find_place(value: Any, path: Path, expected: Expected) -> _Place:
+def _find_place(value: Any, path: Path, expected: Expected) -> _AnnotatedPart:
     field = "$"
     for step in path:
         if is_record(value):
@@ -106,10 +108,10 @@ def _find_place(value: Any, path: Path, expected: Expected) -> _Place:
             expected = expected.child(step)
             field += "[*]"
         value = _part(value, step)
-    return _Place(field, value, expected)
+    return _AnnotatedPart(field, value, expected)
 
 
-def _report_missing_class(subject: str, name: str, place: _Place, *, is_member_known: bool) -> None:
+def _report_missing_class(subject: str, name: str, place: _AnnotatedPart, *, is_member_known: bool) -> None:
     """Warns that the annotated class arrives. Raises BadBody if that might be the wrong record of a union."""
     problem = f"has a {name} at `{place.field}`, which cannot be imported, or which the annotation does not allow"
     if place.is_union_of_records and not is_member_known:

@@ -54,13 +54,13 @@ _CONTAINERS: Final[dict[str, Callable[[Any], Any]]] = {
 }
 
 
-class _Place(Struct, omit_defaults=True):
+class _ClassNode(Struct, omit_defaults=True):
     """A container, whose ``items`` are listed by position, or an instance of the class ``cls``. If the codec cannot
     decode that class either, ``fields`` has the shapes of its fields. ``enum`` is the import path of an enum that the
     annotation does not name, and ``member`` is empty for a combination of flags."""
 
     container: str = ""
-    items: "dict[int, _Place]" = {}
+    items: "dict[int, _ClassNode]" = {}
     cls: str = ""
     fields: dict[str, str] | None = None
     enum: str = ""
@@ -109,7 +109,7 @@ class RecordedClasses(ValueType):
             raise WrongReply(f"{subject} cannot be read back: {error}") from error
         return body, shape
 
-    def _place_of(self, value: Any, max_bytes: int) -> _Place | None:
+    def _place_of(self, value: Any, max_bytes: int) -> _ClassNode | None:
         """Returns what ``_build`` needs for a value, or None if it arrives without that. Raises WrongReply."""
         if isinstance(value, dict) and any(isinstance(key, Enum) and key != key.value for key in value):
             raise WrongReply(f"an enum that is a key in the result would arrive as plain JSON: {self.problem}")
@@ -117,19 +117,19 @@ class RecordedClasses(ValueType):
             parts = value.values() if isinstance(value, dict) else value
             places = (self._place_of(part, max_bytes) for part in parts)
             items = {position: place for position, place in enumerate(places) if place is not None}
-            return _Place(container, items) if items or container not in ("list", "dict") else None
+            return _ClassNode(container, items) if items or container not in ("list", "dict") else None
         if _is_scalar(value) or (isinstance(value, set | frozenset) and all(map(_is_scalar, value))):
             return None
         for cls in type(value).__mro__:
             if self._classes.get(cls.__qualname__) is not cls:
                 continue
             if not isinstance(_type_of_class(cls), RecordedClasses):
-                return _Place(cls=cls.__qualname__)
+                return _ClassNode(cls=cls.__qualname__)
             if types := _types_of_fields(cls):
                 shapes = {
                     name: types[name]._encode(getattr(value, name), max_bytes, "the result")[1] for name in types
                 }
-                return _Place(cls=cls.__qualname__, fields=shapes)
+                return _ClassNode(cls=cls.__qualname__, fields=shapes)
         if isinstance(value, Enum) and (place := _place_of_member(value)):
             return place
         if isinstance(value, str | int | float):
@@ -142,11 +142,11 @@ class RecordedClasses(ValueType):
         if not isinstance(recorded, dict) or _CLASSES not in recorded:
             return data
         try:
-            return self._build(data, msgspec.convert(recorded[_CLASSES], _Place, str_keys=True))
+            return self._build(data, msgspec.convert(recorded[_CLASSES], _ClassNode, str_keys=True))
         except (LookupError, TypeError, ValueError) as error:
             raise BadBody(f"it does not fit the classes of its annotation: {error!r}") from error
 
-    def _build(self, data: Any, place: _Place | None) -> Any:
+    def _build(self, data: Any, place: _ClassNode | None) -> Any:
         if place is None:
             return data
         if place.container:
@@ -240,13 +240,13 @@ def _may_confuse_classes(annotation: Any) -> bool:
     return len(classes) > 1 and decoded_by_pydantic(arguments_type("Result", {"result": annotation}))
 
 
-def _place_of_member(member: Enum) -> _Place | None:
+def _place_of_member(member: Enum) -> _ClassNode | None:
     """Returns None if other processes cannot import the enum."""
     enum = type(member)
     path = f"{enum.__module__}:{enum.__qualname__}"
     with suppress(LookupError):
         if _enum_at(path) is enum:
-            return _Place(enum=path, member=member.name if member.name in enum.__members__ else "")
+            return _ClassNode(enum=path, member=member.name if member.name in enum.__members__ else "")
     return None
 
 

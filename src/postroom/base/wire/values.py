@@ -37,7 +37,7 @@ from .codec import (
     refuse_unknown,
 )
 from .reply import WrongReply, check_result, encoded
-from .round_trip.changes import Change, ChangeKind, first_error, warn_of_changes
+from .round_trip.changes import ChangeKind, ValueChange, first_error, warn_of_changes
 from .round_trip.comparison import compare, is_builtin
 from .round_trip.compounding import mark_compounding
 from .round_trip.expected import Expected
@@ -171,8 +171,8 @@ class ValueType:
         return body, shape
 
     def _record_classes(
-        self, value: Any, body: bytes, shape: str, changes: list[Change], max_bytes: int
-    ) -> tuple[bytes, str, list[Change]]:
+        self, value: Any, body: bytes, shape: str, changes: list[ValueChange], max_bytes: int
+    ) -> tuple[bytes, str, list[ValueChange]]:
         """Returns the JSON and the shape with as many classes as can be recorded, and the changes that remain."""
         tried_paths: set[tuple[str | int, ...]] = set()
         for round_number in range(MAX_RECORDING_ROUNDS):
@@ -190,7 +190,7 @@ class ValueType:
             body, shape = new_body, new_shape
         return body, shape, changes
 
-    def _records(self, change: Change, *, is_first_round: bool) -> bool:
+    def _records(self, change: ValueChange, *, is_first_round: bool) -> bool:
         if change.kind is ChangeKind.BASE_CLASS:
             return self._records_inner_subclasses or not change.path
         if change.kind is ChangeKind.UNVALIDATED:
@@ -206,7 +206,7 @@ class ValueType:
             raise WrongReply(str(error)) from error
         return body, shape
 
-    def _compare(self, value: Any, body: bytes, shape: str, *, finds_all_classes: bool = False) -> list[Change]:
+    def _compare(self, value: Any, body: bytes, shape: str, *, finds_all_classes: bool = False) -> list[ValueChange]:
         if self.declared is Any or (not self._by_pydantic and is_builtin(value)):
             return []  # msgspec has no unions whose members it could confuse.
         try:

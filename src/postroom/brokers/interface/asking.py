@@ -11,8 +11,8 @@ from postroom.brokers.questions import (
     ANSWER_TIMEOUT,
     Answer,
     AnswerCallback,
-    Cancel,
-    Cancelling,
+    CancelMode,
+    CancelQuestion,
     Question,
     StatusQuestion,
 )
@@ -20,7 +20,7 @@ from postroom.brokers.questions import (
 A = TypeVar("A")
 
 
-class Asking(ABC):
+class ConsumerQuestions(ABC):
     knows_consumers = True
     """Whether the broker knows each consumer, also one that is stopping, and so can tell when all have answered."""
 
@@ -55,10 +55,10 @@ class Asking(ABC):
         ``ANSWER_TIMEOUT``. Raises BrokerError."""
         return self._first_answer(StatusQuestion(queue, event_id), InHand)
 
-    def cancel_in_hand(self, queue: str, event_id: str, how: Cancelling = Cancelling.ANY) -> CancelOutcome:
+    def cancel_in_hand(self, queue: str, event_id: str, how: CancelMode = CancelMode.ANY) -> CancelOutcome:
         """Asks the consumer that holds an event to cancel it. The outcome is ``UNCONFIRMED`` if no consumer reports
         the event within ``ANSWER_TIMEOUT``. Raises BrokerError."""
-        is_cancelled = self._first_answer(Cancel(queue, event_id, how), bool)
+        is_cancelled = self._first_answer(CancelQuestion(queue, event_id, how), bool)
         if is_cancelled is None:
             return CancelOutcome.UNCONFIRMED
         return CancelOutcome.CANCELLED if is_cancelled else CancelOutcome.TOO_LATE
@@ -68,12 +68,12 @@ class Asking(ABC):
 
         Calls ``delete`` to remove an unstarted event from the broker. The consumer answers before its acknowledgement
         is stored, so the event would otherwise run if the consumer were lost."""
-        outcome = self.cancel_in_hand(queue, event_id, Cancelling.UNSTARTED)
+        outcome = self.cancel_in_hand(queue, event_id, CancelMode.UNSTARTED)
         if outcome is CancelOutcome.CANCELLED:
             delete()
         elif outcome is CancelOutcome.TOO_LATE and running:
             # A running event stays in the broker, where it holds its key and its limit.
-            return self.cancel_in_hand(queue, event_id, Cancelling.ANY)
+            return self.cancel_in_hand(queue, event_id, CancelMode.ANY)
         return outcome
 
     def _first_answer(self, question: Question, kind: type[A]) -> A | None:

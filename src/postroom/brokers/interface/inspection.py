@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from postroom.base.policy.overlap import Unfinished
+from postroom.base.policy.overlap import UnfinishedEvents
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
@@ -39,7 +39,7 @@ class Figures(Struct, frozen=True):
     held_for: float = 0.0
 
 
-class Browsed(Struct, frozen=True):
+class InspectedEvent(Struct, frozen=True):
     """An event that ``Broker.browse`` or ``Broker.find`` has read. ``due`` is the seconds until a delayed one is
     due."""
 
@@ -48,13 +48,13 @@ class Browsed(Struct, frozen=True):
     due: float = 0.0
 
 
-def found_ready(message: Message, now: float) -> Browsed:
+def found_ready(message: Message, now: float) -> InspectedEvent:
     """Describes an event that the broker stores among the ready ones. It is delayed if it awaits a retry in place."""
     due = (h.moment(message.headers, h.NOT_BEFORE) or 0.0) - now
-    return Browsed(EventState.DELAYED, message, due) if due > 0 else Browsed(EventState.READY, message)
+    return InspectedEvent(EventState.DELAYED, message, due) if due > 0 else InspectedEvent(EventState.READY, message)
 
 
-class _Enough(Exception):
+class _StopSweep(Exception):
     """Ends a sweep early."""
 
 
@@ -97,7 +97,7 @@ class Inspection(DeadLetters):
 
     def all_unfinished(
         self, event_ids: Mapping[str, Sequence[str]], figures: Mapping[str, Figures]
-    ) -> dict[str, Unfinished]:
+    ) -> dict[str, UnfinishedEvents]:
         """Returns ``unfinished`` for the events of several queues, whose ``figures`` the caller has just read."""
         return {queue: self.unfinished(queue, ids) for queue, ids in event_ids.items()}
 
@@ -129,12 +129,12 @@ class Inspection(DeadLetters):
         return {}
 
     @abstractmethod
-    def find(self, queue: str, event_id: str) -> Browsed | None:
+    def find(self, queue: str, event_id: str) -> InspectedEvent | None:
         """Returns an event with its state, or None if it is not here. Without ``shows_events``, it may be slow on a
         long queue. Raises BrokerError."""
 
     @abstractmethod
-    def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+    def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         """Says which of these events are ready, delayed or in hand, with a number of requests that does not depend
         on theirs. Without ``shows_events``, the answer is the same for any ids. Raises BrokerError."""
 
@@ -151,26 +151,29 @@ class Inspection(DeadLetters):
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         """Returns the next ``limit`` delayed events with the seconds until each is due, without removing them."""
 
-    def browse_by_id(self, queue: str, event_id: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+    def browse_by_id(
+        self, queue: str, event_id: str, state: EventState, visit: Callable[[InspectedEvent], bool]
+    ) -> None:
         """Like ``browse``, for the events with this id. A broker with an index reads no others."""
         self.browse(queue, state, lambda event: event.message.id == event_id and visit(event))
 
-    def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+    def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         """Passes a queue's ready, delayed or dead events to ``visit``, until it returns true. The ready ones include
         those in hand, if the broker can read them. Without ``shows_events``, they are only the first ``MAX_PEEKED``
         that have no key. Raises BrokerError."""
 
         def judge(letter: Message) -> SweepAction:
-            if visit(Browsed(state, letter)):
-                raise _Enough
+            if visit(InspectedEvent(state, letter)):
+                raise _StopSweep
             return SweepAction.KEEP
 
         if state is EventState.DEAD:
-            with suppress(_Enough):
+            with suppress(_StopSweep):
                 self.sweep_dead(queue, judge)
         elif state is EventState.DELAYED:
-            any(visit(Browsed(state, each, due)) for due, each in self.peek_delayed(queue, 1 << 62))
+            any(visit(InspectedEvent(state, each, due)) for due, each in self.peek_delayed(queue, 1 << 62))
         else:
             any(
-                visit(Browsed(state, each)) for each in self.peek(queue, 1 << 62 if self.shows_events else MAX_PEEKED)
+                visit(InspectedEvent(state, each))
+                for each in self.peek(queue, 1 << 62 if self.shows_events else MAX_PEEKED)
             )

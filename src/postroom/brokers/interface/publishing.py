@@ -17,7 +17,7 @@ PUBLISH_WINDOW = 1000
 """The maximum number of messages of one publish that are sent and confirmed together."""
 
 
-class Refused(BrokerError):
+class ValueRefused(BrokerError):
     """The broker works, but cannot store this particular value."""
 
 

@@ -10,7 +10,7 @@ from postroom.base.policy.report import BusyKey, KeyBacklog, KeyWait
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
-from postroom.brokers.interface.inspection import Browsed
+from postroom.brokers.interface.inspection import InspectedEvent
 
 from .lines import Lines
 from .rows import HEAD, Deferral, KeyState, Line, decode_head
@@ -59,13 +59,13 @@ def _busy_key(lines: Lines, name: str, state: KeyState) -> BusyKey:
     return BusyKey(name[1:], state.count, state.running, reason, seconds, limits)
 
 
-def with_debounce(found: Browsed, read_row: Callable[[str], bytes | None], now: float) -> Browsed:
+def with_debounce(found: InspectedEvent, read_row: Callable[[str], bytes | None], now: float) -> InspectedEvent:
     """Returns a ready event as delayed if it waits out its debounce. ``read_row`` reads a row of its lines."""
     message = found.message
     if found.state is not EventState.READY or unique_key(message.headers) is None:
         return found
     seconds = _quiet_at(message, read_row) - now
-    return Browsed(EventState.DELAYED, message, seconds) if seconds > 0 else found
+    return InspectedEvent(EventState.DELAYED, message, seconds) if seconds > 0 else found
 
 
 def _quiet_at(message: Message, read_row: Callable[[str], bytes | None]) -> float:

@@ -6,7 +6,7 @@ from typing import Final, Protocol
 from msgspec import structs
 
 from postroom.base.policy.controls import Control, Setting
-from postroom.base.policy.key_rules import QUEUE, KeyRules, Limits
+from postroom.base.policy.key_rules import QUEUE, KeyRules, StartLimits
 
 from .rows import MAX_CACHED
 
@@ -33,9 +33,9 @@ class LineLimits:
         self.version = version
         self._source = source
         self._declared = rules.limits
-        self._cached: dict[str, Limits] = {}
+        self._cached: dict[str, StartLimits] = {}
 
-    def of(self, name: str) -> Limits:
+    def of(self, name: str) -> StartLimits:
         """Returns the limits of a line."""
         if not self.version:
             return self._declared[name[:1]]
@@ -80,7 +80,7 @@ class LineLimits:
         if len(self._cached) > MAX_CACHED:
             self._cached.clear()
 
-    def _with_control(self, limits: Limits, control: Control) -> Limits:
+    def _with_control(self, limits: StartLimits, control: Control) -> StartLimits:
         if control.value is None:
             return limits
         if control.setting is Setting.PAUSED:

@@ -31,7 +31,7 @@ class Claimed(Struct, frozen=True):
     id: str = ""
 
 
-class Taken(Struct, frozen=True, gc=False):
+class TakenEvent(Struct, frozen=True, gc=False):
     """An event to deliver. For a duplicate, ``replaced_by`` is the id of the event that was kept, if it is known."""
 
     number: int

@@ -19,7 +19,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 
 from .controls import LineLimits
-from .events import Arrival, Claimed, EventLookup, Taken
+from .events import Arrival, Claimed, EventLookup, TakenEvent
 from .fifos import Fifos
 from .rebuilding import EarlierLines
 from .rows import (
@@ -27,10 +27,10 @@ from .rows import (
     Deferral,
     Entry,
     Head,
-    Held,
+    HeldEvent,
     HeldEvents,
     Line,
-    Row,
+    RowChange,
     RowSource,
     UniqueWinner,
 )
@@ -76,7 +76,7 @@ class Lines:
     def now(self) -> float:
         return self._tree.now
 
-    def changes(self) -> list[Row]:
+    def changes(self) -> list[RowChange]:
         """Ends the round, and returns the rows to store. If there are any, the last one is the head."""
         self._unique.store_winners()
         return self._tree.changes()
@@ -218,11 +218,11 @@ class Lines:
         is_throttled = bool(root.waiting) and root.next_start > self._tree.now
         return min(self.head.next_timer, root.next_start if is_throttled else math.inf)
 
-    def take(self, holder: int, most: int, skips_cancelled: bool = False) -> list[Taken]:
+    def take(self, holder: int, most: int, skips_cancelled: bool = False) -> list[TakenEvent]:
         """Hands up to ``most`` events that may start now to a session. Only one that can run uses up a rate:
         cancelled ones are skipped, and expired ones are handed over without counting."""
         self._checks_existence = skips_cancelled or self.rules.has_rate
-        taken: list[Taken] = []
+        taken: list[TakenEvent] = []
         for _ in range(most + MAX_SKIPPED):
             if len(taken) >= most or not self.is_startable:
                 break
@@ -230,8 +230,8 @@ class Lines:
         return taken
 
     def take_followers(
-        self, holder: int, leaders: Iterable[Taken], slots: int, each_slot: int, most: int
-    ) -> list[Taken]:
+        self, holder: int, leaders: Iterable[TakenEvent], slots: int, each_slot: int, most: int
+    ) -> list[TakenEvent]:
         """Hands a session up to ``most`` further events of the lines that its ``leaders`` have just filled, and
         ``each_slot`` for each event that may run. The session enforces the limit of those lines itself, and nobody
         else gets their events meanwhile. So short events do not wait for the broker between two starts."""
@@ -239,7 +239,7 @@ class Lines:
         paths = dict.fromkeys(self._followed_path(hand[leader.number].path) for leader in leaders)
         followed = [path for path in paths if path is not None and self._may_follow(path, holder, slots)]
         limit = self.rules.limits[self.rules.followed_level or QUEUE].at_once
-        taken: list[Taken] = []
+        taken: list[TakenEvent] = []
         for _ in range(each_slot * limit):
             followed = [path for path in followed if self._tree.line(leaf(path)).waiting][: most - len(taken)]
             if not followed:
@@ -248,12 +248,12 @@ class Lines:
                 taken += self._take_from(path, holder, 1)
         return taken
 
-    def take_duplicates(self, holder: int, most: int) -> list[Taken]:
+    def take_duplicates(self, holder: int, most: int) -> list[TakenEvent]:
         """Hands up to ``most`` discarded events to a session."""
         taken = []
         for number, winner in self._unique.pop_duplicates(most).items():
             returns = self._hand_over(holder, number, (DUPLICATES,), 0)
-            taken.append(Taken(number, returns, True, winner))
+            taken.append(TakenEvent(number, returns, True, winner))
         return taken
 
     def runnable_count(self, holder: int, without: Collection[int] = ()) -> int:
@@ -286,7 +286,7 @@ class Lines:
             return False
         return 0 < limits.at_once <= slots and self._tree.line(name).running == {holder: limits.at_once}
 
-    def _take_from(self, start: LinePath, holder: int, wanted: int) -> list[Taken]:
+    def _take_from(self, start: LinePath, holder: int, wanted: int) -> list[TakenEvent]:
         """Takes the next event below the end of the path ``start``, whose own limit is ignored. Returns none if it
         was cancelled, or if all lines of the chosen priority turn out to be closed."""
         name = leaf(start)
@@ -303,7 +303,7 @@ class Lines:
         if self._events.exists(number):
             self._start(holder, number, path)
             kept = self._unique.start(number, path) if self.rules.unique else None
-            taken.append(Taken(number, self._hand_over(holder, number, path, priority, kept), False))
+            taken.append(TakenEvent(number, self._hand_over(holder, number, path, priority, kept), False))
         else:
             self._forget(number, path)
         self._tree.offer_path(passed)
@@ -360,7 +360,7 @@ class Lines:
         returns = self.head.returns.pop(number, 0)
         self._tree.require_save()  # A broker claims nothing in a round without rows.
         self.head.holders.add(holder)
-        self.held_events(holder)[number] = Held(path, priority, returns, kept)
+        self.held_events(holder)[number] = HeldEvent(path, priority, returns, kept)
         return returns
 
     # Releasing
@@ -465,7 +465,7 @@ class Lines:
         for line in self._counting_lines(path):
             line.running[holder] = line.running.get(holder, 0) + 1
 
-    def _let_go(self, holder: int, numbers: Iterable[int]) -> list[tuple[int, Held]]:
+    def _let_go(self, holder: int, numbers: Iterable[int]) -> list[tuple[int, HeldEvent]]:
         hand = self.held_events(holder)
         released = [(number, hand.pop(number)) for number in numbers]
         self._tree.load(name for _, held in released for name in held.path)

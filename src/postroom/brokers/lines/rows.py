@@ -138,7 +138,7 @@ class Head(Struct, array_like=True):
     """How many events wait in paused lines."""
 
 
-class Held(Struct, array_like=True, frozen=True):
+class HeldEvent(Struct, array_like=True, frozen=True):
     """Where an event came from that a session holds."""
 
     path: LinePath
@@ -148,11 +148,11 @@ class Held(Struct, array_like=True, frozen=True):
     """What its line knew of it, if it has a unique key."""
 
 
-HeldEvents = dict[int, Held]
+HeldEvents = dict[int, HeldEvent]
 """The events that one session holds, by number."""
 
 
-class Row(Struct, frozen=True):
+class RowChange(Struct, frozen=True):
     """A change of one row. A ``state`` of None deletes it. ``timer`` is when the line must be looked at again."""
 
     key: str
@@ -219,7 +219,7 @@ class RowCache:
         value = self.used[key] = self._decoded[key]
         return value  # type: ignore[return-value]
 
-    def save(self, key: str, value: object, timer: float | None = None) -> Row | None:
+    def save(self, key: str, value: object, timer: float | None = None) -> RowChange | None:
         """Returns the change that stores the value, or None if it is stored already. None deletes the row."""
         state = None if value is None else msgpack.encode(value)
         stored_state, stored_timer = self._stored[key]
@@ -228,7 +228,7 @@ class RowCache:
             del self._decoded[key]
         if state == stored_state and (state is None or timer == stored_timer or not isinstance(value, Line)):
             return None
-        return Row(key, state, timer, is_new=stored_state is None)
+        return RowChange(key, state, timer, is_new=stored_state is None)
 
     def saved(self) -> None:
         """Ends a round of changes."""

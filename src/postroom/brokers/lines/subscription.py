@@ -26,9 +26,9 @@ from postroom.brokers.session import Delivery, KeyDemand
 
 from .backlog import backlog_of
 from .controls import LineLimits
-from .events import Arrival, Claimed, Taken
+from .events import Arrival, Claimed, TakenEvent
 from .lines import Lines
-from .rows import Head, Row, decode_head
+from .rows import Head, RowChange, decode_head
 from .tree import DUPLICATES
 
 E = TypeVar("E", Arrival, Claimed)
@@ -54,7 +54,7 @@ CLOCK_SET_BACK: Final = 60.0
 """Seconds by which the broker's clock must have been set back for the timers to be discarded."""
 
 
-class Conflict(Exception):
+class RoundConflict(Exception):
     """Another session has changed the lines during this round, or has reserved them."""
 
 
@@ -123,7 +123,7 @@ class LineStore(ABC):
 
     @abstractmethod
     def commit(
-        self, rows: Sequence[Row], replaces_all: bool, taken: Sequence[Taken]
+        self, rows: Sequence[RowChange], replaces_all: bool, taken: Sequence[TakenEvent]
     ) -> tuple[int | None, dict[int, Delivery]]:
         """Stores the rows, and claims the events. Returns the new version, and the deliveries of the events that
         still exist, by number."""
@@ -269,7 +269,7 @@ class KeyedSubscription:
                     limits = self._changed_limits(lines, taken)
                     is_new, rows = lines.is_new, lines.changes()
                     version, deliveries = self.store.commit(rows, is_new, taken)
-        except Conflict:
+        except RoundConflict:
             self._conflicts += 1
             self.due = time.monotonic() + random.uniform(0.0, min(MAX_DELAY, 0.002 * self._conflicts))
             return []
@@ -392,7 +392,7 @@ class KeyedSubscription:
                 lacking[number] = structs.replace(event, headers=rules.with_keys(event.headers, body))
         return [lacking.get(event.number, event) for event in events] if lacking else events
 
-    def _take(self, lines: Lines, standing: RoundStart, is_filing: bool) -> list[Taken]:
+    def _take(self, lines: Lines, standing: RoundStart, is_filing: bool) -> list[TakenEvent]:
         """Takes the events that this session has room for, and records whether it is left with a free slot."""
         holder, demand, head = self.store.holder, self.demand, lines.head
         head.idle &= standing.subscribers
@@ -400,7 +400,7 @@ class KeyedSubscription:
             head.idle.discard(holder)
             return []
         waits_for_filing = is_filing and time.monotonic() < (self._filing_since or 0.0) + MAX_FILING_WAIT
-        taken: list[Taken] = []
+        taken: list[TakenEvent] = []
         if not (demand.rules.unique and waits_for_filing):
             taken = lines.take(holder, min(self._room(lines), self._batch_size), self._has_cancelled)
         if taken and demand.followers and not lines.is_startable:
@@ -426,7 +426,7 @@ class KeyedSubscription:
         room = min(MAX_FOLLOWERS, demand.slots * demand.followers) - (held - lines.runnable_count(self.store.holder))
         return min(room, self.prefetch - held) if demand.is_strict else room
 
-    def _changed_limits(self, lines: Lines, taken: Sequence[Taken]) -> dict[int, LimitedLines | None]:
+    def _changed_limits(self, lines: Lines, taken: Sequence[TakenEvent]) -> dict[int, LimitedLines | None]:
         """Returns the limits of the events that this round has taken, and of all held ones if a control has changed.
         It also caches the limits of the hand, which are needed between two rounds."""
         if not lines.limits.version and lines.rules.total is None:
@@ -448,7 +448,7 @@ class KeyedSubscription:
         if outdated:
             self._recall(outdated)
 
-    def _received(self, taken: Sequence[Taken], deliveries: Mapping[int, Delivery]) -> None:
+    def _received(self, taken: Sequence[TakenEvent], deliveries: Mapping[int, Delivery]) -> None:
         """Records the result of a committed round."""
         self._unstarted.clear()
         self._holds.clear()

@@ -9,7 +9,7 @@ from postroom.base.policy.key_rules import ORDER, QUEUE, LinePath
 
 from .controls import LineLimits
 from .fifos import Fifos
-from .rows import FORMAT, HEAD, Deferral, Head, KeyState, Line, Row, RowCache, RowSource
+from .rows import FORMAT, HEAD, Deferral, Head, KeyState, Line, RowCache, RowChange, RowSource
 
 MAX_BUSIEST: Final = 10
 MAX_RETRY_CHECKS: Final = 200  # in a second
@@ -125,7 +125,7 @@ class LineTree:
         """Makes the round store its head, even if it ends with the lines that it has begun with."""
         self._saved_head = b""
 
-    def changes(self) -> list[Row]:
+    def changes(self) -> list[RowChange]:
         """Ends the round, and returns the rows to store. If there are any, the last one is the head."""
         for name, value in list(self.rows.used.items()):
             if isinstance(value, Line):
@@ -140,9 +140,9 @@ class LineTree:
             return []
         self.head.saved_at = self.now
         self._saved_head = msgpack.encode(self.head)
-        return [*rows, Row(HEAD, self._saved_head)]
+        return [*rows, RowChange(HEAD, self._saved_head)]
 
-    def _save(self, key: str, value: object) -> Row | None:
+    def _save(self, key: str, value: object) -> RowChange | None:
         if not isinstance(value, Line):
             if not value and key[:1] == HAND:
                 self.head.holders.discard(int(key[1:]))

@@ -17,7 +17,7 @@ from typing import Any
 
 from postroom.base.finding import Finding
 from postroom.base.policy.controls import decode_controls
-from postroom.base.policy.overlap import Unfinished
+from postroom.base.policy.overlap import UnfinishedEvents
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import Reply
@@ -28,9 +28,9 @@ from postroom.brokers.base import Broker
 from postroom.brokers.finding import risk
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import Browsed, Figures, found_ready
+from postroom.brokers.interface.inspection import Figures, InspectedEvent, found_ready
 from postroom.brokers.lines.backlog import with_debounce
-from postroom.brokers.pending import Pending
+from postroom.brokers.pending import PendingRequests
 from postroom.brokers.polling import PollingReader
 from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, AnswerCallback, Question
 from postroom.brokers.session import Delivery, Listener
@@ -39,7 +39,7 @@ from postroom.errors import BrokerError, Unsupported
 
 from .controls import MemoryControls
 from .lines import QueuedEvent
-from .queue import Queue, copied
+from .queue import MemoryQueue, copied
 from .session import MemorySession
 
 STREAM_LENGTH = 100_000
@@ -68,10 +68,10 @@ class MemoryBroker(Broker):
         self.url = url
         self.lock = threading.RLock()  # guards all attributes below
         self.sessions: list[MemorySession] = []
-        self._queues: defaultdict[str, Queue] = defaultdict(Queue)
+        self._queues: defaultdict[str, MemoryQueue] = defaultdict(MemoryQueue)
         self._streams: defaultdict[str, list[Entry]] = defaultdict(list)
         self._numbers = count(1)
-        self.pending = Pending()
+        self.pending = PendingRequests()
         self._now: Callable[[], float] = time.time
         self.ahead = 0.0  # seconds by which ``clock`` is ahead of ``_now``
         self.results = self._results = InMemory()
@@ -84,7 +84,7 @@ class MemoryBroker(Broker):
         )
         self.__dict__ = _shared.setdefault(url, self.__dict__)
 
-    def queue(self, name: str) -> Queue:
+    def queue(self, name: str) -> MemoryQueue:
         """Returns the queue, new if necessary, after making its due events ready. The caller holds the lock."""
         queue = self._queues[name]
         while queue.delayed and queue.delayed[0].since <= self.clock():
@@ -217,14 +217,14 @@ class MemoryBroker(Broker):
                 if take(str(asked.index(answer)), answer.result()):
                     return
 
-    def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+    def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         with self.lock:
             state = self.queue(queue)
             held = [event for session in self.sessions for event in session.held[queue].values()]
             present = frozenset(event.message.id for event in (*held, *state.ready, *state.delayed))
-        return Unfinished(present.intersection(event_ids))
+        return UnfinishedEvents(present.intersection(event_ids))
 
-    def find(self, queue: str, event_id: str) -> Browsed | None:
+    def find(self, queue: str, event_id: str) -> InspectedEvent | None:
         with self.lock:
             state = self.queue(queue)
             held = [event for session in self.sessions for event in session.held[queue].values()]
@@ -232,14 +232,14 @@ class MemoryBroker(Broker):
                 if event.message.id != event_id:
                     continue
                 if any(event is other for other in held):
-                    return Browsed(EventState.IN_HAND, copied(event.message))
+                    return InspectedEvent(EventState.IN_HAND, copied(event.message))
                 due = max(0.0, event.since - self.clock())
                 message = copied(event.message)
                 if due:
-                    return Browsed(EventState.DELAYED, message, due)
+                    return InspectedEvent(EventState.DELAYED, message, due)
                 return with_debounce(found_ready(message, self.clock()), state.lines.state, self.clock())
             letters = (letter for letter in reversed(state.dead) if letter.id == event_id)
-            return next((Browsed(EventState.DEAD, copied(letter)) for letter in letters), None)
+            return next((InspectedEvent(EventState.DEAD, copied(letter)) for letter in letters), None)
 
     def cancel(
         self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
@@ -280,10 +280,12 @@ class MemoryBroker(Broker):
         with self.lock:
             return sum(len(self.queue(name).delayed) for name in self._queues)
 
-    def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+    def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         with self.lock:
             held = [copied(event.message) for session in self.sessions for event in session.held[queue].values()]
-        if state is not EventState.READY or not any(visit(Browsed(EventState.IN_HAND, event)) for event in held):
+        if state is not EventState.READY or not any(
+            visit(InspectedEvent(EventState.IN_HAND, event)) for event in held
+        ):
             super().browse(queue, state, visit)
 
     def peek(self, queue: str, limit: int) -> list[Message]:

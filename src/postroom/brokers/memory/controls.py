@@ -10,7 +10,7 @@ from msgspec import structs
 
 from postroom.base.policy.controls import Control, Setting
 from postroom.brokers.interface.controls import ControlStore
-from postroom.brokers.lines.rows import Row
+from postroom.brokers.lines.rows import RowChange
 
 
 class StoredControls:
@@ -38,7 +38,7 @@ class MemoryControls(ControlStore):
     def __init__(
         self,
         lock: AbstractContextManager[object],
-        lines: Callable[[str], Mapping[str, Row]],
+        lines: Callable[[str], Mapping[str, RowChange]],
         wake: Callable[[], None],
         clock: Callable[[], float],
         closed_until: Callable[[str], float],

@@ -11,8 +11,8 @@ from msgspec import Struct, msgpack
 
 from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers, Message
-from postroom.brokers.lines.events import Arrival, Claimed, Taken
-from postroom.brokers.lines.rows import HEAD, Row, decode_head
+from postroom.brokers.lines.events import Arrival, Claimed, TakenEvent
+from postroom.brokers.lines.rows import HEAD, RowChange, decode_head
 from postroom.brokers.lines.subscription import LineStore, RoundStart
 from postroom.brokers.session import Delivery
 
@@ -40,7 +40,7 @@ class StoredLines:
     """The rows of one queue's lines."""
 
     def __init__(self) -> None:
-        self.rows: dict[str, Row] = {}
+        self.rows: dict[str, RowChange] = {}
         self.version: int | None = None
 
     def clear(self) -> None:
@@ -56,8 +56,10 @@ class StoredLines:
         if head is None:
             return
         head.next_timer = 0.0
-        self.rows = {key: row if row.timer is None else Row(key, row.state, 0.0) for key, row in self.rows.items()}
-        self.rows[HEAD] = Row(HEAD, msgpack.encode(head))
+        self.rows = {
+            key: row if row.timer is None else RowChange(key, row.state, 0.0) for key, row in self.rows.items()
+        }
+        self.rows[HEAD] = RowChange(HEAD, msgpack.encode(head))
         self.version = next(_versions)
 
 
@@ -158,7 +160,7 @@ class MemoryLines(LineStore):
         ], False
 
     def commit(
-        self, rows: Sequence[Row], replaces_all: bool, taken: Sequence[Taken]
+        self, rows: Sequence[RowChange], replaces_all: bool, taken: Sequence[TakenEvent]
     ) -> tuple[int | None, dict[int, Delivery]]:
         lines = self._view.lines
         if replaces_all:

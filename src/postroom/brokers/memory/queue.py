@@ -9,7 +9,7 @@ from postroom.base.wire.message import Headers, Message
 from .lines import QueuedEvent, StoredLines
 
 
-class Queue:
+class MemoryQueue:
     """The events of one queue: ``ready`` is sorted by place, ``delayed`` by due time, and ``dead`` by burial."""
 
     def __init__(self) -> None:

@@ -21,13 +21,13 @@ from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
 from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.lines.subscription import KeyedSubscription
-from postroom.brokers.pending import Pending
+from postroom.brokers.pending import PendingRequests
 from postroom.brokers.questions import Answer, Question
 from postroom.brokers.session import Delivery, HoldingSession, KeyDemand, Listener
 
 from .controls import MemoryControls
 from .lines import MemoryLines, QueuedEvent, QueueView
-from .queue import Queue, copied
+from .queue import MemoryQueue, copied
 
 
 class SharedState(Protocol):
@@ -35,18 +35,18 @@ class SharedState(Protocol):
 
     lock: "threading.RLock"
     sessions: "list[MemorySession]"
-    pending: Pending
+    pending: PendingRequests
     controls: MemoryControls
 
     def clock(self) -> float: ...
     def next_number(self) -> int: ...
-    def queue(self, name: str) -> Queue: ...
+    def queue(self, name: str) -> MemoryQueue: ...
     def figures(self, queue: str) -> Figures: ...
     def put(self, name: str, messages: Iterable[Message], delay: float) -> None: ...
     def wake(self) -> None: ...
 
 
-class Subscription(Struct):
+class MemorySubscription(Struct):
     """A session's subscription to a queue. ``taken`` counts the slots that were free while urgent events were ready.
     ``closed_until`` is the queue's state that was last reported to the listener."""
 
@@ -72,7 +72,7 @@ class MemorySession(HoldingSession):
         self._broker = broker
         self._loop = loop
         self._listener = listener
-        self._subscriptions: dict[str, Subscription] = {}
+        self._subscriptions: dict[str, MemorySubscription] = {}
         self._woken = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -85,7 +85,7 @@ class MemorySession(HoldingSession):
 
     def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None = None, beyond: int = 0) -> None:
         with self._broker.lock:
-            state = self._subscriptions.setdefault(queue, Subscription())
+            state = self._subscriptions.setdefault(queue, MemorySubscription())
             state.prefetch, state.keys, state.beyond = prefetch, keys, beyond
             if keys is None:
                 self.keyed.pop(queue, None)
@@ -257,7 +257,7 @@ class MemorySession(HoldingSession):
                 self.keyed[name] = KeyedSubscription(store, state.prefetch, state.keys, partial(self._recall, name))
         taken = []
         for name, keyed in self.keyed.items():
-            state = self._subscriptions.get(name, Subscription())
+            state = self._subscriptions.get(name, MemorySubscription())
             keyed.change(state.prefetch, state.keys or keyed.demand)
             keyed.arrived()
             taken += keyed.run()
@@ -290,7 +290,7 @@ class MemorySession(HoldingSession):
             self._broker.controls.stored[name],
         )
 
-    def _take(self, name: str, queue: Queue) -> list[Delivery]:
+    def _take(self, name: str, queue: MemoryQueue) -> list[Delivery]:
         """Moves ready events from the queue to this session, up to its prefetch and with urgent ones first, and
         returns their deliveries."""
         if not queue.ready:

@@ -13,7 +13,7 @@ from postroom.base.url import masked, namespace_of, split, unknown_option
 from postroom.errors import SettingsError
 
 from .connection import Server
-from .login import Login
+from .login import Credentials
 from .namespace import schema_of
 
 _DEFAULTS: Final = {
@@ -108,7 +108,7 @@ def server(url: str, secrets: str | None = None, current_url: Callable[[], str] 
     or a service file. ``?sslmode=`` and all other libpq options may follow
     (https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-PARAMKEYWORDS), and ``?namespace=`` for the
     setting of that name. The options of other drivers are translated. Of several hosts, the primary is used. For
-    ``secrets`` and ``current_url``, see ``Login``."""
+    ``secrets`` and ``current_url``, see ``Credentials``."""
     parts = split(url)
     if parts.scheme not in ("postgresql", "postgres"):
         raise SettingsError("the broker URL must begin with postgresql://, with both slashes")
@@ -136,7 +136,7 @@ def server(url: str, secrets: str | None = None, current_url: Callable[[], str] 
         conninfo=make_conninfo(**(_DEFAULTS | given)),
         schema=schema_of(namespace_of(url)),
         shown=masked(url),
-        login=Login(url, secrets, current_url),
+        login=Credentials(url, secrets, current_url),
         role=role,
     )
 

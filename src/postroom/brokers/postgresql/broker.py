@@ -18,14 +18,14 @@ from postroom.brokers.tables.columns import encoded, message
 from postroom.brokers.tables.watch import own
 
 from . import address, claims, deletion, faults, liveness, offsets
-from .connection import Connection
+from .connection import PostgreSQLConnection
 from .controls import PostgreSQLControls
 from .drain import taker
 from .lanes import lane_of, queue_of
 from .link import Link
 from .pauses import SET_PAUSED
-from .publish import Publisher
-from .replies import Replies
+from .publish import PostgreSQLPublisher
+from .replies import PostgreSQLReplies
 from .results import results
 from .schema import DECLARE, NOW
 from .statements import (
@@ -40,7 +40,7 @@ from .statements import (
     STATEMENTS,
 )
 from .streams import Reader, Streams
-from .transactions import Transactions
+from .transactions import PostgreSQLTransactions
 
 if TYPE_CHECKING:
     import asyncio  # a process that only publishes does not need these
@@ -56,7 +56,7 @@ class PostgreSQLBroker(TableBroker):
     above 10,000 are estimates."""
 
     statements = STATEMENTS
-    _publisher: Publisher
+    _publisher: PostgreSQLPublisher
 
     def __init__(
         self,
@@ -69,9 +69,9 @@ class PostgreSQLBroker(TableBroker):
         self._server = address.server(url, secrets, current_url)
         self.url = self._server.shown
         self._link = Link(self._server)
-        self._publisher = Publisher(self._server)
+        self._publisher = PostgreSQLPublisher(self._server)
         self._streams: dict[int, Streams] = {}
-        self.transactions = Transactions(self._server, self._publisher, publish_timeout)
+        self.transactions = PostgreSQLTransactions(self._server, self._publisher, publish_timeout)
         self.results = results(self._server)
         self.controls = PostgreSQLControls(self._rows)
 
@@ -235,17 +235,17 @@ class PostgreSQLBroker(TableBroker):
         with self._use() as connection:
             connection.notify(queue)
 
-    def _replies(self) -> Replies:
-        return Replies(self._server)
+    def _replies(self) -> PostgreSQLReplies:
+        return PostgreSQLReplies(self._server)
 
     @contextmanager
-    def _use(self) -> Iterator[Connection]:
+    def _use(self) -> Iterator[PostgreSQLConnection]:
         """Yields the shared connection. Raises BrokerError, also if the server does not answer in time."""
         with faults.as_broker_error(self._server), self._link.use() as connection:
             yield connection
 
     @contextmanager
-    def _apart(self) -> Iterator[Connection]:
+    def _apart(self) -> Iterator[PostgreSQLConnection]:
         """Yields a separate connection without a timeout, for slow work that must not block other calls."""
         link = Link(self._server)
         try:
@@ -255,7 +255,7 @@ class PostgreSQLBroker(TableBroker):
             link.close()
 
 
-def _delete(connection: Connection, lane: str | None, seq: int) -> int:
+def _delete(connection: PostgreSQLConnection, lane: str | None, seq: int) -> int:
     """Deletes an event unless a session holds it, and returns the number of rows deleted. ``lane`` is None for a
     delayed event."""
     if lane is None:

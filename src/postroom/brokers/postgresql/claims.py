@@ -6,7 +6,7 @@ from functools import cache
 from typing import Final
 
 from .lanes import URGENT, beside
-from .late import late
+from .late import late_rows
 from .liveness import IS_REGISTERED
 from .namespace import lock_number
 from .pauses import is_open
@@ -29,14 +29,14 @@ def lock_of_lines(schema: str, queue: str) -> int:
 
 
 def late_events(lane: str, position: str, columns: str = "seq", most: str = "") -> str:
-    """Returns SQL for the events of a lane that were committed late (see ``late``).
+    """Returns SQL for the events of a lane that were committed late (see ``late_rows``).
 
     A restored row keeps the ``xid`` of its old server, which this one may assign later. Such a row is not late, and
     it is recognised by having been inserted before that transaction began.
     """
     where = f"{position}.seq > 0 AND lane = {lane} AND age(xmin) <= age(xid::xid)"
     rows = f"SELECT {columns} FROM postroom.events WHERE {where}"  # noqa: S608
-    return late(rows, position, most)
+    return late_rows(rows, position, most)
 
 
 LINES_PLACE: Final = -1

@@ -15,8 +15,8 @@ from msgspec import Struct
 from psycopg.pq import TransactionStatus
 
 from . import arrays
-from .login import Login
-from .round_trip import Result, RoundTrip, Statements
+from .login import Credentials
+from .round_trip import PendingResult, PreparedStatements, RoundTrip
 
 _T = TypeVar("_T")
 
@@ -73,14 +73,14 @@ class Server(Struct, frozen=True):
     conninfo: str
     schema: str
     shown: str
-    login: Login
+    login: Credentials
     role: str | None = None
 
     def __repr__(self) -> str:
         return f"Server({self.shown})"
 
 
-class _Driver(psycopg.Connection[Any]):
+class _DeadlineConnection(psycopg.Connection[Any]):
     """A psycopg connection that stops waiting for the server at ``deadline``, by ``time.monotonic``."""
 
     deadline = math.inf
@@ -101,7 +101,7 @@ class _Driver(psycopg.Connection[Any]):
             return result
 
 
-class Connection:
+class PostgreSQLConnection:
     """One connection, for one thread at a time. Its methods raise psycopg.Error."""
 
     def __init__(self, server: Server, name: str = "postroom") -> None:
@@ -109,12 +109,12 @@ class Connection:
         shows ``name``, unless the URL has an ``application_name``."""
         self.server = server
         self._connection = server.login.connect(
-            partial(_Driver.connect, server.conninfo, fallback_application_name=name, autocommit=True)
+            partial(_DeadlineConnection.connect, server.conninfo, fallback_application_name=name, autocommit=True)
         )
         # Behind a pooler a role must end with the transaction, or other clients would inherit it.
         self._begin = (*_BEGIN, (_SET_ROLE, (server.role, True))) if server.role else _BEGIN
         self._connection.adapters.register_dumper(arrays.Array, arrays.ArrayDumper)
-        self._statements = Statements(self._connection)
+        self._statements = PreparedStatements(self._connection)
         notified: list[str] = []
         self._notified = notified
         self._connection.add_notify_handler(lambda notification: notified.append(notification.payload))
@@ -168,7 +168,7 @@ class Connection:
         """Runs a statement that cannot be in a transaction, such as VACUUM."""
         self._connection.execute(statement.encode(), prepare=False)
 
-    def _alone(self, statement: str, values: Sequence[Any]) -> Result:
+    def _alone(self, statement: str, values: Sequence[Any]) -> PendingResult:
         with self.round_trip() as trip:
             return trip.execute(statement, values)
 
@@ -224,7 +224,7 @@ class Connection:
             os.close(self.fileno())
 
 
-_open: "weakref.WeakSet[Connection]" = weakref.WeakSet()
+_open: "weakref.WeakSet[PostgreSQLConnection]" = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from . import claims, liveness
-from .connection import Connection
+from .connection import PostgreSQLConnection
 from .lanes import lanes
 
 _DELETE_QUEUE: Final = """
@@ -38,7 +38,7 @@ DELETE FROM postroom.shortened WHERE stream = $1
 """
 
 
-def delete_queue(connection: Connection, queue: str) -> bool:
+def delete_queue(connection: PostgreSQLConnection, queue: str) -> bool:
     """Implements ``Broker.delete_queue``."""
     liveness.remove_dead(connection)
     with connection.round_trip() as trip:

@@ -16,7 +16,7 @@ from postroom.brokers.finding import low_disk, no_writes, risk
 from postroom.errors import PostroomError
 
 from . import faults, indexes, open_transactions, sequences, sweep
-from .connection import Connection, Server
+from .connection import PostgreSQLConnection, Server
 from .link import Link
 from .notifications import can_listen
 from .schema import GENERATION, OLDEST, VERSION
@@ -72,7 +72,7 @@ def server(server: Server) -> Generator[Finding, None, bool]:
     yield Finding.ok("versions", f"psycopg {psycopg.__version__}, libpq {psycopg.pq.version() // 10000}")
     started = time.monotonic()
     try:
-        connection = Connection(server)
+        connection = PostgreSQLConnection(server)
     except (psycopg.Error, PostroomError) as error:
         yield Finding.problem(
             "server", faults.explain(error, server), "is it running, and are host, port and login right?"
@@ -87,7 +87,7 @@ def server(server: Server) -> Generator[Finding, None, bool]:
         connection.close()
 
 
-def _server(connection: Connection, took: float) -> Generator[Finding, None, bool]:
+def _server(connection: PostgreSQLConnection, took: float) -> Generator[Finding, None, bool]:
     (row,) = connection.execute(_SERVER)
     version, number, replica, read_only, safe, vacuums, encoding, user, may_create, connected, most = row
     if number < OLDEST:
@@ -129,7 +129,7 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
     return (yield from _tables(connection, user, may_create))
 
 
-def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Finding, None, bool]:
+def _tables(connection: PostgreSQLConnection, user: str, may_create: bool) -> Generator[Finding, None, bool]:
     server = connection.server
     schema = f'"{server.schema}"'
     for login, database in connection.execute(_DEFAULT_SCHEMA, (server.schema,)):
@@ -217,7 +217,7 @@ def hazards(link: Link) -> list[Problem]:
     return found
 
 
-def _disks(connection: Connection) -> Iterator[Problem]:
+def _disks(connection: PostgreSQLConnection) -> Iterator[Problem]:
     """Yields a problem for each nearly full disk of the server, if it runs on this host. SQL has no function that
     returns the free space."""
     for data, tablespace, address in connection.execute(_FOLDERS):

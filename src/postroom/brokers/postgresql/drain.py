@@ -14,7 +14,7 @@ from postroom.base.wire.message import Message
 from postroom.brokers.tables.columns import message
 
 from . import claims, line_statements, liveness
-from .connection import Connection
+from .connection import PostgreSQLConnection
 from .lanes import lanes
 
 LEASE: Final = 300.0
@@ -36,10 +36,10 @@ class Page(Struct, frozen=True):
     seqs: Sequence[int]
 
 
-class Taker:
+class DeletionSession:
     """A session that claims events for deletion instead of for a consumer."""
 
-    def __init__(self, connection: Connection, session: int) -> None:
+    def __init__(self, connection: PostgreSQLConnection, session: int) -> None:
         self._connection = connection
         self._session = session
         self._claims = itertools.count(session << 32)
@@ -90,13 +90,13 @@ class Taker:
 
 
 @contextmanager
-def taker(connection: Connection) -> Iterator[Taker]:
-    """Releases the claims of dead sessions, registers a session, and yields a ``Taker`` for it. Afterwards ends that
-    session, which gives back the undeleted events."""
+def taker(connection: PostgreSQLConnection) -> Iterator[DeletionSession]:
+    """Releases the claims of dead sessions, registers a session, and yields a ``DeletionSession`` for it. Afterwards
+    ends that session, which gives back the undeleted events."""
     liveness.remove_dead(connection)
     session = liveness.register(connection, "postroom").session
     try:
-        yield Taker(connection, session)
+        yield DeletionSession(connection, session)
     finally:
         if connection.usable:
             liveness.leave(connection, session)

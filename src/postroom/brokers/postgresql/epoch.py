@@ -9,7 +9,7 @@ row that names the current one. That row survives a clean restart and ``pg_upgra
   differs from it.
 
 A copy of the files of a stopped server, or of a template database, has a valid row and consistent tables. Only a
-consumer that has stayed up needs to notice such a restore: see ``liveness.Registration``.
+consumer that has stayed up needs to notice such a restore: see ``liveness.PostgreSQLRegistration``.
 
 The first connection that finds no valid row begins a new epoch. It ends all sessions and discards their claims and
 the positions of all lanes, which refer to transaction ids of the old server. Every event is then ready again, in
@@ -24,7 +24,7 @@ from typing import Final
 from psycopg import errors
 
 from . import sequences
-from .connection import Connection
+from .connection import PostgreSQLConnection
 from .namespace import lock_number
 from .schema import NOW
 
@@ -63,7 +63,7 @@ ASSERT_CURRENT: Final = f"""
 statement that raises an error, and a check in another transaction could reach another server behind a pooler."""
 
 
-def ensure(connection: Connection) -> None:
+def ensure(connection: PostgreSQLConnection) -> None:
     """Begins a new epoch if the current one has ended. Any number of processes may call this at once.
 
     A connection that may not write leaves that to the next one that may. Raises psycopg.Error.
@@ -75,7 +75,7 @@ def ensure(connection: Connection) -> None:
         return  # a replica answers "not supported" when an unlogged table is read
 
 
-def _begin(connection: Connection) -> None:
+def _begin(connection: PostgreSQLConnection) -> None:
     connection.execute(sequences.ADVANCE)
     with connection.round_trip() as trip:
         trip.execute("SELECT pg_advisory_xact_lock($1)", (lock_number(connection.server.schema, "epoch"),))

@@ -9,7 +9,7 @@ from psycopg import errors
 
 from postroom.base.wire.stream import STREAM_RETENTION, max_stream_size
 
-from .connection import IMPATIENT, Connection
+from .connection import IMPATIENT, PostgreSQLConnection
 from .namespace import lock_number
 from .offsets import NUMBERING_BATCH_SIZE, numbered
 from .schema import NOW
@@ -72,7 +72,7 @@ DELETE FROM postroom.questions WHERE seq = ANY (ARRAY(
 """  # noqa: S608
 
 
-def delete_expired(connection: Connection) -> float:
+def delete_expired(connection: PostgreSQLConnection) -> float:
     """Deletes a batch of expired data, and returns the seconds until it should be called again. Sessions and stream
     readers call it. Raises psycopg.Error."""
     with connection.round_trip() as trip:

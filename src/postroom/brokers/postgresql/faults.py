@@ -9,7 +9,7 @@ import psycopg
 from psycopg import errors
 from psycopg.conninfo import conninfo_to_dict
 
-from postroom.brokers.interface.publishing import Refused
+from postroom.brokers.interface.publishing import ValueRefused
 from postroom.errors import BrokerError, PostroomError
 
 from . import schema
@@ -81,9 +81,9 @@ def explain(error: Exception, server: Server) -> str:
 
 def failure(error: Exception, server: Server) -> BrokerError:
     """Converts an error into the BrokerError to raise, with ``permanent`` set if retrying is pointless. It is
-    ``Refused`` if the server has rejected a value."""
+    ``ValueRefused`` if the server has rejected a value."""
     refused = is_data_error(error)
-    failure = (Refused if refused else BrokerError)(explain(error, server))
+    failure = (ValueRefused if refused else BrokerError)(explain(error, server))
     failure.permanent = refused or is_permanent(error)
     return failure
 

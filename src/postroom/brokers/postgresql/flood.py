@@ -15,7 +15,7 @@ POLLING_PERIOD: Final = 5.0
 """Seconds after which a session listens again, which is the only way to learn whether the flood has ended."""
 
 
-class Flood:
+class NotificationRate:
     """Counts a session's notifications. All times are by ``time.monotonic``."""
 
     def __init__(self) -> None:

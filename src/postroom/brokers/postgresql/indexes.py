@@ -10,7 +10,7 @@ from msgspec import Struct
 from postroom.base.system.threads import in_background
 from postroom.errors import PostroomError
 
-from .connection import Connection, Server
+from .connection import PostgreSQLConnection, Server
 from .namespace import lock_number, within
 from .schema import OPTIONAL_INDEXES
 
@@ -33,7 +33,7 @@ class MissingIndex(Struct, frozen=True):
     is_ours: bool
 
 
-def missing(connection: Connection) -> list[MissingIndex]:
+def missing(connection: PostgreSQLConnection) -> list[MissingIndex]:
     """Returns the optional indexes that do not exist, or are not complete. Raises psycopg.Error."""
     schema = connection.server.schema
     found = []
@@ -44,7 +44,7 @@ def missing(connection: Connection) -> list[MissingIndex]:
     return found
 
 
-def build_in_background(connection: Connection) -> None:
+def build_in_background(connection: PostgreSQLConnection) -> None:
     """Starts a thread that builds the missing indexes, if this role may. Behind a pooler it does nothing, because no
     lock could keep two builds apart. Raises psycopg.Error."""
     if connection.direct and any(index.is_ours for index in missing(connection)):
@@ -54,7 +54,7 @@ def build_in_background(connection: Connection) -> None:
 def _build(server: Server) -> None:
     """Builds the missing indexes, unless another process is doing that. It waits for older transactions to end."""
     try:
-        with closing(Connection(server)) as connection:
+        with closing(PostgreSQLConnection(server)) as connection:
             lock = lock_number(server.schema, "indexes")
             if connection.execute("SELECT pg_try_advisory_lock($1)", (lock,)) != [(True,)]:
                 return

@@ -5,7 +5,7 @@ number also stores its snapshot. The next read then includes the lower numbers o
 that snapshot, or have begun since."""
 
 
-def late(
+def late_rows(
     rows: str,
     position: str,
     most: str = "",

@@ -16,20 +16,20 @@ from msgspec import Struct, msgpack
 
 from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers
-from postroom.brokers.lines.events import Arrival, Claimed, Taken
-from postroom.brokers.lines.rows import HEAD, Row
-from postroom.brokers.lines.subscription import Conflict, LineStore, RoundStart
+from postroom.brokers.lines.events import Arrival, Claimed, TakenEvent
+from postroom.brokers.lines.rows import HEAD, RowChange
+from postroom.brokers.lines.subscription import LineStore, RoundConflict, RoundStart
 from postroom.brokers.session import Delivery
-from postroom.brokers.tables.claims import Lost
+from postroom.brokers.tables.claims import SessionLost
 from postroom.brokers.tables.columns import decoded
 from postroom.brokers.tables.controls import controls_in, stored_key
 
 from . import arrays, claims
 from . import line_statements as sql
-from .connection import Connection
+from .connection import PostgreSQLConnection
 from .control_statements import CONTROL_STATEMENTS
 from .lanes import LINES, URGENT, event_number, lanes, split_number
-from .turn import Claim, Subscription, new_claim_id
+from .turn import ClaimRow, PostgreSQLSubscription, new_claim_id
 
 MIN_BATCH_SIZE: Final = 100
 """The least number of events that a round reads from each lane."""
@@ -37,7 +37,7 @@ MIN_BATCH_SIZE: Final = 100
 _EventRow = tuple[int, str | None, float, str]
 _event_rows: Final = msgspec.json.Decoder(list[_EventRow])
 
-Receive = Callable[[Claim, list[tuple[Any, ...]]], list[Delivery]]
+Receive = Callable[[ClaimRow, list[tuple[Any, ...]]], list[Delivery]]
 """Makes the session the holder of a new claim, given the rows of its events, and returns their deliveries."""
 
 
@@ -54,7 +54,9 @@ class Cursor(Struct, array_like=True):
 class PostgreSQLLines(LineStore):
     """The lines of the subscription's queue, for the session ``holder``."""
 
-    def __init__(self, connection: Connection, holder: int, subscription: Subscription, receive: Receive) -> None:
+    def __init__(
+        self, connection: PostgreSQLConnection, holder: int, subscription: PostgreSQLSubscription, receive: Receive
+    ) -> None:
         self.holder = holder
         self._connection = connection
         self._subscription = subscription
@@ -98,9 +100,9 @@ class PostgreSQLLines(LineStore):
         (row,) = result.fetchall()
         registered, self._now, self._version, head, is_taken, subscribers, paused, foreign, controls_version = row
         if not registered:
-            raise Lost
+            raise SessionLost
         if is_taken:
-            raise Conflict
+            raise RoundConflict
         self._is_reserved = is_urgent
         self._is_discarded = self._version is None or head == b""
         is_held_back = self._subscription.keys_held_back and self._subscription.is_exclusive
@@ -124,7 +126,7 @@ class PostgreSQLLines(LineStore):
             trip.execute(sql.LOCK_ALL, (arrays.numbers(locks),))
             result = trip.execute(sql.FENCE, values)
         if not result.fetchall():
-            raise Conflict
+            raise RoundConflict
         self._is_fenced = self._may_have_fence = True
 
     def read(self, keys: Collection[str]) -> Mapping[str, bytes]:
@@ -133,7 +135,7 @@ class PostgreSQLLines(LineStore):
             result = trip.execute(sql.READ, (self._queue, wanted), binary=True)
         rows = {key.decode(): (version, state) for key, version, state in result.fetchall()}
         if rows.pop(HEAD, (None, None))[0] != self._version:
-            raise Conflict
+            raise RoundConflict
         return {key: state for key, (_, state) in rows.items()}
 
     def timers(self, since: float, most: int) -> list[tuple[str, float]]:
@@ -246,7 +248,7 @@ class PostgreSQLLines(LineStore):
         return found
 
     def commit(
-        self, rows: Sequence[Row], replaces_all: bool, taken: Sequence[Taken]
+        self, rows: Sequence[RowChange], replaces_all: bool, taken: Sequence[TakenEvent]
     ) -> tuple[int | None, dict[int, Delivery]]:
         version, deliveries = self._version, dict[int, Delivery]()
         if rows or self._returned_claims or self._is_reserved:
@@ -256,15 +258,15 @@ class PostgreSQLLines(LineStore):
         return version, deliveries
 
     def _write(
-        self, rows: Sequence[Row], replaces_all: bool, taken: Sequence[Taken]
+        self, rows: Sequence[RowChange], replaces_all: bool, taken: Sequence[TakenEvent]
     ) -> tuple[int | None, dict[int, Delivery]]:
         version = max((self._version or 0) + 1, int(self._now * 1e6)) if rows else self._version
-        groups: dict[tuple[str, int], Claim] = {}
+        groups: dict[tuple[str, int], ClaimRow] = {}
         events = []
         for event in taken:
             lane, seq = split_number(self._queue, event.number)
             if (lane, event.returns) not in groups:
-                groups[lane, event.returns] = Claim(new_claim_id(self.holder), lane, 0)
+                groups[lane, event.returns] = ClaimRow(new_claim_id(self.holder), lane, 0)
             events.append((groups[lane, event.returns].id, event.returns, lane, seq))
         stored = [row for row in rows if row.state is not None]
         values = (
@@ -287,10 +289,10 @@ class PostgreSQLLines(LineStore):
             ids = arrays.numbers([claim.id for claim in groups.values()])
             fetched = trip.execute(sql.FETCH, (ids,), binary=True) if groups else None
         if not committed.fetchall():
-            raise Conflict
+            raise RoundConflict
         return version, self._deliveries(groups.values(), [] if fetched is None else fetched.fetchall())
 
-    def _deliveries(self, new_claims: Collection[Claim], rows: list[tuple[Any, ...]]) -> dict[int, Delivery]:
+    def _deliveries(self, new_claims: Collection[ClaimRow], rows: list[tuple[Any, ...]]) -> dict[int, Delivery]:
         by_claim: dict[int, list[tuple[Any, ...]]] = {claim.id: [] for claim in new_claims}
         for row in rows:
             by_claim[row[0]].append(row[1:])
@@ -316,7 +318,7 @@ class PostgreSQLLines(LineStore):
         self._connection.notify(self._queue + LINES)
 
 
-def _columns(rows: Sequence[Row]) -> tuple[arrays.Array, arrays.Array, arrays.Array]:
+def _columns(rows: Sequence[RowChange]) -> tuple[arrays.Array, arrays.Array, arrays.Array]:
     return (
         arrays.blobs([row.key.encode() for row in rows]),
         arrays.floats([-1.0 if row.timer is None else row.timer for row in rows]),

@@ -12,7 +12,7 @@ import psycopg
 from postroom.base.system.threads import new_lock
 
 from . import epoch, notifications, schema
-from .connection import Connection, Server
+from .connection import PostgreSQLConnection, Server
 
 
 class Link:
@@ -27,17 +27,17 @@ class Link:
         self.declared: set[str] = set()
         """The queues that have been declared on this connection."""
         self._name = name
-        self._connection: Connection | None = None
+        self._connection: PostgreSQLConnection | None = None
         self._pid = 0
         _links.add(self)
 
-    def connection(self) -> Connection:
+    def connection(self) -> PostgreSQLConnection:
         """Returns the connection, opening it and preparing the tables if necessary. Raises psycopg.Error, and
         BrokerError if the tables cannot be used."""
         if self._pid != os.getpid() or (self._connection is not None and not self._connection.usable):
             self._connection = None  # the parent may still use it: psycopg closes only what this process has opened
         if self._connection is None:
-            connection = Connection(self.server, self._name)
+            connection = PostgreSQLConnection(self.server, self._name)
             try:
                 connection.give_up_at(time.monotonic() + self.timeout)
                 self._prepare(connection)
@@ -48,12 +48,12 @@ class Link:
             self._connection, self._pid, self.declared = connection, os.getpid(), set()
         return self._connection
 
-    def _prepare(self, connection: Connection) -> None:
+    def _prepare(self, connection: PostgreSQLConnection) -> None:
         schema.prepare(connection)
         epoch.ensure(connection)
 
     @contextmanager
-    def use(self, seconds: float | None = None) -> Iterator[Connection]:
+    def use(self, seconds: float | None = None) -> Iterator[PostgreSQLConnection]:
         """Yields the connection while holding the lock. ``seconds`` overrides ``timeout``. Closes the connection
         after a psycopg.Error, because its state is then unknown."""
         with self.lock:
@@ -73,7 +73,7 @@ class Link:
                 connection.close()
 
 
-class Listening(Link):
+class ListeningLink(Link):
     """A link that receives notifications with LISTEN. Only one thread may use it."""
 
     can_listen = True
@@ -81,14 +81,14 @@ class Listening(Link):
     listening = False
     """Whether notifications arrive now."""
 
-    def _prepare(self, connection: Connection) -> None:
+    def _prepare(self, connection: PostgreSQLConnection) -> None:
         super()._prepare(connection)
         self.listening = False
         if self.can_listen:
             self.can_listen = notifications.can_listen(connection)
         self.set_listening(connection, self.can_listen)
 
-    def set_listening(self, connection: Connection, listening: bool) -> None:
+    def set_listening(self, connection: PostgreSQLConnection, listening: bool) -> None:
         if listening != self.listening:
             connection.execute(f'{"LISTEN" if listening else "UNLISTEN"} "{self.server.schema}"')
             self.listening = listening

@@ -20,14 +20,14 @@ from postroom.brokers.tables.claims import LEASE
 from postroom.errors import BrokerError
 
 from . import epoch
-from .connection import Connection
+from .connection import PostgreSQLConnection
 from .namespace import SESSION_LOCKS
 from .schema import NOW
 
 RENEW_INTERVAL: Final = 10.0
 
 
-class Registration(Struct, frozen=True):
+class PostgreSQLRegistration(Struct, frozen=True):
     """A new session. ``keys_in``: seconds until it may claim events of ordered and limited queues. ``history``
     identifies the epoch and the database, ``started`` is the server's start time, and ``found_previous`` says whether
     the consumer's previous session still has its row."""
@@ -38,7 +38,7 @@ class Registration(Struct, frozen=True):
     started: float
     found_previous: bool
 
-    def continues(self, previous: "Registration") -> bool:
+    def continues(self, previous: "PostgreSQLRegistration") -> bool:
         """Returns whether the database certainly has everything that was committed during the previous session.
 
         A server that was stopped may have been given older files. These cannot contain the previous session."""
@@ -120,7 +120,7 @@ RETURNING place, coalesce(seqs[1], 0), id, lane
 _EXISTING: Final = "SELECT id FROM postroom.sessions WHERE id = ANY ($1::bigint[])"
 
 
-def register(connection: Connection, name: str, previous: int = 0) -> Registration:
+def register(connection: PostgreSQLConnection, name: str, previous: int = 0) -> PostgreSQLRegistration:
     """Inserts the row of a new session and, on a direct connection, takes its advisory lock. ``previous`` is the id
     of this consumer's last session, or 0. Raises psycopg.Error and EpochEnded.
 
@@ -133,7 +133,7 @@ def register(connection: Connection, name: str, previous: int = 0) -> Registrati
         for number, keys_in, its_epoch, database, started, found in rows:
             session = 1 << 30 | (its_epoch.int % (1 << 29) + number) % (1 << 30)
             trip.execute(_RENUMBER, (number, session))
-            return Registration(session, keys_in, (its_epoch, database), started, found)
+            return PostgreSQLRegistration(session, keys_in, (its_epoch, database), started, found)
     raise EpochEnded(f"{connection.server.shown} has just crashed, failed over or been restored: try again")
 
 
@@ -141,7 +141,9 @@ class EpochEnded(BrokerError):
     """A session cannot register until a new connection has begun the next epoch."""
 
 
-def adopt(connection: Connection, me: int, previous: Collection[int]) -> tuple[list[tuple[int, str]], set[int]]:
+def adopt(
+    connection: PostgreSQLConnection, me: int, previous: Collection[int]
+) -> tuple[list[tuple[int, str]], set[int]]:
     """Transfers the claims of this consumer's ``previous`` sessions to the session ``me``, counting a return for
     each, and deletes those sessions.
 
@@ -156,7 +158,7 @@ def adopt(connection: Connection, me: int, previous: Collection[int]) -> tuple[l
     return claims, {session for (session,) in remaining.fetchall()}
 
 
-def remove_dead(connection: Connection, me: int = 0) -> set[str]:
+def remove_dead(connection: PostgreSQLConnection, me: int = 0) -> set[str]:
     """Releases the claims of sessions that are dead or hang, and deletes the sessions that then hold nothing. Returns
     the lanes of the released events. ``me``: the session that has this connection."""
     if not (connection.execute(_DEAD_NEAR, (me,)) if me else connection.execute(_DEAD)):
@@ -170,7 +172,7 @@ def remove_dead(connection: Connection, me: int = 0) -> set[str]:
     return {lane for (lane,) in released.fetchall()}
 
 
-def leave(connection: Connection, me: int) -> None:
+def leave(connection: PostgreSQLConnection, me: int) -> None:
     """Deletes the session ``me`` and releases its lock. Its events become ready again, without counting a return."""
     with connection.round_trip() as trip:
         trip.execute("DELETE FROM postroom.sessions WHERE id = $1", (me,))

@@ -10,7 +10,7 @@ from postroom.base.url import split, without_login
 _T = TypeVar("_T")
 
 
-class Login:
+class Credentials:
     """The user and the password for new connections. Any thread may use it.
 
     ``secrets``: the file with the password, which is read for each connection. ``current_url`` returns the broker's

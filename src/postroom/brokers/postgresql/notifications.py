@@ -14,13 +14,13 @@ import psycopg
 
 from postroom.errors import BrokerError
 
-from .connection import SETUP_TIMEOUT, Connection
+from .connection import SETUP_TIMEOUT, PostgreSQLConnection
 
 TRIAL_TIMEOUT: Final = 0.5
 """Seconds after its commit within which the notification of a trial must arrive."""
 
 
-def can_listen(connection: Connection) -> bool:
+def can_listen(connection: PostgreSQLConnection) -> bool:
     """Returns whether notifications reach this connection while it is idle. Behind a proxy, a second connection sends
     one. A trial that fails, as when the proxy refuses LISTEN or a second connection, counts as no."""
     if connection.direct:
@@ -28,7 +28,7 @@ def can_listen(connection: Connection) -> bool:
     # A pooler may leave a shared session listening, so the channel is never used again.
     channel = f"postroom_trial_{secrets.token_hex(8)}"
     try:
-        with closing(Connection(connection.server)) as sender:
+        with closing(PostgreSQLConnection(connection.server)) as sender:
             sender.give_up_at(time.monotonic() + SETUP_TIMEOUT)
             connection.execute(f"LISTEN {channel}")
             sender.execute("SELECT pg_notify($1, $1)", (channel,))
@@ -39,7 +39,7 @@ def can_listen(connection: Connection) -> bool:
     return has_arrived
 
 
-def _wait_for(connection: Connection, payload: str) -> bool:
+def _wait_for(connection: PostgreSQLConnection, payload: str) -> bool:
     """Returns whether the notification arrives in time. Sends nothing meanwhile, because a pooler could answer a
     statement from the very session that listens."""
     deadline = time.monotonic() + TRIAL_TIMEOUT

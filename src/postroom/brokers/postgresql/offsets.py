@@ -12,8 +12,8 @@ from typing import Any, Final
 from postroom.base.wire.stream import Entry
 from postroom.brokers.tables.columns import message
 
-from .connection import Connection
-from .late import late
+from .connection import PostgreSQLConnection
+from .late import late_rows
 from .namespace import lock_number
 from .schema import NOW
 
@@ -53,7 +53,7 @@ WITH position AS MATERIALIZED (
 ), new AS MATERIALIZED (
     SELECT seq, published, row_number() OVER in_order AS number, sum(size) OVER in_order AS bytes
     FROM (
-        SELECT e.* FROM position, LATERAL {late(f"SELECT {_SIZED} AND seq > restored", "position", until="until")} e
+        SELECT e.* FROM position, LATERAL {late_rows(f"SELECT {_SIZED} AND seq > restored", "position", until="until")} e
         UNION ALL
         SELECT e.* FROM position, LATERAL (SELECT {_SIZED} AND seq > position.seq ORDER BY seq LIMIT $2) e
     ) committed WINDOW in_order AS (ORDER BY seq)
@@ -116,7 +116,7 @@ ORDER BY last DESC LIMIT 1
 """  # noqa: S608
 
 
-def newest(connection: Connection, stream: str) -> Entry:
+def newest(connection: PostgreSQLConnection, stream: str) -> Entry:
     """Returns a stream's newest entry. Inserts one if the stream is empty."""
     while True:
         new, rows = numbered(connection, stream, _NEWEST)
@@ -127,19 +127,19 @@ def newest(connection: Connection, stream: str) -> Entry:
         connection.execute(_FIRST, (stream,))
 
 
-def read(connection: Connection, stream: str, offset: int) -> list[Entry]:
+def read(connection: PostgreSQLConnection, stream: str, offset: int) -> list[Entry]:
     """Returns the entry at ``offset`` without its body, and about 1,000 later entries or 16 MB at most."""
     _, rows = numbered(connection, stream, _READ, offset, READ_BATCH_SIZE)
     return [_entry(*row) for row in rows]
 
 
-def before(connection: Connection, stream: str, seconds: float) -> int:
+def before(connection: PostgreSQLConnection, stream: str, seconds: float) -> int:
     """Returns the offset before the first entry that was published in the last ``seconds``."""
     _, rows = numbered(connection, stream, _BEFORE, seconds)
     return max((offset for (offset,) in rows), default=0)
 
 
-def numbered(connection: Connection, stream: str, statement: str, *values: object) -> tuple[int, list[Any]]:
+def numbered(connection: PostgreSQLConnection, stream: str, statement: str, *values: object) -> tuple[int, list[Any]]:
     """Assigns offsets to a batch of new entries, and then runs ``statement`` with the stream as $1. Returns the
     number of new entries, and the statement's rows."""
     with connection.round_trip() as trip:

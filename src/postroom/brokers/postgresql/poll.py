@@ -5,7 +5,7 @@ Their cost follows the events that have arrived since the previous poll, and not
 from typing import Final
 
 from .claims import late_events
-from .late import late
+from .late import late_rows
 from .liveness import IS_REGISTERED
 from .schema import NOW
 
@@ -35,7 +35,7 @@ _POSITION: Final = """LATERAL (
 ARRIVED: Final = f"""
 WITH arrived AS MATERIALIZED (
     SELECT e.* FROM {_PREVIOUS_POLL}, LATERAL {
-    late("SELECT lane, seq, xid FROM postroom.events WHERE xid > '1'", "look", "LIMIT $1", order="xid")
+    late_rows("SELECT lane, seq, xid FROM postroom.events WHERE xid > '1'", "look", "LIMIT $1", order="xid")
 } e LIMIT $1
 )
 SELECT wanted.lane FROM (

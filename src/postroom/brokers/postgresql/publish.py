@@ -12,11 +12,11 @@ from postroom.base.system import process_hooks
 from postroom.base.system.threads import ServiceThread, gate, sleep
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.tables.columns import encoded
-from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take
+from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, PublishCall, TablePublisher, take
 from postroom.errors import BrokerError, PostroomError
 
 from . import arrays, faults
-from .connection import Connection, Server
+from .connection import PostgreSQLConnection, Server
 from .lanes import lane_of, notification
 from .link import Link
 from .round_trip import Statement
@@ -51,11 +51,11 @@ _RECONNECT_STATES: Final = ("25006", "42P01", "3F000", "57P01", "57P03")
 
 
 _T = TypeVar("_T")
-_Task = Call | Callable[[], None] | str
+_Task = PublishCall | Callable[[], None] | str
 """Work for the thread: a call to publish, a function to run, or the payload of a notification."""
 
 
-class Publisher(TablePublisher):
+class PostgreSQLPublisher(TablePublisher):
     """The writer thread on PostgreSQL. It also runs the lookups, declarations and notifications for events that the
     application publishes in its own transactions."""
 
@@ -81,7 +81,7 @@ class Publisher(TablePublisher):
             if payload := _payload(lane, events, due):
                 self._thread.put(payload)
 
-    def ask(self, act: Callable[[Connection], _T], seconds: float) -> _T:
+    def ask(self, act: Callable[[PostgreSQLConnection], _T], seconds: float) -> _T:
         """Returns the result of ``act``, run in the publisher's thread. Raises BrokerError, also on a timeout."""
         returned: list[_T] = []
         failed: list[Exception] = []
@@ -105,22 +105,22 @@ class Publisher(TablePublisher):
     # The publisher's own thread
 
     def _work(self, tasks: list[_Task]) -> None:
-        calls = [task for task in tasks if isinstance(task, Call)]
+        calls = [task for task in tasks if isinstance(task, PublishCall)]
         while calls:
             calls = self._attempt(calls[:MAX_CALLS_PER_COMMIT]) + calls[MAX_CALLS_PER_COMMIT:]
         for task in tasks:
-            if not isinstance(task, Call | str):
+            if not isinstance(task, PublishCall | str):
                 task()
         payloads = {task for task in tasks if isinstance(task, str)}
         if payloads:
             self._try(lambda connection: self._notify(connection.execute, payloads))
 
-    def _try(self, do: Callable[[Connection], None]) -> None:
+    def _try(self, do: Callable[[PostgreSQLConnection], None]) -> None:
         """Runs ``do`` on a best-effort basis, ignoring database errors."""
         with suppress(psycopg.Error, PostroomError), self._link.use(TASK_TIMEOUT) as connection:
             do(connection)
 
-    def _attempt(self, calls: list[Call]) -> list[Call]:
+    def _attempt(self, calls: list[PublishCall]) -> list[PublishCall]:
         """Commits the calls in one transaction, notifies consumers, and wakes each caller with its outcome. Returns
         the calls to retry on a new connection. If the server rejects the batch, runs each call alone."""
         try:
@@ -169,7 +169,7 @@ class Publisher(TablePublisher):
             self._fail(calls[0], error)
         return []
 
-    def _declare(self, connection: Connection, queues: set[str]) -> None:
+    def _declare(self, connection: PostgreSQLConnection, queues: set[str]) -> None:
         new = queues - self._link.declared
         if new:
             connection.execute(DECLARE, [arrays.texts(sorted(new))])
@@ -181,7 +181,7 @@ class Publisher(TablePublisher):
         else:
             execute(_NOTIFY, [self._server.schema, arrays.texts(sorted(payloads))])
 
-    def _again(self, calls: list[Call], error: Exception) -> list[Call]:
+    def _again(self, calls: list[PublishCall], error: Exception) -> list[PublishCall]:
         """Disconnects after ``error``, which has kept these calls from being written. Returns the calls to retry,
         and first pauses if there are any. Fails the others: all if the error is permanent, or else those whose
         deadlines are near."""
@@ -199,12 +199,12 @@ class Publisher(TablePublisher):
             sleep(RETRY_INTERVAL)
         return left
 
-    def _fail(self, call: Call, error: Exception) -> None:
+    def _fail(self, call: PublishCall, error: Exception) -> None:
         call.fail(faults.explain(error, self._server), error)
         call.gate.open()
 
 
-def _inserts(calls: list[Call]) -> Iterator[Statement]:
+def _inserts(calls: list[PublishCall]) -> Iterator[Statement]:
     """Yields the statements that insert the messages of these calls, one for each table."""
     if len(calls) == 1 and len(calls[0].messages) == 1 and _statement(calls[0]) is _EVENTS:
         (message,) = calls[0].messages
@@ -216,13 +216,13 @@ def _inserts(calls: list[Call]) -> Iterator[Statement]:
             yield statement, _values(its)
 
 
-def _statement(call: Call) -> str:
+def _statement(call: PublishCall) -> str:
     if is_stream(call.queue):
         return _ENTRIES
     return _EVENTS if call.due is None else _DELAYED
 
 
-def _payloads(calls: list[Call]) -> set[str]:
+def _payloads(calls: list[PublishCall]) -> set[str]:
     """Returns the notifications for these calls. Of the delayed events, only the earliest is announced."""
     delays = [call.due for call in calls if call.due is not None and not is_stream(call.queue)]
     ready = [call for call in calls if call.due is None or is_stream(call.queue)]
@@ -232,14 +232,15 @@ def _payloads(calls: list[Call]) -> set[str]:
 
 
 def _payload(lane: str, events: int, due: float | None) -> str:
-    """Returns a payload for ``Connection.notify``, or an empty string if polling will find the events in time."""
+    """Returns a payload for ``PostgreSQLConnection.notify``, or an empty string if polling will find the events in
+    time."""
     if due is None or is_stream(lane):
         return notification(lane, events)
     delay = due - time.monotonic()
     return f"due {max(0.0, delay)}" if delay < NOTIFY_HORIZON else ""
 
 
-def _values(calls: list[Call]) -> list[arrays.Array]:
+def _values(calls: list[PublishCall]) -> list[arrays.Array]:
     messages = [message for call in calls for message in call.messages]
     stream = is_stream(calls[0].queue)
     lanes = [call.queue if stream else lane_of(call.queue, each.headers) for call in calls for each in call.messages]

@@ -8,7 +8,7 @@ from postroom.brokers.tables.columns import decoded
 
 from . import faults
 from .connection import Server
-from .link import Listening
+from .link import ListeningLink
 
 # $1 caller
 _COLLECT: Final = """
@@ -18,7 +18,7 @@ RETURNING seq, id, body, headers
 """
 
 
-class Replies(Listening):
+class PostgreSQLReplies(ListeningLink):
     """Implements ``tables.requests.Replies``."""
 
     def __init__(self, server: Server) -> None:

@@ -13,7 +13,7 @@ from postroom.base.databases.results_thread import UNLESS_LOCKED, Query, Results
 from postroom.errors import BrokerError
 
 from . import faults
-from .connection import IMPATIENT, Connection, Server
+from .connection import IMPATIENT, PostgreSQLConnection, Server
 from .epoch import ASSERT_CURRENT, HAS_ENDED
 from .link import Link
 
@@ -28,7 +28,7 @@ def _carry_out(link: Link, queries: list[Query]) -> None:
         _send(connection, queries)
 
 
-def _send(connection: Connection, queries: list[Query]) -> None:
+def _send(connection: PostgreSQLConnection, queries: list[Query]) -> None:
     """Runs the queries in one round trip, and stores each one's result or error on it. After a lock conflict or a
     rejected statement, runs each query alone; raises any other error. The commit is synchronous: if a crash undid a
     checkpoint, its step would run again."""

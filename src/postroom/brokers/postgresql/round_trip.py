@@ -23,7 +23,7 @@ Statement = tuple[str, Sequence[Any]]
 """SQL and its parameters."""
 
 
-class Statements:
+class PreparedStatements:
     """The prepared statements and type adapters of one connection."""
 
     def __init__(self, driver: "Connection[Any]") -> None:
@@ -42,17 +42,17 @@ class RoundTrip:
     before 1.21 gives the server's connection to another client as soon as one transaction has ended, even if it has
     forwarded half of the next."""
 
-    def __init__(self, statements: Statements, schema: str, begin: Sequence[Statement]) -> None:
+    def __init__(self, statements: PreparedStatements, schema: str, begin: Sequence[Statement]) -> None:
         self._statements = statements
         self._schema = schema
         self._begin = begin
         self._pgconn = statements.driver.pgconn
-        self._awaited: deque[Result] = deque()
+        self._awaited: deque[PendingResult] = deque()
         self._open = False
         self.error: Exception | None = None
         self._pgconn.enter_pipeline_mode()
 
-    def execute(self, statement: str, values: Sequence[Any] = (), binary: bool = False) -> "Result":
+    def execute(self, statement: str, values: Sequence[Any] = (), binary: bool = False) -> "PendingResult":
         """Adds a statement to the current transaction, beginning one if necessary, and returns its future result.
         With ``binary``, the rows are sent in binary format."""
         if not self._open:
@@ -63,7 +63,7 @@ class RoundTrip:
                 self._add(*each)
         return self._add(within(statement, self._schema), values, binary)
 
-    def commit(self) -> "Result | None":
+    def commit(self) -> "PendingResult | None":
         """Ends and sends the current transaction, if there is one. The returned result arrives after the commit."""
         if not self._open:
             return None
@@ -71,7 +71,7 @@ class RoundTrip:
             self._add("COMMIT", ())
         self._open = False
         self._pgconn.pipeline_sync()
-        committed = Result(self, self._statements.adapter)
+        committed = PendingResult(self, self._statements.adapter)
         self._awaited.append(committed)
         return committed
 
@@ -91,7 +91,7 @@ class RoundTrip:
         else:
             self.end()
 
-    def receive(self, until: "Result | None") -> None:
+    def receive(self, until: "PendingResult | None") -> None:
         """Waits until the result ``until`` has arrived, or all results if it is None."""
         if self._open:
             self._pgconn.send_flush_request()  # otherwise the server keeps its answers until the commit
@@ -101,7 +101,7 @@ class RoundTrip:
             self._statements.driver.close()
             raise
 
-    def _add(self, statement: str, values: Sequence[Any], binary: bool = False) -> "Result":
+    def _add(self, statement: str, values: Sequence[Any], binary: bool = False) -> "PendingResult":
         adapter, names = self._statements.adapter, self._statements.names
         written = adapter.dump_sequence(values, [PyFormat.AUTO] * len(values))
         types, formats = adapter.types or (), adapter.formats
@@ -113,13 +113,13 @@ class RoundTrip:
             if name is None:
                 name = names[statement, types] = b"postroom_%d" % next(self._statements.numbers)
                 self._pgconn.send_prepare(name, statement.encode(), types)
-                self._awaited.append(Result(self, adapter, prepares=(statement, types)))
+                self._awaited.append(PendingResult(self, adapter, prepares=(statement, types)))
             self._pgconn.send_query_prepared(name, written, formats, wanted)
-        result = Result(self, adapter)
+        result = PendingResult(self, adapter)
         self._awaited.append(result)
         return result
 
-    def _receiving(self, until: "Result | None") -> Generator[Wait, Ready | int, None]:
+    def _receiving(self, until: "PendingResult | None") -> Generator[Wait, Ready | int, None]:
         pgconn = self._pgconn
         while pgconn.flush():
             if (yield Wait.RW) & Ready.R:
@@ -149,7 +149,7 @@ class RoundTrip:
                 self._statements.names.clear()  # a prepared statement may have become invalid
 
 
-class Result:
+class PendingResult:
     """The future result of a statement. Reading it blocks until it has arrived, and may raise psycopg.Error."""
 
     def __init__(

@@ -33,7 +33,7 @@ from .due_times import DUE_TIME_INDEXES
 from .namespace import SCHEMA, lock_number, within
 
 if TYPE_CHECKING:  # Alembic's plugin and ``postroom sql`` use this module without psycopg
-    from .connection import Connection
+    from .connection import PostgreSQLConnection
 
 
 VERSION: Final = 6
@@ -308,7 +308,7 @@ _VERSION: Final = "SELECT coalesce(max(number), 0) FROM postroom.version"
 """Selects the schema's version, which is 0 if all tables were truncated."""
 
 
-def prepare(connection: "Connection") -> None:
+def prepare(connection: "PostgreSQLConnection") -> None:
     """Creates or upgrades the tables, and costs one query if they are current. Processes may call it concurrently.
 
     Raises psycopg.Error, or BrokerError if this role may not create the tables or a newer Postroom has made them."""
@@ -327,7 +327,7 @@ def prepare(connection: "Connection") -> None:
         make(connection)
 
 
-def make(connection: "Connection") -> None:
+def make(connection: "PostgreSQLConnection") -> None:
     """Creates the missing tables and applies the pending upgrades. Raises psycopg.Error, or BrokerError if the server
     is too old or this role lacks the privileges."""
     from psycopg import errors

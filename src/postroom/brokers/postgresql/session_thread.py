@@ -17,27 +17,27 @@ import psycopg
 
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
-from postroom.brokers.tables.claims import LEASE, Lost, Pause
-from postroom.brokers.tables.commands import Command
+from postroom.brokers.tables.claims import LEASE, Pause, SessionLost
+from postroom.brokers.tables.commands import SessionCommand
 from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
 
 from . import claims, indexes, line_statements, liveness, poll, turn
-from .connection import Connection, Server
+from .connection import PostgreSQLConnection, Server
 from .epoch import RECONNECT_GRACE
 from .expired import delete_expired
 from .faults import explain, is_permanent
-from .flood import Flood
+from .flood import NotificationRate
 from .lanes import LINES, QUESTION, SUBSCRIBERS, is_called, lanes, notification, queue_of
 from .lines import PostgreSQLLines
-from .link import Listening
+from .link import ListeningLink
 from .namespace import lock_number
 from .pauses import PAUSES
-from .round_trip import Result
+from .round_trip import PendingResult
 from .schema import ARRIVAL_INDEX, DECLARE
 from .sweep import Sweep
-from .turn import Change, Claim, Subscription, Turn
+from .turn import ClaimRow, PendingStatement, PostgreSQLSubscription, PostgreSQLTurn
 
 log = logging.getLogger("postroom.postgresql")
 
@@ -69,7 +69,7 @@ MIN_TIMEOUT: Final = 2.0
 """The minimum seconds that the server gets for an answer, because this process may have been suspended."""
 
 
-class PostgreSQLThread(SessionThread[Subscription]):
+class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
     """The ``SessionThread`` for PostgreSQL. A lost connection invalidates all deliveries. The next connection
     registers a new session, which adopts the claims that have not been released meanwhile, and redelivers their
     events."""
@@ -80,31 +80,33 @@ class PostgreSQLThread(SessionThread[Subscription]):
         super().__init__("postgresql", server.shown, loop, session)
         self._server = server
         self._name = name
-        self._link = Listening(server, f"postroom: {name}")
-        self._connection: Connection | None = None
+        self._link = ListeningLink(server, f"postroom: {name}")
+        self._connection: PostgreSQLConnection | None = None
         self._id = 0
         self._epoch = ""
-        self._registration: liveness.Registration | None = None
+        self._registration: liveness.PostgreSQLRegistration | None = None
         self._previous: set[int] = set()  # this consumer's earlier sessions, which may still hold claims
         self._confirmed = 0.0  # when the server last confirmed the session
         self._keys_from = 0.0
         self._snapshot: str | None = None  # of the last poll
         self._sweep = Sweep()
         self._incomplete: dict[str, object] = {}  # the states of the lines that the last sweep has doubted
-        self._flood = Flood()
+        self._flood = NotificationRate()
         self._phase = random.uniform(0, FAST_POLL_INTERVAL)  # Sessions take turns instead of polling together.
         self._has_arrival_index = False
         self._is_leader = False
         self._fleet: int | None = None  # changes whenever a session comes or goes
         self._stale_ranks: set[str] = set()  # the queues whose subscribers the next poll counts again
         self._paused: set[str] = set()  # the paused and held queues at the last poll
-        self._in_hand: dict[int, Claim] = {}
+        self._in_hand: dict[int, ClaimRow] = {}
         self._poll_at = self._polled = self._renewed = self._remove_at = 0.0
         self._busy_at = time.monotonic()  # when the session last held an event
         self._due_at = math.inf
         self._overdue = math.inf
         self._promoted_until = 0.0  # by the server's clock; for the poll that follows a promotion
-        self._postponed: list[tuple[Command, Change]] = []  # the commands whose answers wait for a locked row
+        self._postponed: list[
+            tuple[SessionCommand, PendingStatement]
+        ] = []  # the commands whose answers wait for a locked row
         self._resume_at = math.inf
         self._all_at = self._expire_at = self._pass_on_at = 0.0
 
@@ -132,7 +134,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             self._busy_at = time.monotonic()
             self._poll_at = min(self._poll_at, self._next_poll(self._busy_at))
 
-    def _run_rounds(self, connection: Connection, until: float) -> None:
+    def _run_rounds(self, connection: PostgreSQLConnection, until: float) -> None:
         """Runs a round for the queues with lines whose round is due by the monotonic time ``until``. Of many, only
         those that have waited longest get one, so that the plain queues have their turn in between."""
         due = [keyed for keyed in self.active_lines().values() if keyed.due <= until]
@@ -141,17 +143,17 @@ class PostgreSQLThread(SessionThread[Subscription]):
             if deliveries := keyed.run():
                 self._post(self._session.arrived, deliveries)
 
-    def _new_turn(self, connection: Connection) -> Turn:
-        return Turn(connection, self._id, self._epoch, self._subscriptions, self._in_hand, self.keyed)
+    def _new_turn(self, connection: PostgreSQLConnection) -> PostgreSQLTurn:
+        return PostgreSQLTurn(connection, self._id, self._epoch, self._subscriptions, self._in_hand, self.keyed)
 
-    def _update_lines(self, connection: Connection, queues: Iterable[str]) -> None:
+    def _update_lines(self, connection: PostgreSQLConnection, queues: Iterable[str]) -> None:
         for subscription in filter(None, map(self._subscriptions.get, queues)):
             self._update_keyed(subscription, partial(self._new_lines, connection, subscription))
 
-    def _new_lines(self, connection: Connection, subscription: Subscription) -> PostgreSQLLines:
+    def _new_lines(self, connection: PostgreSQLConnection, subscription: PostgreSQLSubscription) -> PostgreSQLLines:
         return PostgreSQLLines(connection, self._id, subscription, self._new_turn(connection).receive)
 
-    def _listen_or_poll(self, connection: Connection, now: float) -> None:
+    def _listen_or_poll(self, connection: PostgreSQLConnection, now: float) -> None:
         """Stops listening during a flood of notifications, and starts again afterwards."""
         listening = not self._flood.prefers_polling(now)
         if listening != self._link.listening:
@@ -160,7 +162,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             self._poll_at = 0.0  # The poll finds what was not announced.
             self._fleet = None
 
-    def _set_deadline(self, connection: Connection) -> None:
+    def _set_deadline(self, connection: PostgreSQLConnection) -> None:
         """Limits how long the next statements wait for the server: a whole lease, or less than ``RECONNECT_GRACE``
         while the session holds ordered or limited events."""
         now = time.monotonic()
@@ -190,7 +192,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         return bool(payloads)
 
     def _notified(self, payload: str) -> None:
-        """Handles one notification. ``Connection.notify`` lists the payloads."""
+        """Handles one notification. ``PostgreSQLConnection.notify`` lists the payloads."""
         name, _, called = payload.partition(" ")
         if not payload or payload == f"{QUESTION} {self._id}":
             self._poll_at = 0.0
@@ -205,7 +207,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             if subscription is not None:
                 self._called(subscription, name, called)
 
-    def _called(self, subscription: Subscription, name: str, called: str) -> None:
+    def _called(self, subscription: PostgreSQLSubscription, name: str, called: str) -> None:
         """Marks the lane ``name`` as having events after a notification, unless ``called`` (see ``is_called``)
         addresses other sessions. Passes the notification on if this session cannot take the events. Without
         ``called``, marks all lanes of the queue. An unknown lane triggers a poll."""
@@ -275,7 +277,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             self._answer(command, False)
         self._postponed.clear()
 
-    def _register(self) -> Connection:
+    def _register(self) -> PostgreSQLConnection:
         connection = self._link.connection()
         self._set_deadline(connection)
         active = [subscription for subscription in self._subscriptions.activate_all() if subscription.prefetch]
@@ -304,7 +306,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         self._entered()
         return connection
 
-    def _turn(self, connection: Connection) -> None:
+    def _turn(self, connection: PostgreSQLConnection) -> None:
         self._set_deadline(connection)
         current = self._new_turn(connection)
         if time.monotonic() >= self._resume_at:
@@ -325,12 +327,12 @@ class PostgreSQLThread(SessionThread[Subscription]):
         commands = [*self._postponed, *zip(self._taken, results, strict=True)]
         self._postponed, self._taken = [], []
         for command, result in commands:
-            if isinstance(result, Change) and result.postponed:
+            if isinstance(result, PendingStatement) and result.postponed:
                 self._postponed.append((command, result))
             else:
-                self._answer(command, result.outcome() if isinstance(result, Change) else result)
+                self._answer(command, result.outcome() if isinstance(result, PendingStatement) else result)
 
-    def _promote(self, connection: Connection) -> None:
+    def _promote(self, connection: PostgreSQLConnection) -> None:
         """Makes the delayed events that are due ready, and notifies their lanes."""
         rows = connection.execute(
             claims.PROMOTE, (lock_number(self._server.schema, "promote"), PROMOTE_BATCH_SIZE, self._overdue)
@@ -345,7 +347,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             self._promoted_until = next(until for lane, _, until in rows if lane is None)
         self._poll_at = 0.0
 
-    def _poll(self, connection: Connection) -> None:
+    def _poll(self, connection: PostgreSQLConnection) -> None:
         now = time.monotonic()
         self._poll_at = self._next_poll(now)
         self._overdue = OVERDUE
@@ -374,7 +376,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             self._look_for_index(connection)
         self._subscriptions.rest(self._is_idle)
 
-    def _look_for_index(self, connection: Connection) -> None:
+    def _look_for_index(self, connection: PostgreSQLConnection) -> None:
         if not self._has_arrival_index:
             self._has_arrival_index = all(index.name != ARRIVAL_INDEX for index in indexes.missing(connection))
 
@@ -386,7 +388,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
         interval = max(FAST_POLL_INTERVAL, min(idle * POLL_SHARE, POLL_INTERVAL))
         return now + interval - (now + self._phase) % FAST_POLL_INTERVAL
 
-    def _adopt(self, connection: Connection) -> None:
+    def _adopt(self, connection: PostgreSQLConnection) -> None:
         """Takes over the claims of this consumer's previous sessions, and redelivers their events."""
         began = time.monotonic()
         adopted, self._previous = liveness.adopt(connection, self._id, self._previous)
@@ -397,13 +399,13 @@ class PostgreSQLThread(SessionThread[Subscription]):
             self._post(self._session.tell, lambda listener: listener.on_lease_extended(began + RECONNECT_GRACE))
             connection.give_up_at(began + SILENCE_WITH_KEYS * RECONNECT_GRACE)
         current = self._new_turn(connection)
-        current.adopt([Claim(claim, lane, 0) for claim, lane in adopted])
+        current.adopt([ClaimRow(claim, lane, 0) for claim, lane in adopted])
         if current.deliveries:
             self._post(self._session.adopted, current.deliveries)
         for queue in {delivery.queue for delivery in current.deliveries}:
             self._subscriptions[queue].paused = False  # a pause is reported again, so that these go back
 
-    def _sweep_lanes(self, connection: Connection) -> None:
+    def _sweep_lanes(self, connection: PostgreSQLConnection) -> None:
         """Runs the ``Sweep`` on the queues of which this session is the first subscriber. Notifies the lanes that
         have ready events, if they were thought to be empty."""
         ready = self._sweep.run(connection, self._sweeps)
@@ -437,7 +439,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
                 self.keyed[queue].store.discard()
             self.keyed[queue].arrived()
 
-    def _read_changes(self, connection: Connection, now: float) -> None:
+    def _read_changes(self, connection: PostgreSQLConnection, now: float) -> None:
         """Updates the subscriptions with what other processes have changed: new events, pauses, ranks and the next
         due time. Passes pauses and questions on to the loop. Raises Lost if the session was removed."""
         subscribed = [subscription for subscription in self._subscriptions.active() if subscription.prefetch]
@@ -455,7 +457,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             trip.commit()
         ((registered, self._snapshot, next_due, leader, fleet),) = standing.fetchall()
         if not registered:
-            raise Lost
+            raise SessionLost
         self._confirmed = now
         self._promoted_until = 0.0
         self._is_leader = leader == self._id
@@ -486,7 +488,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             return next_due
         return math.inf
 
-    def _look_at_every_lane(self, connection: Connection, previous: str | None) -> list[str]:
+    def _look_at_every_lane(self, connection: PostgreSQLConnection, previous: str | None) -> list[str]:
         """Returns the lanes that were thought to be empty and have got events since the snapshot ``previous``. Adds
         the shards of the queues that have events with keys."""
         known = self._subscriptions.read_only.values()
@@ -513,7 +515,7 @@ class PostgreSQLThread(SessionThread[Subscription]):
             if self._link.listening:  # A wrong rank may be why no notification has called this session.
                 self._stale_ranks.add(subscription.queue)
 
-    def _count_subscribers(self, connection: Connection) -> None:
+    def _count_subscribers(self, connection: PostgreSQLConnection) -> None:
         """Updates the session's rank in the queues whose subscribers may have changed."""
         known = self._subscriptions.read_only
         stale = {known[queue].name: known[queue] for queue in self._stale_ranks if queue in known}
@@ -571,13 +573,13 @@ class PostgreSQLThread(SessionThread[Subscription]):
 
         def answer(listener: Listener) -> None:
             body = b"\n".join(answers.lines(listener.on_question(question)))
-            command = Command(lambda turn: cast("Turn", turn).answer(asker, str(seq), expires, body))
+            command = SessionCommand(lambda turn: cast("PostgreSQLTurn", turn).answer(asker, str(seq), expires, body))
             self.commands.put(command, urgent=True)
 
         self._post(self._session.tell, answer)
 
 
-def _column(result: Result | None) -> list[Any]:
+def _column(result: PendingResult | None) -> list[Any]:
     """Returns the values of a statement that has one column, or none if it was not sent."""
     return [] if result is None else [value for (value,) in result.fetchall()]
 

@@ -11,14 +11,14 @@ import psycopg
 from msgspec import Struct
 
 from postroom.base.wire.stream import Entry, StreamChanged
-from postroom.brokers.tables.trouble import Trouble
-from postroom.brokers.tables.watch import Watch
+from postroom.brokers.tables.trouble import ErrorBackoff
+from postroom.brokers.tables.watch import DatabaseWatcher
 from postroom.errors import BrokerError
 
 from . import faults, offsets
-from .connection import Connection, Server
+from .connection import PostgreSQLConnection, Server
 from .expired import delete_expired
-from .link import Listening
+from .link import ListeningLink
 
 POLL_INTERVAL: Final = 0.5
 """Seconds between polls, which find the entries that other programs insert without a notification."""
@@ -32,11 +32,11 @@ class PendingRead(Struct, eq=False):
     """A read that waits for entries. ``act`` queries for them, and ``found`` gets the first non-empty result."""
 
     stream: str
-    act: Callable[[Connection], list[Entry]]
+    act: Callable[[PostgreSQLConnection], list[Entry]]
     found: "Future[list[Entry]]"
     new: bool = True
 
-    def attempt(self, connection: Connection) -> None:
+    def attempt(self, connection: PostgreSQLConnection) -> None:
         """Queries once, and resolves the future if there are entries, or fails it on StreamChanged. Raises
         psycopg.Error."""
         self.new = False
@@ -54,19 +54,19 @@ class PendingRead(Struct, eq=False):
             self.found.set_exception(error)
 
 
-class Streams(Watch[Listening, PendingRead]):
+class Streams(DatabaseWatcher[ListeningLink, PendingRead]):
     """The thread that runs the pending reads of all readers on one connection."""
 
     def __init__(self, server: Server) -> None:
-        super().__init__("postroom-streams", Listening(server))
+        super().__init__("postroom-streams", ListeningLink(server))
         self.heard = 0.0
         """When the server last answered, by ``time.monotonic``."""
         self._server = server
         # Only the thread uses these.
-        self._connection: Connection | None = None
+        self._connection: PostgreSQLConnection | None = None
         self._reads: list[PendingRead] = []
         self._poll_at = self._expire_at = 0.0
-        self._trouble = Trouble(logging.getLogger("postroom.postgresql"))
+        self._trouble = ErrorBackoff(logging.getLogger("postroom.postgresql"))
 
     def _look(self, new: list[PendingRead], heard: Collection[str]) -> float | None:
         self._reads = [read for read in [*self._reads, *new] if not read.found.done()]
@@ -138,7 +138,7 @@ class Reader:
     async def close(self) -> None:
         """Does nothing, because the connection is shared."""
 
-    def _look(self, connection: Connection) -> list[Entry]:
+    def _look(self, connection: PostgreSQLConnection) -> list[Entry]:
         """Returns the entries after the one that was read last, or from the reader's start. Runs in the shared
         thread. Raises StreamChanged if the entry that was read last is gone, because later ones may be missing
         too."""

@@ -13,7 +13,7 @@ from typing import Final
 from psycopg import errors
 
 from . import claims, sequences
-from .connection import Connection
+from .connection import PostgreSQLConnection
 from .lanes import queue_of
 
 log = logging.getLogger("postroom.postgresql")
@@ -89,7 +89,7 @@ class Sweep:
     def __init__(self) -> None:
         self.due = 0.0
 
-    def run(self, connection: Connection, is_mine: Callable[[str], bool]) -> set[str]:
+    def run(self, connection: PostgreSQLConnection, is_mine: Callable[[str], bool]) -> set[str]:
         """Makes the unreachable events of the selected lanes ready, advances lagging sequences, and schedules the
         next sweep. Returns the lanes that have ready events, or none if the search times out. Raises
         psycopg.Error."""
@@ -115,7 +115,7 @@ class Sweep:
         return ready
 
 
-def unreachable(connection: Connection) -> dict[str, int]:
+def unreachable(connection: PostgreSQLConnection) -> dict[str, int]:
     """Returns, by queue, how many events no session holds and no claim would reach. Changes nothing. Raises
     psycopg.Error."""
     lanes = [lane for (lane,) in connection.execute("SELECT DISTINCT lane FROM postroom.positions")]
@@ -125,7 +125,7 @@ def unreachable(connection: Connection) -> dict[str, int]:
     return found
 
 
-def _repair(connection: Connection, lane: str) -> None:
+def _repair(connection: PostgreSQLConnection, lane: str) -> None:
     """Makes a lane's unreachable events ready. The commit is asynchronous: a crash makes all events ready anyway."""
     with connection.round_trip() as trip:
         trip.execute(claims.LOCK, (claims.lock_of(connection.server.schema, lane),))

@@ -23,7 +23,7 @@ from postroom.base.policy.controls import decode_controls
 from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.stream import is_stream
-from postroom.brokers.questions import Cancelling
+from postroom.brokers.questions import CancelMode
 from postroom.brokers.tables.columns import encoded
 from postroom.errors import BrokerError, OutboxError
 
@@ -33,7 +33,7 @@ from .controls import encoded_controls
 from .lanes import lane_of, lanes
 from .namespace import within
 from .offsets import IN_TRANSACTION
-from .publish import Publisher
+from .publish import PostgreSQLPublisher
 from .schema import NOW
 
 CHECK_TIMEOUT: Final = 2.0
@@ -109,7 +109,7 @@ _TABLES: Final = {
 _ROW: Final = "(CAST(%s AS float8), %s, %s, CAST(%s AS text), CAST(%s AS bytea))"
 
 
-class _Checked(Struct, frozen=True):
+class _ConnectionCheck(Struct, frozen=True):
     """The cached result of checking a connection, valid until ``again``. ``here`` is the broker's start time (None
     matches any) and database name, or None if the connection leads to another database or none of its roles may
     publish. ``depends_on_role`` is true if some of its roles may publish, and others need the outbox."""
@@ -119,15 +119,15 @@ class _Checked(Struct, frozen=True):
     depends_on_role: bool = False
 
 
-class Transactions:
+class PostgreSQLTransactions:
     """Implements ``brokers.transactions.Transactions``."""
 
-    def __init__(self, server: Server, publisher: Publisher, timeout: float) -> None:
+    def __init__(self, server: Server, publisher: PostgreSQLPublisher, timeout: float) -> None:
         self._timeout = timeout
         self._server = server
         self._publisher = publisher
         self._address = conninfo_to_dict(server.conninfo)
-        self._targets: dict[ConnectionTarget, _Checked] = {}
+        self._targets: dict[ConnectionTarget, _ConnectionCheck] = {}
         self._diverted: set[str] = set()  # the queues for which a role has needed the outbox
 
     def insert(
@@ -164,7 +164,7 @@ class Transactions:
     ) -> int | None:
         if not self._if_here(place, execute, queue, _MAY_CANCEL, [self._server.schema]):
             return None
-        how = Cancelling.ANY if running else Cancelling.UNSTARTED
+        how = CancelMode.ANY if running else CancelMode.UNSTARTED
         wanted = " ".join(lanes(queue)), event_id
         return execute(within(cancellations.REQUEST, self._server.schema), [how.value, *wanted, *wanted])
 
@@ -199,7 +199,7 @@ class Transactions:
             self._targets.pop(place, None)  # privileges may have been granted or revoked since the check
             raise
 
-    def _needs_outbox(self, target: _Checked, execute: Execute, queue: str | None) -> bool:
+    def _needs_outbox(self, target: _ConnectionCheck, execute: Execute, queue: str | None) -> bool:
         """Returns whether the current role may not publish, and then remembers the queue. For a remembered queue,
         also returns True while the outbox has events of it, which a direct insert would overtake."""
         if target.depends_on_role and not _any_row(execute, _MAY_INSERT, [self._server.schema]):
@@ -212,9 +212,9 @@ class Transactions:
             and _any_row(execute, _IN_OUTBOX, [queue])
         )
 
-    def _check(self, place: ConnectionTarget, execute: Execute) -> _Checked:
+    def _check(self, place: ConnectionTarget, execute: Execute) -> _ConnectionCheck:
         """Returns whether the application's connection leads to the broker and its roles may publish there, as a
-        ``_Checked``. Raises BrokerError if that cannot be determined and there is no outbox."""
+        ``_ConnectionCheck``. Raises BrokerError if that cannot be determined and there is no outbox."""
         outbox = _any_row(execute, _HAS_OUTBOX, [])
         try:
             (here,) = self._publisher.ask(lambda its: its.execute(_WHERE), CHECK_TIMEOUT if outbox else self._timeout)
@@ -225,21 +225,21 @@ class Transactions:
                 return checked
             if not outbox:
                 raise
-            return _Checked(None, again)
-        return self._check_roles(place, execute, here, math.inf) or _Checked(
+            return _ConnectionCheck(None, again)
+        return self._check_roles(place, execute, here, math.inf) or _ConnectionCheck(
             None, time.monotonic() + RECHECK_INTERVAL
         )
 
     def _check_roles(
         self, place: ConnectionTarget, execute: Execute, here: tuple[str | None, str], again: float
-    ) -> _Checked | None:
-        """Returns a ``_Checked``, valid until ``again``, that says whether all or only some of the connection's roles
-        may publish. Returns None if none may, or if the connection does not lead to ``here``."""
+    ) -> _ConnectionCheck | None:
+        """Returns a ``_ConnectionCheck``, valid until ``again``, that says whether all or only some of the
+        connection's roles may publish. Returns None if none may, or if the connection does not lead to ``here``."""
         schema = self._server.schema
         if _any_row(execute, _EVERY_ROLE_MAY_INSERT, [schema, place.user, schema, *here]):
-            return _Checked(here, again)
+            return _ConnectionCheck(here, again)
         if _any_row(execute, _SOME_ROLE_MAY_INSERT, [place.user, schema, *here]):
-            return _Checked(here, again, depends_on_role=True)
+            return _ConnectionCheck(here, again, depends_on_role=True)
         return None
 
 

@@ -24,16 +24,16 @@ from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
 from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.session import Delivery, KeyDemand
-from postroom.brokers.tables.claims import Lost, TableSubscription
+from postroom.brokers.tables.claims import SessionLost, TableSubscription
 from postroom.brokers.tables.columns import decoded, encoded
 from postroom.brokers.tables.publish import NOTIFY_HORIZON
-from postroom.brokers.tables.subscriptions import Subscriptions
+from postroom.brokers.tables.subscriptions import TableSubscriptions
 from postroom.errors import BrokerError
 
 from . import arrays, claims, faults, line_statements, pauses
-from .connection import IMPATIENT, Connection
+from .connection import IMPATIENT, PostgreSQLConnection
 from .lanes import LINES, SUBSCRIBERS, URGENT, beside, event_number, lanes, queue_of
-from .round_trip import Result, RoundTrip
+from .round_trip import PendingResult, RoundTrip
 from .schema import DECLARE
 
 log = logging.getLogger("postroom.postgresql")
@@ -59,7 +59,7 @@ ON CONFLICT DO NOTHING
 UNSUBSCRIBE: Final = "DELETE FROM postroom.subscriptions WHERE session = $1 AND queue = $2"
 
 
-class Claim(Struct, eq=False):
+class ClaimRow(Struct, eq=False):
     """A row of ``claims`` that this session holds. ``left`` counts its unsettled events, and ``keys`` has
     the ordering key of each event that has one."""
 
@@ -86,7 +86,7 @@ class Lane(Struct, eq=False):
         return self.name.endswith(URGENT)
 
 
-class Subscription(TableSubscription, kw_only=True):
+class PostgreSQLSubscription(TableSubscription, kw_only=True):
     """The state of a subscription on PostgreSQL, with its ``lanes`` by name."""
 
     lanes: dict[str, Lane]
@@ -99,7 +99,7 @@ class Subscription(TableSubscription, kw_only=True):
     """Whether a new epoch has just begun, so that consumers of the previous one may still run events with keys."""
     is_new: bool = True
     """Whether the next poll has yet to find out if the queue has events with keys."""
-    postponed: "dict[int, Change | None]" = field(default_factory=dict)
+    postponed: "dict[int, PendingStatement | None]" = field(default_factory=dict)
     """The settlements that wait for a locked row, in order, by the event's number. None is an acknowledgement. These
     events do not count as ``held``."""
 
@@ -146,7 +146,7 @@ class Subscription(TableSubscription, kw_only=True):
         return [lane for lane in self.lanes.values() if not lane.empty and self.room(lane) > 0]
 
 
-class Change(Struct, eq=False):
+class PendingStatement(Struct, eq=False):
     """A statement that a command has asked for. ``queue`` is the notification to send after its commit. ``moves`` is
     the number of the event that it removes from its lane. ``error`` is set if the database refuses it. It has no
     outcome while it is ``postponed``."""
@@ -156,7 +156,7 @@ class Change(Struct, eq=False):
     queue: str | None = None
     moves: int | None = None
     postponed: bool = False
-    result: Result | None = None
+    result: PendingResult | None = None
     error: BrokerError | None = None
 
     def outcome(self) -> bool | BrokerError:
@@ -164,18 +164,18 @@ class Change(Struct, eq=False):
         return self.error or (self.result is not None and self.result.rowcount > 0)
 
 
-class Turn:
+class PostgreSQLTurn:
     """Implements ``tables.commands.Turn``: collects the commands' statements, and sends them in ``run``. ``in_hand``
     maps the numbers of the held events to their claims. Read ``deliveries`` after ``run``, which also tells ``keyed``
     about the events that have left."""
 
     def __init__(
         self,
-        connection: Connection,
+        connection: PostgreSQLConnection,
         session: int,
         epoch: str,
-        subscriptions: Subscriptions[Subscription],
-        in_hand: dict[int, Claim],
+        subscriptions: TableSubscriptions[PostgreSQLSubscription],
+        in_hand: dict[int, ClaimRow],
         keyed: Mapping[str, KeyedSubscription],
     ) -> None:
         self._keyed = keyed
@@ -186,12 +186,12 @@ class Turn:
         self._subscriptions = subscriptions
         self._in_hand = in_hand
         self._done: dict[str, tuple[list[int], list[int]]] = {}
-        self._settled: dict[int, Claim] = {}  # the events that this turn acknowledges or moves, in order
+        self._settled: dict[int, ClaimRow] = {}  # the events that this turn acknowledges or moves, in order
         self._locked: set[int] = set()  # the events whose rows are known to be locked
-        self._back: list[Change] = []
-        self._changes: list[Change] = []
+        self._back: list[PendingStatement] = []
+        self._changes: list[PendingStatement] = []
         self._notify: set[str] = set()
-        self._empty: list[Claim] = []  # claims whose events were all cancelled
+        self._empty: list[ClaimRow] = []  # claims whose events were all cancelled
         self.changed: set[str] = set()
         """The queues whose subscriptions the commands have changed."""
         self.joined_or_left: set[str] = set()
@@ -216,7 +216,7 @@ class Turn:
             keyed = self._keyed.get(queue)
             if keyed is not None:
                 keyed.returned([event_number(self._in_hand[seq].lane, seq) for seq in numbers])
-            by_claim: dict[Claim, list[int]] = {}
+            by_claim: dict[ClaimRow, list[int]] = {}
             for seq in numbers:
                 by_claim.setdefault(self._in_hand[seq], []).append(seq)
                 self._let_go(queue, seq)
@@ -224,29 +224,29 @@ class Turn:
                 # The settled events stay too, because their settlement may be postponed.
                 stay = sorted(seq for seq, its in (self._in_hand | self._settled).items() if its is claim)
                 values = self._session, claim.id, sorted(back), stay, new_claim_id(self._session)
-                self._back.append(Change(claims.GIVE_BACK, values, queue if keyed is None else None))
+                self._back.append(PendingStatement(claims.GIVE_BACK, values, queue if keyed is None else None))
             for lane in self._subscriptions[queue].lanes.values() if keyed is None else ():
                 lane.empty = False
         return True
 
-    def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> Change:
+    def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> PendingStatement:
         if delay > 0:
             return self._move(
                 claims.DELAY, seq, (encoded(headers), delay), f"due {delay}" if delay < NOTIFY_HORIZON else None
             )
         return self._move(claims.REQUEUE, seq, (encoded(headers),), queue)
 
-    def retry_in_place(self, queue: str, seq: int, headers: Headers, delay: float) -> Change:
+    def retry_in_place(self, queue: str, seq: int, headers: Headers, delay: float) -> PendingStatement:
         number = event_number(self._in_hand[seq].lane, seq)
         self._keyed[queue].retried(number, delay)
         change = self.note([seq], headers)
         self.give_back({queue: [seq]})
         return change
 
-    def bury(self, queue: str, seq: int, headers: Headers) -> Change:
+    def bury(self, queue: str, seq: int, headers: Headers) -> PendingStatement:
         return self._move(claims.BURY, seq, (encoded(headers), queue))
 
-    def note(self, seqs: list[int], headers: Headers) -> Change:
+    def note(self, seqs: list[int], headers: Headers) -> PendingStatement:
         lanes = list({self._in_hand[seq].lane for seq in seqs})
         return self._change(claims.NOTE, (self._session, lanes, arrays.numbers(seqs), encoded(headers)))
 
@@ -255,7 +255,7 @@ class Turn:
             self._subscriptions.activate(queue)
             self._keyed[queue].hold(line, seconds)
         else:  # before anything is given back or claimed; the empty notification makes all sessions poll
-            self._back.insert(0, Change(pauses.HOLD, (queue, seconds), ""))
+            self._back.insert(0, PendingStatement(pauses.HOLD, (queue, seconds), ""))
             self.has_held_queue = True
         return True
 
@@ -282,7 +282,7 @@ class Turn:
         if known is None:
             plain_lanes = {name: Lane(name) for name in (queue, beside(queue))}
             # The session's next poll, which follows at once, decides about keys.
-            known = Subscription(queue, lanes=plain_lanes, keys_held_back=True)
+            known = PostgreSQLSubscription(queue, lanes=plain_lanes, keys_held_back=True)
             self._subscriptions.put(known)
         known.demand = keys
         if keys is not None:
@@ -341,7 +341,7 @@ class Turn:
                 raise
             standing = self._settle_again(error)
         if standing is not None and not standing.fetchall()[0][0]:
-            raise Lost
+            raise SessionLost
         self._delete_empty()
         if self._keyed:
             self._report_deleted()
@@ -353,7 +353,7 @@ class Turn:
         for queue in deleted.keys() & self._keyed.keys():
             self._keyed[queue].deleted(deleted[queue])
 
-    def receive(self, claim: Claim, rows: list[tuple[Any, ...]]) -> list[Delivery]:
+    def receive(self, claim: ClaimRow, rows: list[tuple[Any, ...]]) -> list[Delivery]:
         """Counts the events of a claim from a queue's lines as held, and returns their deliveries. Deletes the claim
         if it has none."""
         subscription = self._subscriptions[queue_of(claim.lane)]
@@ -362,7 +362,7 @@ class Turn:
         self._delete_empty()
         return self.deliveries
 
-    def adopt(self, adopted: Sequence[Claim]) -> None:
+    def adopt(self, adopted: Sequence[ClaimRow]) -> None:
         """Fetches the events of claims that this session has taken over, counts them as held, and adds them to
         ``deliveries``. Deletes the claims that have no events left."""
         with self._connection.round_trip() as trip:
@@ -383,7 +383,7 @@ class Turn:
         asked = []
         for subscription in _next_in_turn(self._subscriptions.active()):
             for lane, limit in _shares(subscription):
-                claim = Claim(new_claim_id(self._session), lane.name, 0)
+                claim = ClaimRow(new_claim_id(self._session), lane.name, 0)
                 if lane.blocked:
                     trip.execute(claims.LOCK, (claims.lock_of_lines(self._server.schema, subscription.queue),))
                 trip.execute(claims.LOCK, (claims.lock_of(self._server.schema, lane.name),))
@@ -420,10 +420,12 @@ class Turn:
 
         return receive
 
-    def _fetch(self, trip: RoundTrip, claim: Claim) -> Result:
+    def _fetch(self, trip: RoundTrip, claim: ClaimRow) -> PendingResult:
         return trip.execute(claims.FETCH, (claim.id, self._session, claim.lane), binary=True)
 
-    def _received(self, subscription: Subscription, lane: Lane, claim: Claim, rows: list[tuple[Any, ...]]) -> None:
+    def _received(
+        self, subscription: PostgreSQLSubscription, lane: Lane, claim: ClaimRow, rows: list[tuple[Any, ...]]
+    ) -> None:
         rows.sort()
         size = 0
         is_ordered = subscription.demand is not None and subscription.demand.rules.ordered
@@ -445,7 +447,9 @@ class Turn:
         for claim in self._empty:
             self._connection.execute(claims.SETTLE, (self._session, claim.lane, arrays.numbers([]), [claim.id]))
 
-    def _settle(self, trip: RoundTrip, changes: list[Change], impatient: bool = False) -> Result | None:
+    def _settle(
+        self, trip: RoundTrip, changes: list[PendingStatement], impatient: bool = False
+    ) -> PendingResult | None:
         standing = None
         if impatient and self._settled:
             trip.execute(f"SELECT {IMPATIENT}")
@@ -458,7 +462,7 @@ class Turn:
         trip.commit()
         return standing
 
-    def _settle_again(self, error: psycopg.Error) -> Result | None:
+    def _settle_again(self, error: psycopg.Error) -> PendingResult | None:
         """Repeats the settlements after a lock timeout or a data error, and postpones those of locked events. Returns
         the result of the last ``SETTLE`` statement, if any. Raises any other error."""
         while isinstance(error, errors.LockNotAvailable) or faults.is_data_error(error):
@@ -511,7 +515,7 @@ class Turn:
                 change.postponed = True
                 self._changes.remove(change)
 
-    def _settle_separately(self) -> Result | None:
+    def _settle_separately(self) -> PendingResult | None:
         """Repeats each change in a transaction of its own, so that a data error fails only that one, whose event
         stays held. Then sends the acknowledgements, and returns the result of the last ``SETTLE`` statement, if
         any."""
@@ -531,22 +535,22 @@ class Turn:
         with self._connection.round_trip() as trip:
             return self._settle(trip, [])
 
-    def _change(self, statement: str, values: Sequence[Any], queue: str | None = None) -> Change:
-        self._changes.append(Change(statement, values, queue))
+    def _change(self, statement: str, values: Sequence[Any], queue: str | None = None) -> PendingStatement:
+        self._changes.append(PendingStatement(statement, values, queue))
         return self._changes[-1]
 
-    def _move(self, statement: str, seq: int, values: Sequence[Any], notified: str | None = None) -> Change:
-        change = Change(statement, (self._session, self._in_hand[seq].lane, seq, *values), notified)
+    def _move(self, statement: str, seq: int, values: Sequence[Any], notified: str | None = None) -> PendingStatement:
+        change = PendingStatement(statement, (self._session, self._in_hand[seq].lane, seq, *values), notified)
         self._add_move(seq, change)
         return change
 
-    def _add_move(self, seq: int, change: Change) -> None:
+    def _add_move(self, seq: int, change: PendingStatement) -> None:
         claim = self._settled[seq] = self._in_hand[seq]
         self._let_go(queue_of(claim.lane), seq)
         change.moves, change.postponed = seq, False
         self._changes.append(change)
 
-    def _send(self, trip: RoundTrip, changes: list[Change]) -> None:
+    def _send(self, trip: RoundTrip, changes: list[PendingStatement]) -> None:
         for change in changes:
             change.result = trip.execute(change.statement, change.values)
             if change.queue is not None:
@@ -582,7 +586,7 @@ def new_claim_id(session: int) -> int:
     return session << 32 | next(_claim_numbers) & 0xFFFFFFFF
 
 
-def _next_in_turn(subscriptions: Iterable[Subscription]) -> list[Subscription]:
+def _next_in_turn(subscriptions: Iterable[PostgreSQLSubscription]) -> list[PostgreSQLSubscription]:
     """Returns up to ``MAX_QUEUES`` subscriptions that want events, those first that have waited longest. Half of the
     places are kept for queues that have urgent events, and then for those that have no backlog."""
     wanted_lanes = {subscription: lanes for subscription in subscriptions if (lanes := subscription.wanted())}
@@ -599,9 +603,9 @@ def _next_in_turn(subscriptions: Iterable[Subscription]) -> list[Subscription]:
     return wanting
 
 
-def _first(count: int, subscriptions: Iterable[Subscription]) -> list[Subscription]:
+def _first(count: int, subscriptions: Iterable[PostgreSQLSubscription]) -> list[PostgreSQLSubscription]:
     """Returns the first ``count`` different subscriptions."""
-    found: dict[Subscription, None] = {}
+    found: dict[PostgreSQLSubscription, None] = {}
     for subscription in subscriptions:
         found[subscription] = None
         if len(found) == count:
@@ -609,7 +613,7 @@ def _first(count: int, subscriptions: Iterable[Subscription]) -> list[Subscripti
     return list(found)
 
 
-def _shares(subscription: Subscription) -> Iterable[tuple[Lane, int]]:
+def _shares(subscription: PostgreSQLSubscription) -> Iterable[tuple[Lane, int]]:
     """Divides the free prefetch among the lanes. Returns each lane with the number of events to claim from it."""
     lanes = subscription.wanted()
     if not lanes:

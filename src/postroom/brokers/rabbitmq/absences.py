@@ -26,8 +26,8 @@ from postroom.base.wire.message import new_id
 from postroom.errors import BrokerError
 
 from . import delays, topology
-from .amqp.connection import Connection, NotFound, Resource
-from .browse import Browser
+from .amqp.connection import AMQPConnection, NotFound, Resource
+from .browse import QueueBrowser
 
 T = TypeVar("T")
 
@@ -76,7 +76,7 @@ class Absences:
         self._unchanged: dict[str, set[str]] = {}  # the queues of each recent lookup that have had no notice since
 
     async def unless_missing(
-        self, resource: Resource, connection: Connection, find: Callable[[], Awaitable[T]]
+        self, resource: Resource, connection: AMQPConnection, find: Callable[[], Awaitable[T]]
     ) -> T | bool:
         """Returns False if the resource is known to be missing, and otherwise the result of ``find``."""
         lookup = Lookup(new_id(), [owner(resource[1])])
@@ -152,9 +152,9 @@ def is_optional(name: str) -> bool:
     return is_rung or name.startswith((topology.URGENT, topology.marker(""))) or name.endswith(topology.members(""))
 
 
-async def look_up(connection: Connection, lookup: Lookup) -> set[Resource] | None:
+async def look_up(connection: AMQPConnection, lookup: Lookup) -> set[Resource] | None:
     """Returns what a worker knows to be missing, or None if no worker listens. Raises BrokerError."""
-    answers = await Browser.on(connection, topology.REPLIES, 0, no_ack=True)
+    answers = await QueueBrowser.on(connection, topology.REPLIES, 0, no_ack=True)
     returned = []
     answers.channel.on_return = lambda method, _: returned.append(method)
     body = msgspec.json.encode(lookup)
@@ -171,19 +171,19 @@ async def look_up(connection: Connection, lookup: Lookup) -> set[Resource] | Non
     return None
 
 
-async def report(connection: Connection, lookup: Lookup, resources: Collection[Resource]) -> None:
+async def report(connection: AMQPConnection, lookup: Lookup, resources: Collection[Resource]) -> None:
     """Tells the workers what was found missing since the lookup, if that is possible."""
     if resources:
         with suppress(BrokerError):
             await send(connection, Missing(lookup.id, list(resources)))
 
 
-async def announce(connection: Connection, names: Iterable[str]) -> None:
+async def announce(connection: AMQPConnection, names: Iterable[str]) -> None:
     """Tells the workers that these RabbitMQ queues exist. Raises BrokerError."""
     await send(connection, InUse(list(names)))
 
 
-async def send(connection: Connection, message: Update) -> None:
+async def send(connection: AMQPConnection, message: Update) -> None:
     """Sends the message to all workers. Raises BrokerError."""
     channel = await connection.channel()
     channel.publish(topology.EXCHANGE, ROUTING_KEY, msgspec.json.encode(message))

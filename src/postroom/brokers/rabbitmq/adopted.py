@@ -17,7 +17,7 @@ as always. Four things need care:
 
 from typing import Final
 
-from .amqp.connection import Connection
+from .amqp.connection import AMQPConnection
 from .declaring import DeclarationConflict
 from .declaring import queue as declared
 
@@ -33,7 +33,7 @@ def arguments(form: str) -> dict[str, str]:
     return {"x-queue-type": form}
 
 
-async def form_of(connection: Connection, conflict: DeclarationConflict) -> str:
+async def form_of(connection: AMQPConnection, conflict: DeclarationConflict) -> str:
     """Returns ``CLASSIC`` or ``QUORUM``, the form of the queue that has refused Postroom's own declaration with
     ``conflict``. Raises DeclarationConflict if the queue cannot be adopted, and BrokerError.
 

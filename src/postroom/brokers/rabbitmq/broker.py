@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
-from postroom.base.policy.overlap import Unfinished
+from postroom.base.policy.overlap import UnfinishedEvents
 from postroom.base.url import masked
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import Reply
@@ -18,8 +18,8 @@ from postroom.base.wire.stream import CANCELLED, Entry, PageCallback, StreamRead
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
-from postroom.brokers.questions import AnswerCallback, Cancelling, Question
+from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
+from postroom.brokers.questions import AnswerCallback, CancelMode, Question
 from postroom.brokers.reported_events import all_reported_unfinished, reported_unfinished
 from postroom.brokers.session import Listener, Session
 from postroom.errors import BrokerError, PublishError
@@ -40,11 +40,11 @@ from . import (
     topology,
     unroutable,
 )
-from .amqp.connection import Connection, Resource
+from .amqp.connection import AMQPConnection, Resource
 from .connecting import CannotConnect, NodeCheck, connect
 from .control_thread import ControlThread
-from .publisher import Publisher
-from .requests import Requests
+from .publisher import RabbitMQPublisher
+from .requests import RabbitMQRequests
 from .rotation import CarefulReader
 from .sender import Sender
 
@@ -98,10 +98,10 @@ class RabbitMQBroker(Broker):
         self._secrets = secrets
         self._address = address.parse(url)
         self._name = f"postroom: {program}@{socket.gethostname()}"
-        self._publisher = Publisher(
+        self._publisher = RabbitMQPublisher(
             "postroom-publisher", lambda loop: Sender(loop, lambda: self._connect("publisher"))
         )
-        self._requests = Requests(lambda: self._connect("requests"))
+        self._requests = RabbitMQRequests(lambda: self._connect("requests"))
         self._control = ControlThread(self._connect)
         self._reader = CarefulReader(self._control.connection, self._has_delivery_limit)
         self._declared: set[str] = set()
@@ -202,23 +202,23 @@ class RabbitMQBroker(Broker):
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         return self._request(delayed_events.delayed, self._reader, queue)[:limit]
 
-    def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+    def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         return reported_unfinished(self, queue)
 
     def all_unfinished(
         self, event_ids: Mapping[str, Sequence[str]], figures: Mapping[str, Figures]
-    ) -> dict[str, Unfinished]:
+    ) -> dict[str, UnfinishedEvents]:
         return all_reported_unfinished(self, {queue: figures[queue] for queue in event_ids})
 
-    def find(self, queue: str, event_id: str) -> Browsed | None:
+    def find(self, queue: str, event_id: str) -> InspectedEvent | None:
         """Returns an event if it is delayed or a dead letter, else None. Ready events are not searched."""
         delayed = self._request(delayed_events.delayed, self._reader, queue, lambda event: event.id == event_id)
         if delayed:
             seconds, event = delayed[0]
-            return Browsed(EventState.DELAYED, event, seconds)
+            return InspectedEvent(EventState.DELAYED, event, seconds)
         has_letters = self._request(readers.count, topology.dead(queue))
         letter = self.dead_letter(queue, event_id) if has_letters else None
-        return None if letter is None else Browsed(EventState.DEAD, letter)
+        return None if letter is None else InspectedEvent(EventState.DEAD, letter)
 
     def cancel(
         self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
@@ -231,7 +231,7 @@ class RabbitMQBroker(Broker):
         if self._request(partial(delayed_events.delete_delayed, only_one=True), self._reader, queue, is_wanted):
             return CancelOutcome.CANCELLED
         try:
-            outcome = self.cancel_in_hand(queue, event_id, Cancelling.ANY if running else Cancelling.UNSTARTED)
+            outcome = self.cancel_in_hand(queue, event_id, CancelMode.ANY if running else CancelMode.UNSTARTED)
         except MissingQueue:
             return CancelOutcome.TOO_LATE
         if outcome is not CancelOutcome.UNCONFIRMED:
@@ -340,7 +340,10 @@ class RabbitMQBroker(Broker):
         return answer
 
     def _request(
-        self, work: Callable[[Connection, *Ts], Awaitable[T]], *arguments: *Ts, check_node: NodeCheck | None = None
+        self,
+        work: Callable[[AMQPConnection, *Ts], Awaitable[T]],
+        *arguments: *Ts,
+        check_node: NodeCheck | None = None,
     ) -> T:
         """Returns the result of ``work``, which gets a connection of its own and the ``arguments``."""
 
@@ -353,7 +356,7 @@ class RabbitMQBroker(Broker):
     def _inspect(
         self,
         queues: Sequence[str],
-        work: Callable[[Connection, *Ts], Awaitable[T]],
+        work: Callable[[AMQPConnection, *Ts], Awaitable[T]],
         *arguments: *Ts,
         may_assume: Callable[[str], bool] = absences.is_optional,
     ) -> T:
@@ -361,7 +364,7 @@ class RabbitMQBroker(Broker):
         ``may_assume`` selects those parts by their names."""
         lookup = absences.Lookup(new_id(), list(queues))
 
-        async def look_up(connection: Connection) -> set[Resource] | None:
+        async def look_up(connection: AMQPConnection) -> set[Resource] | None:
             try:
                 return await absences.look_up(connection, lookup)
             except BrokerError:
@@ -375,7 +378,7 @@ class RabbitMQBroker(Broker):
         def select(resources: set[Resource]) -> set[Resource]:
             return {(kind, name) for kind, name in resources if kind == absences.CONFLICT or may_assume(name)}
 
-        async def work_quietly(connection: Connection) -> T:
+        async def work_quietly(connection: AMQPConnection) -> T:
             connection.assumed_missing = select(missing)
             result = await work(connection, *arguments)
             await absences.report(connection, lookup, select(connection.found_missing))
@@ -383,7 +386,7 @@ class RabbitMQBroker(Broker):
 
         return self._request(work_quietly)
 
-    async def _connect(self, role: str, check_node: NodeCheck | None = None) -> Connection:
+    async def _connect(self, role: str, check_node: NodeCheck | None = None) -> AMQPConnection:
         for password in address.passwords(self._url, self._secrets):
             try:
                 connection = await connect(self._address, password, f"{self._name} {role}", check_node)

@@ -15,7 +15,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError
 
 from . import due_times, messages, readers, topology
-from .amqp.connection import Channel, ChannelClosed, Connection, NotPermitted
+from .amqp.connection import AMQPConnection, Channel, ChannelClosed, NotPermitted
 from .amqp.frames import Delivered
 from .declaring import is_queue_limit
 
@@ -37,7 +37,7 @@ OFFSET: Final = "x-stream-offset"
 Start = int | str | datetime
 
 
-class Seen(Struct, gc=False):
+class BrowsedEvent(Struct, gc=False):
     """An event that a reader holds. ``named`` says whether it has an id of its own."""
 
     tag: int
@@ -58,22 +58,22 @@ class Seen(Struct, gc=False):
         return due_times.if_early(self.routing_key, self.properties, self.message)
 
 
-def seen(page: Sequence[Delivered]) -> list[Seen]:
+def seen(page: Sequence[Delivered]) -> list[BrowsedEvent]:
     return [
-        Seen(tag, key, properties, bool(redelivered), *messages.decode(properties, body))
+        BrowsedEvent(tag, key, properties, bool(redelivered), *messages.decode(properties, body))
         for tag, properties, body, key, redelivered in page
     ]
 
 
-Judge = Callable[[list[Seen]], Awaitable[Sequence[SweepAction]]]
+Judge = Callable[[list[BrowsedEvent]], Awaitable[Sequence[SweepAction]]]
 """Receives a page of events, and returns an action for each. Returning fewer actions ends the visit, and keeps the
 remaining events."""
 
-Copy = Callable[[Seen], Coroutine[Any, Any, None]]
+Copy = Callable[[BrowsedEvent], Coroutine[Any, Any, None]]
 """Publishes a copy of an event, and waits for the publisher confirm."""
 
 
-class Browser:
+class QueueBrowser:
     """A consumer that reads a queue or a stream page by page."""
 
     def __init__(self, channel: Channel) -> None:
@@ -86,8 +86,8 @@ class Browser:
 
     @classmethod
     async def on(
-        cls, connection: Connection, queue: str, prefetch: int, start: Start | None = None, no_ack: bool = False
-    ) -> "Browser":
+        cls, connection: AMQPConnection, queue: str, prefetch: int, start: Start | None = None, no_ack: bool = False
+    ) -> "QueueBrowser":
         """Subscribes to the queue on a new channel, and returns the browser. ``start`` is a position in a stream.
         Raises BrokerError."""
         channel = await connection.channel()
@@ -157,7 +157,7 @@ class Browser:
 
 
 async def visit(
-    connection: Connection,
+    connection: AMQPConnection,
     queue: str,
     judge: Judge,
     copy: Copy | None = None,
@@ -174,7 +174,7 @@ async def visit(
     """
     if has_workers:
         left, consumers = await connection.counts(queue) or (0, 0)
-        first = await Browser.on(connection, queue, PREFETCH) if left else None
+        first = await QueueBrowser.on(connection, queue, PREFETCH) if left else None
     else:
         (left, first), consumers = await _subscribe_alone(connection, queue, bool(awaited)), 0
     if first is None:
@@ -186,7 +186,7 @@ async def visit(
         while left > 0 or awaited:
             if held == PREFETCH:
                 await browsers[-1].stop()
-                browsers.append(await Browser.on(connection, queue, PREFETCH))
+                browsers.append(await QueueBrowser.on(connection, queue, PREFETCH))
                 held = 0
             if page := seen(await browsers[-1].page(min(PAGE_SIZE, max(left, len(awaited))))):
                 left -= len(page)
@@ -213,12 +213,14 @@ async def visit(
     await until_requeued(connection, queue, consumers)
 
 
-async def _subscribe_alone(connection: Connection, queue: str, also_if_empty: bool) -> tuple[int, Browser | None]:
+async def _subscribe_alone(
+    connection: AMQPConnection, queue: str, also_if_empty: bool
+) -> tuple[int, QueueBrowser | None]:
     """Waits until nobody else reads the queue, and returns its number of events and a browser that is its only
     consumer. The browser is None for an empty queue, unless ``also_if_empty``. Raises QueueLocked."""
     until = time.monotonic() + readers.TIMEOUT
     while (ready := await readers.wait_for_turn(connection, queue, until)) or also_if_empty:
-        browser = await Browser.on(connection, queue, PREFETCH)
+        browser = await QueueBrowser.on(connection, queue, PREFETCH)
         if await browser.is_alone(queue):
             return ready, browser
         await browser.channel.close()
@@ -226,7 +228,7 @@ async def _subscribe_alone(connection: Connection, queue: str, also_if_empty: bo
     return 0, None
 
 
-async def until_requeued(connection: Connection, queue: str, consumers: int) -> None:
+async def until_requeued(connection: AMQPConnection, queue: str, consumers: int) -> None:
     """Waits up to ``REQUEUE_TIMEOUT`` until the queue has at most ``consumers`` consumers, as before it was browsed.
     A quorum queue requeues the events of a closed channel only after a write to its disk, so an immediate second read
     could miss them."""
@@ -235,13 +237,15 @@ async def until_requeued(connection: Connection, queue: str, consumers: int) -> 
         await asyncio.sleep(REQUEUE_INTERVAL)
 
 
-async def settle(browser: Browser, page: list[Seen], actions: Sequence[SweepAction], copy: Copy | None) -> None:
+async def settle(
+    browser: QueueBrowser, page: list[BrowsedEvent], actions: Sequence[SweepAction], copy: Copy | None
+) -> None:
     """Acknowledges the dropped events, and replaces each requeued one by its ``copy`` or, without that, rejects it.
     The browser still holds the kept events. Raises BrokerError."""
     if not browser.channel.open:
         raise BrokerError("the connection to RabbitMQ was lost meanwhile: run this again")
 
-    async def replace(event: Seen, copy: Copy) -> None:
+    async def replace(event: BrowsedEvent, copy: Copy) -> None:
         await copy(event)
         browser.ack(event.tag)
 
@@ -269,7 +273,7 @@ async def confirmed(copies: Sequence[Coroutine[Any, Any, None]]) -> None:
             raise result
 
 
-async def lock(connection: Connection, queue: str, timeout: float | None = None) -> bool:
+async def lock(connection: AMQPConnection, queue: str, timeout: float | None = None) -> bool:
     """Takes an advisory lock on the queue until this connection ends or is reset. The lock is an exclusive queue, and
     it holds up only the programs that ask for it too.
 

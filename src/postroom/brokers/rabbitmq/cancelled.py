@@ -21,8 +21,8 @@ from postroom.errors import BrokerError
 
 from . import streams
 from .amqp.connection import NotFound
-from .browse import Browser
-from .connecting import Connect
+from .browse import QueueBrowser
+from .connecting import ConnectionFactory
 
 MAX_REMEMBERED: Final = 100_000
 """How many cancelled events a consumer remembers. Beyond that, the oldest may run. So may an event that was cancelled
@@ -50,7 +50,7 @@ def entry(event: CancelledEvent) -> Message:
 class CancelledEvents:
     """The cancelled events that one consumer knows of."""
 
-    def __init__(self, connect: Connect) -> None:
+    def __init__(self, connect: ConnectionFactory) -> None:
         self._connect = connect
         self.known: dict[CancelledEvent, None] = {}  # the oldest first
 
@@ -72,13 +72,13 @@ class CancelledEvents:
                 newest = await streams.last(connection, CANCELLED)
                 if newest.message.published > time.time() - STREAM_RETENTION:
                     start = streams.moment(STREAM_RETENTION + MAX_CLOCK_SKEW)
-                    browser = await Browser.on(connection, CANCELLED, streams.PREFETCH, start)
+                    browser = await QueueBrowser.on(connection, CANCELLED, streams.PREFETCH, start)
                     await self._read_until(newest.offset, browser)
         except NotFound as error:
             if "inaccessible" in str(error):  # its node is down; else nothing was ever cancelled
                 raise
 
-    async def _read_until(self, offset: int, browser: Browser) -> None:
+    async def _read_until(self, offset: int, browser: QueueBrowser) -> None:
         taken = -1
         while page := await browser.page(timeout=READ_TIMEOUT if taken < offset else IDLE_TIMEOUT):
             for each in streams.entries(browser, page):

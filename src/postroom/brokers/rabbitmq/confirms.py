@@ -11,12 +11,12 @@ from msgspec import Struct
 
 from postroom.base.system.threads import Lock, new_lock
 from postroom.base.wire.message import Headers, Message
-from postroom.brokers.interface.publishing import Refused
+from postroom.brokers.interface.publishing import ValueRefused
 from postroom.errors import BrokerError
 
 from . import messages
 from .amqp import frames
-from .amqp.connection import Channel, ChannelClosed, Connection
+from .amqp.connection import AMQPConnection, Channel, ChannelClosed
 
 
 class PublishResult(enum.Enum):
@@ -30,7 +30,7 @@ class TooLarge(BrokerError):
     """The broker will never take this message."""
 
 
-class Outgoing(Struct, eq=False):
+class OutgoingMessage(Struct, eq=False):
     """A message to publish. ``properties`` are encoded."""
 
     id: str
@@ -41,7 +41,7 @@ class Outgoing(Struct, eq=False):
     returned: bool = False
 
 
-class _Copy(Outgoing, eq=False, kw_only=True):
+class _Copy(OutgoingMessage, eq=False, kw_only=True):
     outcome: asyncio.Future[PublishResult]
 
 
@@ -66,14 +66,14 @@ class ConfirmChannel:
         self.end = "the connection was lost"
         self._next = 1
         self._lowest = 1  # all delivery tags below it are settled
-        self._open: dict[int, Outgoing] = {}
+        self._open: dict[int, OutgoingMessage] = {}
         self._method: tuple[str, str, bytes] = ("", "", b"")  # the latest exchange, key and frame for them
         channel.on_confirm, channel.on_return, channel.on_closed = self.resolve, self._on_return, self._on_closed
 
     @classmethod
     async def on(
         cls,
-        connection: Connection,
+        connection: AMQPConnection,
         lock: Lock | None = None,
         settled: Callable[[Any, PublishResult], None] = _resolve,
     ) -> "ConfirmChannel":
@@ -91,7 +91,7 @@ class ConfirmChannel:
         """Whether no message is waiting for its confirm."""
         return not self._open
 
-    def refusal(self, batch: Sequence[Outgoing]) -> str:
+    def refusal(self, batch: Sequence[OutgoingMessage]) -> str:
         """Returns an error text if RabbitMQ would close the channel or connection over a message's size, or ""."""
         connection = self.channel.connection
         limit = connection.max_properties - messages.RETRY_RESERVE
@@ -107,7 +107,7 @@ class ConfirmChannel:
 
     # Writing: any thread, with the lock
 
-    def frames(self, batch: Sequence[Outgoing]) -> list[bytes]:
+    def frames(self, batch: Sequence[OutgoingMessage]) -> list[bytes]:
         """Assigns delivery tags to the messages and returns their frames, which must be written at once, in order."""
         number, room = self.channel.number, self.channel.connection.max_frame - 8
         exchange, key, method = self._method
@@ -142,7 +142,7 @@ class ConfirmChannel:
             connection.write(self.frames([copy]))
         outcome = await copy.outcome
         if outcome is not PublishResult.CONFIRMED:
-            raise (Refused if outcome is PublishResult.REFUSED else BrokerError)(outcome.value)
+            raise (ValueRefused if outcome is PublishResult.REFUSED else BrokerError)(outcome.value)
 
     # Resolving: the loop's thread
 

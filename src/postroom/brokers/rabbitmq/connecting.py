@@ -16,7 +16,7 @@ from postroom.base.system.threads import start
 from postroom.errors import BrokerError
 
 from .address import Address, tls_context
-from .amqp.connection import ChannelClosed, Connection, NoAnswer, NotPermitted
+from .amqp.connection import AMQPConnection, ChannelClosed, NotPermitted, RequestTimeout
 
 log = logging.getLogger("postroom.rabbitmq")
 
@@ -40,14 +40,14 @@ class UnsuitableNode(CannotConnect):
     """This node failed the caller's check, but another node may pass it."""
 
 
-NodeCheck = Callable[[Connection], Awaitable[None]]
+NodeCheck = Callable[[AMQPConnection], Awaitable[None]]
 """Checks a new connection, and raises BrokerError if its node cannot serve the caller's purpose."""
 
 
-class Connect(Protocol):
+class ConnectionFactory(Protocol):
     """Opens a connection to the configured broker. ``role`` becomes part of the connection's name."""
 
-    def __call__(self, role: str, check_node: NodeCheck | None = None) -> Awaitable[Connection]: ...
+    def __call__(self, role: str, check_node: NodeCheck | None = None) -> Awaitable[AMQPConnection]: ...
 
 
 def backoffs(limit: float = MAX_BACKOFF) -> Iterator[float]:
@@ -56,7 +56,7 @@ def backoffs(limit: float = MAX_BACKOFF) -> Iterator[float]:
         yield backoff(failures, 0.5, random.random(), limit)
 
 
-async def connect(address: Address, password: str, name: str, check_node: NodeCheck | None = None) -> Connection:
+async def connect(address: Address, password: str, name: str, check_node: NodeCheck | None = None) -> AMQPConnection:
     """Tries the hosts in random order, and returns the first connection that passes ``check_node``. ``name`` is shown
     in RabbitMQ's list of connections. Raises CannotConnect, or SettingsError for an unreadable TLS file."""
     failures: dict[str, CannotConnect] = {}
@@ -75,7 +75,7 @@ async def connect(address: Address, password: str, name: str, check_node: NodeCh
 
 async def reach(
     host: str, port: int, address: Address, login: tuple[str, str] | None = None, check_node: NodeCheck | None = None
-) -> Connection:
+) -> AMQPConnection:
     """Connects to one host, trying each of its IP addresses. ``login`` is the password and the connection's name.
     Without it, the connection can only report the broker's version. Raises the same errors as ``connect``."""
     context = None if address.tls is None else tls_context(address.tls)
@@ -90,7 +90,7 @@ async def reach(
     raise last
 
 
-async def _checked(connection: Connection, check_node: NodeCheck) -> Connection:
+async def _checked(connection: AMQPConnection, check_node: NodeCheck) -> AMQPConnection:
     """Returns the connection if it passes ``check_node``. Otherwise closes it and raises: UnsuitableNode if another
     node may pass, CannotConnect if this one does not answer, or else the check's own error."""
     try:
@@ -99,7 +99,7 @@ async def _checked(connection: Connection, check_node: NodeCheck) -> Connection:
         await connection.close()
         if isinstance(error, ChannelClosed) and error.code in NO_REPLICA_CODES:
             raise UnsuitableNode(str(error), permanent=False) from error
-        if isinstance(error, NoAnswer):
+        if isinstance(error, RequestTimeout):
             raise CannotConnect(str(error), permanent=False) from error
         raise
     return connection
@@ -136,7 +136,7 @@ async def _attempt(
     context: ssl.SSLContext | None,
     address: Address,
     login: tuple[str, str] | None,
-) -> Connection:
+) -> AMQPConnection:
     """Connects to one IP address, and logs in if ``login`` is given. Raises CannotConnect."""
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT):
@@ -150,7 +150,7 @@ async def _attempt(
         # asyncio replaces the system's error message with its own.
         reason = os.strerror(error.errno) if error.errno and not isinstance(error, ssl.SSLError) else str(error)
         raise CannotConnect(reason, permanent=False) from error
-    connection = Connection(asyncio.get_running_loop(), sock)
+    connection = AMQPConnection(asyncio.get_running_loop(), sock)
     try:
         await connection.greet()
         if login is not None:
@@ -158,7 +158,7 @@ async def _attempt(
             await connection.log_in(address.user, password, address.vhost, address.heartbeat, name, address.namespace)
     except ChannelClosed as error:
         raise _refusal(error, address) from error
-    except NoAnswer as error:
+    except RequestTimeout as error:
         raise CannotConnect(str(error), permanent=False) from error
     except BaseException:
         connection.abort("closed by this program")

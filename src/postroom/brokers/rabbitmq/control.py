@@ -17,21 +17,21 @@ from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
 from . import absences, dead_letters, delays, notices, readers, starts, suspects, topology
-from .amqp.connection import Connection, NotPermitted
-from .browse import Seen, visit
+from .amqp.connection import AMQPConnection, NotPermitted
+from .browse import BrowsedEvent, visit
 from .cancelled import CancelledEvents
-from .connecting import Connect, log
+from .connecting import ConnectionFactory, log
 from .delayed_events import due_in, visit_unroutable
 from .rotation import CarefulReader
 
 if TYPE_CHECKING:
-    from .management import Sample
+    from .management import QueueSample
 
 MAX_CONCURRENT_COUNTS: Final = 16
 """How many queues are counted concurrently on one connection."""
 
 
-async def declare(connection: Connection, queue: str, keys: bool, declared: set[str]) -> None:
+async def declare(connection: AMQPConnection, queue: str, keys: bool, declared: set[str]) -> None:
     """Declares everything that the queue's publishers and workers need, so that their accounts need no configure
     permission. That includes shards with ``keys``, and otherwise the urgent queue. The shared exchanges and queues
     are declared once: ``delays.DUE`` in ``declared`` records that."""
@@ -55,7 +55,7 @@ async def declare(connection: Connection, queue: str, keys: bool, declared: set[
 
 
 async def all_figures(
-    connection: Connection, queues: Sequence[str], declared: set[str]
+    connection: AMQPConnection, queues: Sequence[str], declared: set[str]
 ) -> dict[str, Figures | BrokerError]:
     """Returns each queue's metrics, or the BrokerError that counting it raised. Also verifies the declarations of the
     queues that are not in the set ``declared``, and adds them to it."""
@@ -71,7 +71,7 @@ async def all_figures(
     return dict(zip(queues, await asyncio.gather(*map(one, queues)), strict=True))
 
 
-async def _ask(connection: Connection, queue: str, declared: set[str]) -> Figures:
+async def _ask(connection: AMQPConnection, queue: str, declared: set[str]) -> Figures:
     found = await targets(connection, queue)
     if queue not in declared:
         await _check_main_queue(connection, queue)
@@ -84,7 +84,7 @@ async def _ask(connection: Connection, queue: str, declared: set[str]) -> Figure
     return _figures(queue, found, await notices.is_paused(connection, queue) or False)
 
 
-async def _check_main_queue(connection: Connection, queue: str) -> None:
+async def _check_main_queue(connection: AMQPConnection, queue: str) -> None:
     """Verifies the queue's arguments, unless the workers remember that it is adopted. Raises BrokerError."""
     conflict = (absences.CONFLICT, queue)
     if conflict in connection.assumed_missing:
@@ -93,7 +93,7 @@ async def _check_main_queue(connection: Connection, queue: str) -> None:
         connection.found_missing.add(conflict)
 
 
-async def consumers(connection: Connection, queues: Sequence[str]) -> dict[str, int]:
+async def consumers(connection: AMQPConnection, queues: Sequence[str]) -> dict[str, int]:
     """Returns the number of consumers of each queue that exists and may be counted. That takes one request each."""
     found = {}
     channel = await connection.channel()
@@ -106,7 +106,7 @@ async def consumers(connection: Connection, queues: Sequence[str]) -> dict[str, 
     return found
 
 
-async def existing(connection: Connection, queues: Sequence[str]) -> list[str]:
+async def existing(connection: AMQPConnection, queues: Sequence[str]) -> list[str]:
     """Returns those of the queues that exist and may be counted."""
     found = []
     for queue in queues:
@@ -116,7 +116,7 @@ async def existing(connection: Connection, queues: Sequence[str]) -> list[str]:
     return found
 
 
-def sampled(samples: "Mapping[str, Sample]", queue: str, paused: bool) -> Figures | None:
+def sampled(samples: "Mapping[str, QueueSample]", queue: str, paused: bool) -> Figures | None:
     """Returns the queue's figures from the management API's samples, or None if a sample is missing."""
     own = {name: samples[name] for name in (topology.dead(queue), *_parts(queue)) if name in samples}
     if queue not in own or topology.dead(queue) not in own or any(sample.ready is None for sample in own.values()):
@@ -126,7 +126,7 @@ def sampled(samples: "Mapping[str, Sample]", queue: str, paused: bool) -> Figure
     return _figures(queue, found, paused)
 
 
-def with_activity(figures: Figures, samples: "Mapping[str, Sample]", queue: str) -> Figures:
+def with_activity(figures: Figures, samples: "Mapping[str, QueueSample]", queue: str) -> Figures:
     """Returns the figures with ``in_hand`` and ``rate``, summed over the queue, its shards and its urgent queues."""
     own = [samples[name] for name in _parts(queue) if name in samples]
     in_hand = [each.in_hand for each in own if each.in_hand is not None]
@@ -155,7 +155,7 @@ def _figures(queue: str, found: Mapping[str, tuple[int, int]], paused: bool) -> 
     )
 
 
-async def targets(connection: Connection, queue: str) -> dict[str, tuple[int, int]]:
+async def targets(connection: AMQPConnection, queue: str) -> dict[str, tuple[int, int]]:
     """Returns the numbers of ready events and consumers for each RabbitMQ queue that holds events of ``queue``: the
     main queue, then any shards, then any urgent queues. Raises MissingQueue."""
     found = {queue: await topology.counts(connection, queue)}
@@ -170,12 +170,12 @@ async def targets(connection: Connection, queue: str) -> dict[str, tuple[int, in
     return found
 
 
-async def purge(connection: Connection, queue: str, on_deleted: DeletedCallback) -> int:
+async def purge(connection: AMQPConnection, queue: str, on_deleted: DeletedCallback) -> int:
     """Deletes the ready events of the queue, its shards and its urgent queues, and returns their number. Delayed
     events stay. It reads them for as long as ``on_deleted`` wants them. Raises MissingQueue."""
     deleted, is_listing = 0, on_deleted([])
 
-    async def drop(page: list[Seen]) -> list[SweepAction]:
+    async def drop(page: list[BrowsedEvent]) -> list[SweepAction]:
         nonlocal deleted, is_listing
         if not is_listing:
             return []
@@ -193,7 +193,7 @@ async def purge(connection: Connection, queue: str, on_deleted: DeletedCallback)
 
 
 async def move_out(
-    connection: Connection, connect: Connect, reader: CarefulReader, queue: str, receive: MoveCallback
+    connection: AMQPConnection, connect: ConnectionFactory, reader: CarefulReader, queue: str, receive: MoveCallback
 ) -> None:
     """Passes the queue's ready events, delayed events and dead letters to ``receive`` in batches, and deletes each
     batch afterwards. Cancelled events are only deleted. Events that arrive meanwhile may stay."""
@@ -203,7 +203,9 @@ async def move_out(
     except NotPermitted as error:
         log.warning("%s: jobs that were cancelled while they waited are moved too, and may run: %s", queue, error)
 
-    async def take(due: Callable[[Seen], float | None], dead: bool, page: list[Seen]) -> list[SweepAction]:
+    async def take(
+        due: Callable[[BrowsedEvent], float | None], dead: bool, page: list[BrowsedEvent]
+    ) -> list[SweepAction]:
         events = [(due(event), dead_letters.with_reason(event) if dead else event.message) for event in page]
         for delay, group in groupby(events, lambda one: one[0]):
             batch = [event for _, event in group if dead or not cancelled.includes(queue, event)]
@@ -211,7 +213,7 @@ async def move_out(
                 await asyncio.to_thread(receive, batch, delay, dead)
         return [SweepAction.KEEP if delay is None else SweepAction.DROP for delay, _ in events]
 
-    def remaining(event: Seen) -> int:
+    def remaining(event: BrowsedEvent) -> int:
         return max(0, round((event.early or 0) - time.time()))
 
     for name in await targets(connection, queue):

@@ -11,8 +11,8 @@ from typing import Final, TypeVar
 from postroom.base.system.threads import gate, on_new_loop
 from postroom.errors import BrokerError
 
-from .amqp.connection import Connection
-from .connecting import Connect, NodeCheck
+from .amqp.connection import AMQPConnection
+from .connecting import ConnectionFactory, NodeCheck
 from .io_thread import IOThread
 
 T = TypeVar("T")
@@ -23,17 +23,17 @@ CLEANUP_TIMEOUT: Final = 60.0
 """Seconds for which an interrupted operation may put back the events that it holds."""
 
 
-class ConnectionPool:
+class ControlConnections:
     """Lends connections to the tasks of one event loop. Each operation has its own, because locks belong to a
     connection."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, connect: Connect) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, connect: ConnectionFactory) -> None:
         self.loop = loop
         self._connect = connect
-        self._idle: dict[Connection, float] = {}  # since when, the most recently used last
+        self._idle: dict[AMQPConnection, float] = {}  # since when, the most recently used last
 
     @asynccontextmanager
-    async def connection(self, check_node: NodeCheck | None = None) -> AsyncIterator[Connection]:
+    async def connection(self, check_node: NodeCheck | None = None) -> AsyncIterator[AMQPConnection]:
         """Yields a connection to a node that passes ``check_node``. Raises BrokerError."""
         connection = await self._take_idle(check_node) or await self._connect("control", check_node)
         try:
@@ -49,7 +49,7 @@ class ConnectionPool:
             else:
                 self._idle[connection] = self.loop.time()
 
-    async def _take_idle(self, check_node: NodeCheck | None) -> Connection | None:
+    async def _take_idle(self, check_node: NodeCheck | None) -> AMQPConnection | None:
         while self._idle:
             connection, _ = self._idle.popitem()
             if connection.blocked:
@@ -75,25 +75,25 @@ class ConnectionPool:
         await asyncio.gather(*(connection.close() for connection in expired))
 
 
-_pool: ContextVar[ConnectionPool] = ContextVar("postroom_control_pool")
+_pool: ContextVar[ControlConnections] = ContextVar("postroom_control_pool")
 
 
 class ControlThread:
-    """Runs coroutines on the loop of a ``ConnectionPool``, for any thread. It starts on demand, and again in a forked
-    child."""
+    """Runs coroutines on the loop of a ``ControlConnections``, for any thread. It starts on demand, and again in a
+    forked child."""
 
-    def __init__(self, connect: Connect) -> None:
+    def __init__(self, connect: ConnectionFactory) -> None:
         self._connect = connect
-        self._threads: dict[int, IOThread[ConnectionPool]] = {}  # by process id
+        self._threads: dict[int, IOThread[ControlConnections]] = {}  # by process id
 
-    def connection(self, check_node: NodeCheck | None = None) -> AbstractAsyncContextManager[Connection]:
+    def connection(self, check_node: NodeCheck | None = None) -> AbstractAsyncContextManager[AMQPConnection]:
         """Lends a connection to the work that ``run`` runs."""
         return _pool.get().connection(check_node)
 
-    def _running_pool(self) -> ConnectionPool:
+    def _running_pool(self) -> ControlConnections:
         thread = self._threads.get(os.getpid())
         if thread is None or not thread.alive:
-            started = IOThread("postroom-control", lambda loop: ConnectionPool(loop, self._connect))
+            started = IOThread("postroom-control", lambda loop: ControlConnections(loop, self._connect))
             if thread is not None:
                 self._threads.pop(os.getpid(), None)
             thread = self._threads.setdefault(os.getpid(), started)
@@ -138,7 +138,7 @@ class ControlThread:
         return outcome.result()
 
     async def _run_once(self, work: Callable[[], Awaitable[T]]) -> T:
-        pool = ConnectionPool(asyncio.get_running_loop(), self._connect)
+        pool = ControlConnections(asyncio.get_running_loop(), self._connect)
         _pool.set(pool)
         try:
             return await work()

@@ -10,8 +10,8 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError
 
 from . import due_times, messages, readers, topology
-from .amqp.connection import Connection
-from .browse import Seen, confirmed, lock
+from .amqp.connection import AMQPConnection
+from .browse import BrowsedEvent, confirmed, lock
 from .confirms import ConfirmChannel
 from .rotation import CarefulReader, rotate
 
@@ -23,7 +23,7 @@ REASONS: Final = {
 
 
 async def sweep(
-    connection: Connection, reader: CarefulReader, queue: str, judge: Callable[[Message], SweepAction]
+    connection: AMQPConnection, reader: CarefulReader, queue: str, judge: Callable[[Message], SweepAction]
 ) -> dict[SweepAction, int]:
     """Keeps, requeues or drops each dead letter as ``judge`` decides, and returns the number for each action. Skips
     letters that arrive meanwhile. Only one program can sweep a queue at a time, so this waits for another sweep to
@@ -35,7 +35,7 @@ async def sweep(
     actions = dict.fromkeys(SweepAction, 0)
     urgent: dict[str, bool] = {}  # by queue or shard: whether it has an urgent queue
 
-    async def decide(page: list[Seen]) -> list[SweepAction]:
+    async def decide(page: list[BrowsedEvent]) -> list[SweepAction]:
         decided = [judge(with_reason(letter)) for letter in page]
         for action in (SweepAction.KEEP, SweepAction.DROP):
             actions[action] += decided.count(action)
@@ -44,7 +44,7 @@ async def sweep(
             await topology.ensure_shards(connection, queue)  # The letters may have been moved from another broker.
         return decided
 
-    async def requeue(event: Seen) -> None:
+    async def requeue(event: BrowsedEvent) -> None:
         letter = event.message
         target = topology.target(queue, letter.headers)
         if h.urgent(letter.headers):
@@ -66,14 +66,14 @@ async def sweep(
     return actions
 
 
-async def _lock(connection: Connection, queue: str) -> None:
+async def _lock(connection: AMQPConnection, queue: str) -> None:
     try:
         await lock(connection, queue)
     except readers.QueueLocked as error:
         raise readers.QueueLocked(topology.dead(queue)) from error
 
 
-def with_reason(letter: Seen) -> Message:
+def with_reason(letter: BrowsedEvent) -> Message:
     """Returns a dead letter, to which it adds the reason if RabbitMQ itself has dead-lettered it."""
     headers = letter.message.headers
     if h.REASON not in headers and (reasons := messages.death_reasons(letter.properties)) and reasons[0] in REASONS:
@@ -81,7 +81,9 @@ def with_reason(letter: Seen) -> Message:
     return letter.message
 
 
-async def put_back(connection: Connection, reader: CarefulReader, name: str, events: list[Seen]) -> list[Seen]:
+async def put_back(
+    connection: AMQPConnection, reader: CarefulReader, name: str, events: list[BrowsedEvent]
+) -> list[BrowsedEvent]:
     """Moves the ``events`` that a delivery limit has dead-lettered back to the RabbitMQ queue ``name``, unchanged.
     Returns the events that were not moved, which is all of them if no copies can be published."""
     queue = topology.queue_of(name)
@@ -94,13 +96,13 @@ async def put_back(connection: Connection, reader: CarefulReader, name: str, eve
     for event in events:
         tags.setdefault(_identity(event), []).append(event.tag)
 
-    async def decide(page: list[Seen]) -> list[SweepAction]:
+    async def decide(page: list[BrowsedEvent]) -> list[SweepAction]:
         for letter in page:
             if tags.get(_identity(letter)) and messages.death_reasons(letter.properties)[:1] == ["delivery_limit"]:
                 chosen[letter.tag, letter.message.id] = others.pop(tags[_identity(letter)].pop(0))
         return [SweepAction.REQUEUE if (each.tag, each.message.id) in chosen else SweepAction.KEEP for each in page]
 
-    async def publish(letter: Seen) -> None:
+    async def publish(letter: BrowsedEvent) -> None:
         event = chosen[letter.tag, letter.message.id]
         await due_times.put_back(confirms, event.message, event.message.headers, name, event.early)
 
@@ -108,11 +110,11 @@ async def put_back(connection: Connection, reader: CarefulReader, name: str, eve
     return list(others.values())
 
 
-def _identity(event: Seen) -> object:
+def _identity(event: BrowsedEvent) -> object:
     return (event.message.id if event.named else ""), event.message.body
 
 
-async def purge(connection: Connection, queue: str) -> int:
+async def purge(connection: AMQPConnection, queue: str) -> int:
     """Deletes the queue's dead letters, and returns their number. Waits for other readers first, because a purge
     spares the letters that they hold. Raises MissingQueue or QueueLocked."""
     dead = topology.dead(queue)
@@ -123,7 +125,7 @@ async def purge(connection: Connection, queue: str) -> int:
         return int((await channel.call("queue_purge", queue=dead)).message_count)
 
 
-async def add_dead(connection: Connection, queue: str, letters: Sequence[Message]) -> None:
+async def add_dead(connection: AMQPConnection, queue: str, letters: Sequence[Message]) -> None:
     await topology.declare_exchanges(connection)
     await topology.declare_queue(connection, queue)
     confirms = await ConfirmChannel.on(connection)

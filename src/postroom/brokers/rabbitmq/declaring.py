@@ -11,7 +11,7 @@ from msgspec import Struct
 from postroom.base.wire.message import new_id
 from postroom.errors import BrokerError
 
-from .amqp.connection import Channel, ChannelClosed, Connection, NotPermitted
+from .amqp.connection import AMQPConnection, Channel, ChannelClosed, NotPermitted
 from .amqp.frames import ignore
 
 PRECONDITION_FAILED: Final = 406
@@ -61,12 +61,12 @@ class Declaration(Struct, frozen=True):
             else:
                 await channel.call("exchange_bind", destination=self.name, source=source, routing_key=key)
 
-    async def exists(self, connection: Connection) -> bool:
+    async def exists(self, connection: AMQPConnection) -> bool:
         """Returns whether the exchange or queue exists, with any arguments. Raises BrokerError. RabbitMQ 4.2.6 and
         4.3.0 require the configure permission for this, later versions any permission, and earlier versions none."""
         return await connection.find(self.kind, self.name) is not None
 
-    async def check(self, connection: Connection) -> None:
+    async def check(self, connection: AMQPConnection) -> None:
         """Declares the exchange or queue on a temporary channel, which creates it if it is missing. Raises
         DeclarationConflict if its properties in RabbitMQ differ. Does nothing if this account may not declare."""
         with suppress(NotPermitted):
@@ -85,7 +85,7 @@ def queue(name: str, arguments: dict[str, Any], bindings: Sequence[tuple[str, st
 
 
 async def declare_all(
-    connection: Connection, declarations: Sequence[Declaration], needed: Sequence[Declaration] | None = None
+    connection: AMQPConnection, declarations: Sequence[Declaration], needed: Sequence[Declaration] | None = None
 ) -> bool:
     """Declares the exchanges and queues in order, then creates their bindings in reverse order. New queues are on
     disk when it returns. Returns whether this account could do all of that. Raises BrokerError.
@@ -140,7 +140,7 @@ def is_queue_limit(error: ChannelClosed) -> bool:
     return _QUEUE_LIMIT.search(str(error)) is not None
 
 
-async def probably_exists(declaration: Declaration, connection: Connection) -> bool:
+async def probably_exists(declaration: Declaration, connection: AMQPConnection) -> bool:
     """Returns whether the exchange or queue exists, or True if this account may not ask. Raises BrokerError."""
     try:
         return await declaration.exists(connection)

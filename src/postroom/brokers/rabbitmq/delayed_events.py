@@ -11,14 +11,14 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import Unsupported
 
 from . import delays, due_times, topology
-from .amqp.connection import Connection, NotPermitted
-from .browse import Judge, Seen, lock, visit
+from .amqp.connection import AMQPConnection, NotPermitted
+from .browse import BrowsedEvent, Judge, lock, visit
 from .confirms import ConfirmChannel
 from .rotation import CarefulReader
 
 
 async def delayed(
-    connection: Connection, reader: CarefulReader, queue: str, which: Callable[[Message], bool] = lambda _: True
+    connection: AMQPConnection, reader: CarefulReader, queue: str, which: Callable[[Message], bool] = lambda _: True
 ) -> list[tuple[float, Message]]:
     """Returns the delayed events that ``which`` selects, each with the seconds until it is due, soonest first."""
     found: dict[str, tuple[float, Message]] = {}
@@ -33,7 +33,7 @@ async def delayed(
 
 
 async def delete_delayed(
-    connection: Connection,
+    connection: AMQPConnection,
     reader: CarefulReader,
     queue: str,
     which: Callable[[Message], bool],
@@ -52,7 +52,7 @@ async def delete_delayed(
 
 
 async def make_due(
-    connection: Connection, reader: CarefulReader, queue: str, which: Callable[[Message], bool]
+    connection: AMQPConnection, reader: CarefulReader, queue: str, which: Callable[[Message], bool]
 ) -> int:
     """Makes the delayed events that ``which`` selects due now, and returns their number. It rejects them in each
     delay queue, and RabbitMQ dead-letters them as if they had expired, so a crash can neither lose nor duplicate
@@ -71,7 +71,7 @@ async def make_due(
 
 
 async def _visit_delayed(
-    connection: Connection,
+    connection: AMQPConnection,
     reader: CarefulReader,
     queue: str,
     judge: Callable[[float, Message], SweepAction],
@@ -84,7 +84,7 @@ async def _visit_delayed(
     ``UNROUTABLE`` last."""
     coming: defaultdict[int, set[str]] = defaultdict(set)  # ids of the events that move down, by their next rung
 
-    async def decide(level: int, page: list[Seen]) -> list[SweepAction]:
+    async def decide(level: int, page: list[BrowsedEvent]) -> list[SweepAction]:
         decided = []
         for event in page:
             if is_done():
@@ -111,7 +111,7 @@ async def _visit_delayed(
 
 
 async def visit_unroutable(
-    connection: Connection, reader: CarefulReader, judge: Judge, at_once: bool = False
+    connection: AMQPConnection, reader: CarefulReader, judge: Judge, at_once: bool = False
 ) -> None:
     """Passes the events in ``UNROUTABLE`` to ``judge``, and applies its actions. A requeued event is published to its
     own queue, for when it is due or ``at_once``. Raises BrokerError, also if that queue is still missing."""
@@ -120,14 +120,14 @@ async def visit_unroutable(
     await lock(connection, delays.UNROUTABLE)
     confirms = await ConfirmChannel.on(connection)
 
-    async def requeue(event: Seen) -> None:
+    async def requeue(event: BrowsedEvent) -> None:
         message, moment = event.message, None if at_once else event.early
         await due_times.put_back(confirms, message, message.headers, queue_in(event.key), moment)
 
     await reader.visit(connection, delays.UNROUTABLE, delays.UNROUTABLE, judge, requeue)
 
 
-async def without_queue(connection: Connection, reader: CarefulReader) -> dict[str, int]:
+async def without_queue(connection: AMQPConnection, reader: CarefulReader) -> dict[str, int]:
     """Returns, by queue, how many events became due while their queue was missing. If reading them could delete them,
     returns only their total, under the name ``UNROUTABLE``, because monitoring calls this again and again."""
     waiting = await delays.count_unroutable(connection)
@@ -137,7 +137,7 @@ async def without_queue(connection: Connection, reader: CarefulReader) -> dict[s
         return {delays.UNROUTABLE: waiting}
     found: Counter[str] = Counter()
 
-    async def count(page: list[Seen]) -> list[SweepAction]:
+    async def count(page: list[BrowsedEvent]) -> list[SweepAction]:
         found.update(queue_in(event.key) for event in page)
         return [SweepAction.KEEP] * len(page)
 
@@ -150,7 +150,7 @@ def queue_in(key: str) -> str:
     return topology.queue_of(delays.destination(key))
 
 
-def due_in(queue: str, level: int, event: Seen) -> int | None:
+def due_in(queue: str, level: int, event: BrowsedEvent) -> int | None:
     """Returns the seconds until an event in rung ``level`` (-1 for ``UNROUTABLE``) is due, or None if it belongs to
     another queue. A retry from release 0.3 or earlier lacks its due time, and gets the longest time that may be
     left."""

@@ -22,7 +22,7 @@ from urllib.parse import quote, unquote
 from postroom.errors import BrokerError, Unsupported
 
 from . import readers
-from .amqp.connection import ChannelClosed, Connection, NotPermitted
+from .amqp.connection import AMQPConnection, ChannelClosed, NotPermitted
 from .declaring import QUORUM, Declaration, declare_all, exchange, is_queue_limit, probably_exists, queue
 
 RUNGS: Final = 25
@@ -88,7 +88,7 @@ def rungs_needed(first: str) -> int:
     return int(first.removeprefix(LADDER)) + 1 if first.startswith(LADDER) else 0
 
 
-async def declare_ladder(connection: Connection, rungs: int = RUNGS) -> None:
+async def declare_ladder(connection: AMQPConnection, rungs: int = RUNGS) -> None:
     """Declares the lowest ``rungs`` delay queues and their exchanges, lowest first. Declares none if the virtual host
     has no room for all of them. Raises BrokerError."""
     existing = rungs
@@ -114,7 +114,7 @@ async def declare_ladder(connection: Connection, rungs: int = RUNGS) -> None:
     await declare_all(connection, declarations, needed=declarations[-2:-1])
 
 
-async def _check_room(connection: Connection, rungs: int, missing: int) -> None:
+async def _check_room(connection: AMQPConnection, rungs: int, missing: int) -> None:
     """Raises BrokerError unless the virtual host has room for the missing rungs and ``SPARE_QUEUES``. This is checked
     first, because a rung can never be deleted safely."""
     needed = missing + SPARE_QUEUES
@@ -126,7 +126,7 @@ async def _check_room(connection: Connection, rungs: int, missing: int) -> None:
         )
 
 
-async def room(connection: Connection, wanted: int) -> int:
+async def room(connection: AMQPConnection, wanted: int) -> int:
     """Returns how many of ``wanted`` more queues the virtual host's limit allows, or all if this account may not find
     out. AMQP does not show the limit, so this tries it with temporary queues. Raises BrokerError."""
     names: list[str] = []
@@ -149,7 +149,7 @@ async def room(connection: Connection, wanted: int) -> int:
     return wanted
 
 
-async def is_free(connection: Connection) -> bool:
+async def is_free(connection: AMQPConnection) -> bool:
     """Returns True if no events of release 0.1 can be stuck in the delay queues."""
     return await probably_exists(FREED, connection) or not await probably_exists(queue(rung(0), {}), connection)
 
@@ -160,7 +160,7 @@ def known(key: str) -> Declaration:
     return exchange(KNOWN, "topic", [(DUE, key)], passive=True)
 
 
-async def protect(connection: Connection, name: str) -> None:
+async def protect(connection: AMQPConnection, name: str) -> None:
     """Adds the bindings that send due events to ``UNROUTABLE`` while the queue ``name`` is missing."""
     await declare_unroutable(connection)
     exists = await connection.counts(name) is not None
@@ -170,7 +170,7 @@ async def protect(connection: Connection, name: str) -> None:
         await known(due_binding(name)).bind(channel)
 
 
-async def declare_unroutable(connection: Connection) -> None:
+async def declare_unroutable(connection: AMQPConnection) -> None:
     """Declares ``KNOWN``, its alternate exchange, and the queue ``UNROUTABLE``. Raises BrokerError."""
     declarations = [
         exchange(UNROUTABLE, "fanout"),
@@ -185,7 +185,7 @@ def _digit(level: int, value: int) -> str:
     return "*." * (RUNGS - 1 - level) + f"{value}.#"
 
 
-async def count(connection: Connection) -> int:
+async def count(connection: AMQPConnection) -> int:
     """Returns the number of events in the delay queues and in ``UNROUTABLE``."""
     total = await count_unroutable(connection) or 0
     for level in range(RUNGS):
@@ -196,7 +196,7 @@ async def count(connection: Connection) -> int:
     return total
 
 
-async def count_unroutable(connection: Connection) -> int | None:
+async def count_unroutable(connection: AMQPConnection) -> int | None:
     """Returns the number of events in ``UNROUTABLE``, or None if it is missing or this account may not ask."""
     try:
         return await readers.count(connection, UNROUTABLE)

@@ -6,16 +6,16 @@ which RabbitMQ would drop without them."""
 from contextlib import suppress
 
 from . import starts, topology
-from .amqp.connection import Connection, NotPermitted
+from .amqp.connection import AMQPConnection, NotPermitted
 from .declaring import flush
 
 
-async def has_queue(connection: Connection, queue: str) -> bool:
+async def has_queue(connection: AMQPConnection, queue: str) -> bool:
     """Recognises a queue by its dead-letter queue, which shards, delay queues and other programs' queues lack."""
     return _is_valid(queue) and await _exists(connection, topology.dead(queue))
 
 
-async def has_foreign_queue(connection: Connection, queue: str) -> bool:
+async def has_foreign_queue(connection: AMQPConnection, queue: str) -> bool:
     """Implements ``Broker.has_foreign_queue``."""
     if not _is_valid(queue) or topology.is_internal(queue):
         return False
@@ -26,13 +26,13 @@ def _is_valid(queue: str) -> bool:
     return queue.isprintable() and 0 < len(queue.encode()) <= topology.MAX_NAME_SIZE
 
 
-async def _exists(connection: Connection, name: str) -> bool:
+async def _exists(connection: AMQPConnection, name: str) -> bool:
     with suppress(NotPermitted):
         return await connection.counts(name) is not None
     return False
 
 
-async def delete_queue(connection: Connection, queue: str) -> bool:
+async def delete_queue(connection: AMQPConnection, queue: str) -> bool:
     """Implements ``Broker.delete_queue``. It counts first, because quorum queues have no conditional deletion."""
     targets = [queue]
     if await connection.counts(topology.members(queue)) is not None:
@@ -51,6 +51,6 @@ async def delete_queue(connection: Connection, queue: str) -> bool:
     return True
 
 
-async def delete_stream(connection: Connection, stream: str) -> None:
+async def delete_stream(connection: AMQPConnection, stream: str) -> None:
     async with await connection.channel() as channel:
         await channel.call("queue_delete", queue=stream)

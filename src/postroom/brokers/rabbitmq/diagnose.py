@@ -9,7 +9,7 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
 from postroom.base.finding import Finding
-from postroom.base.formatting import counted, first_line
+from postroom.base.formatting import first_line, pluralize
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.base.system.threads import on_new_loop
@@ -18,8 +18,8 @@ from postroom.brokers.finding import no_writes, risk
 from postroom.errors import BrokerError, SettingsError
 
 from . import address, adopted, delays, expiry, policies, probes, topology
-from .amqp.connection import Connection
-from .browse import Browser
+from .amqp.connection import AMQPConnection
+from .browse import QueueBrowser
 from .connecting import CannotConnect, reach
 from .declaring import HOW_TO_REPLACE, Declaration, DeclarationConflict, flush
 from .notices import BLOCKED_CHECK_INTERVAL
@@ -57,13 +57,13 @@ async def _version(host: str, port: int, broker: address.Address) -> str:
 
 
 def adopted_queues(
-    queues: list[str], run: Callable[[Callable[[Connection], Awaitable[None]]], None]
+    queues: list[str], run: Callable[[Callable[[AMQPConnection], Awaitable[None]]], None]
 ) -> dict[str, str]:
     """Returns the form of each of the ``queues`` that exists and is adopted. ``run`` calls a function with a
     connection. After a BrokerError, it returns what it has found so far."""
     found = {}
 
-    async def look(connection: Connection) -> None:
+    async def look(connection: AMQPConnection) -> None:
         for queue in queues:
             with suppress(DeclarationConflict):
                 exists = await connection.counts(queue) is not None
@@ -116,7 +116,7 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
     except BrokerError as error:
         yield Finding.problem("management", str(error))
         return
-    yield Finding.ok("management", f"{api.url} answers, and lists {counted(len(queues), 'Postroom queue')}")
+    yield Finding.ok("management", f"{api.url} answers, and lists {pluralize(len(queues), 'Postroom queue')}")
     for queue in queues:
         for declaration in (topology.main_queue(queue), topology.dead_queue(queue)):
             if declaration.name in declared and declaration.name not in foreign:
@@ -137,7 +137,9 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
             )
 
 
-def leaders(queues: list[str], run: Callable[[Callable[[Connection], Awaitable[None]]], None]) -> Iterator[Finding]:
+def leaders(
+    queues: list[str], run: Callable[[Callable[[AMQPConnection], Awaitable[None]]], None]
+) -> Iterator[Finding]:
     """Yields a problem for each idle queue or dead-letter queue that accepts no consumer, and so has no leader.
     ``run`` calls a function with a connection.
 
@@ -156,7 +158,7 @@ def leaders(queues: list[str], run: Callable[[Callable[[Connection], Awaitable[N
             yield Finding.problem(f"queue {queue}", str(error), remedy)
 
 
-async def _take_from_idle(connection: Connection, queue: str) -> None:
+async def _take_from_idle(connection: AMQPConnection, queue: str) -> None:
     """Subscribes briefly to the queue if it has no events and no consumers. An event that arrives just then is
     requeued. Raises BrokerError."""
     try:
@@ -164,10 +166,10 @@ async def _take_from_idle(connection: Connection, queue: str) -> None:
     except BrokerError:
         return  # the doctor will ask for them too
     if not ready and not consumers:
-        await (await Browser.on(connection, queue, 1)).channel.close()
+        await (await QueueBrowser.on(connection, queue, 1)).channel.close()
 
 
-async def hazards(connection: Connection, unchecked: list[str]) -> list[Problem]:
+async def hazards(connection: AMQPConnection, unchecked: list[str]) -> list[Problem]:
     """Returns the first problem that AMQP reveals, in a list: an alarm, the limit max-queues, or deleted or
     blocked delay queues. A probe that fails is a problem too. If RabbitMQ only refuses it, as it always does for a
     restricted account, a sentence is appended to ``unchecked`` instead."""
@@ -198,7 +200,7 @@ async def hazards(connection: Connection, unchecked: list[str]) -> list[Problem]
     return []
 
 
-async def _has_alarm(connection: Connection) -> bool:
+async def _has_alarm(connection: AMQPConnection) -> bool:
     """Returns whether RabbitMQ has a memory or disk alarm. It announces one only to a connection that publishes, so
     this sends a notice about no queue, which consumers ignore."""
     channel = await connection.channel()

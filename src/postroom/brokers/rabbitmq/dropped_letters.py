@@ -13,7 +13,7 @@ from typing import Final
 from postroom.errors import BrokerError
 
 from . import topology
-from .amqp.connection import Connection
+from .amqp.connection import AMQPConnection
 from .connecting import log
 
 QUIET: Final = 600.0
@@ -24,7 +24,7 @@ class DroppedLetters:
     """Counts a queue's dead letters before and after a burial, for one burial of each queue at a time. ``current``
     returns a connection that does not publish, so that an alarm does not block it."""
 
-    def __init__(self, current: Callable[[], Connection | None]) -> None:
+    def __init__(self, current: Callable[[], AMQPConnection | None]) -> None:
         self._current = current
         self._turn = asyncio.Lock()  # keeps burials in their order
         self._watched: set[str] = set()

@@ -16,9 +16,9 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, SettingsError
 
 from . import delays, topology
-from .amqp.connection import Connection, NotPermitted
-from .browse import Browser, Seen
-from .connecting import Connect, log
+from .amqp.connection import AMQPConnection, NotPermitted
+from .browse import BrowsedEvent, QueueBrowser
+from .connecting import ConnectionFactory, log
 from .declaring import probably_exists, queue
 from .rotation import CarefulReader
 
@@ -27,7 +27,9 @@ MAX_INTERVAL: Final = 86_400.0
 that those which never run for a whole day renew too."""
 
 
-async def keep_renewing(connect: Connect, reader: CarefulReader, queues: Callable[[], Collection[str]]) -> None:
+async def keep_renewing(
+    connect: ConnectionFactory, reader: CarefulReader, queues: Callable[[], Collection[str]]
+) -> None:
     """Periodically renews the shared queues, and the dead-letter queues of ``queues``. Runs until cancelled."""
     while True:
         await asyncio.sleep(random.uniform(0, MAX_INTERVAL))
@@ -38,7 +40,7 @@ async def keep_renewing(connect: Connect, reader: CarefulReader, queues: Callabl
             log.warning("queues were not renewed, which matters only under a policy with expires: %s", error)
 
 
-async def _renew(connection: Connection, reader: CarefulReader, queues: Collection[str]) -> None:
+async def _renew(connection: AMQPConnection, reader: CarefulReader, queues: Collection[str]) -> None:
     """Renews each queue that exists and that this account may read. Raises BrokerError."""
     for level in range(delays.RUNGS):
         with _going_on(connection, delays.rung(level)):
@@ -51,7 +53,7 @@ async def _renew(connection: Connection, reader: CarefulReader, queues: Collecti
 
 
 @contextmanager
-def _going_on(connection: Connection, name: str) -> Iterator[None]:
+def _going_on(connection: AMQPConnection, name: str) -> Iterator[None]:
     """Keeps the failure of one queue from stopping the renewal of the others."""
     try:
         with suppress(NotPermitted):
@@ -62,7 +64,7 @@ def _going_on(connection: Connection, name: str) -> Iterator[None]:
         log.warning("%r was not renewed, which matters only under a policy with expires: %s", name, error)
 
 
-async def _renew_rung(connection: Connection, name: str) -> None:
+async def _renew_rung(connection: AMQPConnection, name: str) -> None:
     """Renews a delay queue, unless somebody is reading it. Its first event is returned, which is harmless: see
     ``due_times``."""
     counts = await connection.counts(name)
@@ -70,7 +72,7 @@ async def _renew_rung(connection: Connection, name: str) -> None:
         await _subscribe_briefly(connection, name)
 
 
-async def _renew_carefully(connection: Connection, reader: CarefulReader, name: str, exchange: str) -> None:
+async def _renew_carefully(connection: AMQPConnection, reader: CarefulReader, name: str, exchange: str) -> None:
     """Renews a queue in which a returned event could be deleted (see ``rotation``), unless somebody is reading it or
     it cannot be read safely."""
     counts = await connection.counts(name)
@@ -82,17 +84,17 @@ async def _renew_carefully(connection: Connection, reader: CarefulReader, name: 
         await reader.visit(connection, name, exchange, _keep_the_rest)
 
 
-async def _subscribe_briefly(connection: Connection, name: str) -> None:
-    browser = await Browser.on(connection, name, 1)
+async def _subscribe_briefly(connection: AMQPConnection, name: str) -> None:
+    browser = await QueueBrowser.on(connection, name, 1)
     await browser.stop()
     await browser.channel.close()
 
 
-async def _keep_the_rest(page: list[Seen]) -> list[SweepAction]:
+async def _keep_the_rest(page: list[BrowsedEvent]) -> list[SweepAction]:
     return []
 
 
-async def deleted_rung(connection: Connection) -> str | None:
+async def deleted_rung(connection: AMQPConnection) -> str | None:
     """Returns the name of the lowest delay queue that has been deleted, or None. Exchanges do not expire,
     and a rung's exchange is declared after all lower queues, so it proves that they have existed. Raises
     BrokerError."""

@@ -3,22 +3,22 @@
 import asyncio
 from collections.abc import Callable
 
-from .amqp.connection import Connection
-from .connecting import Connect
+from .amqp.connection import AMQPConnection
+from .connecting import ConnectionFactory
 
 
 class ExtraConnections:
     """Subscriptions may use half of a connection's ``channel_max``. Those beyond that get extra connections.
     ``on_lost`` is called with the reason when one of these ends."""
 
-    def __init__(self, name: str, connect: Connect, on_lost: Callable[[str], None]) -> None:
-        self.opened: list[Connection] = []
+    def __init__(self, name: str, connect: ConnectionFactory, on_lost: Callable[[str], None]) -> None:
+        self.opened: list[AMQPConnection] = []
         self._name = name
         self._connect = connect
         self._on_lost = on_lost
         self._connecting = asyncio.Lock()
 
-    async def for_subscription(self, position: int, first: Connection) -> Connection:
+    async def for_subscription(self, position: int, first: AMQPConnection) -> AMQPConnection:
         """Returns the connection for the channel of the session's subscription at this position."""
         index = position // max(1, first.max_channels // 2)
         if index == 0:

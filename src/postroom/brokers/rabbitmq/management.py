@@ -25,7 +25,7 @@ MAX_RESPONSE_SIZE: Final = 32 * 2**20
 PORTS: Final = {"http": 15672, "https": 15671}
 
 
-class Sample(Struct, frozen=True):
+class QueueSample(Struct, frozen=True):
     """The metrics of a RabbitMQ queue, each None until it is sampled. ``rate`` is acknowledgements per second."""
 
     ready: int | None
@@ -58,7 +58,7 @@ class Management:
         self._user = parts.user or address.user
         self._login = url if parts.password else broker, None if parts.password else secrets
         self._vhost = quote(address.vhost, safe="")
-        self._samples: tuple[float, dict[str, Sample]] = float("-inf"), {}
+        self._samples: tuple[float, dict[str, QueueSample]] = float("-inf"), {}
 
     def queues(self) -> list[str]:
         """Returns the names of Postroom's queues, which it recognises by their dead-letter queues. Leaves out other
@@ -69,7 +69,7 @@ class Management:
         )
         return sorted(name for name in names if name + DEAD_SUFFIX in names and not name.startswith(others))
 
-    def samples(self) -> dict[str, Sample]:
+    def samples(self) -> dict[str, QueueSample]:
         """Returns the metrics of all queues by name, cached for one second. Raises BrokerError."""
         asked, samples = self._samples
         if time.monotonic() - asked > 1:
@@ -152,8 +152,8 @@ class Management:
         )
 
 
-def _sample(row: dict[str, Any]) -> Sample:
+def _sample(row: dict[str, Any]) -> QueueSample:
     counts = [row.get(name) for name in ("messages_ready", "messages_unacknowledged", "consumers")]
     ready, in_hand, consumers = (count if isinstance(count, int) else None for count in counts)
     rate = ((row.get("message_stats") or {}).get("ack_details") or {}).get("rate")
-    return Sample(ready, in_hand, consumers, float(rate) if isinstance(rate, int | float) else None)
+    return QueueSample(ready, in_hand, consumers, float(rate) if isinstance(rate, int | float) else None)

@@ -12,28 +12,28 @@ from typing import Final
 import msgspec
 
 from postroom.base.wire import headers as h
-from postroom.brokers.questions import Answer, AnswerCallback, Cancel, Question, event_question
+from postroom.brokers.questions import Answer, AnswerCallback, CancelQuestion, Question, event_question
 from postroom.errors import BrokerError
 
 from . import absences, messages, topology
-from .amqp.connection import Channel, ChannelClosed, Connection, NotFound, NotPermitted
+from .amqp.connection import AMQPConnection, Channel, ChannelClosed, NotFound, NotPermitted
 from .amqp.frames import Delivered
-from .browse import Browser
+from .browse import QueueBrowser
 from .declaring import exchange, flush
 from .topology import REPLIES
 
 BLOCKED_CHECK_INTERVAL: Final = 0.05  # seconds between checks whether RabbitMQ has blocked the connection
 WHEN_IT_ARRIVES: Final = ""
-"""A value of ``Cancel.how`` that tells consumers to delete the event when it is delivered later."""
+"""A value of ``CancelQuestion.how`` that tells consumers to delete the event when it is delivered later."""
 
 Notice = str | Question
 """The name of a queue that may have been paused or resumed, or a question."""
 
 _answer: msgspec.json.Decoder[Answer] = msgspec.json.Decoder(Answer)
-_question: msgspec.json.Decoder[Cancel | list[str]] = msgspec.json.Decoder(Cancel | list[str])
+_question: msgspec.json.Decoder[CancelQuestion | list[str]] = msgspec.json.Decoder(CancelQuestion | list[str])
 
 
-async def is_paused(connection: Connection, queue: str) -> bool | None:
+async def is_paused(connection: AMQPConnection, queue: str) -> bool | None:
     """Returns whether the queue's pause marker exists, or None if this account may not check. Uses a temporary
     channel, because RabbitMQ closes it if the marker is missing."""
     marker = exchange(topology.marker(queue), "fanout")
@@ -51,7 +51,7 @@ async def is_paused(connection: Connection, queue: str) -> bool | None:
     return True
 
 
-async def set_paused(connection: Connection, queue: str, paused: bool) -> None:
+async def set_paused(connection: AMQPConnection, queue: str, paused: bool) -> None:
     """Creates or deletes the pause marker, and notifies the consumers. The change is on disk when this returns."""
     await topology.declare_control(connection)
     async with await connection.channel() as channel:
@@ -63,13 +63,13 @@ async def set_paused(connection: Connection, queue: str, paused: bool) -> None:
         await flush(channel)
 
 
-async def ask(connection: Connection, question: Question, seconds: float, take: AnswerCallback) -> None:
+async def ask(connection: AMQPConnection, question: Question, seconds: float, take: AnswerCallback) -> None:
     consumers = None  # how many will answer, if known
     if not isinstance(question, list):  # all consumers of its queue answer
         _, consumers = await topology.counts(connection, question.queue)
     if consumers == 0:
         return
-    answers = await Browser.on(connection, REPLIES, 0, no_ack=True)
+    answers = await QueueBrowser.on(connection, REPLIES, 0, no_ack=True)
     _publish(answers.channel, question, "report" if isinstance(question, list) else "cancel", reply_to=REPLIES)
     until = time.monotonic() + seconds
     answered = 0
@@ -95,10 +95,10 @@ async def ask(connection: Connection, question: Question, seconds: float, take: 
         raise BrokerError(f"the workers cannot be asked: {error}") from error
 
 
-async def publish_cancelled(connection: Connection, queue: str, event_id: str) -> None:
+async def publish_cancelled(connection: AMQPConnection, queue: str, event_id: str) -> None:
     """Tells all consumers to delete this event when it arrives."""
     async with await connection.channel() as channel:
-        _publish(channel, Cancel(queue, event_id, WHEN_IT_ARRIVES), "cancel")
+        _publish(channel, CancelQuestion(queue, event_id, WHEN_IT_ARRIVES), "cancel")
 
 
 def _publish(channel: Channel, question: Question, kind: str, reply_to: str | None = None) -> None:
@@ -109,7 +109,7 @@ def _publish(channel: Channel, question: Question, kind: str, reply_to: str | No
 
 
 async def listen(
-    connection: Connection, on_notice: Callable[[Notice, str], None], on_absences: Callable[[bytes, str], None]
+    connection: AMQPConnection, on_notice: Callable[[Notice, str], None], on_absences: Callable[[bytes, str], None]
 ) -> bool:
     """Subscribes to notices and to the messages of ``absences``. The callbacks also get the reply address, which may
     be empty. Returns False if this account may get only the notices."""

@@ -132,7 +132,7 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
 """The rules for each kind of queue, by the policy's key."""
 
 
-class Harm(Struct, frozen=True):
+class HarmfulPolicy(Struct, frozen=True):
     """A policy's key that is harmful to some RabbitMQ queues of one kind. ``values`` has its value for each."""
 
     kind: str
@@ -176,14 +176,14 @@ def _limit_text(key: str, used: int, limit: int) -> str:
     return f"the virtual host's limit {key} is {limit:,}, and {used:,} are in use: at the limit, {LIMITS[key]}"
 
 
-def _harms(api: "Management", select: Callable[[Rule, Any, Row], bool]) -> Iterator[Harm]:
+def _harms(api: "Management", select: Callable[[Rule, Any, Row], bool]) -> Iterator[HarmfulPolicy]:
     rows = api.rows("queues", _COLUMNS)
     harms: dict[tuple[str, str], dict[str, Any]] = {}
     for name, kind in _kinds(api.queues(), rows):
         for key, value in sorted(dict(rows[name].get("effective_policy_definition") or {}).items()):
             if key in RULES[kind] and select(RULES[kind][key], value, rows[name]):
                 harms.setdefault((kind, key), {})[name] = value
-    return (Harm(kind, key, values) for (kind, key), values in harms.items())
+    return (HarmfulPolicy(kind, key, values) for (kind, key), values in harms.items())
 
 
 def _kinds(queues: list[str], rows: Mapping[str, Row]) -> Iterator[tuple[str, str]]:

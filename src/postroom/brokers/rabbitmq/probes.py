@@ -10,8 +10,8 @@ from typing import Final
 from postroom.errors import BrokerError
 
 from . import delays, topology
-from .amqp.connection import Connection
-from .browse import Browser
+from .amqp.connection import AMQPConnection
+from .browse import QueueBrowser
 from .declaring import probably_exists, queue
 
 TIMEOUT: Final = 5.0
@@ -21,7 +21,7 @@ SHORT_RUNGS: Final = 2
 """A probe waits behind the events in a delay queue. So only this many are probed even if they hold events."""
 
 
-async def blocked(connection: Connection) -> list[str]:
+async def blocked(connection: AMQPConnection) -> list[str]:
     """Returns the names of the delay queues that do not pass on a probe in time. Raises BrokerError, also if this
     account may not probe, or if the virtual host has no room to spare for ``delays.PROBES``."""
     levels = await _worth_probing(connection)
@@ -35,7 +35,7 @@ async def blocked(connection: Connection) -> list[str]:
     channel = await connection.channel()
     own = (await channel.call("queue_declare", queue="", exclusive=True)).queue
     await channel.call("queue_bind", queue=own, exchange=delays.DUE, routing_key=delays.due_binding(delays.PROBES))
-    arrivals = await Browser.on(connection, own, 0, no_ack=True)
+    arrivals = await QueueBrowser.on(connection, own, 0, no_ack=True)
     missing = {}
     for level in levels:
         exchange, key = delays.route(delays.PROBES, 2**level)
@@ -51,7 +51,7 @@ async def blocked(connection: Connection) -> list[str]:
     return [delays.rung(level) for level in missing.values() if level in conclusive]
 
 
-async def _worth_probing(connection: Connection) -> list[int]:
+async def _worth_probing(connection: AMQPConnection) -> list[int]:
     """Returns the levels of the delay queues that a probe should leave within ``TIMEOUT``."""
     levels = []
     for level in range(delays.RUNGS):

@@ -13,13 +13,13 @@ from postroom.errors import NotPublished, PublishError, PublishUnknown, Unsuppor
 
 from . import delays, messages, topology
 from .io_thread import EXIT_TIMEOUT, IOThread
-from .sender import BLOCKED, CONFIRMED, FAILED, SENT, UNKNOWN, UNSENT, Call, Item, Part, Sender
+from .sender import BLOCKED, CONFIRMED, FAILED, SENT, UNKNOWN, UNSENT, BatchMessage, BatchSlice, PublishBatch, Sender
 
 Unpublished = tuple[str, int, str]
 """A message that is not confirmed: its id, its state, and the reason."""
 
 
-class Publisher:
+class RabbitMQPublisher:
     """Publishes from any thread, and connects on the first publish. ``make`` creates the sender for an event loop. It
     is called once in each process, and again after ``close``."""
 
@@ -37,7 +37,7 @@ class Publisher:
         confirms, and none is sent once a failure is known. While RabbitMQ creates new queues for the messages, it
         applies to each step of that."""
         unpublished: list[Unpublished] = []
-        in_flight: deque[Call] = deque()
+        in_flight: deque[PublishBatch] = deque()
         try:
             for start in range(0, len(given), PUBLISH_WINDOW):
                 window = given[start : start + PUBLISH_WINDOW]
@@ -67,7 +67,7 @@ class Publisher:
         """Disconnects within a second. The next publish connects again."""
         self._thread.close(EXIT_TIMEOUT)
 
-    def _unpublished(self, call: Call, timeout: float) -> list[Unpublished]:
+    def _unpublished(self, call: PublishBatch, timeout: float) -> list[Unpublished]:
         """Waits until the call is settled, or gives it up at its deadline. Returns the messages that are not
         confirmed. ``timeout`` is only quoted in their reasons."""
         if not _wait(call):
@@ -82,11 +82,11 @@ class Publisher:
             if (state := item.state) != CONFIRMED
         ]
 
-    def _give_up(self, call: Call) -> None:
+    def _give_up(self, call: PublishBatch) -> None:
         call.given_up = True  # before reading the states: the sender sets the states and then reads this flag
         self._thread.put(call)
 
-    def _take(self, calls: list[Call]) -> None:
+    def _take(self, calls: list[PublishBatch]) -> None:
         """Submits new calls to the sender, starting its thread if needed, and makes it forget the calls whose
         publishers have given up. Runs on the service thread."""
         new = [call for call in calls if not call.given_up]
@@ -100,7 +100,7 @@ class Publisher:
                 self._io.service.submit(new)
         except RuntimeError as error:  # no thread can be started
             for call in new:
-                Part(call, call.items).fail(f"{error}; connect to RabbitMQ before the program ends")
+                BatchSlice(call, call.items).fail(f"{error}; connect to RabbitMQ before the program ends")
 
     def _disconnect(self) -> None:
         if self._io is not None:
@@ -108,7 +108,7 @@ class Publisher:
             self._io = None
 
 
-def _call(queue: str, window: Sequence[Message], delay: float, timeout: float) -> Call:
+def _call(queue: str, window: Sequence[Message], delay: float, timeout: float) -> PublishBatch:
     """Returns a call with the messages encoded and routed: to their shard, their urgent queue or the delay queues.
     Raises ValueError or Unsupported if AMQP or the delay queues cannot carry one."""
     largest = max(len(message.body) for message in window)
@@ -116,12 +116,12 @@ def _call(queue: str, window: Sequence[Message], delay: float, timeout: float) -
         raise Unsupported(f"a payload is {largest:,} bytes, and RabbitMQ takes {MAX_BODY_BYTES:,} at most")
     with_headers = [message.headers for message in window if message.headers]
     keys = any(KEY in headers or LIMIT_KEY in headers for headers in with_headers)
-    call = Call(queue, delay > 0, keys, timeout, time.monotonic() + timeout, len(window), gate())
+    call = PublishBatch(queue, delay > 0, keys, timeout, time.monotonic() + timeout, len(window), gate())
     exchange, key = delays.route(queue, delay) if delay > 0 else (topology.EXCHANGE, queue)
     encode = messages.encode
     due = {messages.DUE: time.time() + delay} if delay > 0 else None
     call.items = [
-        Item(each.id, exchange, key, encode(each, due and each.headers | due), each.body, call=call)
+        BatchMessage(each.id, exchange, key, encode(each, due and each.headers | due), each.body, call=call)
         for each in window
     ]
     if keys:
@@ -138,7 +138,7 @@ def _call(queue: str, window: Sequence[Message], delay: float, timeout: float) -
     return call
 
 
-def _wait(call: Call) -> bool:
+def _wait(call: PublishBatch) -> bool:
     """Returns whether the call is settled by its deadline, which the sender may postpone meanwhile."""
     while not call.settled.wait(call.deadline - time.monotonic()):
         if time.monotonic() >= call.deadline:

@@ -12,7 +12,7 @@ from typing import Final
 
 from postroom.errors import BrokerError
 
-from .amqp.connection import Connection
+from .amqp.connection import AMQPConnection
 
 TIMEOUT: Final = 10.0
 """Seconds to wait for another reader."""
@@ -32,7 +32,7 @@ class QueueLocked(BrokerError):
         )
 
 
-async def wait_for_turn(connection: Connection, name: str, until: float) -> int:
+async def wait_for_turn(connection: AMQPConnection, name: str, until: float) -> int:
     """Waits until nobody reads the queue, and returns its number of events. Raises QueueLocked at the monotonic time
     ``until``."""
     ready, readers = await _counts_when_free(connection, name, until) or (0, 0)
@@ -41,7 +41,7 @@ async def wait_for_turn(connection: Connection, name: str, until: float) -> int:
     return ready
 
 
-async def count(connection: Connection, name: str) -> int | None:
+async def count(connection: AMQPConnection, name: str) -> int | None:
     """Returns the number of events in a queue that only readers consume, or None if it does not exist. Waits up to
     ``COUNT_TIMEOUT`` for another reader to finish. After that, the number may be too low, but is never 0."""
     counts = await _counts_when_free(connection, name, time.monotonic() + COUNT_TIMEOUT)
@@ -53,7 +53,7 @@ async def pause() -> None:
     await asyncio.sleep(random.uniform(0, MAX_INTERVAL))
 
 
-async def _counts_when_free(connection: Connection, name: str, until: float) -> tuple[int, int] | None:
+async def _counts_when_free(connection: AMQPConnection, name: str, until: float) -> tuple[int, int] | None:
     while (counts := await connection.counts(name)) and counts[1] and time.monotonic() < until:
         await pause()
     return counts

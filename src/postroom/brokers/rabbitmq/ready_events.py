@@ -16,8 +16,8 @@ from postroom.brokers.interface.inspection import MAX_PEEKED
 from postroom.errors import BrokerError
 
 from . import dead_letters, due_times, topology
-from .amqp.connection import Connection
-from .browse import COPIES_AT_ONCE, REQUEUE_TIMEOUT, Browser, Seen, confirmed, seen, until_requeued
+from .amqp.connection import AMQPConnection
+from .browse import COPIES_AT_ONCE, REQUEUE_TIMEOUT, BrowsedEvent, QueueBrowser, confirmed, seen, until_requeued
 from .confirms import ConfirmChannel
 from .declaring import DeclarationConflict
 from .rotation import CarefulReader
@@ -27,7 +27,7 @@ DEAD_LETTER_DELAY: Final = 0.25
 DEAD_LETTER_INTERVAL: Final = 0.02
 
 
-async def peek(connection: Connection, reader: CarefulReader, queue: str, limit: int) -> list[Message]:
+async def peek(connection: AMQPConnection, reader: CarefulReader, queue: str, limit: int) -> list[Message]:
     """Returns the first ``limit`` ready events, urgent ones first, without removing them. Events in shards are not
     included. Raises MissingQueue."""
     await topology.counts(connection, queue)
@@ -36,7 +36,7 @@ async def peek(connection: Connection, reader: CarefulReader, queue: str, limit:
 
 
 async def delete_ready(
-    connection: Connection, reader: CarefulReader, queue: str, which: Callable[[Message], bool]
+    connection: AMQPConnection, reader: CarefulReader, queue: str, which: Callable[[Message], bool]
 ) -> int:
     """Deletes the events that ``which`` selects among those that ``peek`` can show, and returns their number. No
     consumer can get one of them in between."""
@@ -53,7 +53,7 @@ async def delete_ready(
 
 
 async def _first(
-    connection: Connection,
+    connection: AMQPConnection,
     reader: CarefulReader,
     name: str,
     limit: int,
@@ -66,7 +66,7 @@ async def _first(
     if wanted <= 0:
         return []
     letters = await _count(connection, topology.dead(topology.queue_of(name)))
-    browser = await Browser.on(connection, name, wanted)
+    browser = await QueueBrowser.on(connection, name, wanted)
     events = seen(await browser.take(name, wanted))
     deleted = {event.tag for event in events if delete(event.message)}
     for tag in sorted(deleted):
@@ -84,7 +84,9 @@ async def _first(
     return [event.message for event in events]
 
 
-async def _replace_some(browser: Browser, reader: CarefulReader, name: str, events: list[Seen]) -> list[Seen]:
+async def _replace_some(
+    browser: QueueBrowser, reader: CarefulReader, name: str, events: list[BrowsedEvent]
+) -> list[BrowsedEvent]:
     """Replaces by copies the events that one more redelivery could harm, and returns the events that were not
     replaced. A redelivery counts against a suspect, and an adopted quorum queue deletes an event at its delivery
     limit."""
@@ -95,7 +97,7 @@ async def _replace_some(browser: Browser, reader: CarefulReader, name: str, even
             is_foreign = bool(await topology.check_queue(connection, name))
     others = {event.tag: event for event in events}
 
-    async def replace(event: Seen) -> None:
+    async def replace(event: BrowsedEvent) -> None:
         await due_times.put_back(confirms, event.message, event.message.headers, name, event.early)
         browser.ack(event.tag)
         del others[event.tag]
@@ -110,7 +112,12 @@ async def _replace_some(browser: Browser, reader: CarefulReader, name: str, even
 
 
 async def _undo_burials(
-    connection: Connection, reader: CarefulReader, name: str, returned: list[Seen], letters: int, patience: float
+    connection: AMQPConnection,
+    reader: CarefulReader,
+    name: str,
+    returned: list[BrowsedEvent],
+    letters: int,
+    patience: float,
 ) -> None:
     """Puts back the ``returned`` events that RabbitMQ dead-letters within ``patience`` seconds because of a policy's
     delivery limit. ``letters`` is the number of dead letters before the read. Copying all events instead would
@@ -126,5 +133,5 @@ async def _undo_burials(
                 letters, until = 0, time.monotonic() + DEAD_LETTER_DELAY
 
 
-async def _count(connection: Connection, name: str) -> int:
+async def _count(connection: AMQPConnection, name: str) -> int:
     return (await connection.counts(name) or (0, 0))[0]

@@ -11,12 +11,12 @@ from typing import Final
 
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
-from postroom.brokers.interface.publishing import Refused
+from postroom.brokers.interface.publishing import ValueRefused
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 
 from . import absences, delays, messages, topology
-from .amqp.connection import Channel, ChannelClosed, Connection
+from .amqp.connection import AMQPConnection, Channel, ChannelClosed
 from .confirms import ConfirmChannel, TooLarge
 from .connecting import backoffs, log
 from .sender import BLOCKED, channel_limit
@@ -30,11 +30,11 @@ FULL_AFTER: Final = 5.0
 class Republisher:
     """Publishes a consumer's copies and replies. Connects on first use, and again after a lost connection."""
 
-    def __init__(self, connect: Callable[[], Awaitable[Connection]], warn_once: Callable[[str], None]) -> None:
+    def __init__(self, connect: Callable[[], Awaitable[AMQPConnection]], warn_once: Callable[[str], None]) -> None:
         self._connect = connect
         self._warn_once = warn_once
         self._lock = asyncio.Lock()
-        self._connection: Connection | None = None
+        self._connection: AMQPConnection | None = None
         self._channels: dict[str, ConfirmChannel] = {}  # by queue
         self._declared: set[str] = set()
         self._replies: Channel | None = None
@@ -71,7 +71,7 @@ class Republisher:
                 return self.reject(delivery, error)
             except (BrokerError, SettingsError) as error:
                 pause = next(backoff)
-                if isinstance(error, Refused):
+                if isinstance(error, ValueRefused):
                     if self._record_refusal(first) >= FULL_AFTER:
                         raise
                     pause = min(pause, MAX_REFUSAL_BACKOFF)
@@ -148,7 +148,7 @@ class Republisher:
                 self._rungs = rungs
             return confirms
 
-    async def _make_room(self, connection: Connection) -> None:
+    async def _make_room(self, connection: AMQPConnection) -> None:
         """Closes idle channels, oldest first, until another one is within the limit."""
         while len(self._channels) >= channel_limit(connection):
             idle = next((queue for queue, confirms in self._channels.items() if confirms.idle), None)
@@ -156,12 +156,12 @@ class Republisher:
                 return
             await self._channels.pop(idle).close()
 
-    async def connection(self) -> Connection:
+    async def connection(self) -> AMQPConnection:
         """Returns the connection, for the session's other publishes. Raises BrokerError."""
         async with self._lock:
             return await self._connected()
 
-    async def _connected(self) -> Connection:
+    async def _connected(self) -> AMQPConnection:
         if self._connection is None or not self._connection.alive:
             self._channels.clear()
             self._declared.clear()

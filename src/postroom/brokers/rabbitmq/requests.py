@@ -12,22 +12,22 @@ from concurrent.futures import Future
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers.pending import Pending, too_many_requests
+from postroom.brokers.pending import PendingRequests, too_many_requests
 from postroom.errors import NoReply, NotPublished, PublishUnknown
 
 from . import messages
-from .amqp.connection import ChannelClosed, Connection
+from .amqp.connection import AMQPConnection, ChannelClosed
 from .amqp.frames import Delivered
 from .confirms import ConfirmChannel
-from .publisher import Publisher
-from .sender import UNSENT, Call, Item, Part, Sender
+from .publisher import RabbitMQPublisher
+from .sender import UNSENT, BatchMessage, BatchSlice, PublishBatch, Sender
 from .topology import REPLIES
 
 
-class Requests(Publisher):
+class RabbitMQRequests(RabbitMQPublisher):
     """Publishes requests, on a connection of their own."""
 
-    def __init__(self, connect: Callable[[], Awaitable[Connection]]) -> None:
+    def __init__(self, connect: Callable[[], Awaitable[AMQPConnection]]) -> None:
         self._asking: dict[str, Future[Reply]] = {}  # by the ids of requests that are being published
         super().__init__("postroom-requests", lambda loop: _RequestSender(loop, connect, self._asking))
 
@@ -48,15 +48,15 @@ class _RequestSender(Sender):
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        connect: Callable[[], Awaitable[Connection]],
+        connect: Callable[[], Awaitable[AMQPConnection]],
         asking: dict[str, Future[Reply]],
     ) -> None:
         super().__init__(loop, connect)
         self._asking = asking
-        self._pending = Pending()
-        self._items: dict[str, Item] = {}  # requests that wait for a reply, by id
+        self._pending = PendingRequests()
+        self._items: dict[str, BatchMessage] = {}  # requests that wait for a reply, by id
 
-    def submit(self, calls: Sequence[Call]) -> None:
+    def submit(self, calls: Sequence[PublishBatch]) -> None:
         accepted = []
         for call in calls:
             (item,) = call.items
@@ -68,16 +68,16 @@ class _RequestSender(Sender):
                     reply.add_done_callback(lambda _, event_id=item.id: self._items.pop(event_id, None))  # type: ignore[misc]
                     accepted.append(call)
             except NotPublished:
-                Part(call, call.items).fail(too_many_requests())
+                BatchSlice(call, call.items).fail(too_many_requests())
         super().submit(accepted)
 
     def _is_idle(self, channel: ConfirmChannel) -> bool:
         return super()._is_idle(channel) and not self._asked_by(channel)
 
-    def _asked_by(self, channel: ConfirmChannel) -> list[Item]:
+    def _asked_by(self, channel: ConfirmChannel) -> list[BatchMessage]:
         return [item for item in self._items.copy().values() if item.channel is channel and item.state != UNSENT]
 
-    async def _new_channel(self, connection: Connection) -> ConfirmChannel:
+    async def _new_channel(self, connection: AMQPConnection) -> ConfirmChannel:
         confirms = await super()._new_channel(connection)
         channel, settle = confirms.channel, confirms.channel.on_closed
 

@@ -18,19 +18,19 @@ from typing import Final
 
 from postroom.base.wire import headers as h
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.publishing import Refused
+from postroom.brokers.interface.publishing import ValueRefused
 from postroom.errors import BrokerError
 
 from . import messages, readers
-from .amqp.connection import Connection, NotPermitted
+from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import (
     COPIES_AT_ONCE,
     PAGE_SIZE,
     PREFETCH,
-    Browser,
+    BrowsedEvent,
     Copy,
     Judge,
-    Seen,
+    QueueBrowser,
     confirmed,
     seen,
     settle,
@@ -51,14 +51,14 @@ class CarefulReader:
 
     def __init__(
         self,
-        connect: Callable[[], AbstractAsyncContextManager[Connection]],
+        connect: Callable[[], AbstractAsyncContextManager[AMQPConnection]],
         has_limit: Callable[[str], bool | None] = lambda _: None,
     ) -> None:
         self._connect = connect
         self._has_limit = has_limit
 
     async def visit(
-        self, connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy | None = None
+        self, connection: AMQPConnection, queue: str, exchange: str, judge: Judge, copy: Copy | None = None
     ) -> None:
         """Passes the queue's events to ``judge`` and applies its actions, as ``browse.visit`` does. Unless the queue
         is known to have no delivery limit, kept events are replaced by copies, which ``exchange`` routes to the
@@ -78,7 +78,7 @@ class CarefulReader:
             raise BrokerError(_risk(queue, obstacle, has_limit))
         returns = 0
 
-        async def counting(page: list[Seen]) -> Sequence[SweepAction]:
+        async def counting(page: list[BrowsedEvent]) -> Sequence[SweepAction]:
             nonlocal returns
             returns = max(returns, *(event.returns for event in page))
             return await judge(page)
@@ -126,11 +126,11 @@ def _risk(queue: str, obstacle: str | None, has_limit: bool | None) -> str:
     return f"{cause}, which a policy with delivery-limit would delete: set management, so that Postroom can check"
 
 
-async def _keep(page: list[Seen]) -> list[SweepAction]:
+async def _keep(page: list[BrowsedEvent]) -> list[SweepAction]:
     return [SweepAction.KEEP] * len(page)
 
 
-async def rotate(connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy | None) -> None:
+async def rotate(connection: AMQPConnection, queue: str, exchange: str, judge: Judge, copy: Copy | None) -> None:
     """Passes each of the queue's events to ``judge`` once and applies its actions, replacing kept events by copies
     that ``exchange`` routes back. Waits for other readers first. Raises BrokerError.
 
@@ -155,7 +155,9 @@ class _Rotation:
         self._copy = copy
         self._error: BaseException | None = None
         self._redelivered: set[int] = set()
-        self._refused: list[tuple[Browser, Seen]] = []  # kept events for whose copies the queue has no room yet
+        self._refused: list[
+            tuple[QueueBrowser, BrowsedEvent]
+        ] = []  # kept events for whose copies the queue has no room yet
 
     async def attempt(self, left: int) -> bool:
         """Makes the pass through ``left`` events and returns True, or returns False if another reader has subscribed
@@ -175,12 +177,12 @@ class _Rotation:
         return is_done
 
     async def _attempt(self, left: int) -> bool:
-        browser = await Browser.on(self._connection, self._queue, min(left, PREFETCH))
+        browser = await QueueBrowser.on(self._connection, self._queue, min(left, PREFETCH))
         is_alone = await browser.is_alone(self._queue)
         await (self._run(browser, left) if is_alone else self._retreat(browser))
         return is_alone
 
-    async def _run(self, first: Browser, left: int) -> None:
+    async def _run(self, first: QueueBrowser, left: int) -> None:
         """Receives, judges and settles ``left`` events, with a new consumer for each ``PREFETCH`` of them, and then
         closes the channels. Each consumer is cancelled before its events are acknowledged, so that none receives a
         copy."""
@@ -192,7 +194,7 @@ class _Rotation:
             events += seen(await browser.page(timeout=0))  # any that came just before the cancellation
             left -= len(events)
             if left and len(events) == wanted:  # at once, so that the queue never seems free to another reader
-                browsers.append(await Browser.on(self._connection, self._queue, min(left, PREFETCH)))
+                browsers.append(await QueueBrowser.on(self._connection, self._queue, min(left, PREFETCH)))
             events = _by_burial(events)
             for start in range(0, len(events), PAGE_SIZE):
                 page = events[start : start + PAGE_SIZE]
@@ -204,7 +206,7 @@ class _Rotation:
         for browser in browsers:
             await browser.channel.close()
 
-    async def _keep_refused(self) -> list[Browser]:
+    async def _keep_refused(self) -> list[QueueBrowser]:
         """Makes room in a full queue, publishes the refused copies again, and returns the consumers that hold events
         to make that room. Raises BrokerError if the queue refuses the copies even when it has no ready events.
 
@@ -214,7 +216,7 @@ class _Rotation:
         while self._refused:
             ready, _ = await self._connection.counts(self._queue) or (0, 0)
             if wanted := min(ready, PREFETCH):
-                holders.append(await Browser.on(self._connection, self._queue, wanted))
+                holders.append(await QueueBrowser.on(self._connection, self._queue, wanted))
                 await holders[-1].take(self._queue, wanted)
                 await holders[-1].stop()
             await self._confirms.close()  # RabbitMQ tells only a new channel at once that there is room
@@ -230,7 +232,7 @@ class _Rotation:
                 )
         return holders
 
-    async def _retreat(self, browser: Browser) -> None:
+    async def _retreat(self, browser: QueueBrowser) -> None:
         """Cancels the consumer, replaces the events that it has received by copies, and closes its channel. This
         leaves the queue to a reader that has subscribed at the same moment."""
         await browser.stop()
@@ -240,7 +242,7 @@ class _Rotation:
         self._refused.clear()  # they return: making room would take events that the other reader has not seen
         await browser.channel.close()
 
-    async def _actions(self, page: list[Seen]) -> list[SweepAction]:
+    async def _actions(self, page: list[BrowsedEvent]) -> list[SweepAction]:
         duplicates = {event.tag for event in page if self._is_duplicate(event)}
         decided: Sequence[SweepAction] = []
         if self._error is None:
@@ -253,7 +255,7 @@ class _Rotation:
         rest = iter(decided)
         return [SweepAction.DROP if event.tag in duplicates else next(rest, SweepAction.KEEP) for event in page]
 
-    def _is_duplicate(self, event: Seen) -> bool:
+    def _is_duplicate(self, event: BrowsedEvent) -> bool:
         """Returns whether the event is a copy of a redelivered event of this pass, and remembers redelivered events
         for that. Both exist if a reader died before it acknowledged the original."""
         if not event.redelivered and not self._redelivered:
@@ -267,12 +269,12 @@ class _Rotation:
         self._redelivered.discard(mark)
         return is_copy
 
-    async def _settle(self, browser: Browser, page: list[Seen], actions: Sequence[SweepAction]) -> None:
+    async def _settle(self, browser: QueueBrowser, page: list[BrowsedEvent], actions: Sequence[SweepAction]) -> None:
         """Applies the actions, and replaces the kept events by copies. An event that cannot be requeued is kept, and
         so are all later pages."""
         gone = {event.tag for event, action in zip(page, actions, strict=True) if action is SweepAction.DROP}
 
-        async def requeue(event: Seen) -> None:
+        async def requeue(event: BrowsedEvent) -> None:
             assert self._copy is not None, "a judge that requeues needs a way to copy"
             await self._copy(event)
             gone.add(event.tag)
@@ -285,14 +287,14 @@ class _Rotation:
             self._error = self._error or error
         await self._keep([(browser, event) for event in page if event.tag not in gone])
 
-    async def _keep(self, held: list[tuple[Browser, Seen]]) -> None:
+    async def _keep(self, held: list[tuple[QueueBrowser, BrowsedEvent]]) -> None:
         """Replaces the events by copies. Those that a full queue refuses wait in ``_refused``, as do the events of
         all later calls, which preserves their order. An event that is too large to copy is only logged."""
 
-        async def keep(browser: Browser, event: Seen) -> None:
+        async def keep(browser: QueueBrowser, event: BrowsedEvent) -> None:
             try:
                 await self._publish_again(event)
-            except Refused:
+            except ValueRefused:
                 self._refused.append((browser, event))
             except TooLarge as error:
                 log.warning("each read of %r counts as a delivery of %s: %s", self._queue, event.message.id, error)
@@ -304,7 +306,7 @@ class _Rotation:
         else:
             await confirmed([keep(*each) for each in held])
 
-    async def _publish_again(self, event: Seen) -> None:
+    async def _publish_again(self, event: BrowsedEvent) -> None:
         message, key = event.message, event.key if self._exchange == self._queue else self._queue
         if event.named and messages.can_publish_again(event.properties):
             await self._confirms.send(message.id, self._exchange, key, event.properties, message.body)
@@ -312,7 +314,7 @@ class _Rotation:
             await self._confirms.republish(message, message.headers, self._exchange, key)
 
 
-def _by_burial(events: list[Seen]) -> list[Seen]:
+def _by_burial(events: list[BrowsedEvent]) -> list[BrowsedEvent]:
     """Returns the events sorted by their time of burial; one without that time stays behind its predecessor. A letter
     that arrives during a pass would otherwise stay ahead of older ones."""
     died, places = 0.0, {}

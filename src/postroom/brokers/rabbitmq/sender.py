@@ -20,8 +20,8 @@ from postroom.base.wire.stream import is_stream
 from postroom.errors import BrokerError, SettingsError
 
 from . import absences, delays, topology, unroutable
-from .amqp.connection import Connection
-from .confirms import ConfirmChannel, Outgoing, PublishResult
+from .amqp.connection import AMQPConnection
+from .confirms import ConfirmChannel, OutgoingMessage, PublishResult
 from .connecting import CannotConnect, backoffs, log
 
 # Limits for messages that are sent but not yet confirmed. Further messages wait.
@@ -48,23 +48,23 @@ BLOCKED: Final = "it is low on memory or disk and has stopped all publishers"
 UNSENT, SENT, CONFIRMED, FAILED, UNKNOWN = range(5)
 
 
-def channel_limit(connection: Connection) -> int:
+def channel_limit(connection: AMQPConnection) -> int:
     """Returns how many idle channels a publisher keeps. It leaves half of ``channel_max`` to declarations."""
     return min(MAX_CHANNELS, max(1, connection.max_channels // 2))
 
 
-class Item(Outgoing, eq=False, kw_only=True):
-    """One message of a ``Call``. ``state`` is one of the constants above, and ``why`` explains FAILED and UNKNOWN.
-    ``channel`` is the channel that it was sent on. ``again`` is true for its second attempt."""
+class BatchMessage(OutgoingMessage, eq=False, kw_only=True):
+    """One message of a ``PublishBatch``. ``state`` is one of the constants above, and ``why`` explains FAILED and
+    UNKNOWN. ``channel`` is the channel that it was sent on. ``again`` is true for its second attempt."""
 
-    call: "Call"
+    call: "PublishBatch"
     state: int = UNSENT
     why: str = ""
     again: bool = False
     channel: ConfirmChannel | None = None
 
 
-class Call(Struct, eq=False):
+class PublishBatch(Struct, eq=False):
     """A batch of messages for one queue. The publishing thread waits until all are settled or the deadline passes.
     ``sender`` is set once the batch is submitted, and ``why`` explains a delay."""
 
@@ -75,7 +75,7 @@ class Call(Struct, eq=False):
     deadline: float  # ``Sender._postpone`` may move it
     left: int  # the number of unsettled items
     settled: Gate  # opens when all items are settled
-    items: list[Item] = []
+    items: list[BatchMessage] = []
     urgent: set[str] = set()  # the queues or shards for which it has urgent events
     sender: "Sender | None" = None
     given_up: bool = False  # none of its items is sent from now on
@@ -86,7 +86,7 @@ class Call(Struct, eq=False):
         """The number of delay queues that its messages need. They all have the same delay."""
         return delays.rungs_needed(self.items[0].exchange)
 
-    def settle(self, item: Item, state: int, why: str) -> None:
+    def settle(self, item: BatchMessage, state: int, why: str) -> None:
         """Gives an item its final state (CONFIRMED, FAILED or UNKNOWN). The last item wakes the publishing thread."""
         item.state, item.why = state, why
         self.left -= 1
@@ -94,22 +94,22 @@ class Call(Struct, eq=False):
             self.settled.open()
 
 
-class Part(Struct, eq=False):
+class BatchSlice(Struct, eq=False):
     """Items of one call that wait together, in order."""
 
-    call: Call
-    items: list[Item]
+    call: PublishBatch
+    items: list[BatchMessage]
 
     def fail(self, why: str) -> None:
         for item in self.items:
             self.call.settle(item, FAILED, why)
 
 
-class _Queue:
+class _SenderQueue:
     """The sender's state for one queue. ``scheduled`` is true while it is in ``Sender._ready`` or being prepared."""
 
     def __init__(self) -> None:
-        self.waiting: deque[Part] = deque()
+        self.waiting: deque[BatchSlice] = deque()
         self.retried = 0  # how many parts at the front of ``waiting`` are retries
         self.scheduled = False
         self.declared = False
@@ -122,14 +122,14 @@ class Sender:
     """Sends messages and tracks their confirms. The service thread calls ``submit`` and ``forget``, and the rest runs
     on the loop. ``_lock`` guards the queues, and makes it atomic to mark an item SENT, number it and write it."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, connect: Callable[[], Awaitable[Connection]]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, connect: Callable[[], Awaitable[AMQPConnection]]) -> None:
         self._loop = loop
         self._connect = connect
         self._lock = new_lock()
-        self._connection: Connection | None = None
-        self._queues: dict[str, _Queue] = {}
-        self._ready: deque[_Queue] = deque()  # queues with messages to send, served round-robin
-        self._preparing: set[_Queue] = set()  # queues that are being declared, or whose channel is being opened
+        self._connection: AMQPConnection | None = None
+        self._queues: dict[str, _SenderQueue] = {}
+        self._ready: deque[_SenderQueue] = deque()  # queues with messages to send, served round-robin
+        self._preparing: set[_SenderQueue] = set()  # queues that are being declared, or whose channel is being opened
         self._will_trim = False  # a call of ``_trim`` is scheduled
         self._rungs = 0  # the number of delay queues that are declared
         self._closed = False
@@ -140,23 +140,23 @@ class Sender:
         self._wanted = asyncio.Event()  # a publish is waiting for a connection
         self._background = BackgroundTasks(loop)
 
-    def submit(self, calls: Sequence[Call]) -> None:
+    def submit(self, calls: Sequence[PublishBatch]) -> None:
         """Queues the calls' messages, and immediately sends as many as possible."""
         with self._lock:
             for call in calls:
                 call.sender = self
-                part = Part(call, call.items)
+                part = BatchSlice(call, call.items)
                 if self._closed:
                     part.fail(CLOSED)
                 else:
-                    queue = self._queues.get(call.queue) or self._queues.setdefault(call.queue, _Queue())
+                    queue = self._queues.get(call.queue) or self._queues.setdefault(call.queue, _SenderQueue())
                     queue.waiting.append(part)
                     self._schedule(queue)
             self._write()
             if self._connection is None and not self._closed:
                 self._loop.call_soon_threadsafe(self._wanted.set)
 
-    def forget(self, call: Call) -> None:
+    def forget(self, call: PublishBatch) -> None:
         """Drops a call whose publisher has given up waiting."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._forget, call)
@@ -168,7 +168,7 @@ class Sender:
 
     # Writing: with the lock, on any thread
 
-    def _schedule(self, queue: _Queue) -> None:
+    def _schedule(self, queue: _SenderQueue) -> None:
         if not queue.scheduled:
             queue.scheduled = True
             self._ready.append(queue)
@@ -185,7 +185,7 @@ class Sender:
         if connection is None or not connection.alive or connection.blocked:
             return
         pieces: list[bytes] = []
-        sent: list[tuple[_Queue, Part]] = []
+        sent: list[tuple[_SenderQueue, BatchSlice]] = []
         while self._ready and self._room() > 0:
             queue = self._ready.popleft()
             while queue.waiting and queue.waiting[0].call.given_up:
@@ -209,7 +209,7 @@ class Sender:
             self._connection = None
             self._loop.call_soon_threadsafe(connection.abort, "its socket accepts no more data")
 
-    def _is_open(self, queue: _Queue, call: Call) -> bool:
+    def _is_open(self, queue: _SenderQueue, call: PublishBatch) -> bool:
         channel = queue.channel
         if not queue.declared or channel is None or not channel.open or channel.orphans >= ORPHANS_TO_FAIL:
             return False
@@ -217,7 +217,7 @@ class Sender:
             return False
         return not call.delayed or call.rungs <= self._rungs
 
-    def _number(self, queue: _Queue, pieces: list[bytes]) -> list[tuple[_Queue, Part]]:
+    def _number(self, queue: _SenderQueue, pieces: list[bytes]) -> list[tuple[_SenderQueue, BatchSlice]]:
         """Marks as many items of the queue's first part as fit as SENT, and appends their frames to ``pieces``.
         Returns the part to send, or nothing if it is refused or its publisher has given up."""
         part, channel = queue.waiting.popleft(), queue.channel
@@ -245,8 +245,8 @@ class Sender:
                 item.state = UNSENT
             return []
         if fitting < len(part.items):
-            queue.waiting.appendleft(Part(part.call, part.items[fitting:]))
-            part = Part(part.call, part.items[:fitting])
+            queue.waiting.appendleft(BatchSlice(part.call, part.items[fitting:]))
+            part = BatchSlice(part.call, part.items[:fitting])
         pieces += channel.frames(part.items)
         self._written += fitting
         self._written_bytes += size
@@ -293,7 +293,7 @@ class Sender:
             await connection.close(timeout=CLOSE_TIMEOUT)
         await self._background.wait(until - self._loop.time())
 
-    async def _use(self, connection: Connection) -> None:
+    async def _use(self, connection: AMQPConnection) -> None:
         try:
             await topology.declare_exchanges(connection)
         except BaseException:
@@ -324,7 +324,7 @@ class Sender:
         if permanent:
             self._fail(list(self._queues.values()))
 
-    def _fail(self, queues: list[_Queue], why: str = "") -> None:
+    def _fail(self, queues: list[_SenderQueue], why: str = "") -> None:
         with self._lock:
             waiting = [part for queue in queues for part in queue.waiting]
             for queue in queues:
@@ -345,7 +345,7 @@ class Sender:
 
     # Channels
 
-    async def _prepare(self, queue: _Queue) -> None:
+    async def _prepare(self, queue: _SenderQueue) -> None:
         """Declares the queue and opens its channel. Then sends its waiting messages, or fails them after an error."""
         connection, why = self._connection, ""
         with self._lock:
@@ -363,7 +363,7 @@ class Sender:
             self._ready.append(queue)
             self._write()
 
-    async def _open(self, queue: _Queue, connection: Connection, calls: list[Call]) -> None:
+    async def _open(self, queue: _SenderQueue, connection: AMQPConnection, calls: list[PublishBatch]) -> None:
         """Declares everything that these calls need, and opens a channel for the queue. Raises BrokerError."""
         channel = queue.channel
         if channel is not None and channel.open and channel.orphans >= ORPHANS_TO_FAIL:
@@ -400,13 +400,13 @@ class Sender:
                 for part in queue.waiting:
                     part.call.deadline = now + part.call.timeout
 
-    async def _new_channel(self, connection: Connection) -> ConfirmChannel:
+    async def _new_channel(self, connection: AMQPConnection) -> ConfirmChannel:
         return await ConfirmChannel.on(connection, self._lock, self.settled)
 
     def _is_idle(self, channel: ConfirmChannel) -> bool:
         return channel.idle
 
-    def _make_room(self, connection: Connection) -> None:
+    def _make_room(self, connection: AMQPConnection) -> None:
         """Closes some of the idle channels, if there are too many. Tries again later if too few are idle."""
         with self._lock:
             opened = [(queue, queue.channel) for queue in self._queues.values() if queue.channel is not None]
@@ -428,7 +428,7 @@ class Sender:
 
     # Settling
 
-    def settled(self, item: Item, outcome: PublishResult) -> None:
+    def settled(self, item: BatchMessage, outcome: PublishResult) -> None:
         """Settles an item with the result that its ``ConfirmChannel`` reports. A refused item is retried once, and so
         is an unroutable one, after its queue is declared again."""
         call, channel = item.call, item.channel
@@ -456,7 +456,7 @@ class Sender:
             self._rungs = 0 if call.delayed else self._rungs
             self._retry(item)
 
-    def _refused(self, item: Item, channel: ConfirmChannel) -> None:
+    def _refused(self, item: BatchMessage, channel: ConfirmChannel) -> None:
         """Retries a nacked item on a new channel after ``ELECTION_DELAY``, or fails it if that was its second
         attempt. A channel that was opened while a cluster node died may keep looking for the queue's leader on that
         node, and RabbitMQ then nacks everything on the channel."""
@@ -472,25 +472,25 @@ class Sender:
             item.state = UNSENT
             self._loop.call_later(ELECTION_DELAY, self._retry, item)
 
-    def _retry(self, item: Item) -> None:
+    def _retry(self, item: BatchMessage) -> None:
         """Sends the item again, ahead of the messages that have not been sent yet."""
         item.again, item.state = True, UNSENT
         with self._lock:
             queue = self._queues[item.call.queue]
             queue.retried = min(queue.retried, len(queue.waiting))
-            queue.waiting.insert(queue.retried, Part(item.call, [item]))
+            queue.waiting.insert(queue.retried, BatchSlice(item.call, [item]))
             queue.retried += 1
             self._schedule(queue)
             self._write()
 
-    def _count_settled(self, item: Item) -> None:
+    def _count_settled(self, item: BatchMessage) -> None:
         self._settled += 1
         self._settled_bytes += len(item.body)
         if self._ready and not self._will_write:
             self._will_write = True
             self._loop.call_soon(self.write)
 
-    def _forget(self, call: Call) -> None:
+    def _forget(self, call: PublishBatch) -> None:
         """Drops the unsent items of an abandoned call, and counts its unconfirmed items as orphans. Aborts the
         connection if the queue's channel has more than ``ORPHANS_TO_ABORT``."""
         for item in call.items:
@@ -500,7 +500,7 @@ class Sender:
                 assert item.channel is not None
                 item.channel.orphans += 1
         with self._lock:
-            queue = self._queues.get(call.queue, _Queue())
+            queue = self._queues.get(call.queue, _SenderQueue())
             queue.waiting = deque(part for part in queue.waiting if not part.call.given_up)
             connection, channel = self._connection, queue.channel
         if connection is not None and channel is not None and channel.orphans > ORPHANS_TO_ABORT:
@@ -510,7 +510,7 @@ class Sender:
         self.write()
 
 
-def _queues_used(calls: list[Call], rungs: int) -> set[str]:
+def _queues_used(calls: list[PublishBatch], rungs: int) -> set[str]:
     """Returns the RabbitMQ queues by which other programs find the events of these calls to one queue."""
     queue = calls[0].queue
     names = {queue, *map(delays.rung, range(rungs))}

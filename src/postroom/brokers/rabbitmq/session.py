@@ -17,24 +17,24 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
 from postroom.base.wire.reserved_names import records_starts
-from postroom.brokers.interface.publishing import Refused
-from postroom.brokers.questions import Cancel, Cancelling
+from postroom.brokers.interface.publishing import ValueRefused
+from postroom.brokers.questions import CancelMode, CancelQuestion
 from postroom.brokers.session import Delivery, InHandLimit, KeyDemand, Listener, Session
 from postroom.errors import BrokerError, SettingsError
 
 from . import absences, expiry, messages, notices, topology, unroutable
-from .amqp.connection import Channel, Connection, NoAnswer, NotFound, NotPermitted
-from .browse import Browser
+from .amqp.connection import AMQPConnection, Channel, NotFound, NotPermitted, RequestTimeout
+from .browse import QueueBrowser
 from .cancelled import CancelledEvent, CancelledEvents
-from .connecting import Connect, backoffs, log
+from .connecting import ConnectionFactory, backoffs, log
 from .declaring import DeclarationConflict
 from .dropped_letters import DroppedLetters
 from .extra_connections import ExtraConnections
 from .republish import Republisher
 from .rotation import CarefulReader
-from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, Share
+from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, ShardShare
 from .starts import StartNotes
-from .subscription import MAX_BACKOFF, TIMEOUT_ADVICE, Subscription, Tag, in_hand_limit
+from .subscription import MAX_BACKOFF, TIMEOUT_ADVICE, RabbitMQSubscription, Tag, in_hand_limit
 from .suspects import SuspectNotes
 
 POLL_INTERVAL: Final = 60.0  # a notice can be lost, so all is polled that is not known to be missing
@@ -51,7 +51,12 @@ class RabbitMQSession(Session):
     """Implements ``brokers.session.Session``. Retries, dead letters and replies go through a ``Republisher``."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str, connect: Connect, reader: CarefulReader
+        self,
+        loop: asyncio.AbstractEventLoop,
+        listener: Listener,
+        name: str,
+        connect: ConnectionFactory,
+        reader: CarefulReader,
     ) -> None:
         self._loop = loop
         self.listener = listener
@@ -62,16 +67,16 @@ class RabbitMQSession(Session):
         # After a bug in one of these tasks the session may stop receiving, so the consumer ends the process.
         self._background = BackgroundTasks(loop)
         self._copying = BackgroundTasks(loop)  # see ``count_return``
-        self._connection: Connection | None = None
+        self._connection: AMQPConnection | None = None
         self._extra = ExtraConnections(name, connect, self._on_extra_lost)
         self._subscribing = asyncio.Semaphore(MAX_SUBSCRIBING)
         self._subscribing_keyed = asyncio.Semaphore(MAX_SUBSCRIBING_KEYED)
         self._absences = absences.Absences(self._on_use)
         self._counting: Channel | None = None
         self._uncountable: dict[str, float] = {}  # queues that this account may not count, and when to retry
-        self._subscriptions: dict[str, Subscription] = {}  # by the queue's name in RabbitMQ
-        self._shares: dict[str, Share] = {}  # of queues whose events have keys
-        self._probed: set[Share] = set()  # those whose members queue is being probed
+        self._subscriptions: dict[str, RabbitMQSubscription] = {}  # by the queue's name in RabbitMQ
+        self._shares: dict[str, ShardShare] = {}  # of queues whose events have keys
+        self._probed: set[ShardShare] = set()  # those whose members queue is being probed
         self._rules: dict[str, KeyRules] = {}  # of each queue, at its latest ``subscribe``
         self._dropped = DroppedLetters(lambda: self._connection)
         self._notes = SuspectNotes(connect)
@@ -106,7 +111,7 @@ class RabbitMQSession(Session):
     def _queues(self) -> set[str]:
         return {subscription.events_of for subscription in self._subscriptions.values()}
 
-    async def _prepared(self) -> Connection:
+    async def _prepared(self) -> AMQPConnection:
         """Connects, declares the exchanges, subscribes to notices, and loads the ids of cancelled events."""
         connection = await self._connect(self.name)
         try:
@@ -268,7 +273,7 @@ class RabbitMQSession(Session):
         headers = {h.LIMIT_KEY: "", **delivery.message.headers}
         try:
             await self._replace(delivery, headers, topology.target(delivery.queue, headers), 0.0)
-        except (Refused, ValueError) as error:
+        except (ValueRefused, ValueError) as error:
             self._republisher.reject(delivery, error)
 
     def count_return(self, delivery: Delivery) -> None:
@@ -280,7 +285,7 @@ class RabbitMQSession(Session):
         headers = {**delivery.message.headers, messages.RETURNED: True}
         try:
             await self._replace(delivery, headers, await self._target(delivery, headers), 0.0)
-        except (Refused, ValueError):  # it runs uncounted, which is better than not at all
+        except (ValueRefused, ValueError):  # it runs uncounted, which is better than not at all
             if delivery.tag.subscription.holds(delivery.tag):
                 self.arrived([delivery])
 
@@ -294,7 +299,7 @@ class RabbitMQSession(Session):
             await asyncio.sleep(FULL_QUEUE_DELAY)
         try:
             await self.reschedule(delivery, delivery.message.headers, max(0.0, due - time.time()))
-        except (Refused, ValueError) as error:
+        except (ValueRefused, ValueError) as error:
             self._republisher.reject(delivery, error)
 
     def ack(self, deliveries: Sequence[Delivery]) -> None:
@@ -331,7 +336,7 @@ class RabbitMQSession(Session):
     async def _replace(self, delivery: Delivery, headers: Headers, target: str, delay: float) -> bool:
         try:
             return await self._republisher.replace(delivery, headers, target, delay)
-        except Refused:
+        except ValueRefused:
             if delay > 0:
                 raise
         # The queue is full, and only its consumers can make room. So the copy waits in a delay queue, not in hand.
@@ -346,7 +351,7 @@ class RabbitMQSession(Session):
         replace = partial(self._republisher.replace, delivery, headers, topology.dead(delivery.queue))
         try:
             return await self._dropped.watch(delivery.queue, replace)
-        except Refused as error:
+        except ValueRefused as error:
             return self._republisher.reject(delivery, error)
 
     async def reply(self, delivery: Delivery, reply: Reply) -> None:
@@ -361,7 +366,7 @@ class RabbitMQSession(Session):
         rules = NO_RULES if keys is None else keys.rules
         subscription = self._subscriptions.get(queue)
         if subscription is None:
-            subscription = Subscription(queue, self)
+            subscription = RabbitMQSubscription(queue, self)
             self._add(subscription)
         if rules != self._rules.get(queue):
             self._apply_rules(subscription, rules, prefetch)
@@ -374,7 +379,7 @@ class RabbitMQSession(Session):
             subscription.wanted = limit
             self.realign(subscription, fresh)
 
-    def _add(self, subscription: Subscription) -> None:
+    def _add(self, subscription: RabbitMQSubscription) -> None:
         subscription.position = len(self._subscriptions)
         self._subscriptions[subscription.queue] = subscription
 
@@ -392,10 +397,10 @@ class RabbitMQSession(Session):
         if channel is not None:
             self.taken_back(subscription, channel, "it delivered nothing although jobs waited")
 
-    def realign(self, subscription: Subscription, fresh: bool = False) -> None:
+    def realign(self, subscription: RabbitMQSubscription, fresh: bool = False) -> None:
         self._background.start(self._align(subscription, fresh))
 
-    async def _align(self, subscription: Subscription, fresh: bool) -> None:
+    async def _align(self, subscription: RabbitMQSubscription, fresh: bool) -> None:
         """Applies ``subscription.wanted`` in RabbitMQ. With ``fresh``, also looks for a pause and for new parts. If
         the queue cannot be consumed, logs that, invalidates its deliveries, and tries again later."""
         connection = self._connection
@@ -420,7 +425,7 @@ class RabbitMQSession(Session):
         except (BrokerError, SettingsError) as error:
             if isinstance(error, DeclarationConflict):
                 self._background.start(self._tell_workers(absences.Conflict(subscription.events_of)))
-            if isinstance(error, NoAnswer):
+            if isinstance(error, RequestTimeout):
                 if subscription.channel is not None and subscription.channel.open:  # its deliveries stay valid
                     self._warn_once(f"the queue {subscription.queue!r} cannot be checked: {error}")
                     self._try_later(subscription)
@@ -436,7 +441,7 @@ class RabbitMQSession(Session):
             else:
                 self._try_later(subscription)
 
-    def _turns_of(self, subscription: Subscription) -> asyncio.Semaphore:
+    def _turns_of(self, subscription: RabbitMQSubscription) -> asyncio.Semaphore:
         """A queue with keys starts in three steps, and must not wait behind all other queues for each of them."""
         return self._subscribing_keyed if subscription.events_of in self._shares else self._subscribing
 
@@ -445,13 +450,13 @@ class RabbitMQSession(Session):
         subscribing to a queue without a leader makes RabbitMQ close the connection, at once or a minute later."""
         async with await self._connect(f"{self.name} probe") as probe:
             with suppress(NotFound):  # an operator has deleted it, and it will be declared again
-                await Browser.on(probe, queue, 1)  # closing requeues any delivery
+                await QueueBrowser.on(probe, queue, 1)  # closing requeues any delivery
 
     def _on_extra_lost(self, why: str) -> None:
         if self._connection is not None:
             self._connection.abort(why)
 
-    def _try_later(self, subscription: Subscription) -> None:
+    def _try_later(self, subscription: RabbitMQSubscription) -> None:
         """Subscribes again after a backoff, because an operator may be deleting or repairing the queue."""
 
         def again() -> None:
@@ -462,7 +467,7 @@ class RabbitMQSession(Session):
         if subscription.attempt is None:
             subscription.attempt = self._loop.call_later(subscription.next_backoff(), again)
 
-    def taken_back(self, subscription: Subscription, channel: Channel, why: str) -> None:
+    def taken_back(self, subscription: RabbitMQSubscription, channel: Channel, why: str) -> None:
         """Handles a subscription that has ended although its connection works: logs ``why``, tells the listener,
         invalidates the deliveries of the queue and all its shards, and subscribes again."""
         queue = subscription.events_of
@@ -485,7 +490,7 @@ class RabbitMQSession(Session):
         for shard in self._shards(queue):
             shard.wanted = None
 
-    async def _leave(self, subscription: Subscription, channel: Channel) -> None:
+    async def _leave(self, subscription: RabbitMQSubscription, channel: Channel) -> None:
         """Closes the channel of an ended subscription, logs if its queue was deleted, and subscribes again later."""
         try:
             await channel.close()
@@ -504,7 +509,7 @@ class RabbitMQSession(Session):
 
     # Queues whose events have keys
 
-    def _apply_rules(self, main: Subscription, rules: KeyRules, prefetch: int) -> None:
+    def _apply_rules(self, main: RabbitMQSubscription, rules: KeyRules, prefetch: int) -> None:
         """Sets the prefetch of the queue's shards. Only new rules change it, because a shard must be given up for
         that. A queue that loses its keys keeps its share, since publishers with other code may still fill it."""
         self._rules[main.queue] = rules
@@ -524,7 +529,7 @@ class RabbitMQSession(Session):
         main = self._subscriptions.get(queue)
         return main is not None and main.wanted is not None and queue not in self._shares
 
-    async def _find_shards(self, main: Subscription, connection: Connection) -> None:
+    async def _find_shards(self, main: RabbitMQSubscription, connection: AMQPConnection) -> None:
         """Consumes the shards of a queue without keys, if an earlier or later release of the application has created
         them. After an error, the next poll or reconnection looks again."""
         try:
@@ -537,15 +542,15 @@ class RabbitMQSession(Session):
         if has_shards and main.queue not in self._shares:
             self._start_share(main, LEFTOVER_PREFETCH)
 
-    def _start_share(self, main: Subscription, shard_prefetch: int) -> None:
+    def _start_share(self, main: RabbitMQSubscription, shard_prefetch: int) -> None:
         queue = main.queue
         shards = [Shard(name, queue, self) for name in topology.shards(queue)]
         for shard in shards:
             self._add(shard)
-        share = self._shares[queue] = Share(main, shards, shard_prefetch, self)
+        share = self._shares[queue] = ShardShare(main, shards, shard_prefetch, self)
         self._background.start(self._keep_share(main, share))
 
-    async def _keep_share(self, main: Subscription, share: Share) -> None:
+    async def _keep_share(self, main: RabbitMQSubscription, share: ShardShare) -> None:
         """Rebalances the queue's shards periodically."""
         while True:
             connection = self._connection
@@ -561,7 +566,7 @@ class RabbitMQSession(Session):
             soon = not share.joined and not share.unresponsive
             await asyncio.sleep(0.1 if soon else random.uniform(0.5 * REBALANCE_INTERVAL, 1.5 * REBALANCE_INTERVAL))
 
-    async def _wait_for_members(self, members: str, share: Share) -> None:
+    async def _wait_for_members(self, members: str, share: ShardShare) -> None:
         """Probes the members queue with a backoff until it can be consumed, and then lets the share join it again."""
         for seconds in backoffs(MAX_BACKOFF):
             await asyncio.sleep(seconds)
@@ -577,7 +582,7 @@ class RabbitMQSession(Session):
     def _shards(self, queue: str) -> list[Shard]:
         return self._shares[queue].shards if queue in self._shares else []
 
-    def _parts(self, queue: str) -> list[Subscription]:
+    def _parts(self, queue: str) -> list[RabbitMQSubscription]:
         """Returns the subscriptions to the queue and to its shards."""
         return [self._subscriptions[queue], *self._shards(queue)] if queue in self._subscriptions else []
 
@@ -594,9 +599,9 @@ class RabbitMQSession(Session):
             return
         if self._subscriptions.keys().isdisjoint(notice if isinstance(notice, list) else [notice.queue]):
             return
-        if isinstance(notice, Cancel) and notice.how == notices.WHEN_IT_ARRIVES:
+        if isinstance(notice, CancelQuestion) and notice.how == notices.WHEN_IT_ARRIVES:
             self._cancelled.add(CancelledEvent(notice.queue, notice.event))
-            notice = Cancel(notice.queue, notice.event, Cancelling.UNSTARTED)  # it may have arrived by now
+            notice = CancelQuestion(notice.queue, notice.event, CancelMode.UNSTARTED)  # it may have arrived by now
         answer = self.listener.on_question(notice)
         if address:
             reply = Reply({}, msgspec.json.encode(answer))
@@ -612,7 +617,7 @@ class RabbitMQSession(Session):
         if name == topology.members(queue) and self._may_miss_shards(queue):
             self.realign(self._subscriptions[queue], fresh=True)
 
-    async def may_use(self, connection: Connection, name: str) -> bool:
+    async def may_use(self, connection: AMQPConnection, name: str) -> bool:
         """Returns whether this optional RabbitMQ queue exists and is accessible."""
         find = partial(topology.may_use, connection, name)
         return await self._absences.unless_missing(("queue", name), connection, find)
@@ -633,7 +638,7 @@ class RabbitMQSession(Session):
                 if subscription.wanted is not None and not isinstance(subscription, Shard):
                     await self._align(subscription, fresh=True)
 
-    async def _ask_paused(self, subscription: Subscription, connection: Connection) -> None:
+    async def _ask_paused(self, subscription: RabbitMQSubscription, connection: AMQPConnection) -> None:
         async with subscription.asking:
             for each in (subscription, *self._shards(subscription.queue)):
                 each.look_for_urgent()
@@ -675,7 +680,7 @@ class RabbitMQSession(Session):
         _, consumers = await self.count(connection, queue)
         return consumers > own
 
-    async def count(self, connection: Connection, queue: str) -> tuple[int, int]:
+    async def count(self, connection: AMQPConnection, queue: str) -> tuple[int, int]:
         """Returns a queue's numbers of ready events and consumers. Both are 0 if the queue is missing, or if this
         account may not ask: see ``Declaration.exists``."""
         if self._loop.time() < self._uncountable.get(queue, 0.0):
@@ -693,8 +698,8 @@ def _needs_shards(rules: KeyRules) -> bool:
     return rules.ordered or rules.throttle is not None
 
 
-def _by_subscription(deliveries: Sequence[Delivery]) -> dict[Subscription, list[Tag]]:
-    grouped: dict[Subscription, list[Tag]] = {}
+def _by_subscription(deliveries: Sequence[Delivery]) -> dict[RabbitMQSubscription, list[Tag]]:
+    grouped: dict[RabbitMQSubscription, list[Tag]] = {}
     for delivery in deliveries:
         grouped.setdefault(delivery.tag.subscription, []).append(delivery.tag)
     return grouped

@@ -24,11 +24,11 @@ from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError
 
 from . import delays, topology
-from .amqp.connection import Channel, Connection, NotPermitted
+from .amqp.connection import AMQPConnection, Channel, NotPermitted
 from .amqp.frames import Delivered
 from .declaring import probably_exists
 from .declaring import queue as declared
-from .subscription import Owner, Subscription, Tag, may_lack_leader
+from .subscription import RabbitMQSubscription, SubscriptionOwner, Tag, may_lack_leader
 
 SHARD_PREFETCH: Final = 256
 """The maximum prefetch of a shard. If this many events wait behind a retry, the shard's other keys wait too."""
@@ -48,12 +48,12 @@ FREE_REDELIVERIES: Final = 3
 """Redeliveries after the first that do not count as crashes. Giving up a shard redelivers every event in hand."""
 
 
-class Shard(Subscription):
+class Shard(RabbitMQSubscription):
     """The subscription to one shard. To give the shard up, it waits until none of its events is running and then
     closes the channel, which requeues all deliveries in order. Cancelling the consumer, lowering the prefetch or
     requeueing a single event could let another consumer get the later events of a key before the earlier ones."""
 
-    def __init__(self, queue: str, events_of: str, session: Owner) -> None:
+    def __init__(self, queue: str, events_of: str, session: SubscriptionOwner) -> None:
         self._kept = 0  # events that the listener gave back, or never got
         self._leaving = False
         self._waiting: list[Delivery] = []  # in hand, and not passed on yet
@@ -165,7 +165,7 @@ class Shard(Subscription):
         waiting, self._waiting, self._deadline = self._waiting, [], None
         return waiting
 
-    async def align(self, connection: Connection) -> None:
+    async def align(self, connection: AMQPConnection) -> None:
         """Aligns the subscription. If only urgent events have arrived, also tests whether this session is the single
         active consumer, which RabbitMQ does not report: if the shard is empty, the first urgent event is moved into
         it, where only the active consumer receives it."""
@@ -181,8 +181,8 @@ class Shard(Subscription):
     def _needs_probe(self) -> bool:
         return bool(self._waiting) and not self._active and self._probe is None and self.aligned
 
-    async def _declare(self, connection: Connection) -> None:
-        # ``Share`` has declared all shards. That is slow, so it is repeated only if this one is missing.
+    async def _declare(self, connection: AMQPConnection) -> None:
+        # ``ShardShare`` has declared all shards. That is slow, so it is repeated only if this one is missing.
         if not await probably_exists(declared(self.queue, {}), connection):
             await topology.declare_shards(connection, self.events_of)
 
@@ -203,11 +203,13 @@ class Shard(Subscription):
         await self._cancel(self._consumer)
 
 
-class Share:
+class ShardShare:
     """One session's share of a queue's shards. ``main`` is the subscription to the main queue, which has the events
     without a key. ``prefetch`` is the prefetch of each shard."""
 
-    def __init__(self, main: Subscription, shards: list[Shard], prefetch: int, session: Owner) -> None:
+    def __init__(
+        self, main: RabbitMQSubscription, shards: list[Shard], prefetch: int, session: SubscriptionOwner
+    ) -> None:
         self._main = main
         self.shards = shards
         self._prefetch = prefetch
@@ -235,7 +237,7 @@ class Share:
             if shard.wanted is not None and shard.wanted < prefetch:
                 shard.give_up()
 
-    async def rebalance(self, connection: Connection) -> None:
+    async def rebalance(self, connection: AMQPConnection) -> None:
         """Joins the members queue, and takes or gives up shards to reach this session's share. While it cannot join,
         it takes all shards that have no consumer. If the queue is paused or unsubscribed, it only leaves the members
         queue. Raises BrokerError."""
@@ -262,7 +264,7 @@ class Share:
             # A shard had no consumer, so another may have two, and this session may be the inactive one.
             random.choice(quiet).give_up()
 
-    async def _take_up(self, limit: int, connection: Connection) -> int:
+    async def _take_up(self, limit: int, connection: AMQPConnection) -> int:
         """Takes up to ``limit`` unconsumed shards, and returns how many. RabbitMQ counts only active consumers."""
         free = [shard for shard in self.shards if shard.idle]
         taken = 0
@@ -280,7 +282,7 @@ class Share:
         shard.wanted = self._prefetch
         self._session.realign(shard)
 
-    async def _take_up_backlog(self, connection: Connection) -> None:
+    async def _take_up_backlog(self, connection: AMQPConnection) -> None:
         """Takes the shards whose events wait while no session has joined, as after a restart. They need not wait
         until all shards are declared again."""
         with suppress(NotPermitted):
@@ -295,7 +297,7 @@ class Share:
                     if ready and not consumers and shard.idle and self._main.wanted is not None:
                         self._take(shard)
 
-    async def _join(self, connection: Connection) -> None:
+    async def _join(self, connection: AMQPConnection) -> None:
         members = topology.members(self._main.queue)
         async with self.declaring:
             await self._take_up_backlog(connection)

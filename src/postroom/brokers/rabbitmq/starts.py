@@ -17,10 +17,10 @@ from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 
 from . import topology
-from .amqp.connection import Connection, NotPermitted
-from .browse import STALL_TIMEOUT, Browser
+from .amqp.connection import AMQPConnection, NotPermitted
+from .browse import STALL_TIMEOUT, QueueBrowser
 from .confirms import ConfirmChannel
-from .connecting import Connect, backoffs, log
+from .connecting import ConnectionFactory, backoffs, log
 from .declaring import declare_all
 from .declaring import queue as declared
 from .streams import PREFETCH, entries, has_replica
@@ -35,7 +35,7 @@ def stream_of(queue: str) -> str:
     return f"postroom.starts.{queue}"
 
 
-async def declare(connection: Connection, queue: str) -> None:
+async def declare(connection: AMQPConnection, queue: str) -> None:
     """Declares the stream for a queue's notes. The exchanges must exist. Raises BrokerError."""
     stream = stream_of(queue)
     await declare_all(connection, [declared(stream, STREAM, [(topology.EXCHANGE, stream)])])
@@ -44,7 +44,9 @@ async def declare(connection: Connection, queue: str) -> None:
 class StartNotes:
     """Writes and reads the notes of one queue. It writes on the ``connection`` of a session's publishes."""
 
-    def __init__(self, queue: str, connection: Callable[[], Awaitable[Connection]], connect: Connect) -> None:
+    def __init__(
+        self, queue: str, connection: Callable[[], Awaitable[AMQPConnection]], connect: ConnectionFactory
+    ) -> None:
         self._queue = queue
         self._stream = stream_of(queue)
         self._connection = connection
@@ -114,7 +116,7 @@ class StartNotes:
         await self._publish(end)
         async with await self._connect("starts", has_replica(self._stream)) as connection:
             start = "first" if self._offset is None else self._offset + 1
-            browser = await Browser.on(connection, self._stream, PREFETCH, start)
+            browser = await QueueBrowser.on(connection, self._stream, PREFETCH, start)
             while page := await browser.page(timeout=STALL_TIMEOUT):
                 notes = entries(browser, page)
                 self._read += b"".join(note.message.body for note in notes)
@@ -141,7 +143,7 @@ class StartNotes:
             sending.cancel()
         self._warned = ""
 
-    async def _send(self, connection: Connection, note: Message) -> None:
+    async def _send(self, connection: AMQPConnection, note: Message) -> None:
         async with self._opening:
             if (confirms := self._confirms) is None or not confirms.open:
                 await declare(connection, self._queue)

@@ -20,10 +20,10 @@ from postroom.errors import BrokerError, SettingsError
 
 from . import messages, topology
 from .amqp import frames
-from .amqp.connection import Connection, NotFound
+from .amqp.connection import AMQPConnection, NotFound
 from .amqp.frames import Delivered
-from .browse import OFFSET, Browser, Start
-from .connecting import Connect, NodeCheck, backoffs, log
+from .browse import OFFSET, QueueBrowser, Start
+from .connecting import ConnectionFactory, NodeCheck, backoffs, log
 
 PREFETCH: Final = 5000
 DELIVERY_TIMEOUT: Final = 5.0  # seconds in which an entry that exists is delivered
@@ -34,21 +34,21 @@ REST_OF_CHUNK_TIMEOUT: Final = 0.02
 def has_replica(stream: str) -> NodeCheck:
     """Returns a check for ``connect`` that accepts nodes that serve the stream, or all if it does not exist."""
 
-    async def ask(connection: Connection) -> None:
+    async def ask(connection: AMQPConnection) -> None:
         if stream in connection.readable_streams:
             return
         with suppress(NotFound):
-            await (await Browser.on(connection, stream, 1, "next")).channel.close()
+            await (await QueueBrowser.on(connection, stream, 1, "next")).channel.close()
             connection.readable_streams.add(stream)
 
     return ask
 
 
-async def newest(connection: Connection, stream: str) -> Entry:
+async def newest(connection: AMQPConnection, stream: str) -> Entry:
     """Returns the stream's ``last`` entry. Declares the stream if it has none. Raises BrokerError."""
     if stream in connection.readable_streams:
         with suppress(NotFound):
-            browser = await Browser.on(connection, stream, 1, "last")
+            browser = await QueueBrowser.on(connection, stream, 1, "last")
             taken = await browser.page(timeout=EMPTY_TIMEOUT)
             await browser.channel.close()
             if taken:
@@ -57,10 +57,10 @@ async def newest(connection: Connection, stream: str) -> Entry:
     return await last(connection, stream)
 
 
-async def last(connection: Connection, stream: str) -> Entry:
+async def last(connection: AMQPConnection, stream: str) -> Entry:
     """Returns the newest entry or one shortly before it, because RabbitMQ starts at the beginning of the last chunk.
     Adds a first entry to an empty stream. Raises BrokerError."""
-    browser = await Browser.on(connection, stream, 1, "last")
+    browser = await QueueBrowser.on(connection, stream, 1, "last")
     taken = await browser.page(timeout=EMPTY_TIMEOUT)
     if not taken:
         browser.channel.publish(
@@ -73,9 +73,9 @@ async def last(connection: Connection, stream: str) -> Entry:
     return _entry(taken[0])
 
 
-async def read_range(connection: Connection, stream: str, start: Start, last: int, take: PageCallback) -> None:
+async def read_range(connection: AMQPConnection, stream: str, start: Start, last: int, take: PageCallback) -> None:
     """Passes the entries from ``start`` to ``take``, until the chunk with the offset ``last`` has ended."""
-    browser = await Browser.on(connection, stream, PREFETCH, start)
+    browser = await QueueBrowser.on(connection, stream, PREFETCH, start)
     offset = -1
     while offset < last:
         page = await browser.page(timeout=DELIVERY_TIMEOUT)
@@ -91,14 +91,14 @@ async def read_range(connection: Connection, stream: str, start: Start, last: in
 class RabbitMQStreamReader:
     """Implements ``wire.stream.StreamReader``."""
 
-    def __init__(self, stream: str, start: int | datetime, connect: Connect) -> None:
+    def __init__(self, stream: str, start: int | datetime, connect: ConnectionFactory) -> None:
         self.lost_since: float | None = time.monotonic()
         self._worked = False
         self._stream = stream
         self._start = start
         self._connect = connect
-        self._connection: Connection | None = None
-        self._browser: Browser | None = None
+        self._connection: AMQPConnection | None = None
+        self._browser: QueueBrowser | None = None
         self._last: Entry | None = None  # the last entry that was read
 
     async def read(self) -> list[Entry]:
@@ -117,7 +117,7 @@ class RabbitMQStreamReader:
         if self._connection is not None:
             await self._connection.close()
 
-    async def _open(self) -> Browser:
+    async def _open(self) -> QueueBrowser:
         """Subscribes on a new connection, retrying with backoff, and returns the browser. Raises StreamChanged, and a
         permanent error if no subscription has worked yet."""
         if self.lost_since is None:
@@ -145,11 +145,11 @@ class RabbitMQStreamReader:
                 self.lost_since, self._worked = None, True
                 return self._browser
 
-    async def _resume(self, connection: Connection) -> Browser:
+    async def _resume(self, connection: AMQPConnection) -> QueueBrowser:
         await topology.declare_stream(connection, self._stream)
         last = self._last
         start = self._start if last is None else last.offset
-        browser = await Browser.on(connection, self._stream, PREFETCH, start)
+        browser = await QueueBrowser.on(connection, self._stream, PREFETCH, start)
         browser.channel.on_cancelled = lambda: connection.abort(f"RabbitMQ ended the subscription to {self._stream}")
         if last is None:
             return browser
@@ -166,7 +166,7 @@ class RabbitMQStreamReader:
         return browser
 
 
-def entries(browser: Browser, page: list[Delivered]) -> list[Entry]:
+def entries(browser: QueueBrowser, page: list[Delivered]) -> list[Entry]:
     """Acknowledges a page of deliveries, so that RabbitMQ sends more, and returns them as entries."""
     channel = browser.channel
     channel.connection.write([frames.ack(channel.number, page[-1][0], multiple=True)])

@@ -14,7 +14,7 @@ from postroom.errors import BrokerError
 
 from . import adopted, delays, due_times, messages, topology
 from .amqp import frames
-from .amqp.connection import Channel, Connection, NoAnswer, NotPermitted
+from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeout
 from .amqp.frames import Delivered
 from .connecting import backoffs
 
@@ -44,12 +44,12 @@ TIMEOUT_ADVICE: Final = (
 class Tag(Struct, eq=False):
     """A delivery tag, with the channel on which it is valid."""
 
-    subscription: "Subscription"
+    subscription: "RabbitMQSubscription"
     channel: Channel
     number: int
 
 
-class Owner(Protocol):
+class SubscriptionOwner(Protocol):
     """The part of ``RabbitMQSession`` that its subscriptions and shards use."""
 
     name: str
@@ -60,17 +60,17 @@ class Owner(Protocol):
     def move_into_shard(self, delivery: Delivery) -> None: ...
     def count_return(self, delivery: Delivery) -> None: ...
     def wait_again(self, delivery: Delivery, due: float, is_crowded_out: bool) -> None: ...
-    def realign(self, subscription: "Subscription") -> None: ...
-    def taken_back(self, subscription: "Subscription", channel: Channel, why: str) -> None: ...
-    async def may_use(self, connection: Connection, name: str) -> bool: ...
+    def realign(self, subscription: "RabbitMQSubscription") -> None: ...
+    def taken_back(self, subscription: "RabbitMQSubscription", channel: Channel, why: str) -> None: ...
+    async def may_use(self, connection: AMQPConnection, name: str) -> bool: ...
     def announce(self, name: str) -> None: ...
-    async def count(self, connection: Connection, queue: str) -> tuple[int, int]: ...
+    async def count(self, connection: AMQPConnection, queue: str) -> tuple[int, int]: ...
 
 
-class Subscription:
+class RabbitMQSubscription:
     """Consumes one queue. The session sets ``wanted`` to a prefetch, or to None to stop, and ``align`` applies it."""
 
-    def __init__(self, queue: str, session: Owner) -> None:
+    def __init__(self, queue: str, session: SubscriptionOwner) -> None:
         self.queue = queue
         self.position = 0  # among the session's subscriptions, which decides its connection
         self.events_of = queue  # the queue's name for the listener
@@ -148,7 +148,7 @@ class Subscription:
 
     # Subscribing
 
-    async def align(self, connection: Connection) -> None:
+    async def align(self, connection: AMQPConnection) -> None:
         """Subscribes, cancels or changes the prefetch, as ``wanted`` says. Raises BrokerError."""
         async with self._align_lock:
             while connection.alive and not connection.closing:
@@ -171,7 +171,7 @@ class Subscription:
                 else:
                     await self._change(limit)
 
-    async def _open(self, connection: Connection) -> None:
+    async def _open(self, connection: AMQPConnection) -> None:
         await self._declare(connection)
         channel = await connection.channel()
         # The session handles a lost connection for all queues.
@@ -181,7 +181,7 @@ class Subscription:
         self._clear()
         self._channel = channel
 
-    async def _declare(self, connection: Connection) -> None:
+    async def _declare(self, connection: AMQPConnection) -> None:
         form = await topology.declare_queue(connection, self.queue)
         self.form = form or (adopted.CLASSIC if self._has_refused_timeout else None)
 
@@ -231,7 +231,7 @@ class Subscription:
         if not self._may_not_take_urgent:
             self.has_urgent = self.has_urgent or None
 
-    async def _find_urgent(self, connection: Connection) -> None:
+    async def _find_urgent(self, connection: AMQPConnection) -> None:
         name = topology.urgent(self.queue)
         self.has_urgent = await self._session.may_use(connection, name)
         if self.has_urgent:  # The first urgent publish creates that queue, at any time.
@@ -515,10 +515,10 @@ class Acks:
         return None
 
 
-def may_lack_leader(error: BrokerError, connection: Connection) -> bool:
+def may_lack_leader(error: BrokerError, connection: AMQPConnection) -> bool:
     """Returns whether subscribing has failed as it does for a queue without a leader: RabbitMQ either does not
     answer, or closes the whole connection."""
-    return isinstance(error, NoAnswer) or connection.crashed
+    return isinstance(error, RequestTimeout) or connection.crashed
 
 
 def parse_version(version: str) -> tuple[int, ...]:

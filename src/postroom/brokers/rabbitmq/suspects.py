@@ -19,9 +19,9 @@ from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 
 from . import browse, topology
-from .amqp.connection import Connection, NotPermitted
+from .amqp.connection import AMQPConnection, NotPermitted
 from .confirms import ConfirmChannel
-from .connecting import Connect, log
+from .connecting import ConnectionFactory, log
 from .declaring import QUORUM, declare_all
 from .declaring import queue as declared
 
@@ -30,7 +30,7 @@ MAX_NOTES: Final = 1000  # RabbitMQ drops the oldest
 NOTES_TIMEOUT: Final = 10.0  # seconds to write or read
 
 
-async def declare(connection: Connection) -> None:
+async def declare(connection: AMQPConnection) -> None:
     """Declares the queue for the notes. The exchanges must exist. Raises BrokerError."""
     notes = declared(QUEUE, {**QUORUM, "x-max-length": MAX_NOTES}, [(topology.EXCHANGE, QUEUE)])
     await declare_all(connection, [notes])
@@ -39,7 +39,7 @@ async def declare(connection: Connection) -> None:
 class SuspectNotes:
     """Writes and reads notes, each time on a new connection, so that an alarm or a lost leader blocks only that."""
 
-    def __init__(self, connect: Connect) -> None:
+    def __init__(self, connect: ConnectionFactory) -> None:
         self._connect = connect
         self._reading = asyncio.Lock()
 
@@ -61,7 +61,7 @@ class SuspectNotes:
         account may not use notes, because an event that kills consumers must still be buried."""
         noted: set[str] = set()
 
-        async def collect(notes: list[browse.Seen]) -> list[SweepAction]:
+        async def collect(notes: list[browse.BrowsedEvent]) -> list[SweepAction]:
             noted.update(note.message.id for note in notes)
             return [SweepAction.KEEP] * len(notes)
 

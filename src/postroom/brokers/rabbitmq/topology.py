@@ -20,7 +20,7 @@ from postroom.brokers.interface.inspection import MissingQueue
 from postroom.errors import BrokerError
 
 from . import adopted, delays
-from .amqp.connection import ChannelClosed, Connection, NotFound, NotPermitted
+from .amqp.connection import AMQPConnection, ChannelClosed, NotFound, NotPermitted
 from .amqp.names import SEPARATOR
 from .declaring import QUORUM, Declaration, DeclarationConflict, declare_all, exchange, probably_exists
 from .declaring import queue as declared
@@ -126,17 +126,17 @@ def _main_arguments(queue: str) -> dict[str, Any]:
     }
 
 
-async def declare_exchanges(connection: Connection) -> None:
+async def declare_exchanges(connection: AMQPConnection) -> None:
     """Declares the exchanges that all queues share, except those of the delay queues. Raises BrokerError."""
     await declare_all(connection, [exchange(EXCHANGE, "direct"), exchange(delays.DUE, "topic")])
 
 
-async def declare_control(connection: Connection) -> None:
+async def declare_control(connection: AMQPConnection) -> None:
     """Declares the exchange that carries notices to consumers. Raises BrokerError."""
     await declare_all(connection, [exchange(CONTROL, "fanout")])
 
 
-async def declare_stream(connection: Connection, stream: str) -> None:
+async def declare_stream(connection: AMQPConnection, stream: str) -> None:
     """Declares the shared exchanges, a stream and its binding. Raises BrokerError."""
     await declare_exchanges(connection)
     arguments = RECENT if stream.endswith(RECENT_SUFFIX) else STREAM
@@ -151,7 +151,7 @@ async def declare_stream(connection: Connection, stream: str) -> None:
         await asyncio.sleep(0.1)
 
 
-async def declare_queue(connection: Connection, queue: str) -> str | None:
+async def declare_queue(connection: AMQPConnection, queue: str) -> str | None:
     """Declares a stream, or a queue with its dead-letter queue. Returns the queue's form if it is known to be
     adopted. A queue that this process has adopted and that was deleted since is declared in that form again. The
     exchanges must exist. Raises BrokerError."""
@@ -178,7 +178,7 @@ async def declare_queue(connection: Connection, queue: str) -> str | None:
     return form
 
 
-async def check_queue(connection: Connection, queue: str) -> str | None:
+async def check_queue(connection: AMQPConnection, queue: str) -> str | None:
     """Verifies the arguments of a main queue that exists, and returns its form if it is known to be adopted. Raises
     DeclarationConflict if it is neither that nor Postroom's own, and BrokerError."""
     try:
@@ -188,7 +188,7 @@ async def check_queue(connection: Connection, queue: str) -> str | None:
     return None
 
 
-async def declare_shards(connection: Connection, queue: str) -> bool:
+async def declare_shards(connection: AMQPConnection, queue: str) -> bool:
     """Declares a queue's shards and its members queue. Returns whether delayed events are known to reach the shards:
     False if another account declares them, perhaps with release 0.1. Raises BrokerError."""
     arguments = {**_main_arguments(queue), "x-single-active-consumer": True}
@@ -201,21 +201,21 @@ async def declare_shards(connection: Connection, queue: str) -> bool:
     return await _make_known(connection, all_shards, declarations)
 
 
-async def ensure_shards(connection: Connection, queue: str) -> None:
+async def ensure_shards(connection: AMQPConnection, queue: str) -> None:
     """Declares a queue's shards if they are missing, and then notifies its consumers. Raises BrokerError."""
     if not await probably_exists(declared(members(queue), QUORUM), connection):
         await declare_shards(connection, queue)
         await notify(connection, queue)
 
 
-async def declare_probes(connection: Connection) -> None:
+async def declare_probes(connection: AMQPConnection) -> None:
     """Declares the queue ``delays.PROBES``. The exchanges must exist. Raises BrokerError."""
     key = delays.due_binding(delays.PROBES)
     bindings = [(delays.KNOWN, key), (delays.DUE, key)]
     await _make_known(connection, key, [declared(delays.PROBES, {**QUORUM, "x-message-ttl": 0}, bindings)])
 
 
-async def _make_known(connection: Connection, key: str, declarations: list[Declaration]) -> bool:
+async def _make_known(connection: AMQPConnection, key: str, declarations: list[Declaration]) -> bool:
     """Declares queues that are bound to ``delays.KNOWN``, and routes the events with this key to that exchange. If
     the exchange is missing (release 0.1 lacks it) and this account may not create it, the queues are not bound to
     it. Returns whether this account could declare everything. Raises BrokerError."""
@@ -235,7 +235,7 @@ def _without_known(declaration: Declaration) -> Declaration:
     return structs.replace(declaration, bindings=[each for each in declaration.bindings if each[0] != delays.KNOWN])
 
 
-async def declare_urgent(connection: Connection, target: str) -> bool:
+async def declare_urgent(connection: AMQPConnection, target: str) -> bool:
     """Declares the urgent queue of a main queue or shard, and notifies the consumers if it is new. Returns False if
     this account may not create it: urgent events then wait with the others. Raises BrokerError."""
     queue, name = queue_of(target), urgent(target)
@@ -259,14 +259,14 @@ async def declare_urgent(connection: Connection, target: str) -> bool:
     return True
 
 
-async def notify(connection: Connection, queue: str) -> None:
+async def notify(connection: AMQPConnection, queue: str) -> None:
     """Tells the queue's consumers to check for a pause, for shards and for urgent queues."""
     with suppress(ChannelClosed):  # there was never a consumer, or this account may not write to it
         async with await connection.channel() as channel:
             channel.publish(CONTROL, "", queue.encode(), content_type="text/plain", type="pause")
 
 
-async def counts(connection: Connection, queue: str) -> tuple[int, int]:
+async def counts(connection: AMQPConnection, queue: str) -> tuple[int, int]:
     """Returns a queue's numbers of ready events and consumers. Raises MissingQueue."""
     numbers = await connection.counts(queue)
     if numbers is None:
@@ -276,7 +276,7 @@ async def counts(connection: Connection, queue: str) -> tuple[int, int]:
     return numbers
 
 
-async def wait_until_started(connection: Connection, name: str) -> None:
+async def wait_until_started(connection: AMQPConnection, name: str) -> None:
     """Waits for a queue that another process may be creating, until it has an event or a consumer, or for
     ``CREATION_TIMEOUT``. Raises BrokerError.
 
@@ -288,7 +288,7 @@ async def wait_until_started(connection: Connection, name: str) -> None:
             await asyncio.sleep(CREATION_POLL_INTERVAL)
 
 
-async def may_use(connection: Connection, name: str) -> bool:
+async def may_use(connection: AMQPConnection, name: str) -> bool:
     """Returns whether this RabbitMQ queue exists and is accessible. If this account may not count its events, tries
     to consume it instead. Raises BrokerError."""
     with suppress(NotPermitted):

@@ -17,15 +17,15 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, SettingsError
 
 from . import delays
-from .amqp.connection import Connection
-from .browse import IDLE_TIMEOUT, Seen, lock, visit
+from .amqp.connection import AMQPConnection
+from .browse import IDLE_TIMEOUT, BrowsedEvent, lock, visit
 from .confirms import ConfirmChannel
 from .connecting import log
 from .declaring import QUORUM, declare_all, queue
 from .delayed_events import queue_in, visit_unroutable
 from .rotation import CarefulReader
 
-Connect = Callable[[str], Awaitable[Connection]]
+Connect = Callable[[str], Awaitable[AMQPConnection]]
 
 CHECK_INTERVAL: Final = 10.0  # seconds, on average
 MAX_CHECK_INTERVAL: Final = 600.0  # limits the backoff while the queue is missing: this account may not create it
@@ -44,7 +44,7 @@ SINCE_START: Final = f"{delays.LADDER}since-start"  # a transient exchange, whic
 
 
 async def recover(
-    connect: Connect, current: Callable[[], Connection | None], queues: Callable[[], Collection[str]]
+    connect: Connect, current: Callable[[], AMQPConnection | None], queues: Callable[[], Collection[str]]
 ) -> None:
     """Periodically moves unroutable events into their queue, if it is one of this consumer's ``queues``. Runs until
     cancelled. ``current`` returns the consumer's connection, which is used to count the waiting events."""
@@ -69,11 +69,11 @@ async def recover(
         await asyncio.sleep(random.uniform(0.5, 1.5) * backoff(misses + 1, CHECK_INTERVAL, 1.0, MAX_CHECK_INTERVAL))
 
 
-async def _requeue_own(queues: set[str], page: list[Seen]) -> list[SweepAction]:
+async def _requeue_own(queues: set[str], page: list[BrowsedEvent]) -> list[SweepAction]:
     return [SweepAction.REQUEUE if queue_in(event.key) in queues else SweepAction.KEEP for event in page]
 
 
-async def free(connection: Connection, connect: Connect) -> None:
+async def free(connection: AMQPConnection, connect: Connect) -> None:
     """Calls ``free_stuck`` if release 0.1 may have left events stuck in the delay queues. Ignores BrokerError."""
     with suppress(BrokerError):
         if not await delays.is_free(connection):
@@ -94,7 +94,7 @@ async def free_stuck(connect: Connect) -> None:
             await asyncio.sleep(DEAD_LETTER_RETRY / 4)  # another process does it, or the connection was lost
 
 
-async def _free(connection: Connection) -> None:
+async def _free(connection: AMQPConnection) -> None:
     """Moves the stuck events to ``UNROUTABLE``, adds bindings that route later events of their queues there, and
     declares the marker ``delays.FREED``.
 
@@ -103,7 +103,7 @@ async def _free(connection: Connection) -> None:
     interrupted = await CAUGHT.exists(connection)
     delayed: set[str] = set()
 
-    async def note(page: list[Seen]) -> list[SweepAction]:
+    async def note(page: list[BrowsedEvent]) -> list[SweepAction]:
         delayed.update(delays.destination(event.key) for event in page)
         return [SweepAction.KEEP] * len(page)
 
@@ -117,7 +117,7 @@ async def _free(connection: Connection) -> None:
     missing: set[str] = set()
     until = time.monotonic() + DEAD_LETTER_RETRY
 
-    async def keep_missing(page: list[Seen]) -> list[SweepAction]:
+    async def keep_missing(page: list[BrowsedEvent]) -> list[SweepAction]:
         """Requeues the events of missing queues. Drops the others, which are duplicates."""
         nonlocal until
         names = {delays.destination(event.key) for event in page} - kept
@@ -126,10 +126,10 @@ async def _free(connection: Connection) -> None:
             until = max(until, time.monotonic() + CHECK_INTERVAL)
         return [SweepAction.REQUEUE if delays.destination(event.key) in gone else SweepAction.DROP for event in page]
 
-    async def keep(event: Seen) -> None:
+    async def keep(event: BrowsedEvent) -> None:
         await confirms.republish(event.message, event.message.headers, delays.UNROUTABLE, event.key)
 
-    async def keep_all(page: list[Seen]) -> list[SweepAction]:
+    async def keep_all(page: list[BrowsedEvent]) -> list[SweepAction]:
         return [SweepAction.REQUEUE] * len(page)
 
     if interrupted and await connection.find("exchange", SINCE_START) is None:
@@ -159,7 +159,7 @@ async def _free(connection: Connection) -> None:
 
 
 @asynccontextmanager
-async def temporary(connect: Connect) -> AsyncIterator[Connection]:
+async def temporary(connect: Connect) -> AsyncIterator[AMQPConnection]:
     """Yields a new connection, and closes it afterwards."""
     async with await connect("control") as connection:
         yield connection

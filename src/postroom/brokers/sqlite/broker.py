@@ -26,7 +26,7 @@ from postroom.errors import BrokerError
 from . import address, cleanup, deletion, faults, liveness, streams, wake
 from .connection import Handle
 from .controls import SQLiteControls
-from .publish import Publisher
+from .publish import SQLitePublisher
 from .results import results
 from .schema import BLOCKED, DELAYED, NOW, READY, declare, queue_id
 from .statements import (
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from postroom.base.finding import Finding
     from postroom.base.problem import Problem
 
-    from .replies import Replies
+    from .replies import SQLiteReplies
 
 PURGE_BATCH_SIZE = 5000  # publishers get the write lock between batches
 
@@ -68,7 +68,7 @@ class SQLiteBroker(TableBroker):
         self.path = address.path_of(url)
         self.file = Path(self.path)
         self._handle = Handle(self.path)
-        self._publisher = Publisher(self.path)
+        self._publisher = SQLitePublisher(self.path)
         self.results = results(self.path)
         self.controls = SQLiteControls(self._rows, self._writing)
 
@@ -86,7 +86,7 @@ class SQLiteBroker(TableBroker):
         return streams.entry(*rows[0])
 
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
-        following = streams.Following(self.path, stream)
+        following = streams.StreamFollower(self.path, stream)
         after = following.seek(time.time() - age) if start is None else start - 1
         return PollingReader(following.entries, after, following.close)
 
@@ -240,10 +240,10 @@ class SQLiteBroker(TableBroker):
             sockets = [] if number is None else wake.waiting(connection, number)
         wake.notify(self.path, sockets, number or wake.ANYTHING, events)
 
-    def _replies(self) -> "Replies":
-        from .replies import Replies
+    def _replies(self) -> "SQLiteReplies":
+        from .replies import SQLiteReplies
 
-        return Replies(self.path)
+        return SQLiteReplies(self.path)
 
     def _release_dead_sessions(self) -> None:
         """Removes dead sessions and their files, and makes their events ready, in case no consumer is running that
@@ -252,7 +252,7 @@ class SQLiteBroker(TableBroker):
         if dead:
             with self._writing() as connection:
                 for row in dead:
-                    session = liveness.Registered(*row)
+                    session = liveness.SessionRow(*row)
                     liveness.remove(connection, session.id, returns=1)
                     liveness.delete_files(self.path, session)
 

@@ -183,7 +183,7 @@ class Handle:
         connection unless the file was only locked. The caller holds ``lock``."""
         if faults.kind(error) == sqlite3.SQLITE_FULL and self._connection is not None:
             assert self._locks is not None
-            with suppress(Busy):
+            with suppress(DatabaseBusy):
                 self._locks.write()
                 # Restarting the log needs no space if the database already has its pages. Finished events can then
                 # at least be deleted. It fails if there is no space even for that, or if others are reading.
@@ -223,9 +223,9 @@ class Handle:
 
     def _open(self, deadline: float) -> None:
         if not _opening.acquire(timeout=max(0.0, deadline - time.monotonic())):
-            raise Busy("another thread has not opened the database yet")
+            raise DatabaseBusy("another thread has not opened the database yet")
         try:
-            if trouble := mounts.trouble(self.path):
+            if trouble := mounts.find_location_problem(self.path):
                 raise BrokerError(trouble)
             if not Path(self.path).exists():  # readable by its owner alone, as the payloads may be private
                 with suppress(FileExistsError):
@@ -291,7 +291,7 @@ def _close_outdated(path: str, deadline: float) -> None:
                 finally:
                     handle.lock.release()
             elif time.monotonic() > deadline:
-                raise Busy("another thread still uses a deleted database")
+                raise DatabaseBusy("another thread still uses a deleted database")
 
 
 def connect(path: str, deadline: float) -> sqlite3.Connection:
@@ -322,7 +322,7 @@ def retry_while_locked(act: Callable[[], T], deadline: float) -> T:
         pause = min(pause * 1.5, 0.005)
 
 
-class Busy(sqlite3.OperationalError):
+class DatabaseBusy(sqlite3.OperationalError):
     """Another process has the lock."""
 
     sqlite_errorcode = sqlite3.SQLITE_BUSY
@@ -425,7 +425,7 @@ def _set(descriptor: int, kind: int, place: tuple[int, int]) -> None:
     try:
         fcntl.fcntl(descriptor, _F_OFD_SETLK, struct.pack("hhqqi0q", kind, os.SEEK_SET, *place, 0))
     except BlockingIOError as error:
-        raise Busy("database is locked") from error
+        raise DatabaseBusy("database is locked") from error
 
 
 _opening = new_lock()
@@ -435,7 +435,7 @@ FORK_TIMEOUT: Final = 5.0
 """Seconds that a fork waits for connections that are in use."""
 
 
-class _Fork:
+class _PendingFork:
     """A pending fork. The connections are closed for it, and stay closed until it is complete."""
 
     def __init__(self) -> None:
@@ -450,7 +450,7 @@ _forked: "SimpleQueue[None]" = SimpleQueue()
 
 def _before_fork() -> None:
     if any(handle.used() for handle in list(_handles)):
-        fork, in_time = _Fork(), False
+        fork, in_time = _PendingFork(), False
         try:
             _forking.put(fork)
             in_time = fork.closed.wait(FORK_TIMEOUT)
@@ -458,7 +458,7 @@ def _before_fork() -> None:
             fork.given_up = not in_time
 
 
-def _keep_closed(forks: list[_Fork]) -> None:
+def _keep_closed(forks: list[_PendingFork]) -> None:
     # Not on the thread that forks: a signal handler may raise there, and the locks would stay taken.
     for fork in forks:
         while not _forked.empty():  # forks for which nothing was open, or whose threads did not wait

@@ -39,7 +39,7 @@ def file(path: Path) -> Generator[Finding, None, bool]:
             "file", f"the folder {folder} does not exist", f"mkdir -p {folder}, or correct the broker's URL"
         )
         return False
-    if trouble := mounts.trouble(str(path)):
+    if trouble := mounts.find_location_problem(str(path)):
         yield Finding.problem("file", trouble)
         return False
     yield from _file_system(folder)

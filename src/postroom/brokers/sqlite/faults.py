@@ -41,7 +41,7 @@ def explain(error: Exception, path: str) -> str:
     file = Path(path)
     if file.is_dir():
         # Docker makes a folder if the file to be mounted does not exist.
-        return mounts.trouble(path) or f"{path} is a folder: the broker's URL must name a file"
+        return mounts.find_location_problem(path) or f"{path} is a folder: the broker's URL must name a file"
     if not file.parent.is_dir():
         return f"the folder {file.parent} does not exist: create it, or correct the broker's URL"
     code = sqlite3.SQLITE_CANTOPEN if isinstance(error, PermissionError) else kind(error)

@@ -16,11 +16,11 @@ import msgspec
 
 from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers
-from postroom.brokers.lines.events import Arrival, Claimed, Taken
-from postroom.brokers.lines.rows import Row
+from postroom.brokers.lines.events import Arrival, Claimed, TakenEvent
+from postroom.brokers.lines.rows import RowChange
 from postroom.brokers.lines.subscription import LineStore, RoundStart
 from postroom.brokers.session import Delivery
-from postroom.brokers.tables.claims import Lost
+from postroom.brokers.tables.claims import SessionLost
 from postroom.brokers.tables.columns import valid
 from postroom.brokers.tables.controls import BY_VERSION, controls_in, stored_key
 
@@ -103,7 +103,7 @@ class SQLiteLines(LineStore):
             _STANDING, (self._number, self.holder, known_version, self._queue)
         ).fetchall()
         if not registered:
-            raise Lost
+            raise SessionLost
         subscribers, everyone, holders = (frozenset[int](msgspec.json.decode(text)) for text in lists)
         # A limited session of release 0.4 stands by if it has subscribed later. Any other shows itself by its events.
         foreign = everyone - subscribers
@@ -164,7 +164,7 @@ class SQLiteLines(LineStore):
         return arrivals, has_more
 
     def commit(
-        self, rows: Sequence[Row], replaces_all: bool, taken: Sequence[Taken]
+        self, rows: Sequence[RowChange], replaces_all: bool, taken: Sequence[TakenEvent]
     ) -> tuple[int | None, dict[int, Delivery]]:
         if not rows:
             return self._version, {}
@@ -184,7 +184,7 @@ class SQLiteLines(LineStore):
             liveness.renew_if_due(self._connection, self.holder)
         return version, {delivery.tag: delivery for delivery in deliveries}
 
-    def _replace(self, rows: Sequence[Row], version: int) -> None:
+    def _replace(self, rows: Sequence[RowChange], version: int) -> None:
         """Writes the rows with one statement. Their states are passed end to end, beside their positions."""
         places, start = [], 1
         for row in rows:

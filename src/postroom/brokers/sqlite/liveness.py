@@ -41,7 +41,7 @@ PROBE_SAMPLE_SIZE = 8
 log = logging.getLogger("postroom.sqlite")
 
 
-class Registered(Struct, frozen=True):
+class SessionRow(Struct, frozen=True):
     """A session's row in the table ``holds``."""
 
     id: int
@@ -50,7 +50,7 @@ class Registered(Struct, frozen=True):
     lease: float
 
 
-class Registration:
+class SQLiteRegistration:
     """The lock file, socket and database row of one session. ``id`` is the row's id. It is 0 before the first
     registration, and changes after each loss."""
 
@@ -108,11 +108,11 @@ class Registration:
         """Ignores expired leases for the next 5 s, because other sessions may have been unable to renew them."""
         self._lenient_until = time.monotonic() + RENEW_INTERVAL
 
-    def dead(self, connection: sqlite3.Connection, everyone: bool) -> list[Registered]:
+    def dead(self, connection: sqlite3.Connection, everyone: bool) -> list[SessionRow]:
         """Returns the other sessions that are dead or hang. Without ``everyone``, it probes only a sample of the
         locks, and checks leases only every 5 s."""
         select = "SELECT id, lock, socket, lease FROM holds WHERE id != ?"
-        asked = others = [Registered(*row) for row in connection.execute(select, (self.id,)).fetchall()]
+        asked = others = [SessionRow(*row) for row in connection.execute(select, (self.id,)).fetchall()]
         if not everyone and len(asked) > PROBE_SAMPLE_SIZE:
             asked = random.sample(asked, PROBE_SAMPLE_SIZE)
         unresponsive = [other for other in asked if not alive(self._path, other.lock)]
@@ -122,7 +122,7 @@ class Registration:
             unresponsive += [other for other in others if other.lease < now and _hangs(connection, other.id)]
         return unresponsive
 
-    def remove(self, connection: sqlite3.Connection, other: Registered) -> list[int]:
+    def remove(self, connection: sqlite3.Connection, other: SessionRow) -> list[int]:
         """Removes a session if it is still dead or hanging, and returns the queues of the events that this releases.
         Call it in a transaction."""
         if not alive(self._path, other.lock):
@@ -158,7 +158,7 @@ def remove(connection: sqlite3.Connection, session: int, returns: int) -> list[i
     return queues
 
 
-def delete_files(path: str, session: Registered) -> None:
+def delete_files(path: str, session: SessionRow) -> None:
     """Removes the files that a dead session has left behind."""
     if session.socket is not None:
         wake.forget(path, session.socket)

@@ -9,7 +9,7 @@ from postroom.base.system.threads import ServiceThread
 from postroom.base.wire.headers import are_usual, key, urgent
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.tables.columns import encoded
-from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take
+from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, PublishCall, TablePublisher, take
 
 from . import faults, streams, wake
 from .connection import CommitUnknown, Handle
@@ -34,7 +34,7 @@ VALUES ({NEXT_URGENT}, ?, ?, ?, ?, ?, ?, ?, ?)
 """  # noqa: S608
 
 
-class Publisher(TablePublisher):
+class SQLitePublisher(TablePublisher):
     """The writer thread on SQLite. It costs two thread switches for each call, which cannot be avoided: in the
     calling thread a signal handler may raise or publish at any point, and the file would stay locked (see
     ``threads``). The timeout cannot interrupt a disk that hangs."""
@@ -47,7 +47,7 @@ class Publisher(TablePublisher):
         self._thread = ServiceThread("postroom-publisher", self._work, self._handle.disconnect)
         self._names = path, f"the disk that holds {path}"
 
-    def _work(self, calls: list[Call]) -> None:
+    def _work(self, calls: list[PublishCall]) -> None:
         while calls:
             with self._handle.lock:
                 taken = take(calls[:MAX_CALLS_PER_COMMIT])
@@ -60,7 +60,7 @@ class Publisher(TablePublisher):
                     call.gate.open()
             calls = again + calls[MAX_CALLS_PER_COMMIT:]
 
-    def _commit_or_split(self, calls: list[Call]) -> list[Call]:
+    def _commit_or_split(self, calls: list[PublishCall]) -> list[PublishCall]:
         """Commits the calls together, or one by one if that fails, and records each failure on its call. Returns the
         calls to retry, because the file was locked and their deadlines have not passed."""
         try:
@@ -81,7 +81,7 @@ class Publisher(TablePublisher):
                 return [again for call in calls for again in self._commit_or_split([call])]
         return []
 
-    def _commit(self, calls: list[Call]) -> None:
+    def _commit(self, calls: list[PublishCall]) -> None:
         deadline = min(call.deadline for call in calls)
         connection = self._handle.connection(deadline)
         if self._opening != self._handle.openings:
@@ -110,7 +110,7 @@ class Publisher(TablePublisher):
                 with suppress(OSError):  # too many files are open: consumers also poll
                     wake.notify(self._path, sockets[name], wake.ANYTHING if name in with_urgent else number, enough)
 
-    def _insert(self, connection: sqlite3.Connection, call: Call, numbers: dict[str, int]) -> bool:
+    def _insert(self, connection: sqlite3.Connection, call: PublishCall, numbers: dict[str, int]) -> bool:
         """Inserts the events of a call, and returns whether any of them is urgent. Creates the queue if necessary,
         and stores its id in ``numbers`` under its name."""
         number = numbers.get(call.queue) or self._queues.get(call.queue) or declare(connection, call.queue)
@@ -144,7 +144,7 @@ class Publisher(TablePublisher):
         return len(others) < len(call.messages)
 
 
-def _to_wake(call: Call) -> int:
+def _to_wake(call: PublishCall) -> int:
     """Returns how many sessions to wake for this call: one for each ready event. Delayed events need one in all, or
     none if they are due beyond ``NOTIFY_HORIZON``."""
     if call.due is None:

@@ -18,7 +18,7 @@ _WAITING: Final = "SELECT 1 FROM replies WHERE caller = ? LIMIT 1"
 _FIRST: Final = "SELECT seq, id, headers, body FROM replies WHERE caller = ? ORDER BY seq LIMIT ?"
 
 
-class Replies:
+class SQLiteReplies:
     """Implements ``tables.requests.Replies``."""
 
     def __init__(self, path: str) -> None:

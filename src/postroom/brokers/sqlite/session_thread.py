@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
-from postroom.brokers.tables.claims import Lost
+from postroom.brokers.tables.claims import SessionLost
 from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
@@ -19,12 +19,12 @@ from . import liveness, questions, replies, wake
 from .connection import CommitUnknown, Handle
 from .faults import busy, explain, is_permanent
 from .lines import SQLiteLines
-from .liveness import Registered, Registration
+from .liveness import SessionRow, SQLiteRegistration
 from .pauses import pauses
 from .schema import declare
 from .turn import (
-    Subscription,
-    Turn,
+    SQLiteSubscription,
+    SQLiteTurn,
     clock_was_set_back,
     enter,
     queues_with_blocked,
@@ -39,7 +39,7 @@ LEADER_GRACE = 1.5 * liveness.PROBE_INTERVAL  # seconds for which idle sessions 
 LAST_LOCK_TIMEOUT = 4.0  # the same for the last turn
 
 
-class SQLiteThread(SessionThread[Subscription]):
+class SQLiteThread(SessionThread[SQLiteSubscription]):
     """The ``SessionThread`` for SQLite. The session keeps its events after an error, unless a commit is in doubt."""
 
     errors = (sqlite3.Error, BrokerError, OSError)
@@ -48,7 +48,7 @@ class SQLiteThread(SessionThread[Subscription]):
         super().__init__("sqlite", path, loop, session)
         self._path = path
         self._handle = Handle(path, LOCK_TIMEOUT)
-        self._registration = Registration(path, name)
+        self._registration = SQLiteRegistration(path, name)
         self._registered = False
         self._names: dict[int, str] = {}  # the queues of the subscriptions, by id
         self._paused: set[int] = set()  # the paused and held queues at the last poll
@@ -86,7 +86,7 @@ class SQLiteThread(SessionThread[Subscription]):
                 continue
             try:
                 deliveries = keyed.run()
-            except Lost as error:
+            except SessionLost as error:
                 self._lose(str(error))
                 return
             except (sqlite3.DataError, MemoryError):  # too large for one result
@@ -97,20 +97,20 @@ class SQLiteThread(SessionThread[Subscription]):
                 subscription.held += len(deliveries)
                 self._post(self._session.arrived, deliveries)
 
-    def _keep(self, subscriptions: Iterable[Subscription]) -> None:
+    def _keep(self, subscriptions: Iterable[SQLiteSubscription]) -> None:
         """Makes these the current subscriptions to their queues, and updates their lines."""
         for subscription in subscriptions:
             self._subscriptions.put(subscription)
             self._names[subscription.id] = subscription.queue
             self._update_keyed(subscription, partial(self._new_lines, subscription))
 
-    def _new_lines(self, subscription: Subscription) -> SQLiteLines:
+    def _new_lines(self, subscription: SQLiteSubscription) -> SQLiteLines:
         session, socket = self._registration.id, self._registration.socket
         address = None if socket is None else socket.address
         return SQLiteLines(self._path, self._handle, subscription.queue, subscription.id, session, address)
 
-    def _new_turn(self, connection: sqlite3.Connection) -> Turn:
-        return Turn(connection, self._registration, self._subscriptions, self._names)
+    def _new_turn(self, connection: sqlite3.Connection) -> SQLiteTurn:
+        return SQLiteTurn(connection, self._registration, self._subscriptions, self._names)
 
     def _holds_events(self) -> bool:
         return any(subscription.held for subscription in self._subscriptions.active())
@@ -195,7 +195,7 @@ class SQLiteThread(SessionThread[Subscription]):
                 turn.claim()
                 renew = self._renewal_due() and (bool(turn.deliveries) or self._holds_events())
                 turn.write_state(renew)
-        except Lost as error:
+        except SessionLost as error:
             self._lose(str(error))
             return
         if renew:
@@ -208,7 +208,7 @@ class SQLiteThread(SessionThread[Subscription]):
         self._conclude(turn)
         self._carried_out(results)
 
-    def _conclude(self, turn: Turn) -> None:
+    def _conclude(self, turn: SQLiteTurn) -> None:
         """Applies a committed turn: keeps its subscriptions, delivers its events, and wakes other sessions."""
         self._keep(turn.subscriptions.values())
         for name, report in turn.reports:
@@ -245,7 +245,7 @@ class SQLiteThread(SessionThread[Subscription]):
         elif dead:
             self._remove(dead)
 
-    def _remove(self, dead: list[Registered]) -> None:
+    def _remove(self, dead: list[SessionRow]) -> None:
         before = time.monotonic()
         with self._handle.transaction() as connection:
             turn = self._new_turn(connection)
@@ -293,7 +293,7 @@ class SQLiteThread(SessionThread[Subscription]):
             return
         commands = self._take_commands()
         self._handle.timeout = LAST_LOCK_TIMEOUT
-        with suppress(Lost):
+        with suppress(SessionLost):
             if self.keyed:  # the last rounds store the delays of retries
                 for subscription in self._subscriptions.activate_all():
                     subscription.prefetch = subscription.beyond = 0

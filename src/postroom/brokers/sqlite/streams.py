@@ -48,7 +48,7 @@ def entry(offset: int, *columns: Any) -> Entry:
     return Entry(offset, message(*columns))
 
 
-class Following:
+class StreamFollower:
     """Reads one stream for a ``PollingReader``, through a connection of its own."""
 
     def __init__(self, path: str, stream: str) -> None:

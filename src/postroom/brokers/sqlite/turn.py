@@ -15,20 +15,20 @@ from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.session import Delivery, KeyDemand
-from postroom.brokers.tables.claims import LEASE, Lost, TableSubscription
+from postroom.brokers.tables.claims import LEASE, SessionLost, TableSubscription
 from postroom.brokers.tables.columns import encoded
-from postroom.brokers.tables.commands import Command
-from postroom.brokers.tables.subscriptions import Subscriptions
+from postroom.brokers.tables.commands import SessionCommand
+from postroom.brokers.tables.subscriptions import TableSubscriptions
 
 from . import pauses, replies, wake
 from .claims import OTHERS, URGENT, Places, claim, decode_rows, promote
-from .liveness import Registration
+from .liveness import SQLiteRegistration
 from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY, RETURNED_STATE, declare
 
 _MINE = f"state = {IN_HAND} AND holder = ?"
 
 
-class Subscription(TableSubscription, kw_only=True):
+class SQLiteSubscription(TableSubscription, kw_only=True):
     """The state of a subscription on SQLite. ``id`` is the queue's id."""
 
     id: int
@@ -74,7 +74,7 @@ class Subscription(TableSubscription, kw_only=True):
             self.held_urgent -= sum(seq < 0 for seq in seqs)
 
 
-class Turn:
+class SQLiteTurn:
     """Implements ``tables.commands.Turn`` as one transaction. It works on copies of the subscriptions that it needs,
     so that a failed transaction changes nothing. ``names`` has their queues by id. Read ``deliveries``, ``to_wake``
     and ``reports`` after the commit."""
@@ -82,8 +82,8 @@ class Turn:
     def __init__(
         self,
         connection: sqlite3.Connection,
-        registration: Registration,
-        subscriptions: Subscriptions[Subscription],
+        registration: SQLiteRegistration,
+        subscriptions: TableSubscriptions[SQLiteSubscription],
         names: Mapping[int, str],
     ) -> None:
         self._known = subscriptions.read_only
@@ -109,11 +109,11 @@ class Turn:
         """What to tell the subscriptions to queues with lines, by queue."""
         self.next_due: float | None = None
 
-    def settle(self, commands: Sequence[Command]) -> list[object]:
+    def settle(self, commands: Sequence[SessionCommand]) -> list[object]:
         """Runs the loop's commands and returns their results. Raises Lost if the session was removed."""
         registered, self.next_due = standing(self._connection, self._session)
         if not registered:
-            raise Lost
+            raise SessionLost
         results = [command.act(self) for command in commands]
         self.reports += [(queue, methodcaller("deleted", seqs)) for queue, seqs in self._deleted.items()]
         if self._replies:
@@ -210,7 +210,7 @@ class Turn:
                 )
             return True
         if known is None:
-            known = self.subscriptions[queue] = Subscription(queue, id=declare(self._connection, queue))
+            known = self.subscriptions[queue] = SQLiteSubscription(queue, id=declare(self._connection, queue))
         known.demand = keys
         if known.prefetch == 0:
             known.paused = False  # if it is paused, the session's thread will find that and report it
@@ -259,7 +259,7 @@ class Turn:
             elif others and ready(self._connection, queue, OTHERS):
                 self.to_wake.append((others, queue))
 
-    def _claim(self, subscription: Subscription) -> None:
+    def _claim(self, subscription: SQLiteSubscription) -> None:
         limit = min(subscription.free(), subscription.limit)
         if subscription.urgent:
             urgent = limit or subscription.beyond - subscription.held_urgent
@@ -272,7 +272,7 @@ class Turn:
         if limit and not subscription.empty:
             subscription.empty = self._claim_from(subscription, OTHERS, limit) < limit
 
-    def _claim_from(self, subscription: Subscription, places: Places, limit: int) -> int:
+    def _claim_from(self, subscription: SQLiteSubscription, places: Places, limit: int) -> int:
         """Claims up to ``limit`` events in this range of sequence numbers, adds them to ``deliveries``, and returns
         their number. If the result is too large, claims none, halves the next claim, and returns ``limit`` so that
         the queue does not count as empty."""
@@ -298,7 +298,7 @@ class Turn:
         self._connection.execute("DELETE FROM events WHERE seq = ?", (seq,))
         return True
 
-    def _copy(self, queue: str) -> Subscription:
+    def _copy(self, queue: str) -> SQLiteSubscription:
         """Returns this turn's copy of a subscription."""
         if queue not in self.subscriptions:
             self.subscriptions[queue] = copy.copy(self._known[queue])
@@ -331,7 +331,7 @@ def standing(connection: sqlite3.Connection, session: int) -> tuple[bool, float 
     return registered is not None, due
 
 
-def enter(connection: sqlite3.Connection, subscription: Subscription, session: int) -> None:
+def enter(connection: sqlite3.Connection, subscription: SQLiteSubscription, session: int) -> None:
     """Stores a session's subscription, and resets its flags ``empty`` and ``waiting``. Call it in a transaction."""
     connection.execute("INSERT OR REPLACE INTO subscriptions (queue, hold) VALUES (?, ?)", (subscription.id, session))
     if subscription.demand is not None:

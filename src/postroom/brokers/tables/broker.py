@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.policy.controls import decode_controls
-from postroom.base.policy.overlap import Unfinished
+from postroom.base.policy.overlap import UnfinishedEvents
 from postroom.base.wire.headers import KEY, NOT_BEFORE, revived
 from postroom.base.wire.message import Headers, Message, may_be_id
 from postroom.base.wire.reply import Reply
@@ -22,7 +22,7 @@ from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import Browsed, Figures, found_ready
+from postroom.brokers.interface.inspection import Figures, InspectedEvent, found_ready
 from postroom.brokers.lines.backlog import with_debounce
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError, PublishUnknown
@@ -34,7 +34,7 @@ from .publish import TablePublisher
 if TYPE_CHECKING:
     from concurrent.futures import Future  # a process that only publishes does not need these
 
-    from .requests import Replies, Requests
+    from .requests import Replies, TableRequests
 
 REQUEUE_BATCH_SIZE = 50
 MOVE_BATCH_SIZE = 500
@@ -109,7 +109,7 @@ class TableBroker(Broker):
     _publisher: TablePublisher
 
     def __init__(self) -> None:
-        self._requests: dict[int, Requests] = {}
+        self._requests: dict[int, TableRequests] = {}
 
     @abstractmethod
     def _rows(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
@@ -169,10 +169,10 @@ class TableBroker(Broker):
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
         """Publishes a request, and blocks until it is committed. The future ``reply`` gets the reply later. Raises
         NotPublished or PublishUnknown."""
-        from .requests import Requests
+        from .requests import TableRequests
         from .watch import own
 
-        requests = own(self._requests, lambda: Requests(self._publisher.publish, self._replies(), self.url))
+        requests = own(self._requests, lambda: TableRequests(self._publisher.publish, self._replies(), self.url))
         requests.request(queue, message, timeout, reply)
 
     def close(self) -> None:
@@ -232,53 +232,55 @@ class TableBroker(Broker):
         dues = ((found_ready(stored[1], time.time()).due, stored) for stored in events)
         return [(due, stored) for due, stored in dues if due]
 
-    def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+    def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         """Passes the queue's events in this state to ``visit``, until it returns true. The ready ones include those
         that are due or in hand. Reads page by page, and locks nothing."""
         any(map(visit, self._browsed(queue, state)))
 
-    def _browsed(self, queue: str, state: EventState) -> Iterator[Browsed]:
+    def _browsed(self, queue: str, state: EventState) -> Iterator[InspectedEvent]:
         if state is EventState.DEAD:
             for _, letter in chain.from_iterable(self._dead_pages(queue, MOVE_BATCH_SIZE)):
-                yield Browsed(state, letter)
+                yield InspectedEvent(state, letter)
             return
         for delay, (_, event) in chain.from_iterable(self._delayed_pages(queue)):
             if (delay > 0) == (state is EventState.DELAYED):
-                yield Browsed(state, event, max(0.0, delay))
+                yield InspectedEvent(state, event, max(0.0, delay))
             elif delay > 0:
                 break
         in_place = self._retrying_in_place(queue)
         if state is EventState.DELAYED:
-            yield from (Browsed(state, event, due) for due, (_, event) in in_place)
+            yield from (InspectedEvent(state, event, due) for due, (_, event) in in_place)
         elif state is EventState.READY:
             delayed = {number for _, (number, _) in in_place}
             for number, held, *rest in chain.from_iterable(self._ready_pages(queue)):
                 if number not in delayed:
-                    yield Browsed(EventState.IN_HAND if held else state, message(*rest))
+                    yield InspectedEvent(EventState.IN_HAND if held else state, message(*rest))
 
     def dead_letter(self, queue: str, event_id: str) -> Message | None:
         rows = self._rows(self.statements.dead_letter, queue, event_id)
         return message(*rows[0]) if rows else None
 
-    def find(self, queue: str, event_id: str) -> Browsed | None:
+    def find(self, queue: str, event_id: str) -> InspectedEvent | None:
         """Returns an event with its state. If several events have the id, prefers one that is not dead."""
         rows = self._rows(self.statements.find, queue, event_id)
         if not rows:
             return None
         return with_debounce(_found(rows[0]), partial(self.controls.line_row, queue), time.time())
 
-    def unfinished(self, queue: str, event_ids: Sequence[str]) -> Unfinished:
+    def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         rows = self._rows(self.statements.unfinished, queue, list(event_ids))
-        return Unfinished(frozenset(event_id for (event_id,) in rows))
+        return UnfinishedEvents(frozenset(event_id for (event_id,) in rows))
 
     def queues_with(self, event_id: str) -> list[str]:
         return [name for (name,) in self._rows(self.statements.queues_with_id, event_id)]
 
-    def browse_by_id(self, queue: str, event_id: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+    def browse_by_id(
+        self, queue: str, event_id: str, state: EventState, visit: Callable[[InspectedEvent], bool]
+    ) -> None:
         if not may_be_id(queue, event_id):
             return
         if state is EventState.DEAD:
-            events = [Browsed(state, letter) for _, letter in self._dead_with_id(queue, event_id)]
+            events = [InspectedEvent(state, letter) for _, letter in self._dead_with_id(queue, event_id)]
         else:
             events = [_found(row) for row in self._rows(self.statements.with_id, queue, event_id)]
         states = (state, EventState.IN_HAND) if state is EventState.READY else (state,)
@@ -438,9 +440,9 @@ class TableBroker(Broker):
             yield rows
 
 
-def _found(row: Sequence[Any]) -> Browsed:
+def _found(row: Sequence[Any]) -> InspectedEvent:
     """Returns the event in a row of ``Statements.find``."""
     state, due, *columns = row[:6]
     if state == EventState.READY:
         return found_ready(message(*columns), time.time())
-    return Browsed(EventState(state), message(*columns), max(0.0, due or 0.0))
+    return InspectedEvent(EventState(state), message(*columns), max(0.0, due or 0.0))

@@ -17,7 +17,7 @@ MAX_CLAIM_BYTES: Final = 16 * 2**20
 """A claim whose bodies exceed this many bytes halves the size of the next claim."""
 
 
-class Lost(BrokerError):
+class SessionLost(BrokerError):
     """Another session has removed this one as dead, and has released its events."""
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
-from postroom.brokers.interface.publishing import Refused
+from postroom.brokers.interface.publishing import ValueRefused
 from postroom.brokers.session import KeyDemand
 
 from .sleeper import Sleeper
@@ -55,7 +55,7 @@ class Turn(Protocol):
         of 0 ends it."""
 
 
-class Command(Struct):
+class SessionCommand(Struct):
     """A request from the session's loop to the session's thread.
 
     ``act`` is called in a turn, and again in the next if that turn fails. ``answer`` gets whether it succeeded, or
@@ -64,7 +64,7 @@ class Command(Struct):
 
     act: Callable[[Turn], object]
     generation: int | None = None
-    answer: "asyncio.Future[bool | Refused] | None" = None
+    answer: "asyncio.Future[bool | ValueRefused] | None" = None
     durable: bool = True
 
 
@@ -73,11 +73,11 @@ class CommandQueue(Sleeper):
 
     def __init__(self) -> None:
         super().__init__()
-        self._commands: deque[Command] = deque()
+        self._commands: deque[SessionCommand] = deque()
         self._since = math.inf
         self._urgent = self._woken = False
 
-    def put(self, command: Command, urgent: bool) -> None:
+    def put(self, command: SessionCommand, urgent: bool) -> None:
         """Adds a command, and wakes the thread if necessary. Unless ``urgent``, the command may wait ``BATCH_DELAY``
         for others. Called on the loop."""
         self._commands.append(command)
@@ -98,7 +98,7 @@ class CommandQueue(Sleeper):
             return self._since + BATCH_DELAY
         return math.inf
 
-    def take(self) -> list[Command]:
+    def take(self) -> list[SessionCommand]:
         """Removes and returns all commands. The next ``put`` wakes the thread again."""
         self._urgent = self._woken = False
         self._since = math.inf

@@ -23,7 +23,7 @@ NOTIFY_HORIZON: Final = 2.0
 CLOSE_TIMEOUT: Final = 5.0
 
 
-class Call(Struct, eq=False):
+class PublishCall(Struct, eq=False):
     """The messages of one publish call. The writer thread opens ``gate`` when it has committed them or failed."""
 
     queue: str
@@ -58,7 +58,7 @@ class Call(Struct, eq=False):
         return f"queue {self.queue!r}: {jobs}"
 
 
-def take(calls: Sequence[Call]) -> list[Call]:
+def take(calls: Sequence[PublishCall]) -> list[PublishCall]:
     """Marks the calls as part of a transaction, and returns those whose callers are still waiting."""
     for call in calls:
         call.taken = True  # before reading ``given_up``; the caller does the two in the opposite order
@@ -76,7 +76,7 @@ class TablePublisher:
         for start in range(0, len(messages), PUBLISH_WINDOW):
             now = time.monotonic()
             due = now + delay if delay > 0 else None
-            call = Call(queue, messages[start : start + PUBLISH_WINDOW], due, now + timeout, gate())
+            call = PublishCall(queue, messages[start : start + PUBLISH_WINDOW], due, now + timeout, gate())
             try:
                 self._thread.put(call)
                 in_time = call.gate.wait(timeout + TIMEOUT_GRACE)

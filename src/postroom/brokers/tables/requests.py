@@ -9,11 +9,11 @@ from postroom.base.system import process_hooks
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers.pending import Pending
+from postroom.brokers.pending import PendingRequests
 from postroom.errors import BrokerError
 
-from .trouble import Trouble
-from .watch import Channel, Watch
+from .trouble import ErrorBackoff
+from .watch import DatabaseWatcher, NotificationSource
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -22,7 +22,7 @@ POLL_INTERVAL: Final = 0.5
 """Seconds between polls for replies, in case a notification is lost."""
 
 
-class Replies(Channel, Protocol):
+class Replies(NotificationSource, Protocol):
     """Reads the replies that are addressed to one process."""
 
     address: str
@@ -33,7 +33,7 @@ class Replies(Channel, Protocol):
         BrokerError."""
 
 
-class Requests(Watch[Replies, None]):
+class TableRequests(DatabaseWatcher[Replies, None]):
     """Publishes requests with the broker's ``publish``, and collects their replies. ``database`` is for logs."""
 
     def __init__(
@@ -42,9 +42,9 @@ class Requests(Watch[Replies, None]):
         super().__init__("postroom-replies", replies)
         self._publish = publish
         self._database = database
-        self._pending = Pending()
-        self._trouble = Trouble(logging.getLogger("postroom"))
-        process_hooks.disconnecting_at_exit[self] = Requests.close
+        self._pending = PendingRequests()
+        self._trouble = ErrorBackoff(logging.getLogger("postroom"))
+        process_hooks.disconnecting_at_exit[self] = TableRequests.close
 
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
         self._pending.add(queue, message.id, reply)

@@ -11,13 +11,13 @@ from postroom.base.policy.report import KeyBacklog
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Headers
 from postroom.base.wire.reply import Reply
-from postroom.brokers.interface.publishing import Refused
+from postroom.brokers.interface.publishing import ValueRefused
 from postroom.brokers.lines.subscription import KeyedSubscription
 from postroom.brokers.session import Delivery, HoldingSession, KeyDemand, Listener
 
 from .broker import TableBroker
 from .claims import Pause
-from .commands import Command, CommandQueue, Turn
+from .commands import CommandQueue, SessionCommand, Turn
 
 CLOSE_TIMEOUT = 5.0
 REPLY_RETENTION = 60.0  # seconds that a reply is kept if its request has no deadline
@@ -69,11 +69,13 @@ class TableSession(HoldingSession):
     def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None = None, beyond: int = 0) -> None:
         self._prefetch[queue] = prefetch
         self._options[queue] = keys, beyond
-        self._thread.commands.put(Command(lambda turn: turn.subscribe(queue, prefetch, keys, beyond)), urgent=True)
+        self._thread.commands.put(
+            SessionCommand(lambda turn: turn.subscribe(queue, prefetch, keys, beyond)), urgent=True
+        )
 
     def unsubscribe(self, queue: str) -> None:
         if self._prefetch.pop(queue, None) is not None:
-            self._thread.commands.put(Command(lambda turn: turn.subscribe(queue, 0, None, 0)), urgent=True)
+            self._thread.commands.put(SessionCommand(lambda turn: turn.subscribe(queue, 0, None, 0)), urgent=True)
 
     async def flush(self) -> None:
         is_done = False
@@ -84,7 +86,7 @@ class TableSession(HoldingSession):
         tags = self._let_go(deliveries)
         if tags:
             urgent = any(self._counts[queue] * 2 <= self._prefetch.get(queue, 0) for queue in tags)
-            self._thread.commands.put(Command(lambda turn: turn.acknowledge(tags), self._generation), urgent)
+            self._thread.commands.put(SessionCommand(lambda turn: turn.acknowledge(tags), self._generation), urgent)
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         queue, tag = delivery.queue, delivery.tag
@@ -126,21 +128,25 @@ class TableSession(HoldingSession):
         headers = delivery.message.headers
         expires = h.moment(headers, h.DEADLINE) or time.time() + REPLY_RETENTION
         caller, identity = h.text(headers, h.REPLY_TO), h.text(headers, h.CORRELATION) or delivery.message.id
-        command = Command(lambda turn: turn.reply(caller, identity, expires, reply), durable=False)
+        command = SessionCommand(lambda turn: turn.reply(caller, identity, expires, reply), durable=False)
         self._thread.commands.put(command, urgent=True)
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         tags = self._let_go(deliveries)
         if tags:
-            self._thread.commands.put(Command(lambda turn: turn.give_back(tags), self._generation), urgent=True)
+            self._thread.commands.put(
+                SessionCommand(lambda turn: turn.give_back(tags), self._generation), urgent=True
+            )
 
     def hold(self, delivery: Delivery, seconds: float, *, whole_queue: bool = False) -> None:
         queue = delivery.queue
         line = "" if whole_queue else self._held_line(delivery)
         self._unstored_holds.append((queue, line))
-        stored: asyncio.Future[bool | Refused] = self._loop.create_future()
+        stored: asyncio.Future[bool | ValueRefused] = self._loop.create_future()
         stored.add_done_callback(lambda _: self._unstored_holds.remove((queue, line)))
-        self._thread.commands.put(Command(lambda turn: turn.hold(queue, line, seconds), answer=stored), urgent=True)
+        self._thread.commands.put(
+            SessionCommand(lambda turn: turn.hold(queue, line, seconds), answer=stored), urgent=True
+        )
 
     def _held_line(self, delivery: Delivery) -> str:
         keys, _ = self._options.get(delivery.queue, (None, 0))
@@ -201,16 +207,16 @@ class TableSession(HoldingSession):
             return False
         generation = self._generation
         result = await self._execute(act)
-        if not isinstance(result, Refused):
+        if not isinstance(result, ValueRefused):
             return result
         if generation == self._generation:
             self._hold([delivery])
         raise result
 
-    def _execute(self, act: Callable[[Turn], object]) -> asyncio.Future[bool | Refused]:
+    def _execute(self, act: Callable[[Turn], object]) -> asyncio.Future[bool | ValueRefused]:
         """Runs ``act`` in the thread. The future gets its result, or False if the deliveries were lost meanwhile."""
-        answer: asyncio.Future[bool | Refused] = self._loop.create_future()
-        self._thread.commands.put(Command(act, self._generation, answer), urgent=True)
+        answer: asyncio.Future[bool | ValueRefused] = self._loop.create_future()
+        self._thread.commands.put(SessionCommand(act, self._generation, answer), urgent=True)
         return answer
 
     def _hold(self, deliveries: Sequence[Delivery]) -> None:

@@ -16,10 +16,10 @@ from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError
 
 from .claims import Pause, TableSubscription
-from .commands import Command, CommandQueue
+from .commands import CommandQueue, SessionCommand
 from .session import TableSession
-from .subscriptions import S, Subscriptions
-from .trouble import Trouble
+from .subscriptions import S, TableSubscriptions
+from .trouble import ErrorBackoff
 
 
 class SessionThread(ABC, Generic[S]):
@@ -44,10 +44,10 @@ class SessionThread(ABC, Generic[S]):
         self._stopped: asyncio.Future[None] = loop.create_future()
         self._stopping = False
         # Only the thread uses these.
-        self._subscriptions = Subscriptions[S]()
+        self._subscriptions = TableSubscriptions[S]()
         self._generation = 0
-        self._taken: list[Command] = []  # and not yet carried out
-        self._trouble = Trouble(logging.getLogger(f"postroom.{kind}"))
+        self._taken: list[SessionCommand] = []  # and not yet carried out
+        self._trouble = ErrorBackoff(logging.getLogger(f"postroom.{kind}"))
         self._backoff = 0.0
 
     # Called on the loop.
@@ -163,7 +163,7 @@ class SessionThread(ABC, Generic[S]):
             return True
         return keyed.due == math.inf and (keyed.is_drained or not keyed.prefetch)
 
-    def _take_commands(self) -> list[Command]:
+    def _take_commands(self) -> list[SessionCommand]:
         """Returns the commands to run, including those of an earlier turn that failed. Answers False to those whose
         deliveries are lost, and leaves them out."""
         for command in self.commands.take():
@@ -254,7 +254,7 @@ class SessionThread(ABC, Generic[S]):
         self._post(_fail, self._started, failure or BrokerError(f"closed before {self._database} could be used"))
         self._post(_answer, self._stopped, None)
 
-    def _answer(self, command: Command, result: object) -> None:
+    def _answer(self, command: SessionCommand, result: object) -> None:
         if command.answer is not None:
             self._post(_answer, command.answer, result)
 

@@ -8,7 +8,7 @@ from .claims import TableSubscription
 S = TypeVar("S", bound=TableSubscription)
 
 
-class Subscriptions(Generic[S]):
+class TableSubscriptions(Generic[S]):
     """The subscriptions of a session's thread, by queue.
 
     A worker may subscribe to a thousand queues, most of which are empty. So the thread's loops go through ``active``.

@@ -11,7 +11,7 @@ FIRST_BACKOFF = 0.05
 MAX_BACKOFF = 2.0
 
 
-class Trouble:
+class ErrorBackoff:
     """Tracks a series of failures, from the first one until the next success."""
 
     def __init__(self, log: logging.Logger) -> None:

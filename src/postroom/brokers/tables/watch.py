@@ -14,7 +14,7 @@ IDLE_TIMEOUT: Final = 5.0
 """Seconds for which the thread stays connected while no caller is waiting."""
 
 
-class Channel(Protocol):
+class NotificationSource(Protocol):
     """The source of the thread's notifications. It connects on first use, and again after ``close``."""
 
     def fileno(self) -> int | None:
@@ -27,11 +27,11 @@ class Channel(Protocol):
         """Disconnects."""
 
 
-C = TypeVar("C", bound=Channel)
+C = TypeVar("C", bound=NotificationSource)
 T = TypeVar("T")
 
 
-class Watch(ABC, Generic[C, T]):
+class DatabaseWatcher(ABC, Generic[C, T]):
     """Watches the database for all threads of one process (see ``own``). ``T`` describes what a caller waits for."""
 
     def __init__(self, name: str, channel: C) -> None:
@@ -80,7 +80,7 @@ class Watch(ABC, Generic[C, T]):
         return heard
 
 
-W = TypeVar("W", bound=Watch[Any, Any])
+W = TypeVar("W", bound=DatabaseWatcher[Any, Any])
 
 
 def own(watches: dict[int, W], new: Callable[[], W]) -> W:

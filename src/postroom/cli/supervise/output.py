@@ -12,7 +12,7 @@ MAX_LINE_LENGTH: Final = 65_536  # bytes; a longer one is printed in pieces
 _COLOURS: Final = (36, 33, 32, 35, 34, 31)  # of a terminal: cyan, yellow, green, magenta, blue, red
 
 
-class Output:
+class ProgramOutput:
     """Prints the lines of the programs ``names``: with aligned prefixes, or as JSON objects with ``as_json``."""
 
     def __init__(self, names: list[str], as_json: bool) -> None:

@@ -10,7 +10,7 @@ from postroom.base.text.printable import show
 from postroom.errors import DeclarationError
 
 from .ask_application import Application, ask
-from .output import Output
+from .output import ProgramOutput
 from .supervisor import Program, Supervisor
 
 
@@ -33,7 +33,7 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
         grace = max(default_grace(is_worker), application.needed_grace)
     consumer = [*(["worker"] if is_worker else ["process_queue", "--all"]), "--each", "--app", app]
     programs = _programs(app, application, is_worker, [*consumer, "--grace", f"{grace:g}", *pool], as_json)
-    output = Output([program.name for program in programs], as_json)
+    output = ProgramOutput([program.name for program in programs], as_json)
     if application.has_jobs and not has_chosen:
         output.line(WORKERS, WORKER_ADVICE.encode())
     supervisor = Supervisor(programs, grace, output)

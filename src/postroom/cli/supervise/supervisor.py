@@ -15,7 +15,7 @@ from postroom.base.policy.blame import signal_name
 from postroom.base.policy.retry import HEALTHY_AFTER, restart_delay
 
 from .orphan_guard import guard
-from .output import MAX_LINE_LENGTH, Output
+from .output import MAX_LINE_LENGTH, ProgramOutput
 
 KILL_AFTER: Final = 5.0  # seconds after the grace, in which a consumer closes its connection
 EXIT_CHECK_INTERVAL: Final = 0.5  # seconds
@@ -33,7 +33,7 @@ class Program(Struct, frozen=True):
 class Supervisor:
     """Keeps programs running. At shutdown they get ``grace`` plus ``KILL_AFTER`` seconds before they are killed."""
 
-    def __init__(self, programs: list[Program], grace: float, output: Output) -> None:
+    def __init__(self, programs: list[Program], grace: float, output: ProgramOutput) -> None:
         self._programs = programs
         self._grace = grace
         self._output = output

@@ -21,23 +21,23 @@ from .queue_state import QueueState
 from .recording.log import Log
 from .recoveries.choice import Recoveries
 from .schedules.schedule_publisher import SchedulePublishers
-from .session.answers import Answers
+from .session.answers import QuestionResponder
 from .session.listener import SessionListener
 from .session.served_queues import ServedQueues
 from .session.subscriptions import Subscriptions
 from .state.active_queues import ActiveQueues
-from .state.in_flight import InFlight
+from .state.in_flight import InFlightEvents
 from .until_empty import UntilEmpty
 
 
-class Parts(Struct, frozen=True, kw_only=True):
+class ConsumerParts(Struct, frozen=True, kw_only=True):
     """The result of ``assemble``. The caller takes what it needs, and neither keeps this nor passes it on, so that
     each class names its collaborators in its signature."""
 
     session: Session
     queues: Mapping[str, QueueState]
     active: ActiveQueues[QueueState]
-    in_flight: InFlight
+    in_flight: InFlightEvents
     cycle: Cycle
     settlement: Settlement
     holds: Holds
@@ -58,12 +58,12 @@ def assemble(
     executors: Executors | None = None,
     report: Callable[[Collection[str]], list[ConsumerReport]] = lambda queues: [],
     moment: Callable[[], Moment] = current_moment,
-) -> Parts:
+) -> ConsumerParts:
     """Returns the parts of the consumer ``name``, whose session is not open yet. ``executors`` is None if handlers
     run in this process. ``report`` answers status requests. ``hooks`` and ``moment`` are for the ``Settlement``."""
     queues: dict[str, QueueState] = {}
     active = ActiveQueues[QueueState]()
-    in_flight = InFlight()
+    in_flight = InFlightEvents()
     listener = SessionListener()
     session = broker.session(loop, listener, name)
     settlement = Settlement(session, in_flight, queues, log, hooks, moment)
@@ -101,7 +101,9 @@ def assemble(
         subscriptions=subscriptions,
         recoveries=recoveries,
     )
-    answers = Answers(queues=queues, in_flight=in_flight, settlement=settlement, executors=executors, report=report)
+    answers = QuestionResponder(
+        queues=queues, in_flight=in_flight, settlement=settlement, executors=executors, report=report
+    )
     listener.attach(
         session=session,
         queues=queues,
@@ -131,7 +133,7 @@ def assemble(
         await recoveries.close()  # This reports the outcomes that the consumer could not settle.
         await session.close()
 
-    return Parts(
+    return ConsumerParts(
         session=session,
         queues=queues,
         active=active,

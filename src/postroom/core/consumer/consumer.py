@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from postroom.base.formatting import some_of
+from postroom.base.formatting import format_names
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.system.background_tasks import BackgroundTasks
@@ -50,7 +50,7 @@ from .reporting.systemd import Systemd
 from .reporting.unserved import look_for_unserved
 from .reporting.watchdog import Watchdog
 from .shutdown import GracePeriod, Shutdown
-from .stop import Stop
+from .stop import StopRequest
 from .until_empty import in_time, report_slow_import
 
 log = logging.getLogger("postroom")
@@ -67,7 +67,7 @@ UPDATED: Final = (
 )
 
 
-class Options(Struct, frozen=True):
+class ConsumerOptions(Struct, frozen=True):
     """The options of ``worker`` or ``process_queue``. ``grace`` is the seconds that running events get at shutdown;
     with None they get the default, or any time if their queue ``delays_shutdown``. ``kill_after`` is the seconds
     between the soft and the hard time limit. ``each`` prints a line for every event.
@@ -101,11 +101,11 @@ Watch = Callable[[Broker, str], Coroutine[Any, Any, None]]
 """Sends alerts until it is cancelled. Receives the broker and the setting ``alerts``."""
 
 
-async def consume(options: Options, watch: Watch) -> int:
+async def consume(options: ConsumerOptions, watch: Watch) -> int:
     """Runs a consumer until it is told to stop. Returns the exit status: 0, or 1 if the consumer gave up. Raises
     PostroomError if it cannot start."""
     loop = asyncio.get_running_loop()
-    stop = Stop(loop)
+    stop = StopRequest(loop)
     systemd = Systemd()
     foreground = sys.stdin.isatty()
     hangs_up = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # which nohup sets
@@ -170,9 +170,9 @@ class Consumer:
 
     def __init__(
         self,
-        options: Options,
+        options: ConsumerOptions,
         executors: Executors,
-        stop: Stop,
+        stop: StopRequest,
         reload_asked: asyncio.Event,
         sources: SourceWatcher,
         first: ExecutorProcess,
@@ -302,7 +302,7 @@ class Consumer:
             self._pools.reload()
         if self._declared.broker_warning:
             log.error("%s", self._declared.broker_warning)
-        log.info("%s: consuming %s", self._broker.url, some_of(sorted(self._queues), MAX_LOGGED_QUEUES))
+        log.info("%s: consuming %s", self._broker.url, format_names(sorted(self._queues), MAX_LOGGED_QUEUES))
         dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
         if self._options.queues.only_shared and dedicated:
             log.info("these queues are dedicated, so each needs a worker of its own: %s", dedicated)

@@ -19,7 +19,7 @@ from .recording.metrics import MetricsWriter
 from .reporting import cut_offs
 from .schedules.schedule_publisher import SchedulePublishers
 from .session.subscriptions import Subscriptions
-from .stop import Stop
+from .stop import StopRequest
 
 log = logging.getLogger("postroom")
 
@@ -30,7 +30,7 @@ class GracePeriod:
     """The ``seconds`` that running events get at a shutdown. If it ``is_extensible``, it lasts as long as an event of
     a queue that ``delays_shutdown`` runs."""
 
-    def __init__(self, executors: Executors, stop: Stop, seconds: float, *, is_extensible: bool) -> None:
+    def __init__(self, executors: Executors, stop: StopRequest, seconds: float, *, is_extensible: bool) -> None:
         self._executors = executors
         self._stop = stop
         self._seconds = seconds

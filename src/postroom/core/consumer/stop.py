@@ -8,7 +8,7 @@ from typing import Any
 log = logging.getLogger("postroom")
 
 
-class Stop:
+class StopRequest:
     """The request to shut down. ``asked`` is set for any shutdown, and ``at_once`` to skip the grace period.
     ``failed`` is true if the consumer stops because it cannot work."""
 

@@ -22,7 +22,7 @@ from .cycle.holds import Holds
 from .cycle.settlement import Settlement
 from .queue_state import QueueState
 from .schedules.schedule_publisher import SchedulePublishers
-from .state.in_flight import InFlight
+from .state.in_flight import InFlightEvents
 
 log = logging.getLogger("postroom")
 
@@ -35,7 +35,7 @@ DrainOutboxes = Callable[[list[str]], Awaitable[str]]
 """Publishes the outboxes' rows for these queues. Returns why that has failed, or an empty string."""
 
 
-class Unfinished(Struct, frozen=True):
+class DrainPending(Struct, frozen=True):
     """Why the consumer cannot exit yet. It waits for its own ``work`` however long that takes, and for anything else
     only while there is progress, such as a falling number of ``ready`` events."""
 
@@ -44,7 +44,7 @@ class Unfinished(Struct, frozen=True):
     ready: float = math.inf
 
 
-class Finished(Struct, frozen=True):
+class DrainFinished(Struct, frozen=True):
     """The consumer can do no more. The ``problems`` say why its queues may not be empty."""
 
     problems: list[str]
@@ -78,7 +78,7 @@ class UntilEmpty:
         broker: Broker,
         session: Session,
         queues: Mapping[str, QueueState],
-        in_flight: InFlight,
+        in_flight: InFlightEvents,
         cycle: Cycle,
         settlement: Settlement,
         holds: Holds,
@@ -99,12 +99,12 @@ class UntilEmpty:
         """Waits until nothing is ready or running, and returns an empty string. Returns the reason instead if the
         queues cannot be emptied, or if nothing has moved for ``PATIENCE`` seconds."""
         progressed = reported = time.monotonic()
-        before: Finished | Unfinished | None = None
+        before: DrainFinished | DrainPending | None = None
         turns, ready = self._cycle.turns, math.inf
         while True:
             state, now = await self._check(drain_outboxes), time.monotonic()
             arrived, turns = turns != self._cycle.turns, self._cycle.turns
-            if isinstance(state, Finished):
+            if isinstance(state, DrainFinished):
                 if state == before and not arrived:
                     if state.problems:
                         return f"the queues may not be empty: {'; '.join(state.problems)}"
@@ -122,61 +122,61 @@ class UntilEmpty:
             before = state
             await asyncio.sleep(CHECK_INTERVAL)
 
-    async def _check(self, drain_outboxes: DrainOutboxes) -> Finished | Unfinished:
+    async def _check(self, drain_outboxes: DrainOutboxes) -> DrainFinished | DrainPending:
         # Later ticks are left to the next run. Otherwise a handler that is slower than its schedule would never end.
         if not (late := self._schedules.catching_up()):
             await self._schedules.stop()
         if (unfinished := self._in_consumer()) is not None:
             return unfinished
         if late:
-            return Unfinished(f"the schedules of {in_short(late)} have not enqueued the jobs that are due")
+            return DrainPending(f"the schedules of {in_short(late)} have not enqueued the jobs that are due")
         names = list(self._queues)
         asking = "the outbox"
         try:
             async with asyncio.timeout(PATIENCE):
                 can_run = any(queue.subscription.executors for queue in self._queues.values())
                 if can_run and (problem := await drain_outboxes(names)):
-                    return Unfinished(f"the outbox cannot be emptied: {problem}")
+                    return DrainPending(f"the outbox cannot be emptied: {problem}")
                 asking = self._broker.url
                 in_broker = await self._in_broker(names)
         except TimeoutError:
-            return Unfinished(f"{asking} does not answer")
+            return DrainPending(f"{asking} does not answer")
         except BrokerError as error:
-            return Unfinished(f"the ready jobs cannot be counted: {error}")
+            return DrainPending(f"the ready jobs cannot be counted: {error}")
         return self._in_consumer() or in_broker
 
-    def _in_consumer(self) -> Unfinished | None:
+    def _in_consumer(self) -> DrainPending | None:
         """Returns the work that this consumer has yet to do, or None. An ordered event that awaits its retry does not
         count, and nor do the events behind it."""
         queues = self._queues.values()
         if running := {event.delivery.queue for event in self._in_flight.running()}:
-            return Unfinished(f"jobs of {in_short(sorted(running))} are running", work=True)
+            return DrainPending(f"jobs of {in_short(sorted(running))} are running", work=True)
         if not self._is_connected():
-            return Unfinished(f"{self._broker.url} is unreachable")
+            return DrainPending(f"{self._broker.url} is unreachable")
         if starting := [
             queue.name for queue in queues if not queue.subscription.executors and not queue.cannot_start
         ]:
-            return Unfinished(f"the handlers of {in_short(starting)} are starting", work=True)
+            return DrainPending(f"the handlers of {in_short(starting)} are starting", work=True)
         if waiting := [
             queue for queue in queues if queue.waiting or queue.suspects.groups or queue.suspects.is_expected
         ]:
             names = in_short([queue.name for queue in waiting])
             can_start = not all(queue.cannot_start for queue in waiting)
-            return Unfinished(f"jobs of {names} wait for a limit, a batch or an executor", work=can_start)
+            return DrainPending(f"jobs of {names} wait for a limit, a batch or an executor", work=can_start)
         if undecided := [queue.name for queue in queues if queue.recovery.undecided]:
-            return Unfinished(f"jobs of {in_short(undecided)} may still run in another worker", work=True)
+            return DrainPending(f"jobs of {in_short(undecided)} may still run in another worker", work=True)
         if time.monotonic() < self._settlement.postponed_until + RETURN_MARGIN:
             can_start = not any(queue.cannot_start and queue.subscription.executors for queue in queues)
-            return Unfinished("jobs are postponed for a limit, or until they can run in isolation", work=can_start)
+            return DrainPending("jobs are postponed for a limit, or until they can run in isolation", work=can_start)
         if self._session.has_undelivered:
-            return Unfinished("jobs are being moved within the broker")
+            return DrainPending("jobs are being moved within the broker")
         if tasks := self._settlement.tasks.running:
-            return Unfinished("retries or dead letters are being stored", ready=len(tasks))
+            return DrainPending("retries or dead letters are being stored", ready=len(tasks))
         return None
 
-    async def _in_broker(self, names: list[str]) -> Finished | Unfinished:
-        """Returns ``Unfinished`` if these queues have ready events that could run here. Otherwise returns
-        ``Finished``, with a problem for each queue that cannot start, or is paused with ready events. Raises
+    async def _in_broker(self, names: list[str]) -> DrainFinished | DrainPending:
+        """Returns ``DrainPending`` if these queues have ready events that could run here. Otherwise returns
+        ``DrainFinished``, with a problem for each queue that cannot start, or is paused with ready events. Raises
         BrokerError."""
         queues = self._queues
         problems = [
@@ -192,7 +192,7 @@ class UntilEmpty:
             if figures.ready and figures.paused:
                 problems.append(f"{name} is paused and has ready jobs; to resume: postroom resume {name}")
             elif figures.ready and (figures.held_for or self._holds.seconds_left(queues[name])):
-                return Unfinished(f"jobs of {name} wait until the hold of a Retry has ended", work=True)
+                return DrainPending(f"jobs of {name} wait until the hold of a Retry has ended", work=True)
             elif figures.ready and (backlog := self._session.key_backlog(name)) is not None:
                 if backlog.paused:
                     problems.append(f"{name} has ready jobs of paused keys; to list the keys: postroom limits {name}")
@@ -200,13 +200,13 @@ class UntilEmpty:
                 if figures.ready <= blocked:
                     continue
                 if backlog.has_timer and backlog.waiting > backlog.retrying + blocked:
-                    return Unfinished(f"jobs of {name} wait for a limit or a debounce", work=True)
+                    return DrainPending(f"jobs of {name} wait for a limit or a debounce", work=True)
                 ready[name] = figures.ready
             elif figures.ready and not await self._are_behind_retries(queues[name], figures):
                 ready[name] = figures.ready
         if not ready:
-            return Finished(problems)
-        return Unfinished(
+            return DrainFinished(problems)
+        return DrainPending(
             f"{in_short(list(ready))} has ready jobs that the broker does not deliver here; another worker may"
             " hold their keys or their limit, or a job of their key may wait for its retry",
             ready=sum(ready.values()),

@@ -52,6 +52,7 @@ from .protocol import (
     Fork,
     Forked,
     Frames,
+    HandlersFailed,
     HooksDone,
     JobDeclaration,
     QueueDeclaration,
@@ -62,7 +63,6 @@ from .protocol import (
     StartFailed,
     Starting,
     Stop,
-    Unable,
     sender,
 )
 from .runner import QueueRunner
@@ -73,7 +73,7 @@ STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 def main(sock_fd: int, scoreboard_fd: int) -> None:
     """Runs an executor until it is told to stop or its consumer is gone. The arguments are inherited descriptors."""
-    channel = Channel(sock_fd, scoreboard_fd)
+    channel = ConsumerChannel(sock_fd, scoreboard_fd)
     start = next(channel.inbox)
     assert isinstance(start, Start)
     if start.protocol != PROTOCOL:
@@ -102,7 +102,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     work(channel, declared, start, log)
 
 
-def work(channel: "Channel", declared: Declared, start: Start, log: handler_log.HandlerLog) -> None:
+def work(channel: "ConsumerChannel", declared: Declared, start: Start, log: handler_log.HandlerLog) -> None:
     """Forks as often as the consumer asks, and then runs handlers or hooks until it is told to stop. Each forked
     process continues here."""
     while isinstance(message := next(channel.inbox), Fork | Announce):
@@ -135,7 +135,7 @@ def _announcing_shutdown(inbox: Iterator[Any], stops: ExitStack) -> Iterator[Any
         yield message
 
 
-def _prepare_fork(channel: "Channel") -> str:
+def _prepare_fork(channel: "ConsumerChannel") -> str:
     """Has the extensions close their connections. Returns why a fork is still unsafe, or "" if it is safe."""
     for extension in current().extensions.select(Extension.before_fork):
         extension.before_fork()
@@ -143,7 +143,7 @@ def _prepare_fork(channel: "Channel") -> str:
 
 
 def _serve(
-    started: list[Started], serve: Serve, start: Start, channel: "Channel", log: handler_log.HandlerLog
+    started: list[Started], serve: Serve, start: Start, channel: "ConsumerChannel", log: handler_log.HandlerLog
 ) -> None:
     if serve.threads != 1:
         share_one_heap()
@@ -158,7 +158,7 @@ def _serve(
     handlers.run(channel.inbox)
 
 
-class Channel:
+class ConsumerChannel:
     """An executor's connection to its consumer. ``inbox`` yields the consumer's messages, and exits the process if
     the consumer is gone. ``received`` are the descriptors that have come with a ``Fork``."""
 
@@ -190,7 +190,7 @@ class Channel:
         os.close(self.scoreboard_fd)
 
 
-def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -> Channel:
+def _forked(channel: ConsumerChannel, request: Fork, declared: Declared, start: Start) -> ConsumerChannel:
     """Forks this process. Returns a new channel in the copy, and the same one in the original. If the fork fails, the
     consumer finds the copy's socket closed."""
     if any(queue.kind.is_async for queue in declared.queues):
@@ -212,7 +212,7 @@ def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -
         if signal.getsignal(number) is not handler:  # a fork removes Postroom's signal handlers
             signal.signal(number, handler)
             signal.siginterrupt(number, False)
-    own = Channel(*channel.received)
+    own = ConsumerChannel(*channel.received)
     _bind_to_consumer(own.scoreboard_fd)
     own.send(Forked(os.getpid()))
     if not request.template:
@@ -353,7 +353,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
 
 
 def _started(
-    inbox: Iterator[Any], channel: Channel, log: handler_log.HandlerLog, stops: ExitStack
+    inbox: Iterator[Any], channel: ConsumerChannel, log: handler_log.HandlerLog, stops: ExitStack
 ) -> tuple[list[Started], Serve | None]:
     """Starts the lifespans, and the handlers of the queues that the consumer names. Returns the latter and the
     message that names them, or neither if they cannot start or the executor is stopped first. Pushes their cleanup
@@ -402,7 +402,7 @@ def _started(
         if not reasons:
             return [started[name] for name in message.queues], message
         may_need_main_thread = [name for name, reason in reasons.items() if suggests_main_thread(reason)]
-        channel.send(Unable(reasons, may_need_main_thread))
+        channel.send(HandlersFailed(reasons, may_need_main_thread))
         if not started:
             break
     return [], None

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from postroom.base.formatting import with_name
-from postroom.base.text.log_lines import Lines, LogStyle
+from postroom.base.text.log_lines import LineFormatter, LogStyle
 from postroom.core.runtime.attempt import current_attempt, current_events
 from postroom.core.runtime.runtime import current
 
@@ -60,7 +60,7 @@ class HandlerLog(logging.StreamHandler[Any]):
         self._own_packages = {"postroom"}
         zone = os.environ.get("TZ", "").lstrip(":")  # as the consumer has it; Django's settings change that
         self.setFormatter(
-            Lines(style, self._described, lambda seconds: datetime.fromtimestamp(seconds, _timezone(zone)))
+            LineFormatter(style, self._described, lambda seconds: datetime.fromtimestamp(seconds, _timezone(zone)))
         )
 
     def imported(self) -> None:

@@ -19,7 +19,7 @@ from postroom.base.policy.overlap import allows_overlap
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags, Startup
 from postroom.base.policy.verdict import FailedAttempt
-from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.settings import HistoryOptions
 from postroom.base.system.windows import IS_WINDOWS
 from postroom.base.text.advice import DeclaredBy
@@ -31,7 +31,7 @@ from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
-from postroom.core.queues.options import HandlerKind, Options
+from postroom.core.queues.options import HandlerKind, HandlerOptions
 from postroom.core.queues.search_scope import SearchScope
 from postroom.core.runtime.extension import QueuePolicy
 
@@ -84,7 +84,7 @@ class JobDeclaration(Struct, frozen=True, array_like=True):
     backoff: float
 
 
-class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
+class QueueDeclaration(HandlerOptions, frozen=True, kw_only=True, array_like=True):
     """The options of a queue and its handler, as the consumer needs them. If jobs share the queue, ``jobs`` has
     their own."""
 
@@ -94,7 +94,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     backoff: float
     max_crashes: int
     max_bytes: int
-    schedule: Schedule | None = None
+    schedule: ScheduleTimes | None = None
     keys: KeyRules | None = None
     companions: tuple[str, ...] = ()
     policy: QueuePolicy = QueuePolicy()
@@ -174,7 +174,7 @@ class Starting(Struct, tag=28, array_like=True):
     queue: str
 
 
-class Unable(Struct, tag=13, array_like=True):
+class HandlersFailed(Struct, tag=13, array_like=True):
     """Up, after Serve: the handlers of these queues cannot start, and why. If the other queues' handlers have
     started, the executor waits for a Serve that names only those. ``may_need_main_thread`` names the queues whose
     errors suggest that."""
@@ -445,7 +445,7 @@ Up = (
     Declared
     | StartFailed
     | Starting
-    | Unable
+    | HandlersFailed
     | Ready
     | Done
     | Failed

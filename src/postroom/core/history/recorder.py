@@ -55,7 +55,7 @@ class RecordOptions(Struct, frozen=True):
 _NOTHING: Final = RecordOptions()
 
 
-class Recorder:
+class HistoryRecorder:
     """Writes attempts to ``store`` about once a second. What does not fit into its buffers is lost, and stored as a
     gap. Each write also moves the consumer's own gap, which begins where its written attempts end. That gap remains
     if the consumer is killed.

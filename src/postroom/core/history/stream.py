@@ -29,7 +29,7 @@ PAGE: Final = 5000
 TIMEOUT: Final = 5.0
 
 
-class Write(Struct, array_like=True):
+class HistoryEntry(Struct, array_like=True):
     """An entry of the stream. The broker requires JSON."""
 
     segments: Sequence[Segment]
@@ -47,7 +47,7 @@ class StreamSegments:
 
     def append(self, segments: Sequence[Segment], gaps: Sequence[GapRow], size: int) -> float:
         id = f"{gaps[0].id}-{gaps[0].since}"
-        message = Message(id, msgspec.json.encode(Write(segments, gaps)), {}, time.time())
+        message = Message(id, msgspec.json.encode(HistoryEntry(segments, gaps)), {}, time.time())
         try:
             self._broker.publish(STREAM, [message], 0, TIMEOUT)
         except PublishError as error:
@@ -155,7 +155,7 @@ class StreamSegments:
             if message.body == b"null" or message.id in self._writes:  # a lost confirm has it appended twice
                 continue
             try:
-                write = msgspec.json.decode(message.body, type=Write)
+                write = msgspec.json.decode(message.body, type=HistoryEntry)
             except msgspec.DecodeError:
                 self._gaps[message.id] = GapRow(message.id, message.published - 60, message.published, "other", "")
                 continue

@@ -21,7 +21,7 @@ from postroom.base.databases.connections import ConnectionTarget, Execute, is_in
 from postroom.base.databases.dialect import OWN_STATEMENT, SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
 from postroom.base.system.libraries import imported
 from postroom.base.wire.message import Message
-from postroom.core.runtime.database import Uncommitted
+from postroom.core.runtime.database import UncommittedPublish
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
 
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 _AsyncExecute = Callable[[str, Sequence[Any]], Awaitable[int]]
 
-_uncommitted: Final[WeakKeyDictionary[Any, list[Uncommitted]]] = WeakKeyDictionary()
+_uncommitted: Final[WeakKeyDictionary[Any, list[UncommittedPublish]]] = WeakKeyDictionary()
 """What has been published with ``connection=``, by the transaction of SQLAlchemy's Session or Connection."""
 
 
@@ -43,12 +43,12 @@ def write(connection: Any, queue: str, messages: Sequence[Message], delay: float
     def act(transaction: Transaction) -> None:
         insert(transaction, queue, messages, delay)
         if (its := _open_in_sqlalchemy(transaction)) is not None:
-            _uncommitted.setdefault(its, []).append(Uncommitted(queue, messages))
+            _uncommitted.setdefault(its, []).append(UncommittedPublish(queue, messages))
 
     join_transaction(connection, act)
 
 
-def uncommitted_in_sqlalchemy(event_id: str) -> Uncommitted | None:
+def uncommitted_in_sqlalchemy(event_id: str) -> UncommittedPublish | None:
     """Returns the publish of this event if its ``connection=`` is of SQLAlchemy, and has not committed since."""
     transactions = (reference() for reference in _uncommitted.keyrefs())  # a copy, because other threads add to it
     found = (each for its in transactions if its is not None and its.is_active for each in _uncommitted[its])

@@ -19,13 +19,13 @@ from postroom.base.databases.dialect import NOW, Dialect, dialect_of
 from postroom.base.databases.tables import OUTBOX, RELAY, MissingTables
 from postroom.base.system.threads import sleep
 from postroom.base.system.windows import register_at_fork
-from postroom.brokers.mounts import trouble
+from postroom.brokers.mounts import find_location_problem
 from postroom.brokers.sqlite.beside import share
 from postroom.brokers.transactions import Transactions
 from postroom.errors import OutboxError
 
 from .heartbeat_files import HeartbeatFiles
-from .rows import Row, row
+from .rows import OutboxRow, row
 
 DELETE_TIMEOUT = 60.0
 """Seconds for which the deletion of published rows waits for other transactions on SQLite."""
@@ -67,7 +67,7 @@ _LIMITS = (
 """The timeouts that are turned off for the session on MariaDB. The last one is MySQL's."""
 
 
-class Waiting(Struct, frozen=True):
+class OutboxBacklog(Struct, frozen=True):
     """A queue's backlog in the outbox: how many events, and when the oldest was published (seconds since the
     epoch)."""
 
@@ -158,12 +158,12 @@ class OutboxDatabase:
 
     def in_lost_log(self) -> bool:
         """Returns whether this is an SQLite file in WAL mode on a mount where other containers cannot see the log."""
-        return trouble(self.file()) != "" and self.one("PRAGMA journal_mode") == "wal"
+        return find_location_problem(self.file()) != "" and self.one("PRAGMA journal_mode") == "wal"
 
     def refuse_lost_log(self) -> None:
         """Raises OutboxError if this is an SQLite file whose write-ahead log other containers cannot see."""
         if self.in_lost_log():
-            raise OutboxError(f"database {self.name!r}: {trouble(self.file())}")
+            raise OutboxError(f"database {self.name!r}: {find_location_problem(self.file())}")
 
     def create_tables(self) -> None:
         """Creates those of Postroom's tables that are missing."""
@@ -178,13 +178,13 @@ class OutboxDatabase:
             names.append(rows[0][0])
         return names
 
-    def waiting(self) -> list[Waiting]:
+    def waiting(self) -> list[OutboxBacklog]:
         """Returns the backlog of each queue. A queue's first row counts as its oldest."""
         # This reads only the index, and one row of each queue.
         counted = self.do(f"SELECT queue, COUNT(*) FROM {OUTBOX} GROUP BY queue ORDER BY queue")  # noqa: S608
         first = f"SELECT published FROM {OUTBOX} WHERE queue = {self.dialect.mark} ORDER BY id LIMIT 1"  # noqa: S608
         oldest = [(queue, depth, self.do(first, [queue])) for queue, depth in counted]
-        return [Waiting(queue, depth, rows[0][0]) for queue, depth, rows in oldest if rows]
+        return [OutboxBacklog(queue, depth, rows[0][0]) for queue, depth, rows in oldest if rows]
 
     def locked(self, queue: str, wait: bool, silence: float) -> AbstractContextManager[bool]:
         """Returns a context manager that holds the queue's lock. If another process has the lock, it waits if
@@ -199,7 +199,7 @@ class OutboxDatabase:
             return self._locked_by_name(queue, wait, silence)
         return self._locked_by_file(queue, wait)
 
-    def oldest(self, queue: str, limit: int) -> list[Row]:
+    def oldest(self, queue: str, limit: int) -> list[OutboxRow]:
         """Returns the queue's first rows in order: up to ``limit``, and no more once they reach
         ``MAX_WINDOW_BYTES``."""
         mark = self.dialect.mark
@@ -217,7 +217,7 @@ class OutboxDatabase:
         )
         return [row(columns) for columns in rows]
 
-    def rows_after(self, number: int, limit: int) -> list[Row]:
+    def rows_after(self, number: int, limit: int) -> list[OutboxRow]:
         """Returns up to ``limit`` rows of all queues whose id is above ``number``, in order."""
         columns = f"SELECT id, queue, published, meta, body FROM {OUTBOX}"  # noqa: S608
         return list(

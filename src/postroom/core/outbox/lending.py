@@ -22,7 +22,7 @@ async def lend(execute: Callable[[str, Sequence[Any]], Awaitable[int]], act: Cal
 
     The calling task runs each statement. So if it is cancelled, the driver sees that as for any other statement, and
     no further one reaches the connection."""
-    with closing(loan := _Loan(act)):
+    with closing(loan := _DelegatedCall(act)):
         while (request := await loan.next_request()) is not None:
             statement, values, answer = request
             try:
@@ -35,7 +35,7 @@ async def lend(execute: Callable[[str, Sequence[Any]], Awaitable[int]], act: Cal
 def lend_from_greenlet(execute: Execute, wait: Callable[[Awaitable[Any]], Any], act: Callable[[Execute], T]) -> T:
     """Calls ``act`` on another thread and runs its statements here with ``execute``, like ``lend``. It is for
     blocking code that SQLAlchemy runs on an event loop, where ``wait`` blocks on an awaitable."""
-    with closing(loan := _Loan(act)):
+    with closing(loan := _DelegatedCall(act)):
         while (request := wait(loan.next_request())) is not None:
             statement, values, answer = request
             try:
@@ -45,7 +45,7 @@ def lend_from_greenlet(execute: Execute, wait: Callable[[Awaitable[Any]], Any], 
         return loan.result()
 
 
-class _Loan(Generic[T]):
+class _DelegatedCall(Generic[T]):
     """The call of ``act`` on another thread, which asks the event loop to run its statements."""
 
     def __init__(self, act: Callable[[Execute], T]) -> None:

@@ -23,7 +23,7 @@ MAX_INSERT_BYTES = 1 << 20
 """The limits of one INSERT. Servers limit a statement's size, and SQLite the number of its parameters."""
 
 
-class Meta(Struct, omit_defaults=True):
+class OutboxMeta(Struct, omit_defaults=True):
     """The contents of an outbox row's column ``meta``. ``due`` is in seconds since the epoch, and 0 means at once. If
     ``cancel`` is true, the row cancels the event ``id`` instead of publishing it. If ``running`` is true too, it
     cancels the event even if it has started."""
@@ -36,16 +36,16 @@ class Meta(Struct, omit_defaults=True):
 
 
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(Meta).decode
+_decode = msgspec.json.Decoder(OutboxMeta).decode
 
 
-class Row(Struct, gc=False):
+class OutboxRow(Struct, gc=False):
     """A row of the outbox. ``number`` is its primary key, which defines the order."""
 
     number: int
     queue: str
     message: Message
-    meta: Meta
+    meta: OutboxMeta
 
 
 class Transaction(Struct):
@@ -107,7 +107,7 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
         values: list[Any] = []
         for message in part:
             due = message.published + delay if delay else 0.0
-            values += (queue, message.published, _encode(Meta(message.id, message.headers, due)), message.body)
+            values += (queue, message.published, _encode(OutboxMeta(message.id, message.headers, due)), message.body)
         _insert_rows(transaction, queue, values)
         if queue in extensions.by_queue and transaction.is_default_database and current_broker().results is None:
             extensions.of_queue(queue).on_written(part, transaction, RESULTS)
@@ -125,7 +125,7 @@ def insert_cancellation(transaction: Transaction, queue: str, event_id: str, run
             transaction.wakes.append(partial(_report_deletion, queue, event_id, running))
         if found is not None:  # None means that the cancellation belongs in the outbox.
             return False
-    meta = _encode(Meta(event_id, cancel=True, running=running))
+    meta = _encode(OutboxMeta(event_id, cancel=True, running=running))
     _insert_rows(transaction, queue, (queue, time.time(), meta, b""))
     return True
 
@@ -171,7 +171,7 @@ def _parts(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:
         yield messages[start:]
 
 
-def row(columns: Sequence[Any]) -> Row:
+def row(columns: Sequence[Any]) -> OutboxRow:
     """Decodes the columns id, queue, published, meta and body. Raises OutboxError if they are malformed."""
     number, queue, published, encoded_meta, body = columns
     try:
@@ -179,7 +179,7 @@ def row(columns: Sequence[Any]) -> Row:
         message = Message(meta.id, _bytes(body), meta.headers, float(published))
     except (msgspec.DecodeError, TypeError, ValueError) as error:
         raise OutboxError(f"row {number} of {OUTBOX} is not a valid job, so it blocks its queue: {error}") from error
-    return Row(number, queue, message, meta)
+    return OutboxRow(number, queue, message, meta)
 
 
 def _bytes(value: Any) -> bytes:

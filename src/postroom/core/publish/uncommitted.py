@@ -2,11 +2,11 @@
 
 import sys
 
-from postroom.core.runtime.database import Uncommitted
+from postroom.core.runtime.database import UncommittedPublish
 from postroom.core.runtime.runtime import current
 
 
-def uncommitted(event_id: str) -> Uncommitted | None:
+def uncommitted(event_id: str) -> UncommittedPublish | None:
     """Returns the publish of this event if an open transaction of Django or SQLAlchemy holds it back. The
     transactions of a driver's own connection are not known here."""
     database = current().database

@@ -10,7 +10,7 @@ from msgspec import UNSET, Struct, UnsetType, structs
 
 from postroom.base.policy.key_rules import KeyRules
 from postroom.base.policy.retry_rule import RetryRule
-from postroom.base.schedules.schedule_times import Missed, Schedule, Tick, schedule_of
+from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, Tick, schedule_of
 from postroom.base.system.annotations import signature, type_hint, unreadable_annotations, without_metadata
 from postroom.base.system.durations import Duration
 from postroom.base.text.advice import DeclaredBy
@@ -26,14 +26,14 @@ from .declaring import SourceLine, declares, here, refuse_declaration
 from .handler_classes import BatchWorker, Worker
 from .key_sources import key_rules_of
 from .option_table import OPTIONS, Api, Scope
-from .options import HandlerKind, Options, handler_options
+from .options import HandlerKind, HandlerOptions, handler_options
 from .queue import Queue, Route
 from .specification import Specification
 
 W = TypeVar("W", bound=Callable[..., Any])
 
 
-class Calls(Protocol):
+class CallDefinition(Protocol):
     """What the core needs of the definition of a job or a flow, whose payloads are the arguments of calls."""
 
     @property
@@ -63,14 +63,14 @@ class Assignment(Struct, frozen=True):
     target: Any
     kind: HandlerKind
     specification: Specification
-    options: Options
+    options: HandlerOptions
     retry_rules: Mapping[type[Exception], RetryRule]
     place: SourceLine
-    schedule: Schedule | None = None
+    schedule: ScheduleTimes | None = None
     extensions: tuple[str, ...] = ()
     companions: tuple[str, ...] = ()
     jobs: "Mapping[str, Assignment]" = {}
-    calls: Calls | None = None
+    calls: CallDefinition | None = None
     role: QueueRole = QueueRole.JOB
     declared_by: DeclaredBy = DeclaredBy.ASSIGN_QUEUE
 
@@ -99,7 +99,7 @@ class Assignment(Struct, frozen=True):
         return f"{self.target.__module__}.{self.target.__qualname__}"
 
 
-class HandlerDecorator(Options, frozen=True, kw_only=True):
+class HandlerDecorator(HandlerOptions, frozen=True, kw_only=True):
     """The part of the typed signature that ``assign_queue`` and ``flow`` have in common."""
 
     api: ClassVar[Api]
@@ -107,9 +107,9 @@ class HandlerDecorator(Options, frozen=True, kw_only=True):
     timeout: Duration | UnsetType | None = UNSET  # type: ignore[assignment]
     batch_seconds: Duration = 1.0  # type: ignore[assignment]
     keep_results: Duration | None = None  # type: ignore[assignment]
-    burst: tuple[Duration, Duration] = Options().burst  # type: ignore[assignment]
-    steady: tuple[Duration, Duration] = Options().steady  # type: ignore[assignment]
-    every: "str | float | timedelta | Schedule | None" = None
+    burst: tuple[Duration, Duration] = HandlerOptions().burst  # type: ignore[assignment]
+    steady: tuple[Duration, Duration] = HandlerOptions().steady  # type: ignore[assignment]
+    every: "str | float | timedelta | ScheduleTimes | None" = None
     missed: Missed = "latest"
     retry_rules: Mapping[type[Exception], RetryRule] | None = None
 
@@ -324,7 +324,7 @@ def accepts_ticks(payload: Any) -> bool:
     return payload in (Any, Tick) or has_only_defaults
 
 
-def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", missed: Missed) -> Schedule:
+def _schedule(queue: Queue[Any], every: "str | float | timedelta | ScheduleTimes", missed: Missed) -> ScheduleTimes:
     try:
         schedule = schedule_of(every, missed)
     except DeclarationError as error:

@@ -11,7 +11,7 @@ from weakref import WeakSet
 from postroom.base.system.annotations import signature
 
 from .handler_classes import BatchWorker, Worker
-from .options import Options
+from .options import HandlerOptions
 
 WORKER_NUM: Final = "POSTROOM_WORKER_NUM"
 """The variable that passes ``process_queue --worker_num`` to the executors."""
@@ -120,7 +120,7 @@ def _has_our_name(target: type) -> bool:
     return next((base in _named for base in target.__mro__ if "queue_name" in vars(base)), False)
 
 
-def warn_about_ignored(handler: object, queue: str, options: Options) -> None:
+def warn_about_ignored(handler: object, queue: str, options: HandlerOptions) -> None:
     """Logs a warning for each part of a started handler that Zulip would use, and that has no effect here. A handler
     that only adapts the application's object has that in ``__wrapped__``."""
     import logging  # Every command imports this module, and must start fast.
@@ -144,7 +144,7 @@ def _find_uncalled_hooks(handler: object, instance: object) -> Iterator[str]:
             yield f"Postroom never calls {type(instance).__qualname__}.{hook}; {_HOOKS[hook]}"
 
 
-def _find_late_options(handler: object, instance: object, options: Options) -> Iterator[str]:
+def _find_late_options(handler: object, instance: object, options: HandlerOptions) -> Iterator[str]:
     in_effect = {"MAX_CONSUME_SECONDS": options.timeout, "PREFETCH": options.prefetch}
     if isinstance(handler, BatchWorker):
         in_effect.update(batch_size=options.batch_size, sleep_delay=options.batch_seconds)

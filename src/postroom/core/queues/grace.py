@@ -3,7 +3,7 @@
 import math
 from collections.abc import Mapping
 
-from postroom.base.formatting import some_of
+from postroom.base.formatting import format_names
 from postroom.base.settings import MAX_GRACE
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.flow_queues import QueueRole
@@ -50,4 +50,4 @@ def name_longer_jobs(timeouts: Mapping[str, float], seconds: float) -> str:
             named.append(f"{name} (no timeout)")
         elif timeout > seconds:
             named.append(f"{name} ({timeout:g} s)")
-    return some_of(named, MAX_NAMED_JOBS)
+    return format_names(named, MAX_NAMED_JOBS)

@@ -8,13 +8,13 @@ from collections.abc import Collection, Iterable, Mapping
 from postroom.errors import UnknownQueue, did_you_mean
 
 from . import registry
-from .options import Options
+from .options import HandlerOptions
 
 Groups = Mapping[str, list[str]]
 """The names of the queues in each group."""
 
 
-def groups_of(options_by_queue: Mapping[str, Options]) -> Groups:
+def groups_of(options_by_queue: Mapping[str, HandlerOptions]) -> Groups:
     """Returns the groups of these queues, sorted by name."""
     groups: dict[str, list[str]] = {}
     for queue, options in options_by_queue.items():

@@ -7,7 +7,7 @@ from postroom.errors import DeclarationError
 
 from .option_parsers import warn
 from .option_table import OPTIONS, Merge, Option, Scope
-from .options import HandlerKind, Options, check_size, handler_options
+from .options import HandlerKind, HandlerOptions, check_size, handler_options
 from .queue import Queue
 from .specification import Specification
 
@@ -31,7 +31,7 @@ def inherit_options(queue: Queue[Any], job: str, specification: Specification) -
     return Specification({**inherited, **specification.given})
 
 
-def merge_jobs(queue: Queue[Any], kind: HandlerKind, jobs: Jobs) -> tuple[Specification, Options]:
+def merge_jobs(queue: Queue[Any], kind: HandlerKind, jobs: Jobs) -> tuple[Specification, HandlerOptions]:
     """Returns the validated options of a shared queue. The last of the ``jobs`` is the one that is being declared.
     Raises DeclarationError."""
     names = {name for job in jobs.values() for name in job.select(Scope.HANDLER)}

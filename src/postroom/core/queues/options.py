@@ -37,7 +37,7 @@ _ASYNC_KINDS = frozenset((HandlerKind.ASYNC, HandlerKind.ASYNC_BATCH))
 _BATCH_KINDS = frozenset((HandlerKind.BATCH, HandlerKind.ASYNC_BATCH))
 
 
-class Options(Struct, frozen=True, kw_only=True):
+class HandlerOptions(Struct, frozen=True, kw_only=True):
     """The options of ``Scope.HANDLER``, with their types. A consumer gets them as MessagePack."""
 
     timeout: float | None = DEFAULTS["timeout"]
@@ -60,10 +60,10 @@ class Options(Struct, frozen=True, kw_only=True):
     priority: int = DEFAULTS["priority"]
 
 
-def handler_options(queue: str, kind: HandlerKind, specification: Specification) -> Options:
+def handler_options(queue: str, kind: HandlerKind, specification: Specification) -> HandlerOptions:
     """Returns the options for the consumer. Raises DeclarationError if they contradict each other, the queue's
     options or the kind of handler."""
-    options = Options(**specification.select(Scope.HANDLER))
+    options = HandlerOptions(**specification.select(Scope.HANDLER))
     check_size(queue, specification)
     if not options.thread_safe and (options.concurrency or 1) > 1:
         raise DeclarationError(
@@ -91,7 +91,7 @@ def check_size(queue: str, specification: Specification) -> None:
         )
 
 
-def _check_batch_options(queue: str, options: Options) -> None:
+def _check_batch_options(queue: str, options: HandlerOptions) -> None:
     if options.keep_results is not None:
         raise DeclarationError(f"queue {queue!r}: a batch handler returns nothing for keep_results; use a Worker")
     if (options.concurrency or 1) > 1:

@@ -25,7 +25,7 @@ from typing import (
 )
 
 from postroom.base.policy.controls import interval_of
-from postroom.base.policy.key_rules import UNLIMITED, Keep, Limits, Throttle, Uniqueness
+from postroom.base.policy.key_rules import UNLIMITED, Keep, StartLimits, Throttle, Uniqueness
 from postroom.base.system.annotations import coroutine_function
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
@@ -353,7 +353,7 @@ class Queue(Route[P]):
         self.max_bytes: int = specification["max_bytes"]
         self.order: PayloadKey | None = None
         self.throttle: Throttle | None = None
-        self.total: Limits | None = None
+        self.total: StartLimits | None = None
         self.counted_by: PayloadKey | None = None
         """The key to which the limits apply."""
         self.fair_by: PayloadKey | None = None
@@ -440,7 +440,7 @@ class Queue(Route[P]):
         limit_by: KeyOption[Any] | None,
         fair_by: KeyOption[Any] | None,
         unique_by: KeyOption[Any] | None,
-        limits: Limits,
+        limits: StartLimits,
     ) -> None:
         """Sets the key that ``limit`` and ``rate`` count, and the one that takes turns. Raises DeclarationError."""
         self.counted_by = self.unique_by
@@ -458,7 +458,7 @@ class Queue(Route[P]):
         else:
             self.counted_by = tenant
 
-    def _set_declared_limits(self, limits: Limits, total: Limits) -> None:
+    def _set_declared_limits(self, limits: StartLimits, total: StartLimits) -> None:
         """Gives the limits to their levels. Raises DeclarationError."""
         if self.counted_by is not None:
             is_unique = self.counted_by is self.unique_by
@@ -534,6 +534,6 @@ def _version_of(event: Message) -> int:
     return max(1, h.number(event.headers, h.VERSION, 1))
 
 
-def _make_limits(limit: int | None, rate: str | None) -> Limits:
+def _make_limits(limit: int | None, rate: str | None) -> StartLimits:
     interval = None if rate is None else interval_of(rate)
-    return Limits(limit or 0, interval or 0.0)
+    return StartLimits(limit or 0, interval or 0.0)

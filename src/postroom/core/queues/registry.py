@@ -7,7 +7,7 @@ from postroom.base.wire.message import Headers
 from postroom.core.runtime.runtime import current
 from postroom.errors import UnknownQueue, did_you_mean, job_is_on
 
-from .assign import Assignment, Calls
+from .assign import Assignment, CallDefinition
 from .queue import Queue, QueueLike, Route
 
 DEFINITION: Final = "_postroom_definition"
@@ -55,7 +55,7 @@ def _of_shared_job(name: str) -> Route[Any]:
     raise UnknownQueue(f"no queue {name!r} is declared{hint}")
 
 
-def find_calls(route: Route[Any]) -> Calls | None:
+def find_calls(route: Route[Any]) -> CallDefinition | None:
     """Returns the definition of the job or the flow that has this route, or None for another handler's queue."""
     assignment = current().registry.assignments.get(route.name)
     return None if assignment is None else assignment.jobs.get(route.job, assignment).calls

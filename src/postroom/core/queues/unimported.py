@@ -10,7 +10,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from postroom.base.formatting import some_of
+from postroom.base.formatting import format_names
 from postroom.base.system.libraries import is_library
 from postroom.base.system.module_source import HANDLERS, Module, Sources, users_of_handlers
 
@@ -20,7 +20,7 @@ from .search_scope import SearchScope, capture_scope
 MAX_NAMES: Final = 5  # in one warning
 
 
-class Unimported(NamedTuple):
+class UnimportedModule(NamedTuple):
     """A module with the names and lines of its declarations, and of its calls that may declare handlers. Both lists
     are empty if the module has a syntax error."""
 
@@ -45,7 +45,8 @@ def search_project(scope: SearchScope) -> list[str]:
             # A file has two names if a folder within its package is on sys.path too.
             if os.fsencode(module.file) not in scope.imported_files:
                 warnings.append(
-                    f"{some_of(_name_handlers(found), MAX_NAMES)} will not run here, because this application does "
+                    f"{format_names(_name_handlers(found), MAX_NAMES)} will not run here, because "
+                    "this application does "
                     f"not import {module.file}: add `import {module.name}` to {scope.place}"
                 )
     return warnings
@@ -53,7 +54,7 @@ def search_project(scope: SearchScope) -> list[str]:
 
 def find_unimported(
     roots: Iterable[Module], imported: Container[str], *, select: Callable[[list[Module]], list[Module]]
-) -> Iterator[Unimported]:
+) -> Iterator[UnimportedModule]:
     """Yields the modules in and below ``roots`` that declare handlers, and whose names are not in ``imported``.
     ``select`` returns the modules that are worth parsing, and so decides how thorough and how slow the search is."""
     modules = [module for root in roots for module in _with_descendants(root)]
@@ -94,7 +95,7 @@ def _with_descendants(module: Module) -> Iterator[Module]:
             yield from _with_descendants(submodule)
 
 
-def _examine(module: Module) -> Unimported | None:
+def _examine(module: Module) -> UnimportedModule | None:
     if not module.may_declare():
         return None
     declarations = list(module.declarations(HANDLERS))
@@ -103,11 +104,11 @@ def _examine(module: Module) -> Unimported | None:
     if any(part in JOB_MODULES for part in module.name.split(".")):
         factory_calls = list(module.factory_calls())
     if declarations or factory_calls or module.has_syntax_error:
-        return Unimported(module, declarations, factory_calls)
+        return UnimportedModule(module, declarations, factory_calls)
     return None
 
 
-def _name_handlers(found: Unimported) -> list[str]:
+def _name_handlers(found: UnimportedModule) -> list[str]:
     """Returns the names of the handlers that the module's import would declare, or else their lines."""
     names = [name for name, _ in found.declarations if name]
     if names:

@@ -10,7 +10,7 @@ from time import monotonic, time
 from postroom.base.policy.retry import outbox_delay
 from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.outbox.database import MAX_WINDOW_BYTES, OutboxDatabase
-from postroom.core.outbox.rows import Row
+from postroom.core.outbox.rows import OutboxRow
 from postroom.core.publish.publish import deliver
 from postroom.core.queues.deleted_events import cancel_now
 from postroom.core.runtime.runtime import broker, publish_timeout
@@ -52,7 +52,7 @@ def drain(database: OutboxDatabase, queue: str, wait: bool) -> DrainOutcome:
     return DrainOutcome.MORE if was_full or published < len(rows) else DrainOutcome.EMPTY
 
 
-def publish_rows(database: OutboxDatabase, rows: list[Row]) -> tuple[int, BrokerError | None]:
+def publish_rows(database: OutboxDatabase, rows: list[OutboxRow]) -> tuple[int, BrokerError | None]:
     """Publishes rows in order until ``publish_timeout`` is over, and deletes those that the broker has confirmed.
     Returns their number, and the error if there was one. Consecutive rows that are due in the same tenth of a second
     are published together. A row that cancels an event is carried out in its turn."""
@@ -82,7 +82,7 @@ def publish_rows(database: OutboxDatabase, rows: list[Row]) -> tuple[int, Broker
     return len(confirmed), failed
 
 
-def _cancel(rows: list[Row]) -> None:
+def _cancel(rows: list[OutboxRow]) -> None:
     for row in rows:
         try:
             cancel_now(broker(), row.queue, row.message.id, row.meta.running)
@@ -90,13 +90,13 @@ def _cancel(rows: list[Row]) -> None:
             log.error("%s: %s is not cancelled, and runs when it is due: %s", row.queue, row.message.id, error)
 
 
-def _due(row: Row) -> float:
+def _due(row: OutboxRow) -> float:
     """Returns when the row is due, in seconds since the epoch and rounded up to a tenth, or 0 if it is due
     already."""
     return ceil(row.meta.due * 10) / 10 if row.meta.due > max(time(), row.message.published) else 0.0
 
 
-def _delete(database: OutboxDatabase, confirmed: list[Row]) -> None:
+def _delete(database: OutboxDatabase, confirmed: list[OutboxRow]) -> None:
     try:
         database.delete([row.number for row in confirmed])
     except OutboxError:
@@ -108,7 +108,7 @@ def _delete(database: OutboxDatabase, confirmed: list[Row]) -> None:
         _undeleted.difference_update(_mark(database, row) for row in confirmed)
 
 
-def _mark(database: OutboxDatabase, row: Row) -> Mark:
+def _mark(database: OutboxDatabase, row: OutboxRow) -> Mark:
     return database.name, row.number, row.message.id
 
 

@@ -13,10 +13,10 @@ from postroom.core.outbox.database import OutboxDatabase
 from postroom.errors import OutboxError, PostroomError
 
 from .drain import Attempts, DrainOutcome, drain
-from .sources import Source
+from .sources import OutboxSource
 
 
-def forward_leftovers(source: Source, relay: str, attempts: Attempts) -> Batches:
+def forward_leftovers(source: OutboxSource, relay: str, attempts: Attempts) -> Batches:
     """Empties an outbox over one connection, which it then closes, and yields between two batches. Records the
     heartbeat of the relay ``relay``. It skips the queues that another process is draining, and logs failures."""
     place = source.name, ""
@@ -33,7 +33,7 @@ def forward_leftovers(source: Source, relay: str, attempts: Attempts) -> Batches
         attempts.succeeded(place)
 
 
-def leave(source: Source, relay: str) -> None:
+def leave(source: OutboxSource, relay: str) -> None:
     """Deletes the heartbeat of a relay that is stopping. If that fails, the heartbeat soon counts as dead."""
     with suppress(OutboxError), closing(source.open()) as database:
         database.leave(relay)

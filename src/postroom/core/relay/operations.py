@@ -13,7 +13,7 @@ from postroom.base.wire.states import CancelOutcome
 from postroom.core.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
 from postroom.core.publish.publish import deliver, publish_now, surrounded
 from postroom.core.queues.deleted_events import cancel_now
-from postroom.core.runtime.database import Uncommitted
+from postroom.core.runtime.database import UncommittedPublish
 from postroom.core.runtime.runtime import broker, publish_timeout
 from postroom.errors import BrokerError, NotPublished
 
@@ -30,13 +30,13 @@ class QueueOperation(ABC):
     def publication(queue: str, messages: Sequence[Message], delay: float) -> "QueueOperation":
         """Returns the operation that publishes these messages in order."""
         refuse_windows()  # in a transaction, no broker would refuse it, and no relay would ever publish it
-        return _Publication(queue, messages, delay)
+        return _PublishOperation(queue, messages, delay)
 
     @staticmethod
     def cancellation(queue: str, event_id: str, running: bool) -> "QueueOperation":
         """Returns the operation that cancels an event as ``cancel_now`` does."""
         refuse_windows()
-        return _Cancellation(queue, event_id, running)
+        return _CancelOperation(queue, event_id, running)
 
     @abstractmethod
     def describe(self) -> str:
@@ -61,7 +61,7 @@ class QueueOperation(ABC):
         """Carries the operation out at once like ``run``, without the hooks that ``join`` has called already."""
         return self.run()
 
-    def uncommitted(self) -> Uncommitted | None:
+    def uncommitted(self) -> UncommittedPublish | None:
         """Returns a record of the events that it publishes, or None for a cancellation."""
         return None
 
@@ -70,7 +70,7 @@ class QueueOperation(ABC):
         return False
 
 
-class _Publication(QueueOperation):
+class _PublishOperation(QueueOperation):
     def __init__(self, queue: str, messages: Sequence[Message], delay: float) -> None:
         self.queue, self._messages, self._delay = queue, messages, delay
 
@@ -89,8 +89,8 @@ class _Publication(QueueOperation):
     def release(self) -> None:
         deliver(self.queue, self._messages, self._delay, self._wait_for_outbox())
 
-    def uncommitted(self) -> Uncommitted:
-        return Uncommitted(self.queue, self._messages)
+    def uncommitted(self) -> UncommittedPublish:
+        return UncommittedPublish(self.queue, self._messages)
 
     def is_empty(self) -> bool:
         return not self._messages
@@ -108,7 +108,7 @@ class _Publication(QueueOperation):
         return time.monotonic() - began
 
 
-class _Cancellation(QueueOperation):
+class _CancelOperation(QueueOperation):
     def __init__(self, queue: str, event_id: str, running: bool) -> None:
         self.queue, self._event_id, self._running = queue, event_id, running
 

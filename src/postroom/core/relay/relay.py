@@ -16,7 +16,7 @@ from postroom.errors import OutboxError
 
 from .background_relay import BackgroundRelay
 from .drain import Attempts
-from .sources import Source
+from .sources import OutboxSource
 
 log = logging.getLogger("postroom")
 
@@ -30,7 +30,7 @@ SHUTDOWN_TIMEOUT = 6.0
 """Seconds that the relay waits for its threads when it is told to stop. Another relay publishes the rest."""
 
 
-def relay(sources: list[Source], stopped: Callable[[float], bool]) -> None:
+def relay(sources: list[OutboxSource], stopped: Callable[[float], bool]) -> None:
     """Relays from these databases until it is told to stop. Several relays may run, but only one drains a queue at a
     time.
 
@@ -53,7 +53,7 @@ def relay(sources: list[Source], stopped: Callable[[float], bool]) -> None:
         watch.result()
 
 
-def _watch(source: Source, name: str, stopped: Callable[[float], bool]) -> None:
+def _watch(source: OutboxSource, name: str, stopped: Callable[[float], bool]) -> None:
     """Polls one outbox until ``stopped``, records the heartbeat of the relay ``name`` there, and has a background
     relay drain its queues. Reconnects after errors, and leaves a read-only database alone."""
     place = source.name, ""

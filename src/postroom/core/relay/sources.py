@@ -11,7 +11,7 @@ from postroom.core.runtime.runtime import current, settings
 from postroom.errors import SettingsError
 
 
-class Source(Struct, frozen=True):
+class OutboxSource(Struct, frozen=True):
     """A database with an outbox. ``open`` returns a new connection for the calling thread, or raises OutboxError.
     ``used`` is False if the database is the broker too, so that its outbox can have only old rows. ``make`` is the
     command that creates its tables. ``file`` is that of an SQLite database, if it is known."""
@@ -23,7 +23,7 @@ class Source(Struct, frozen=True):
     file: Path | None = None
 
 
-def sources() -> list[Source]:
+def sources() -> list[OutboxSource]:
     """Returns the framework's outboxes, and that of the setting ``outbox``. Raises SettingsError."""
     wanted = settings().outbox
     database = current().database
@@ -31,7 +31,7 @@ def sources() -> list[Source]:
     return [*of_framework, *([] if wanted is None else [_of_setting(wanted)])]
 
 
-def _of_setting(wanted: str) -> Source:
+def _of_setting(wanted: str) -> OutboxSource:
     module, colon, function = wanted.partition(":")
     if not (colon and function.isidentifier()):
         raise SettingsError(f"the setting outbox is {wanted!r}: write module:function, which opens a connection")
@@ -40,4 +40,4 @@ def _of_setting(wanted: str) -> Source:
     except (ImportError, AttributeError) as error:
         raise SettingsError(f"the setting outbox is {wanted!r}: {error}") from error
 
-    return Source(wanted, lambda: OutboxDatabase.open(wanted, connect))
+    return OutboxSource(wanted, lambda: OutboxDatabase.open(wanted, connect))

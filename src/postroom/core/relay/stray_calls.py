@@ -126,7 +126,7 @@ async def _forward_batch(
     broker: Broker, source: str, target: str, accept: Callable[[Message], bool], convert: Callable[[Message], Message]
 ) -> int:
     timeout = settings().publish_timeout
-    receiver = _Receiver()  # type: ignore[abstract]  # The other callbacks are meant to do nothing.
+    receiver = _DeliveryCollector()  # type: ignore[abstract]  # The other callbacks are meant to do nothing.
     session = broker.session(asyncio.get_running_loop(), receiver, f"forwarder of {source}")
     try:
         await asyncio.wait_for(session.open(), timeout)
@@ -148,7 +148,7 @@ def _addressed_to(job: str, message: Message) -> Message:
     return Message(id_for_job(job, message.id), message.body, message.headers | {h.NAME: job}, message.published)
 
 
-class _Receiver(Listener):
+class _DeliveryCollector(Listener):
     """Collects a session's deliveries."""
 
     def __init__(self) -> None:

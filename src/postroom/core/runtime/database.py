@@ -20,7 +20,7 @@ if TYPE_CHECKING:  # ``import postroom`` does without it
 T = TypeVar("T")
 
 
-class Uncommitted:
+class UncommittedPublish:
     """A publish that waits for a commit. It has only the ids, because a transaction may publish a lot."""
 
     __slots__ = ("__weakref__", "ids", "queue")
@@ -30,7 +30,7 @@ class Uncommitted:
         self.ids = [message.id for message in messages]
 
 
-class Inbox(Protocol):
+class InboxStore(Protocol):
     """The deduplication records of one queue in one database. Any thread may use it."""
 
     def start(self) -> None:
@@ -48,7 +48,7 @@ class Inbox(Protocol):
         Returns whether it did."""
 
 
-class Bridge(Protocol):
+class AsyncBridge(Protocol):
     """Lets an inbox and a table of results, which have blocking methods, work on the running event loop."""
 
     def run(self, act: Callable[[], T], /) -> Awaitable[T]:
@@ -77,7 +77,7 @@ class ApplicationDatabase(Protocol):
     def in_transaction(self) -> bool:
         """Returns whether a publish or a cancellation on this thread would wait for a commit."""
 
-    def uncommitted(self, event_id: str) -> Uncommitted | None:
+    def uncommitted(self, event_id: str) -> UncommittedPublish | None:
         """Returns the latest publish of this event that waits for a commit of the caller's. It sends no query."""
 
     def prepare(self, transaction: Any) -> None:
@@ -116,7 +116,7 @@ class ApplicationDatabase(Protocol):
         """Returns how many transactions are open on this thread, whether nested or on several databases."""
 
     def outboxes(self) -> Sequence[Any]:
-        """Returns the databases that have an outbox, each as a ``relay.sources.Source``."""
+        """Returns the databases that have an outbox, each as a ``relay.sources.OutboxSource``."""
 
     def open_outbox(self, name: str) -> Any:
         """Opens the outbox of the database with this name, as ``Source.open`` does."""
@@ -137,12 +137,12 @@ class ApplicationDatabase(Protocol):
 
     # Recording an id once, and keeping results
 
-    def inbox(self, queue: str, using: str | None) -> Inbox:
+    def inbox(self, queue: str, using: str | None) -> InboxStore:
         """Returns the inbox of a queue, without connecting. Raises DeclarationError."""
 
-    def bridge(self, what: str) -> Bridge:
-        """Returns the ``Bridge`` with which async code uses the inbox and the results. Raises DeclarationError if
-        ``what``, the name of an async handler or step, can have no transaction."""
+    def bridge(self, what: str) -> AsyncBridge:
+        """Returns the ``AsyncBridge`` with which async code uses the inbox and the results. Raises DeclarationError
+        if ``what``, the name of an async handler or step, can have no transaction."""
 
     def results(self, using: str | None) -> "ResultsTable":
         """Returns the table ``results``. Its statements take part in the open transaction, if there is one."""

@@ -57,7 +57,7 @@ class StatementScope:
     def for_thread() -> "StatementScope":
         """Returns the scope of a call that a task hands to a thread. Create it in the task, and enter it on the
         thread. No exception can interrupt such a call, so its statements are cancelled until it returns."""
-        return _Call()
+        return _CallScope()
 
     @staticmethod
     def leave() -> None:
@@ -82,7 +82,7 @@ class StatementScope:
         return vars(self).setdefault("_watches", set())  # type: ignore[no-any-return]
 
     @property
-    def calls(self) -> "set[_Call]":
+    def calls(self) -> "set[_CallScope]":
         return vars(self).setdefault("_calls", set())  # type: ignore[no-any-return]
 
     def cancel(self) -> None:
@@ -109,7 +109,7 @@ class StatementScope:
         return [watch for reference in self.watches.copy() if (watch := reference()) is not None]
 
 
-class _Call(StatementScope):
+class _CallScope(StatementScope):
     _is_running = False
     _is_abandoned = False
 

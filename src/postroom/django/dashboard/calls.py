@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.base.formatting import clipped
+from postroom.base.formatting import truncate
 from postroom.base.text.printable import safe
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.flow_queues import QueueRole
@@ -23,7 +23,7 @@ _TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*"?|[\[\]{},:]|[^\s"\[\]{},:]+')
 _FIELD: Final = re.compile(r'"((?:[^"\\]|\\.)*)": (.*)', re.DOTALL)
 
 
-class Call(Struct, frozen=True):
+class DisplayedCall(Struct, frozen=True):
     """``arguments`` is None if they are unknown or hidden. For a step or a signal, ``queue`` is that of its flow."""
 
     name: str
@@ -36,7 +36,7 @@ class Call(Struct, frozen=True):
         return [found[1] for each in _members(f"[{self.arguments or ''}]") if (found := re.match(r"(\w+)=", each))]
 
 
-def call_of(queue: str, name: str, body: bytes | None, payloads: bool) -> Call:
+def call_of(queue: str, name: str, body: bytes | None, payloads: bool) -> DisplayedCall:
     """Describes the event with this name and body, which may be truncated or missing. Without the permission
     ``payloads``, it takes nothing from the body but the name of a task or a step, or the kind of a signal."""
     text = masked_json(body or b"")[: 4 * MAX_LENGTH].decode(errors="replace").strip()
@@ -56,8 +56,8 @@ def call_of(queue: str, name: str, body: bytes | None, payloads: bool) -> Call:
     if owner != queue:
         unnamed = "step" if role_of(queue) is QueueRole.STEPS else "signal"
         name = f"{owner}: {name or unnamed}"
-    written = clipped(safe(", ".join(arguments)), MAX_LENGTH) if payloads and text else None
-    return Call(safe(name or queue.removeprefix(BEAT_PREFIX)), written, owner)
+    written = truncate(safe(", ".join(arguments)), MAX_LENGTH) if payloads and text else None
+    return DisplayedCall(safe(name or queue.removeprefix(BEAT_PREFIX)), written, owner)
 
 
 def _arguments(fields: dict[str, str]) -> list[str]:

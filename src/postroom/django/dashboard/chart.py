@@ -8,7 +8,7 @@ from typing import Any, Final
 from django.http import HttpRequest
 from msgspec import Struct
 
-from postroom.base.formatting import count, span
+from postroom.base.formatting import format_count, format_duration
 from postroom.operate.health.metrics import Interval, MetricsReader, percentile
 
 from .groups import Activity, IntervalsOf
@@ -24,7 +24,7 @@ LONGEST: Final = 3600
 """The seconds above which the histograms do not tell times apart."""
 
 
-class Period(Struct, frozen=True):
+class ChartPeriod(Struct, frozen=True):
     """The range of the charts: ``length`` bars of ``interval`` seconds, with ``tick`` seconds between labels."""
 
     name: str
@@ -39,18 +39,18 @@ class Period(Struct, frozen=True):
 
 
 PERIODS: Final = {
-    "15min": Period("15min", "15 minutes", 15, 60, 180),
-    "hour": Period("hour", "hour", 60, 60, 900),
-    "day": Period("day", "day", 96, 900, 6 * 3600),
+    "15min": ChartPeriod("15min", "15 minutes", 15, 60, 180),
+    "hour": ChartPeriod("hour", "hour", 60, 60, 900),
+    "day": ChartPeriod("day", "day", 96, 900, 6 * 3600),
 }
 
 
-def period_of(request: HttpRequest) -> Period:
+def period_of(request: HttpRequest) -> ChartPeriod:
     return PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])
 
 
 def charts(
-    history: MetricsReader, queue: str, period: Period, activity: Activity, backlog: Sequence[int | None] = ()
+    history: MetricsReader, queue: str, period: ChartPeriod, activity: Activity, backlog: Sequence[int | None] = ()
 ) -> dict[str, Any]:
     """Returns the charts of the backlog, if it is given, and of throughput, failures, duration and waiting time, with
     their common time axis, the marks of the releases, and their values as the rows of a table. ``queue`` may be
@@ -110,12 +110,12 @@ def sparkline(activity: Activity) -> dict[str, Any]:
 
 
 def short_span(seconds: float | None) -> str:
-    """Formats a duration as ``span`` does, but keeps a decimal below 10 ms and below 10 s."""
+    """Formats a duration as ``format_duration`` does, but keeps a decimal below 10 ms and below 10 s."""
     if seconds is not None and 0 < seconds < 0.00995:
         return f"{seconds * 1000:.1f} ms".replace(".0 ", " ")
     if seconds is not None and 0.9995 <= seconds < 9.95:
         return f"{seconds:.1f} s".replace(".0 ", " ")
-    return span(seconds)
+    return format_duration(seconds)
 
 
 def _bars(title: str, series: dict[str, list[int]]) -> dict[str, Any]:
@@ -150,7 +150,7 @@ def _backlog(backlog: Sequence[int | None]) -> dict[str, Any]:
     known = [each or 0 for each in backlog]
     chart = _bars("Backlog", {"ready": known})
     gaps = "".join(f"M{place} 0h1V{HEIGHT}h-1Z" for place, each in enumerate(backlog) if each is None)
-    legend = [("of-ready", f"ready or prefetched: {count(backlog[-1])} now, peak {max(known):,}")]
+    legend = [("of-ready", f"ready or prefetched: {format_count(backlog[-1])} now, peak {max(known):,}")]
     return chart | {
         "legend": [*legend, ("gap", "not known")] if gaps else legend,
         "values": ["not known" if each is None else f"{each:,} ready or prefetched" for each in backlog],
@@ -237,7 +237,7 @@ def _round_up(value: float) -> float:
 def _short_count(number: float) -> str:
     if number >= 10_000:
         return f"{number / 1e6:g}M" if number >= 1e6 else f"{number / 1e3:g}k"
-    return count(round(number))
+    return format_count(round(number))
 
 
 def _clock(seconds: float) -> str:

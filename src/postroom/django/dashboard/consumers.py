@@ -8,7 +8,7 @@ from typing import Any, Final
 from django.http import HttpRequest, HttpResponse
 from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, per_second, progress, some_of
+from postroom.base.formatting import UNKNOWN, format_names, format_progress, format_rate
 from postroom.base.policy.checks import long_after
 from postroom.base.policy.report import ConsumerReport, Running
 from postroom.base.text.printable import safe_lines
@@ -121,7 +121,7 @@ def _consumer(name: str, reports: list[ConsumerReport]) -> dict[str, Any]:
         "up": max(report.up for report in reports),
         "running": running,
         "prefetched": sum(report.prefetched for report in reports),
-        "rate": per_second(rate),
+        "rate": format_rate(rate),
         "memory": _megabytes(sum(sizes) if sizes else None),
         "executors": [
             (each, _megabytes(each.memory), _megabytes(each.growth * 60) if each.growth else "")
@@ -159,7 +159,7 @@ def _former_consumer(seen: Sighting) -> dict[str, Any]:
         "seen": seen,
         "level": level,
         "status": status,
-        "queues": some_of(sorted(set(map(owning_queue, seen.queues)))),
+        "queues": format_names(sorted(set(map(owning_queue, seen.queues)))),
     }
 
 
@@ -186,7 +186,7 @@ def _running_event(its: Running, report: ConsumerReport, user: Any) -> dict[str,
         "seconds": its.seconds,
         "limit": its.limit,
         "late": _is_late(its, report),
-        "progress": progress(reported).removeprefix(UNKNOWN),
+        "progress": format_progress(reported).removeprefix(UNKNOWN),
         "fraction": reported and reported.fraction,
         "stack": safe_lines(dedent(its.stack).rstrip()) if payloads else "",
         "may_stop": may_change(user, report.queue),

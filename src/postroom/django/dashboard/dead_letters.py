@@ -24,7 +24,7 @@ Progress = Callable[[int], None]
 """Is called with the number of dead letters that are read so far."""
 
 
-class Reading:
+class DeadLetterScan:
     """Reads the dead letters of some queues in the background. ``numbers``: how many each queue has. ``ended``: when
     reading ended, by ``time.monotonic``; infinite until then. ``problem``: why it ended early."""
 
@@ -56,7 +56,7 @@ class Reading:
         self._number = number
 
 
-class _Cached(Struct, frozen=True):
+class _CachedGroups(Struct, frozen=True):
     """The cached dead letters of a queue. ``number``: how many. ``until``: when they may be read again."""
 
     number: int = 0
@@ -64,14 +64,14 @@ class _Cached(Struct, frozen=True):
     until: float = 0.0
 
 
-class DeadLetters:
+class DeadLetterCache:
     """Caches the groups of dead letters. ``reading`` is the latest background read."""
 
     def __init__(self, broker: Broker) -> None:
-        self.reading: Reading | None = None
+        self.reading: DeadLetterScan | None = None
         self._broker = broker
         self._lock = threading.Lock()
-        self._known: defaultdict[str, _Cached] = defaultdict(_Cached)
+        self._known: defaultdict[str, _CachedGroups] = defaultdict(_CachedGroups)
 
     def groups(self, numbers: Mapping[str, int]) -> list[LetterGroup]:
         """Returns the cached groups of the queues in ``numbers``, which has each queue's number of dead letters, the
@@ -85,7 +85,7 @@ class DeadLetters:
                 if number != self._known[queue].number and now >= self._known[queue].until
             }
             if changed and (self.reading is None or self.reading.ended < inf):
-                self.reading = Reading(changed, lambda progress: self._read(changed, progress))
+                self.reading = DeadLetterScan(changed, lambda progress: self._read(changed, progress))
         if self.reading is not None:
             self.reading.wait()
         groups = [group for queue, number in numbers.items() if number for group in self._known[queue].groups]
@@ -108,5 +108,5 @@ class DeadLetters:
             ended = time.monotonic()
             with self._lock:
                 if self._known[queue] is known:  # otherwise somebody has changed them meanwhile
-                    self._known[queue] = _Cached(number, groups, ended + COOLDOWN_FACTOR * (ended - began))
+                    self._known[queue] = _CachedGroups(number, groups, ended + COOLDOWN_FACTOR * (ended - began))
             before += number

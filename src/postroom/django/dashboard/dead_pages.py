@@ -8,7 +8,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
@@ -22,7 +22,7 @@ from postroom.operate.events.dead import (
     requeue_dead_letters,
 )
 
-from .calls import Call, call_of
+from .calls import DisplayedCall, call_of
 from .events import error_text, whole_letter
 from .page import answer, may_see_payloads, page, record, shown
 from .search import anywhere, search_url
@@ -57,7 +57,7 @@ def dead_letters(request: HttpRequest) -> HttpResponse:
     return answer(request, "dead", "Dead letters", context)
 
 
-def _group_row(group: LetterGroup, payloads: bool) -> tuple[LetterGroup, str, Call]:
+def _group_row(group: LetterGroup, payloads: bool) -> tuple[LetterGroup, str, DisplayedCall]:
     latest = call_of(group.queue, group.latest.name, group.died[-1][2], payloads)
     return group, _reason(group, payloads), latest
 
@@ -161,7 +161,7 @@ def _requeue_or_drop(request: HttpRequest, queue: str, error: str) -> HttpRespon
             raise
         finally:
             watched.forget(queue)
-        record(request, action, queue, f"{done} {counted(moved, 'dead letter')} of {queue}")
+        record(request, action, queue, f"{done} {pluralize(moved, 'dead letter')} of {queue}")
         return moved
 
     try:
@@ -176,7 +176,7 @@ def _done(request: HttpRequest) -> str:
     for done in ("requeued", "dropped"):
         number = request.GET.get(done, "")
         if number.isdecimal() and len(number) < 10:
-            return f"{counted(int(number), 'dead letter')} {done}."
+            return f"{pluralize(int(number), 'dead letter')} {done}."
     if "continues" in request.GET:
         return (
             "There are many dead letters. The rest are still being processed: reload this page to see how many are"

@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 
-from postroom.base.formatting import moment
+from postroom.base.formatting import format_time
 from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
@@ -66,7 +66,7 @@ def _attempt_rows(its: EventStory, payloads: bool) -> list[dict[str, Any]]:
         if payloads:
             row["traceback"] = safe_lines(each.traceback.rstrip())
             row["log"] = safe_lines(
-                "\n".join(f"{moment(line.at, zone=True)} {line.level} {line.text}" for line in each.log)
+                "\n".join(f"{format_time(line.at, zone=True)} {line.level} {line.text}" for line in each.log)
             )
         rows.append(row)
     return rows

@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import structs
 
-from postroom.base.formatting import clipped, first_line, payload
+from postroom.base.formatting import first_line, format_payload, truncate
 from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import safe, safe_json, safe_lines
 from postroom.base.wire import headers as h
@@ -44,11 +44,11 @@ def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
     row["step"] = "" if is_step or hit.error else safe(hit.step)
     row["step_of"] = safe(h.text(hit.headers, h.STEP).split(" ", 4)[-1])
     error = error_text(raised(hit.error, hit.step), payloads)
-    row["error"] = clipped(in_step(safe(hit.step), error) if hit.error and not is_step else error, PREVIEW_LENGTH)
+    row["error"] = truncate(in_step(safe(hit.step), error) if hit.error and not is_step else error, PREVIEW_LENGTH)
     if payloads:
         if hit.body is None and hit.fields:  # the history has only the fields of ``search_by``
             fields = ", ".join(f"{path}={text}" for path, text in hit.fields.items())
-            row["call"] = structs.replace(row["call"], arguments=clipped(safe(f"{fields}, …"), PREVIEW_LENGTH))
+            row["call"] = structs.replace(row["call"], arguments=truncate(safe(f"{fields}, …"), PREVIEW_LENGTH))
         row["traceback"] = safe_lines(h.text(hit.headers, h.TRACEBACK).rstrip())
     return row
 
@@ -62,7 +62,7 @@ def error_text(error: str, payloads: bool) -> str:
 
 
 def whole_payload(body: bytes) -> str:
-    text = payload(body, indent=2)
+    text = format_payload(body, indent=2)
     more = len(text) - MAX_PAYLOAD_LENGTH
     return text if more <= 0 else f"{text[:MAX_PAYLOAD_LENGTH]}\n… {more:,} more characters"
 

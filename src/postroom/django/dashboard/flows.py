@@ -36,7 +36,7 @@ from postroom.operate.events.flows import (
 from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
 from postroom.operate.queue_names import require_queue
 
-from .calls import Call, call_of
+from .calls import DisplayedCall, call_of
 from .chart import short_span
 from .events import error_text, whole_payload
 from .page import answer, may_see_payloads, page, record, shown
@@ -89,7 +89,7 @@ def _flows_of(request: HttpRequest, queues: list[str]) -> dict[str, Any]:
     ] or UNFINISHED_FLOW_STATES
     having = {queue: states for queue, its in counts.items() if (states := [each for each in wanted if each in its])}
     most = max(MAX_FLOWS // max(len(having), 1), 5)
-    rows: list[tuple[Flow, str, Call]] = []
+    rows: list[tuple[Flow, str, DisplayedCall]] = []
     for queue in sorted(having, key=lambda queue: ("dead" not in having[queue], queue))[:MAX_QUEUES]:
         payloads = may_see_payloads(request.user, queue)
         events = flow_start_events(broker, queue, most, having[queue]) if payloads else {}

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, Final
 
-from postroom.base.formatting import span
+from postroom.base.formatting import format_duration
 from postroom.base.policy.report import BusyKey, KeyWait
 from postroom.base.text.printable import safe
 from postroom.operate.health.listing import ListedQueue
@@ -35,11 +35,11 @@ def key_rows(parts: Sequence[ListedQueue], user: Any) -> list[dict[str, Any]]:
             name = safe(key.key) if may_see_payloads(user, part.queue) else None
             reason = "the end of the pause" if is_paused else _reason(key)
             if part.held_for and not is_paused:
-                reason = f"the queue's hold, for {span(part.held_for)}"
+                reason = f"the queue's hold, for {format_duration(part.held_for)}"
             rows.append({"key": name, "waiting": key.waiting, "held": key.held, "reason": reason})
     return sorted(rows, key=lambda row: -row["waiting"])
 
 
 def _reason(key: BusyKey) -> str:
     reason = _REASONS.get(key.reason, key.reason)
-    return reason if key.seconds is None or key.seconds < 1 else f"{reason}, for {span(key.seconds)}"
+    return reason if key.seconds is None or key.seconds < 1 else f"{reason}, for {format_duration(key.seconds)}"

@@ -7,7 +7,7 @@ from urllib.parse import quote
 from django.urls import reverse
 from msgspec import Struct
 
-from postroom.base.formatting import UNKNOWN, count
+from postroom.base.formatting import UNKNOWN, format_count
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.operate.health.delayed import DELAYED_SAMPLE_SIZE
 from postroom.operate.health.listing import ListedQueue, running_count
@@ -56,7 +56,7 @@ def event_numbers(group: QueueGroup | None, snapshot: Snapshot, links: Links, sl
         name: str, of: Callable[[ListedQueue], int | None], state: str, level: str = "", sign: str = ""
     ) -> Number:
         parts = {each.queue: None if each.error else of(each) for each in states}
-        text = UNKNOWN if None in parts.values() else sign + count(sum(filter(None, parts.values())))
+        text = UNKNOWN if None in parts.values() else sign + format_count(sum(filter(None, parts.values())))
         # The lists of a flow include its steps, but not its signals.
         largest = max(parts, key=lambda each: parts[each] or 0) if group else ""
         queue = group.name if group and largest == steps_queue(group.name) else largest
@@ -94,8 +94,8 @@ def hour_numbers(hour: Activity | None, queue: str, links: Links) -> list[Number
         attempts = AttemptCounts.total(hour.intervals)
         succeeded, failed, mean = sum(hour.succeeded), attempts.failed_or_buried, attempts.mean_duration
     return [
-        number("Succeeded", count(succeeded), links.to("finished", queue=queue, outcome="consumed")),
-        number("Failed", count(failed), links.to("finished", queue=queue, outcome="failed"), "critical"),
+        number("Succeeded", format_count(succeeded), links.to("finished", queue=queue, outcome="consumed")),
+        number("Failed", format_count(failed), links.to("finished", queue=queue, outcome="failed"), "critical"),
         number("Duration", short_span(mean), links.to("finished", queue=queue)),
     ]
 

@@ -4,7 +4,7 @@ from typing import Final
 
 from django.http import HttpRequest, HttpResponse
 
-from postroom.base.formatting import count
+from postroom.base.formatting import format_count
 from postroom.base.policy.checks import SEVERITY
 from postroom.base.problem import Problem
 from postroom.operate.health.metrics import ALL_QUEUES
@@ -50,7 +50,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         "job_group": job_group,
         "job_groups": group_names(),
         "found": len(matching),
-        "now": [*totals, Number("Workers", count(known), links.to("consumers"))],
+        "now": [*totals, Number("Workers", format_count(known), links.to("consumers"))],
         "hour": hour_numbers(total_activity(groups, history.last_hour) if history.has_last_hour else None, "", links),
         "delayed_note": delayed_note(states, snapshot),
         "queues": [

@@ -7,7 +7,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 
-from postroom.base.formatting import counted, span
+from postroom.base.formatting import format_duration, pluralize
 from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
 from postroom.errors import BrokerError, PostroomError
@@ -18,7 +18,7 @@ from postroom.operate.events.interventions import stop_running_event
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.queue_names import require_queue
 
-from .chart import Period, charts, period_of
+from .chart import ChartPeriod, charts, period_of
 from .consumers import consumer_rows, failures_by_consumer, running_events
 from .groups import QueueGroup, activity_of, group_queues
 from .keys import key_rows
@@ -65,9 +65,9 @@ def _show(request: HttpRequest, queue: str, refusal: str = "") -> HttpResponse:
         "flow_parts": group.queues[1:],
         "by_consumer": failures_by_consumer(history, group.queues),
         "paused": state.figures and state.figures.paused,
-        "held_for": span(state.held_for) if state.held_for else "",
+        "held_for": format_duration(state.held_for) if state.held_for else "",
         "can_end_hold": state.figures_or_empty.held_for > 0,
-        "verdict": counted(len(problems), "problem") if problems else "No problems",
+        "verdict": pluralize(len(problems), "problem") if problems else "No problems",
         **problem_list(problems, snapshot, request.user),
         "charts": charts(history, queue, period, activity, _backlog(group, history, period)),
         "keys": key_rows(group.parts, request.user),
@@ -91,7 +91,7 @@ def _show(request: HttpRequest, queue: str, refusal: str = "") -> HttpResponse:
     return answer(request, "queue", queue, context, queue)
 
 
-def _backlog(group: QueueGroup, history: MetricsReader, period: Period) -> list[int | None]:
+def _backlog(group: QueueGroup, history: MetricsReader, period: ChartPeriod) -> list[int | None]:
     """Returns the backlog in each interval, or None where it is unknown. The last value is the current one."""
     measured = zip(*(history.backlog(queue, day=period.name == "day") for queue in group.queues), strict=True)
     backlog = [None if set(parts) == {None} else sum(filter(None, parts)) for parts in measured]
@@ -119,7 +119,7 @@ def _change(request: HttpRequest, queue: str) -> HttpResponse:
                 raise PostroomError(f"{event} cannot be stopped: it has ended, or runs in a batch")
             record(request, "stop", queue, f"stopped {safe(event)} of {queue}")
         elif "purge" in request.POST:
-            record(request, "purge", queue, f"deleted {counted(purge_queue(broker, queue))} of {queue}")
+            record(request, "purge", queue, f"deleted {pluralize(purge_queue(broker, queue))} of {queue}")
     finally:
         watch().forget(queue)
     return redirect("postroom:queue", queue)

@@ -11,7 +11,7 @@ from django.utils.html import format_html_join
 from msgspec import structs
 
 from postroom.base.bottlenecks import held_back
-from postroom.base.formatting import count, counted, span
+from postroom.base.formatting import format_count, format_duration, pluralize
 from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
@@ -44,12 +44,12 @@ def verdict(snapshot: Snapshot) -> str:
         return "The broker cannot be used."
     if not snapshot.problems:
         queues = len(snapshot.listing.queues)
-        fine = "; ".join(filter(None, (f"No problems in {counted(queues, 'queue')}", snapshot.not_checked)))
+        fine = "; ".join(filter(None, (f"No problems in {pluralize(queues, 'queue')}", snapshot.not_checked)))
         return f"{fine}." if queues else "There are no queues yet."
     consumers = sum(state.figures.consumers for state in snapshot.listing.queues if state.figures)
     if snapshot.problems[0].state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not consumers:
         return "No worker is connected, so all jobs wait."
-    return counted(len(snapshot.problems), "problem")
+    return pluralize(len(snapshot.problems), "problem")
 
 
 def problem_list(problems: Sequence[Problem], snapshot: Snapshot, user: Any) -> dict[str, Any]:
@@ -92,8 +92,8 @@ def queue_row(
     oldest = max(filter(None, (part.figures_or_empty.oldest for part in behind)), default=None)
     consumers = None if main.error else main.figures_or_empty.consumers
     now = event_numbers(group, snapshot, links, sleeping)
-    now.append(number("Workers", count(consumers), links.to("consumers", queue=queue)))
-    now.append(number("Oldest", span(oldest), now[0].address))
+    now.append(number("Workers", format_count(consumers), links.to("consumers", queue=queue)))
+    now.append(number("Oldest", format_duration(oldest), now[0].address))
     hour = hour_numbers(activity if history.has_last_hour else None, queue, links)
     postponed = sum(part.put_off for part in parts)
     return {
@@ -111,8 +111,8 @@ def queue_row(
         "held_back": held_back(report for part in behind for report in part.reports),
         "dropped": sum(each.dropped for each in activity.intervals),
         "prefetched": sum(report.prefetched for part in parts for report in part.reports),
-        "postponed": counted(postponed, "postponed job") if postponed else "",
-        "waiting_flows": counted(main.waiting_flows, "waiting flow") if main.waiting_flows else "",
+        "postponed": pluralize(postponed, "postponed job") if postponed else "",
+        "waiting_flows": pluralize(main.waiting_flows, "waiting flow") if main.waiting_flows else "",
     }
 
 
@@ -121,7 +121,7 @@ def _time_to_clear(queues: Sequence[ListedQueue]) -> str:
     seconds = max((each.clear or 0.0 for each in queues), default=0.0)
     if seconds < 1 or any(each.figures_or_empty.paused for each in queues):
         return ""
-    return span(seconds if seconds < 120 else round(seconds / 60, 0) * 60)
+    return format_duration(seconds if seconds < 120 else round(seconds / 60, 0) * 60)
 
 
 def _status(group: QueueGroup) -> tuple[str, str]:
@@ -134,7 +134,7 @@ def _status(group: QueueGroup) -> tuple[str, str]:
     if any(each.paused for each in figures):
         return "warning", "paused"
     if held_for := max(part.held_for for part in group.parts):
-        return "warning", f"held for {span(held_for)}"
+        return "warning", f"held for {format_duration(held_for)}"
     if any(each.ready and not each.consumers for each in figures):
         return "warning", "no workers"
     if not any(each.consumers for each in figures):

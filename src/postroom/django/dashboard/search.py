@@ -14,7 +14,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
@@ -223,7 +223,7 @@ def action(request: HttpRequest, name: str) -> HttpResponse:
         "gaps": selection.result.gaps,
         "back": search_url(**given),
     }
-    return answer(request, "action", f"{name.capitalize()} {counted(selection.total, 'job')}?", context)
+    return answer(request, "action", f"{name.capitalize()} {pluralize(selection.total, 'job')}?", context)
 
 
 def _apply(request: HttpRequest, name: str, given: dict[str, str]) -> HttpResponse:
@@ -246,7 +246,7 @@ def _apply(request: HttpRequest, name: str, given: dict[str, str]) -> HttpRespon
             finally:
                 watched.forget(queue)
                 connections.close_all()  # this thread's, which may have changed flows
-            record(request, name, queue, f"{done} {counted(number, 'job')} of {queue}")
+            record(request, name, queue, f"{done} {pluralize(number, 'job')} of {queue}")
             total += number
         return total
 
@@ -276,8 +276,8 @@ def _done(request: HttpRequest) -> str:
     if its is None or not selected.isdecimal():
         return ""
     if not changed.isdecimal():
-        return f"{counted(int(selected), 'job')} are being {its.done}. Reload this page to see how many are left."
+        return f"{pluralize(int(selected), 'job')} are being {its.done}. Reload this page to see how many are left."
     rest = int(selected) - int(changed)
-    return f"{counted(int(changed), 'job')} {its.done}." + (
+    return f"{pluralize(int(changed), 'job')} {its.done}." + (
         f" {rest:,} had started or changed meanwhile." if rest > 0 else ""
     )

@@ -6,7 +6,7 @@ from typing import Final
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.text.printable import safe
 from postroom.base.wire.states import CancelOutcome
 from postroom.operate.events.cancel import cancel_waiting_event
@@ -32,7 +32,7 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
         event = request.POST.get("cancel", "")
         if "retry_all" in request.POST:
             number = retry_failed_events(broker, queue)
-            record(request, "retry", queue, f"made {counted(number, 'job')} of {queue} due")
+            record(request, "retry", queue, f"made {pluralize(number, 'job')} of {queue} due")
         elif retried := request.POST.get("retry"):
             if retry_delayed_event(broker, queue, retried):
                 record(request, "retry", queue, f"made {safe(retried)} of {queue} due")

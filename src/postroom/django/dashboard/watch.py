@@ -21,7 +21,7 @@ from postroom.operate.health.problems import ProblemFinder, by_cause
 from postroom.operate.queue_names import known_queues, with_flow_queues
 
 from .background import Refreshed
-from .dead_letters import DeadLetters
+from .dead_letters import DeadLetterCache
 
 log = logging.getLogger("postroom")
 
@@ -51,14 +51,14 @@ class Snapshot(Struct, frozen=True):
     """See ``ProblemFinder.error_examples``."""
 
 
-class Answers(Struct, frozen=True):
+class RespondingConsumers(Struct, frozen=True):
     """The names of all consumers that have answered. ``asked_at`` is a Unix time, or 0 if they cannot be asked."""
 
     consumers: set[str]
     asked_at: float
 
 
-class Watch:
+class BrokerMonitor:
     def __init__(self, broker: Broker) -> None:
         self.broker = broker
         self.history = MetricsReader(broker)
@@ -66,7 +66,7 @@ class Watch:
         self.snapshot = Refreshed(self._read, self._every, PAGE_TIMEOUT)
         """The state of all queues, a few seconds old at most if the broker answers in time."""
         self.answers = Refreshed(self._ask_everyone, self._every, PAGE_TIMEOUT)
-        self.dead = DeadLetters(broker)
+        self.dead = DeadLetterCache(broker)
         self._workers: Problem | None = _load_handlers()
         self._finder = ProblemFinder(broker)
         self._delayed = DelayedCounter(broker)
@@ -90,15 +90,15 @@ class Watch:
         self.snapshot.forget()
         self.dead.forget(queue)
 
-    def _ask_everyone(self) -> Answers:
+    def _ask_everyone(self) -> RespondingConsumers:
         asked_at = time.time()
         queues = {queue for seen in self.history.sightings() for queue in seen.queues}
         try:
             queues.update(known_queues(self.broker))
             reports = self.broker.reports(dict.fromkeys(queues, 0), REPORT_TIMEOUT, everyone=True)
         except PostroomError:
-            return Answers(set(), 0.0)
-        return Answers({report.consumer for report in reports}, asked_at)
+            return RespondingConsumers(set(), 0.0)
+        return RespondingConsumers({report.consumer for report in reports}, asked_at)
 
     def _read(self) -> Snapshot:
         away, listed = "", QueueListing([], None)
@@ -130,19 +130,20 @@ class Watch:
         )
 
 
-_watch: Watch | None = None
+_watch: BrokerMonitor | None = None
 _lock = threading.Lock()
 
 
-def watch() -> Watch:
-    """Returns this process's ``Watch``, which it starts on the first call and replaces if the broker has changed."""
+def watch() -> BrokerMonitor:
+    """Returns this process's ``BrokerMonitor``, which it starts on the first call and replaces if the broker has
+    changed."""
     global _watch
     broker = extend.broker()
     with _lock:
         if _watch is None or _watch.broker is not broker:
             if _watch is not None:
                 _watch.history.close()
-            _watch = Watch(broker)
+            _watch = BrokerMonitor(broker)
         return _watch
 
 

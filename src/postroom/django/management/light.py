@@ -33,7 +33,7 @@ def become_consumer_early() -> None:
         load_command_class("postroom.django", words[0]).run_from_argv([program, *words])
 
 
-def become(verb: str, words: Sequence[str]) -> NoReturn:
+def replace_process(verb: str, words: Sequence[str]) -> NoReturn:
     """Replaces this process by ``postroom VERB``, with the same environment, module path and flags of the
     interpreter. In the processes that it starts, which run ``manage.py`` again only to set up Django, raises
     SystemExit instead. Raises CommandError on Windows, and in a test."""

@@ -9,7 +9,7 @@ from postroom.extend import current
 
 
 @contextmanager
-def within(options: Mapping[str, Any]) -> Iterator[None]:
+def in_process_verb(options: Mapping[str, Any]) -> Iterator[None]:
     """Redirects a verb's output to the ``stdout`` and ``stderr`` of a Django command's ``options``, if they are
     given. Undoes the verb's ``--app`` and ``--broker`` afterwards."""
     out, err = options.get("stdout") or sys.stdout, options.get("stderr") or sys.stderr

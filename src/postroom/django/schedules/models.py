@@ -8,8 +8,7 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models, router, transaction
 
 from postroom.base.schedules.schedule_doubts import Doubt, doubt
-from postroom.base.schedules.schedule_times import Schedule as Times
-from postroom.base.schedules.schedule_times import check_timezone, cron, schedule_of
+from postroom.base.schedules.schedule_times import ScheduleTimes, check_timezone, cron, schedule_of
 from postroom.base.wire.message import Content
 from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
@@ -67,7 +66,7 @@ class Schedule(models.Model):
                 return name
         return str(self.queue)
 
-    def times(self) -> Times:
+    def times(self) -> ScheduleTimes:
         """Returns the times at which this schedule is due. Raises DeclarationError."""
         return schedule_of(cron(self.every, self.timezone) if self._is_cron() else self.every, self.missed)
 

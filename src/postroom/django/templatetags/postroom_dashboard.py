@@ -13,18 +13,18 @@ from postroom.django.scripts import on_this_site
 from postroom.extend import owning_queue
 
 if TYPE_CHECKING:
-    from postroom.django.dashboard.calls import Call
+    from postroom.django.dashboard.calls import DisplayedCall
 
 register = template.Library()
-register.filter("count", formatting.count)
+register.filter("count", formatting.format_count)
 register.filter("on_this_site", on_this_site)
 register.filter("printable", safe)
-register.filter("span", formatting.span)
+register.filter("span", formatting.format_duration)
 register.filter("word", word)
 
 
 @register.filter
-def call(its: "Call") -> str:
+def call(its: "DisplayedCall") -> str:
     """Writes a job's name in bold, and its arguments if they may be shown."""
     return format_html("<b>{}</b>{}", its.name, "" if its.arguments is None else f"({its.arguments})")
 
@@ -39,7 +39,7 @@ def subject(name: str) -> str:
 @register.filter
 def moment(seconds: float | None) -> str:
     """Writes a Unix time as the server's local time, with its zone."""
-    return formatting.moment(seconds, zone=True)
+    return formatting.format_time(seconds, zone=True)
 
 
 @register.filter
@@ -49,5 +49,7 @@ def relative(seconds: float | None) -> str:
         return formatting.UNKNOWN
     ahead = seconds - time.time()
     distance = abs(ahead) if abs(ahead) < 60 else abs(ahead) // 60 * 60
-    words = "now" if distance < 1 else ("in {}" if ahead > 0 else "{} ago").format(formatting.span(distance))
+    words = (
+        "now" if distance < 1 else ("in {}" if ahead > 0 else "{} ago").format(formatting.format_duration(distance))
+    )
     return format_html('<time title="{}">{}</time>', moment(seconds), words)

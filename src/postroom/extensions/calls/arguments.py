@@ -17,7 +17,7 @@ from postroom.base.system.annotations import type_hint, unreadable_annotations
 from postroom.base.text.guesses import argument_hint
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import arguments_type, decoded_by_pydantic, union_hint
-from postroom.base.wire.decodable import trouble
+from postroom.base.wire.decodable import find_decoding_problem
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
 from postroom.errors import DeclarationError, WrongPayload
@@ -81,7 +81,7 @@ def checked_type(what: str, function: Callable[..., Any], fields: Mapping[str, A
     """Returns a TypedDict of these fields. Raises DeclarationError if one of them cannot be JSON."""
     payload = arguments_type(function.__name__, fields)
     try:
-        problem = "" if decoded_by_pydantic(payload) else trouble(payload)
+        problem = "" if decoded_by_pydantic(payload) else find_decoding_problem(payload)
     except TypeError as error:
         problem = str(error)
     if problem:

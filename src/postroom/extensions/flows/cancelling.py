@@ -24,9 +24,9 @@ from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import NOT_ENDED
 
 from . import signals
-from .failure import Failure
-from .machine import Cancel
-from .messages import Cancellation, message_for
+from .failure import FinalFailure
+from .machine import CancelInput
+from .messages import FlowCancellation, message_for
 from .record import stored_in
 from .store import FlowStore
 
@@ -47,7 +47,7 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], CancelOutcome]) -
     # The cancellation takes effect at the commit, so a worker carries it out.
     outcome = proceed()
     if _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT):
-        signal = message_for(Cancellation(event_id, request.running, repeat=True))
+        signal = message_for(FlowCancellation(event_id, request.running, repeat=True))
         send_messages(signals_queue(queue), [signal], connection=request.connection)
     return outcome
 
@@ -72,9 +72,9 @@ def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelO
         store.leave_tombstone(event_id)
     if (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
         # The flow has begun just now, and the broker may have deleted the event that it needs.
-        signal = message_for(Cancellation(event_id, request.running, repeat=True))
+        signal = message_for(FlowCancellation(event_id, request.running, repeat=True))
         store.publish(store.signals, lambda: [signal])
-        store.apply(event_id, stored_in(row), Cancel(signal.id))  # The flow could end before the signal arrives.
+        store.apply(event_id, stored_in(row), CancelInput(signal.id))  # The flow could end before the signal arrives.
     return outcome
 
 
@@ -86,7 +86,7 @@ def fail_step(ending: Ending) -> None:
     key = step_key_of(event.id, event.headers)
     child = FlowStore(ending.queue, ending.broker).results.one(event.id)
     if child is None or child.state not in NOT_ENDED:
-        FlowStore(key.queue, ending.broker).fail_item(key, Failure("EventCancelled", "its job was cancelled"))
+        FlowStore(key.queue, ending.broker).fail_item(key, FinalFailure("EventCancelled", "its job was cancelled"))
 
 
 def _is_flow(broker: Broker, queue: str) -> bool:

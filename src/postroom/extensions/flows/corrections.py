@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from postroom.base.wire.message import Message
 from postroom.base.wire.step_key import item_id, step_key_in
-from postroom.extensions.results.results import MAX_RETENTION, Row
+from postroom.extensions.results.results import MAX_RETENTION, ResultRow
 from postroom.extensions.results.states import FlowState, StepState
 
 from .fingerprint import details_in, digest_of, field_hashes, same_fields
@@ -26,7 +26,7 @@ Calls = list[tuple[str, object]]
 """The function and the arguments of each item of a step."""
 
 
-class Correctable(Struct, frozen=True):
+class CorrectableItems(Struct, frozen=True):
     """The ``items`` of a step whose arguments may change, and the hashes of the ``rest`` of the step."""
 
     items: set[int]
@@ -46,18 +46,18 @@ def allow(store: FlowStore, flow: str, history: History, step: str, calls: Calls
     seed = details_in(history.rows[step, 0].source).seed
     failed = [row.item for row in history.rows.values() if row.step == step and row.state == StepState.FAILED]
     items = {item for item in failed if _USED_KEY + item_id(seed, item) not in history.corrections}
-    body = msgspec.json.encode(Correctable(items, _hashes_without(items, calls)))
+    body = msgspec.json.encode(CorrectableItems(items, _hashes_without(items, calls)))
     store.results.forget_named(flow, [CORRECTION + seed])
     store.results.add(flow, CORRECTION + seed, 0, StepState.DONE, "", body)
 
 
-def is_allowed(history: History, step: Row, calls: Calls) -> bool:
+def is_allowed(history: History, step: ResultRow, calls: Calls) -> bool:
     """Returns whether these calls differ from those of the checkpoint ``step`` only where they may."""
     details = details_in(step.source)
     row = history.corrections.get(CORRECTION + details.seed)
     if row is None or not details.seed or step.state != StepState.RESERVED:
         return False
-    correctable = msgspec.json.decode(row.body, type=Correctable)
+    correctable = msgspec.json.decode(row.body, type=CorrectableItems)
     for item in correctable.items:  # Somebody may have requeued the item's own dead letter since.
         event_id = item_id(details.seed, item)
         if (step.step, item) in history.rows or _USED_KEY + event_id in history.corrections:

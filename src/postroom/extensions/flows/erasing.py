@@ -7,7 +7,7 @@ from postroom.base.wire.states import CancelOutcome
 from postroom.extend import CancelRequest, Erasure, SweepAction
 from postroom.extensions.results.erasing import own_row
 from postroom.extensions.results.results import results_beside
-from postroom.extensions.results.searched_rows import Kept
+from postroom.extensions.results.searched_rows import SearchedRow
 from postroom.extensions.results.states import FlowState
 
 from .cancelling import cancel
@@ -33,10 +33,10 @@ class ErasedFlows:
         self._broker = erasure.broker
         self._value = erasure.value
 
-    def has_value(self, flow: Kept) -> bool:
+    def has_value(self, flow: SearchedRow) -> bool:
         return in_kept(self._value, flow)
 
-    def release(self, flow: Kept) -> bool:
+    def release(self, flow: SearchedRow) -> bool:
         """Drops the letter of a dead flow. Any other is only cancelled, because without its checkpoints its finished
         steps would run again."""
         broker = self._broker

@@ -9,7 +9,7 @@ from typing import Any
 from postroom.base.system.threads import new_lock
 from postroom.base.wire.step_key import StepKey
 from postroom.errors import HOW_TO_GIVE, DeclarationError, PostroomError
-from postroom.extend import ApplicationDatabase, Bridge, Inbox, current
+from postroom.extend import ApplicationDatabase, AsyncBridge, InboxStore, current
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
 
@@ -98,7 +98,7 @@ def check_step(function: Callable[..., Any], may_be_async: bool, once: bool) -> 
     check(function, may_be_async)
 
 
-def _bridge(function: Callable[..., Any]) -> Bridge:
+def _bridge(function: Callable[..., Any]) -> AsyncBridge:
     return _database(name_of(function)).bridge(name_of(function))
 
 
@@ -130,7 +130,7 @@ def result_despite_failure(using: str | None, key: StepKey, unique: str) -> Enco
 
 
 @cache
-def inbox_of(database: ApplicationDatabase, queue: str, using: str | None) -> Inbox:
+def inbox_of(database: ApplicationDatabase, queue: str, using: str | None) -> InboxStore:
     """Returns the inbox that all steps of a queue share, so that its warnings are not repeated."""
     return database.inbox(queue, using)
 

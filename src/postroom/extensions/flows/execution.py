@@ -26,25 +26,25 @@ from postroom.errors import DeclarationError, FlowChanged, PostroomError, StepFa
 from postroom.extend import Attempt, PublishOptions, current
 from postroom.extensions.output.writer import Destination
 from postroom.extensions.results.outcomes import declared_result_type
-from postroom.extensions.results.output_rows import Part
+from postroom.extensions.results.output_rows import OutputPart
 from postroom.extensions.results.result_notes import write_note
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import StepState
 
 from . import corrections, lost_result
 from .calling import RESERVE_TIMEOUT, is_inside_step
 from .definition import Definition, StepOptions
 from .exactly_once import Encoded, check_step, has_committed, in_transaction, result_despite_failure
-from .failure import Failure, failure_of, is_last
-from .fingerprint import Source, details_in, source_in
+from .failure import FinalFailure, failure_of, is_last
+from .fingerprint import StepSource, details_in, source_in
 from .functions import name_of, result_type
 from .history import NeedsLookahead
 from .journal import Journal, LeaveFunction
-from .record import WAIT, Suspension, Taken, taken_in
+from .record import WAIT, Suspension, TakenNotification, taken_in
 from .running_steps import wait_for_items
 from .signals import check_name
-from .step_call import Likeness, StepCall
-from .steps import Items, call_of_job, drop_dead_letters, job_in, publish
+from .step_call import CheckpointMatch, StepCall
+from .steps import ParallelItems, call_of_job, drop_dead_letters, job_in, publish
 from .store import PRECISION, timer_id
 
 log = logging.getLogger("postroom")
@@ -68,8 +68,8 @@ class Step(Struct):
     type: ValueType
     options: StepOptions
     once: bool
-    row: Row | None
-    source: Source | None = None
+    row: ResultRow | None
+    source: StepSource | None = None
     key: str = ""
     """Its idempotency key."""
     has_begun: bool = False
@@ -110,7 +110,7 @@ class Execution:
         self._outcome: BaseException | None = None
         """The exception that the latest operation has raised on purpose."""
         self._latest_operation = ""
-        self._failed_items: dict[str, Items] = {}
+        self._failed_items: dict[str, ParallelItems] = {}
         """The latest parallel step that has failed, by its checkpoint."""
         self._report = journal.report
         self._failed_steps: dict[str, str] = {}
@@ -181,10 +181,10 @@ class Execution:
     def output_destination(self, is_restart: bool) -> Destination | None:
         """Returns where in the flow's output the caller writes a chunk, or restarts it."""
         if is_inside_step():
-            return Destination(Part(_step_name.get()), partial(self.journal.awaits_output, _step_name.get()))
+            return Destination(OutputPart(_step_name.get()), partial(self.journal.awaits_output, _step_name.get()))
         if self.has_left:  # A ``finally`` block also runs when the flow is suspended.
             return None
-        part = Part(turn=self.journal.record.turn)
+        part = OutputPart(turn=self.journal.record.turn)
         if is_restart:
             return Destination(part, self.journal.is_holder, self._chunks_written, passed=self._history.passed)
         self._chunks_written += 1
@@ -413,7 +413,7 @@ class Execution:
             self._raise(_failure(row))
         return self._decoded(row, step.type, source_in(row.source).shape)
 
-    def _decoded(self, row: Row, declared: ValueType, shape: str) -> Any:
+    def _decoded(self, row: ResultRow, declared: ValueType, shape: str) -> Any:
         try:
             return lost_result.load(row.step, declared, row.body, shape)
         except BadBody as error:
@@ -425,7 +425,7 @@ class Execution:
 
     # Steps in events of their own
 
-    def parallel(self, items: Items, return_exceptions: bool) -> list[Any]:
+    def parallel(self, items: ParallelItems, return_exceptions: bool) -> list[Any]:
         """Returns the results of a parallel step. While some are missing, it publishes the items' events once, and
         suspends the flow. A failed item raises StepFailed, which with ``return_exceptions`` is returned in its
         place."""
@@ -442,10 +442,10 @@ class Execution:
             name = row.step
         return self._collect(items, call, name, row, return_exceptions)
 
-    def _corrected(self, items: Items, call: StepCall) -> Row | None:
+    def _corrected(self, items: ParallelItems, call: StepCall) -> ResultRow | None:
         """Gives the next checkpoint to this call and returns it, if the call only corrects items that have failed."""
         row = self._history.following
-        if row is None or not row.source or call.compare(row.source) is not Likeness.OTHER_ARGUMENTS:
+        if row is None or not row.source or call.compare(row.source) is not CheckpointMatch.OTHER_ARGUMENTS:
             return None
         if not row.step.startswith(call.base):
             return None
@@ -454,7 +454,7 @@ class Execution:
         return self.journal.correct(row, items.source(call, details_in(row.source).seed).text())
 
     def _collect(
-        self, items: Items, call: StepCall, name: str, row: Row | None, return_exceptions: bool
+        self, items: ParallelItems, call: StepCall, name: str, row: ResultRow | None, return_exceptions: bool
     ) -> list[Any]:
         journal, count = self.journal, len(items.payloads)
         self._latest_operation = name
@@ -493,7 +493,7 @@ class Execution:
             for row, declared in zip(rows, items.result_types, strict=True)
         ]
 
-    def _await_running_steps(self, items: Items, name: str) -> None:
+    def _await_running_steps(self, items: ParallelItems, name: str) -> None:
         """Gives up the parallel step at which the flow is cancelled. Raises Retry while any of its items runs, unless
         the compensation has begun."""
         store = self.journal.store
@@ -533,7 +533,7 @@ class Execution:
             # Release 0.2 has no checkpoint for a wait without a timeout, even if the flow has passed it.
             was_passed = is_new and first is not None and self._history.is_replaying
             if first is not None and (was_passed or not self.is_cancelled):
-                row = self._take(name, row, Taken(first.step[1:], first.item, until))
+                row = self._take(name, row, TakenNotification(first.step[1:], first.item, until))
             else:
                 if row is None:
                     self._refuse_under_timeout(name)
@@ -552,7 +552,7 @@ class Execution:
         self._latest_deadline = max(self._latest_deadline, (taken and taken.until) or 0.0)
         return notification.step[1:], ANY.decode(notification.body, "")
 
-    def _first_untaken(self, name: str) -> Row | None:
+    def _first_untaken(self, name: str) -> ResultRow | None:
         rows, index = self._history.notifications.get(name, ()), self._next_notification.get(name, 0)
         taken, discarded = self._taken.get(name, 0), self.journal.record.discarded
         while index < len(rows) and (rows[index].item <= taken or (name, rows[index].item) in discarded):
@@ -564,7 +564,7 @@ class Execution:
         rows = self._history.notifications.get(name)
         return max(rows[-1].item if rows else 0, self._taken.get(name, 0))
 
-    def _take(self, name: str, row: Row | None, taken: Taken) -> Row:
+    def _take(self, name: str, row: ResultRow | None, taken: TakenNotification) -> ResultRow:
         journal, body = self.journal, msgspec.json.encode(taken)
         if row is None:
             return journal.checkpoint(name, StepState.DONE, "", body)
@@ -574,7 +574,7 @@ class Execution:
             store.call(lambda: store.broker.cancel(store.signals, timer_id(journal.id, journal.record, name), False))
         return row
 
-    def _deadline(self, row: Row | None, timeout: Pause | None) -> float | None:
+    def _deadline(self, row: ResultRow | None, timeout: Pause | None) -> float | None:
         """Returns the stored deadline of a wait that has begun, and computes that of a new one."""
         if row is not None:
             return msgspec.json.decode(row.body, type=float | None)
@@ -676,12 +676,12 @@ def _call_in_place(function: Any, args: Sequence[Any], kwargs: dict[str, Any], o
     return StepCall(name_of(function), options.name, [inner], arguments, lambda: (args, kwargs))
 
 
-def _failure(row: Row) -> StepFailed:
+def _failure(row: ResultRow) -> StepFailed:
     """Returns the exception for the checkpoint of a failed step."""
-    return msgspec.json.decode(row.body, type=Failure).exception(row.step)
+    return msgspec.json.decode(row.body, type=FinalFailure).exception(row.step)
 
 
-def _shape_of_item(row: Row) -> str:
+def _shape_of_item(row: ResultRow) -> str:
     return row.source if row.state == StepState.DONE else ""
 
 

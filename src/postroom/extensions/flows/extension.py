@@ -24,14 +24,14 @@ from postroom.extend import (
     find_queue,
 )
 from postroom.extensions.results.outcomes import check_table
-from postroom.extensions.results.output_rows import Part
+from postroom.extensions.results.output_rows import OutputPart
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from . import cancelling, erasing, step_handler
-from .failure import Failure, failure_of_burial
+from .failure import FinalFailure, failure_of_burial
 from .lost_result import checkpoint_of
-from .machine import Action, Buried, Dropped, token_of
+from .machine import BuryInput, DropInput, FollowUp, token_of
 from .signals import has_flow
 from .store import FlowStore
 from .timeline import final_timeline
@@ -72,7 +72,7 @@ class Flows(Extension):
         parent = FlowStore(key.queue)
         if parent.wants(key):
             if message.is_repeated:
-                parent.output(key.flow).void(Part(key.step, key.item))
+                parent.output(key.flow).void(OutputPart(key.step, key.item))
             return
         child = FlowStore(queue).load(message.id) if has_flow(queue) else None
         if child is None or (child.state is FlowState.DEAD and child.runner not in ("", token_of(message))):
@@ -98,13 +98,15 @@ class Flows(Extension):
         if ending.is_by_caller:
             cancelling.fail_step(ending)
         elif ending.is_burial:
-            _discard(queue, Buried(event, ending.reason), failure_of_burial(event.headers))
+            _discard(queue, BuryInput(event, ending.reason), failure_of_burial(event.headers))
         elif ending.cause is Cause.INTERRUPTED:
             # The consumer may bury an interrupted event instead, and does so for the dashboard's "stop".
-            failure = Failure("Cancelled", ending.reason)
-            _discard(queue, Buried(event, "it was stopped"), failure, ending.steps, unless_cancelled=True)
+            failure = FinalFailure("Cancelled", ending.reason)
+            _discard(queue, BuryInput(event, "it was stopped"), failure, ending.steps, unless_cancelled=True)
         else:
-            _discard(queue, Dropped(event), Failure(_ERRORS.get(ending.cause, "Drop"), ending.reason), ending.steps)
+            _discard(
+                queue, DropInput(event), FinalFailure(_ERRORS.get(ending.cause, "Drop"), ending.reason), ending.steps
+            )
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
         if request.erasure is not None:
@@ -114,8 +116,8 @@ class Flows(Extension):
 
 def _discard(
     queue: str,
-    arrived: Buried | Dropped,
-    failure: Failure,
+    arrived: BuryInput | DropInput,
+    failure: FinalFailure,
     report: StepReport | None = None,
     unless_cancelled: bool = False,
 ) -> None:
@@ -128,9 +130,9 @@ def _discard(
         # A requeue of its parent publishes a child again, which must then find that it has ended.
         kept = MAX_RETENTION if h.STEP in event.headers else DEFAULT_RETENTION
         stored, action = store.apply(event.id, stored, arrived, kept)
-        if stored is not None and action is Action.ARM:
+        if stored is not None and action is FollowUp.ARM:
             store.arm(event.id, stored)
-        if action is not Action.REPORT:
+        if action is not FollowUp.REPORT:
             return
         if stored is not None and stored.state in ENDED:
             if report is not None and before is not None and before.state not in ENDED:

@@ -21,7 +21,7 @@ FAILURES: Final = (Exception, TimeLimitReached, SystemExit)
 """The exceptions that fail an attempt of a step. Functions written for a command line call ``sys.exit``."""
 
 
-class Failure(msgspec.Struct, frozen=True):
+class FinalFailure(msgspec.Struct, frozen=True):
     """A step's final failure. ``error`` names the exception or another cause, and ``text`` is its message."""
 
     error: str
@@ -44,21 +44,21 @@ class Failure(msgspec.Struct, frozen=True):
         return failed
 
 
-class Abandoned(Failure, frozen=True):
+class AbandonedStep(FinalFailure, frozen=True):
     """The checkpoint of a parallel step that was given up at the time ``at``, in seconds since the epoch."""
 
     at: float = 0.0
 
 
-CANCELLED: Final = Failure("EventCancelled", "the flow was cancelled")
+CANCELLED: Final = FinalFailure("EventCancelled", "the flow was cancelled")
 
 
-def failure_of(error: BaseException) -> Failure:
+def failure_of(error: BaseException) -> FinalFailure:
     """Returns the stored form of an exception. For a ``Bury`` with a cause, it describes the cause."""
     if isinstance(error, Bury) and error.__cause__ is not None:
         error = error.__cause__
     info = exception_text.info(error)
-    return Failure(info.type, info.message, exception_text.of_handler(error))
+    return FinalFailure(info.type, info.message, exception_text.of_handler(error))
 
 
 def is_last(
@@ -87,10 +87,10 @@ def check_attempts(headers: Headers, own: int | None) -> None:
         raise Bury(error) from (TimeLimitReached(error) if h.has_just_timed_out(headers) else None)
 
 
-def failure_of_burial(headers: Headers) -> Failure:
+def failure_of_burial(headers: Headers) -> FinalFailure:
     """Returns the failure of a step whose event has become a dead letter with these headers."""
     last_error = h.text(headers, h.LAST_ERROR) or h.text(headers, h.REASON)
     if h.has_just_timed_out(headers):
-        return Failure(TimeLimitReached.__name__, last_error)
+        return FinalFailure(TimeLimitReached.__name__, last_error)
     info = ErrorInfo.from_stored(last_error)
-    return Failure(info.type or info.message, info.message if info.type else "", h.text(headers, h.TRACEBACK))
+    return FinalFailure(info.type or info.message, info.message if info.type else "", h.text(headers, h.TRACEBACK))

@@ -55,7 +55,7 @@ class Details(Struct, frozen=True, omit_defaults=True):
         return self.children or self.children_by_item.get(item, "")
 
 
-class Source(Struct, frozen=True):
+class StepSource(Struct, frozen=True):
     """A parsed ``source``. ``identity`` is None if release 0.2 has written it."""
 
     path: str
@@ -72,10 +72,10 @@ class Source(Struct, frozen=True):
         return self.path if self.identity is None else self.identity.partition(" ")[0]
 
 
-def source_in(text: str) -> Source:
+def source_in(text: str) -> StepSource:
     head, *rest = text.split("\n")
     path, _, digest = head.partition(" ")
-    return Source(path, digest, *rest)
+    return StepSource(path, digest, *rest)
 
 
 def details_in(text: str) -> Details:

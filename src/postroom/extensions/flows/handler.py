@@ -15,7 +15,7 @@ from postroom.extensions.output.writer import destination_in_flow
 from .calling import call_in_thread
 from .definition import Definition
 from .execution import Execution
-from .journal import Ended, Journal, LeaveFunction
+from .journal import FlowAlreadyEnded, Journal, LeaveFunction
 from .lookahead import lookaheads
 from .run import AsyncRun, Run
 
@@ -34,7 +34,7 @@ def run_flow(definition: Definition, function: Callable[[Run, Any], Any], payloa
                 error = raised
             execution.on_return(error)
         execution.conclude(returned, error)
-    except Ended as ended:
+    except FlowAlreadyEnded as ended:
         return ended.result
     except LeaveFunction as leave:
         error = leave.with_traceback(None).error  # the traceback would keep the function's variables in a cycle
@@ -65,7 +65,7 @@ async def run_async_flow(
         if isinstance(error, asyncio.CancelledError | SystemExit):
             raise error
         await call_in_thread(partial(execution.conclude, returned, error))
-    except Ended as ended:
+    except FlowAlreadyEnded as ended:
         return ended.result
     except LeaveFunction as leave:
         error = leave.with_traceback(None).error  # the traceback would keep the function's variables in a cycle

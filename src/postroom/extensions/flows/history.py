@@ -22,14 +22,14 @@ from functools import cached_property
 from typing import Final, NoReturn
 
 from postroom.errors import FlowChanged
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import StepState
 
 from .fingerprint import details_in, source_in
 from .functions import exists
 from .record import BEGUN, CORRECTION, NOTIFIED, UPCOMING, WAIT, begun_in, taken_in
 from .renamed_jobs import is_still_declared
-from .step_call import Likeness, StepCall
+from .step_call import CheckpointMatch, StepCall
 
 ONCE: Final = "!"
 """The prefix of the rows that ``Run.once`` commits in the application's transaction."""
@@ -48,32 +48,34 @@ class NeedsLookahead(Exception):
 class History:
     """The rows of one turn of a flow."""
 
-    def __init__(self, queue: str, flow: str, rows: Sequence[Row], turn: int, instance: str) -> None:
+    def __init__(self, queue: str, flow: str, rows: Sequence[ResultRow], turn: int, instance: str) -> None:
         self._queue = queue
         self._flow = flow
         self.corrections = {row.step: row for row in rows if row.step.startswith(CORRECTION)}
         self._turn = turn
         self._instance = instance
-        self._other_rows: list[Row] = []
+        self._other_rows: list[ResultRow] = []
         self.still_called: set[str] | None = None
         """The checkpoints that the current code reaches, once a lookahead has found them."""
         self.upcoming: dict[str, float] = {}
         """When an earlier run was about to run a step, by the step's name."""
         self._suffix = f"@{turn}" if turn else ""
-        self.rows: dict[tuple[str, int], Row] = {}
-        self.notifications: defaultdict[str, list[Row]] = defaultdict(list)
+        self.rows: dict[tuple[str, int], ResultRow] = {}
+        self.notifications: defaultdict[str, list[ResultRow]] = defaultdict(list)
         """The notifications of each name, in the order of their arrival."""
         self.obsolete: set[str] = set()
         """The steps that earlier turns have left behind."""
         self._position = self._end = 0.0  # the times of the latest checkpoint that this run has passed, and of all
-        self._unvisited: dict[str, Row] = {}
-        self._unvisited_steps: defaultdict[str, dict[str, Row]] = defaultdict(dict)  # by the beginning of their name
+        self._unvisited: dict[str, ResultRow] = {}
+        self._unvisited_steps: defaultdict[str, dict[str, ResultRow]] = defaultdict(
+            dict
+        )  # by the beginning of their name
         self._bases: dict[tuple[str, str], list[str]] = {}  # of a job's checkpoints, by its base and identity
         self._highest: Counter[str] = Counter()
         self._by_identity: Counter[str | None] = Counter()
         self._called: Counter[str] = Counter()
         self._named: set[str] = set()
-        self._replayed: dict[tuple[str, str], Row] = {}  # by identity and digest
+        self._replayed: dict[tuple[str, str], ResultRow] = {}  # by identity and digest
         self._has_checked_functions = False
         self.keys = {row.step.removeprefix(BEGUN) for row in rows if row.state == StepState.BEGUN}
         """The idempotency keys that are reserved."""
@@ -108,7 +110,7 @@ class History:
         return history
 
     @property
-    def unvisited_steps(self) -> list[Row]:
+    def unvisited_steps(self) -> list[ResultRow]:
         """The checkpoints of the steps that this run has not called."""
         return [row for row in self._unvisited.values() if row.source]
 
@@ -118,7 +120,7 @@ class History:
         return self._position < self._end
 
     @property
-    def following(self) -> Row | None:
+    def following(self) -> ResultRow | None:
         """The checkpoint that an earlier run has stored next."""
         return next((row for row in self._unvisited.values() if row.at > self._position), None)
 
@@ -127,7 +129,7 @@ class History:
         """The names of the checkpoints up to where this run has got."""
         return frozenset(row.step for row in self.rows.values() if not row.item and row.at <= self._position)
 
-    def correct(self, row: Row) -> None:
+    def correct(self, row: ResultRow) -> None:
         """Replaces the ``following`` checkpoint in memory, and advances the replay to it."""
         self._add(row)
         self._visit(row)
@@ -140,12 +142,12 @@ class History:
         first = next(iter(self._unvisited.values())).at
         return (self._position or first - SPACING) + INSERTED_SPACING
 
-    def store(self, row: Row) -> None:
+    def store(self, row: ResultRow) -> None:
         """Adds or replaces the checkpoint of the current operation in memory, and advances the replay to it."""
         self._add(row)
         self._position = max(self._position, row.at)
 
-    def _add(self, row: Row) -> None:
+    def _add(self, row: ResultRow) -> None:
         if row.source and (row.step, 0) not in self.rows:
             base, number = self._parse(row.step)
             self._highest[base] = max(self._highest[base], number)
@@ -153,7 +155,7 @@ class History:
         self.rows[row.step, 0] = row
         self._end = max(self._end, row.at)
 
-    def _visit(self, row: Row) -> tuple[str, Row]:
+    def _visit(self, row: ResultRow) -> tuple[str, ResultRow]:
         self._unvisited.pop(row.step, None)
         if row.source:
             del self._unvisited_steps[self._parse(row.step)[0]][row.step]
@@ -171,7 +173,7 @@ class History:
     def rewind_command(self, step: str) -> str:
         return shlex.join(["postroom", "flows", self._queue, self._flow, "--rewind", step])
 
-    def _refuse(self, row: Row, why: str) -> NoReturn:
+    def _refuse(self, row: ResultRow, why: str) -> NoReturn:
         if row.state == StepState.BEGUN:
             why += (
                 f". The step has not finished, but may have had its effect under the key {row.body.decode()}. "
@@ -184,7 +186,7 @@ class History:
 
     # Sleeps, waits and patches
 
-    def next_named(self, base: str) -> tuple[str, Row | None]:
+    def next_named(self, base: str) -> tuple[str, ResultRow | None]:
         """Returns the name of the next sleep, wait or patch with this base, and its checkpoint if it has one."""
         while True:
             self._called[base] += 1
@@ -195,7 +197,7 @@ class History:
                 self._named.add(name)
                 return (name, None) if row is None else self._visit(row)
 
-    def next_wait(self, base: str, names: Sequence[str]) -> tuple[str, Row | None]:
+    def next_wait(self, base: str, names: Sequence[str]) -> tuple[str, ResultRow | None]:
         """Returns the name of the next wait, and its checkpoint if it has one. A wait whose ``names`` have changed
         keeps its checkpoint if they overlap the old ones. Raises FlowChanged if it has ended with a name that is
         gone."""
@@ -217,9 +219,11 @@ class History:
 
     def has_checkpoint(self, call: StepCall) -> bool:
         """Returns whether ``next_step`` would certainly find a checkpoint for this call. It changes nothing."""
-        return any(call.compare(row.source) in (Likeness.SAME, Likeness.MOVED) for row in self._namesakes(call))
+        return any(
+            call.compare(row.source) in (CheckpointMatch.SAME, CheckpointMatch.MOVED) for row in self._namesakes(call)
+        )
 
-    def _namesakes(self, call: StepCall) -> Iterable[Row]:
+    def _namesakes(self, call: StepCall) -> Iterable[ResultRow]:
         """Returns the unvisited checkpoints that have the call's base, or one that its job had before it was renamed.
         The earliest comes first."""
         if not call.jobs or call.base == "all":
@@ -235,7 +239,7 @@ class History:
             *(self._unvisited_steps[base].values() for base in self._bases[key]), key=lambda row: row.at
         )
 
-    def next_step(self, call: StepCall) -> tuple[str, Row | None]:
+    def next_step(self, call: StepCall) -> tuple[str, ResultRow | None]:
         """Returns the name of a step, and its checkpoint if it has one. Raises FlowChanged and NeedsLookahead."""
         if self._unvisited and (row := self._match(call)) is not None:
             self._replayed[call.identity, call.digest] = row
@@ -270,10 +274,10 @@ class History:
                 "Then requeue this flow",
             )
 
-    def _match(self, call: StepCall) -> Row | None:
-        compared: list[tuple[Row, Likeness]] = []
+    def _match(self, call: StepCall) -> ResultRow | None:
+        compared: list[tuple[ResultRow, CheckpointMatch]] = []
         for row in self._namesakes(call):
-            if (likeness := call.compare(row.source)) is Likeness.SAME:
+            if (likeness := call.compare(row.source)) is CheckpointMatch.SAME:
                 return row
             compared.append((row, likeness))
         namesakes = {row.step for row, _ in compared}
@@ -282,18 +286,18 @@ class History:
             if step in self._unvisited and step not in namesakes:
                 compared.append((self._unvisited[step], call.compare_other_form(self._unvisited[step].source)))
         for row, likeness in compared:
-            if likeness in (Likeness.SAME, Likeness.MOVED):
+            if likeness in (CheckpointMatch.SAME, CheckpointMatch.MOVED):
                 return row
         # A checkpoint that this run has already left behind belongs to a step that was removed.
         for row, likeness in (each for each in compared if each[0].at > self._position):
-            if likeness is Likeness.OTHER_ARGUMENTS:
+            if likeness is CheckpointMatch.OTHER_ARGUMENTS:
                 self._refuse(
                     row,
                     "has run with other arguments, or a call of its function was added before it. What can change, "
                     "such as the time or the rows of a query, belongs in a step, and a step must not modify its "
                     "arguments. If the code has changed, revert the change or put it under run.patched",
                 )
-            if likeness is Likeness.UNCLEAR:
+            if likeness is CheckpointMatch.UNCLEAR:
                 self._refuse(row, f"has run, and the call here may be the same in another form. {_USE_PATCHED}")
         return None
 
@@ -333,7 +337,7 @@ class LenientHistory(History):
     """The history of a lookahead, which refuses nothing. Its arguments may be guesses, so a call also reaches a
     checkpoint of its function that has other arguments."""
 
-    def next_step(self, call: StepCall) -> tuple[str, Row | None]:
+    def next_step(self, call: StepCall) -> tuple[str, ResultRow | None]:
         try:
             row = self._match(call)
         except FlowChanged:

@@ -22,7 +22,7 @@ from postroom.base.wire.steps import StepReport
 from postroom.base.wire.values import StoredValue
 from postroom.errors import BrokerError
 from postroom.extend import Attempt
-from postroom.extensions.results.results import MAX_RETENTION, Results, Row
+from postroom.extensions.results.results import MAX_RETENTION, ResultRow, Results
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from . import exactly_once, waits
@@ -30,8 +30,18 @@ from .definition import Definition
 from .failure import CANCELLED
 from .history import INSERTED_SPACING, ONCE, History
 from .lost_result import checkpoint_of
-from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, holds
-from .record import BEGUN, NOTIFIED, TOMBSTONE, UPCOMING, Begun, Record, Stored, Suspension, stored_in
+from .machine import AmendInput, DeliveryInput, FollowUp, RestartInput, ReturnInput, SuspendInput, holds
+from .record import (
+    BEGUN,
+    NOTIFIED,
+    TOMBSTONE,
+    UPCOMING,
+    FlowRecord,
+    KeyReservation,
+    StoredFlow,
+    Suspension,
+    stored_in,
+)
 from .store import FlowStore
 from .suspension_log import log_suspension
 from .timeline import LoadedRows, final_timeline, notable_failures
@@ -53,7 +63,7 @@ class LeaveFunction(BaseException):
         self.error = error
 
 
-class Ended(Exception):
+class FlowAlreadyEnded(Exception):
     """The flow has ended before this delivery, with this ``result``."""
 
     def __init__(self, result: Any) -> None:
@@ -79,7 +89,7 @@ class Journal:
         self._results = self.store.results
         self._lease = new_id()
         self._unwritten: list[str] = []
-        arrived = Delivered(self.store.queue, self.event, self._lease)
+        arrived = DeliveryInput(self.store.queue, self.event, self._lease)
         begun = self.store.begin(arrived)
         before = None if begun else self.store.load(self.id)
         self._stored = begun or self._claim(before, arrived)
@@ -92,7 +102,7 @@ class Journal:
                 if not row.item and row.step in self.record.forget:
                     self.store.drop_dead_items(row)
             self._results.forget_named(self.id, self.record.forget, latest)
-            self._continue(Amends(self._lease))
+            self._continue(AmendInput(self._lease))
         # The rows are read after the claim, because a result that arrived before it has woken nobody.
         rows = self._results.rows_of(self.id)
         # Another delivery may have taken the flow over, and ended or restarted it before the rows were read.
@@ -107,24 +117,24 @@ class Journal:
             self._void_unfinished_output(steps)
 
     @property
-    def record(self) -> Record:
+    def record(self) -> FlowRecord:
         return self._stored.record
 
-    def _claim(self, before: Stored | None, arrived: Delivered) -> Stored:
+    def _claim(self, before: StoredFlow | None, arrived: DeliveryInput) -> StoredFlow:
         stored, action = self.store.apply(self.id, before, arrived)
-        if action is Action.POSTPONE and time.time() - self._results.latest_change(self.id) >= STALL_TIMEOUT:
+        if action is FollowUp.POSTPONE and time.time() - self._results.latest_change(self.id) >= STALL_TIMEOUT:
             stored, action = self.store.apply(self.id, stored, msgspec.structs.replace(arrived, stalled=True))
-        if stored is None or action is Action.IGNORE:
+        if stored is None or action is FollowUp.IGNORE:
             raise LeaveFunction(None)
-        if action is Action.POSTPONE:
+        if action is FollowUp.POSTPONE:
             raise LeaveFunction(Retry("another attempt runs this flow", after=STALL_CHECK_INTERVAL))
-        if action is Action.ARM:
+        if action is FollowUp.ARM:
             self.store.arm(self.id, stored)
             raise LeaveFunction(None)
-        if action is Action.REPORT:  # the process that ended the flow may have died before it had done this
+        if action is FollowUp.REPORT:  # the process that ended the flow may have died before it had done this
             self.has_transactions = True
             self._conclude(stored)
-            raise Ended(msgspec.json.decode(stored.result))
+            raise FlowAlreadyEnded(msgspec.json.decode(stored.result))
         if before is not None and before.state is FlowState.WAITING and not before.record.can_resume:
             waits.sample(self._results.table, self.store.queue, before.record.step, stored.version - before.version)
         return stored
@@ -152,7 +162,7 @@ class Journal:
 
     # Output
 
-    def _void_unfinished_output(self, rows: list[Row]) -> None:
+    def _void_unfinished_output(self, rows: list[ResultRow]) -> None:
         """Voids the output of the step in which an earlier delivery was killed. A cancelled flow keeps it."""
         if self.record.cancellation:
             return
@@ -175,16 +185,16 @@ class Journal:
     def reserve_key(self, key: str, name: str, source: str) -> None:
         """Stores that this idempotency key belongs to the step ``name`` with this ``source``, after any patches that
         are not stored yet. Another thread may call it while the step runs."""
-        body, at = msgspec.json.encode(Begun(name, self.record.instance)), self.history.next_time()
+        body, at = msgspec.json.encode(KeyReservation(name, self.record.instance)), self.history.next_time()
         for patch in tuple(self._unwritten):  # without them, a replay would find that the flow had passed the patch
-            self._add_beside(Row(patch, 0, StepState.DONE, "", b"true", at))
+            self._add_beside(ResultRow(patch, 0, StepState.DONE, "", b"true", at))
             at += INSERTED_SPACING
         self.history.keys.add(key)
-        self._add_beside(Row(BEGUN + key, 0, StepState.BEGUN, source, body, at))
+        self._add_beside(ResultRow(BEGUN + key, 0, StepState.BEGUN, source, body, at))
 
-    def _add_beside(self, row: Row) -> None:
+    def _add_beside(self, row: ResultRow) -> None:
         """Stores a row unless it exists. It is fenced like a checkpoint, but changes nothing in this object."""
-        stored: Stored | None = self._stored
+        stored: StoredFlow | None = self._stored
         while stored is not None and holds(stored, self._lease):
             if self._results.add_step(self.id, stored.version, row):
                 return
@@ -199,7 +209,7 @@ class Journal:
         """Stores that the step ``name`` follows the latest checkpoint, although it has not finished."""
         if self.history.rows and name not in self.history.upcoming:
             self.history.upcoming[name] = at = self.history.next_time()
-            self._add_beside(Row(UPCOMING + name, 0, StepState.DONE, "", b"null", at))
+            self._add_beside(ResultRow(UPCOMING + name, 0, StepState.DONE, "", b"null", at))
 
     def release_key(self, key: str) -> None:
         """Deletes the reservation of a key that has not been used."""
@@ -212,14 +222,14 @@ class Journal:
         """Notes the patch ``name``, whose checkpoint is stored just before the next checkpoint."""
         self._unwritten.append(name)
 
-    def checkpoint(self, name: str, state: StepState, source: str, body: bytes) -> Row:
+    def checkpoint(self, name: str, state: StepState, source: str, body: bytes) -> ResultRow:
         """Stores a new checkpoint. Returns the stored one, which is that of an earlier delivery if that was
         faster."""
         self._attempt.flush_output()
         unwritten, self._unwritten = self._unwritten, []
         for each in unwritten:
             self.checkpoint(each, StepState.DONE, "", b"true")
-        row = Row(name, 0, state, source, body, self.history.next_time())
+        row = ResultRow(name, 0, state, source, body, self.history.next_time())
         while not self._results.add_step(self.id, self._stored.version, row):
             self.refresh()
             if (found := self._results.one(self.id, name)) is not None:
@@ -227,28 +237,28 @@ class Journal:
                 break
         return self._noted(row)
 
-    async def try_checkpoint(self, name: str, source: str, body: bytes) -> Row | None:
+    async def try_checkpoint(self, name: str, source: str, body: bytes) -> ResultRow | None:
         """Stores a step's result without a thread, which is much faster. Returns None in any unusual case, which
         ``checkpoint`` must then handle."""
         table = self.store.broker.results
         if self._unwritten or self._attempt.has_unflushed_output or not isinstance(table, ResultsThread):
             return None
-        row = Row(name, 0, StepState.DONE, source, body, self.history.next_time())
+        row = ResultRow(name, 0, StepState.DONE, source, body, self.history.next_time())
         fenced = table.fenced(self.event.epoch)
         with suppress(BrokerError):
             if await self._results.add_step_async(fenced, self.id, self._stored.version, row):
                 return self._noted(row)
         return None
 
-    def advance(self, row: Row, state: StepState, body: bytes) -> Row:
+    def advance(self, row: ResultRow, state: StepState, body: bytes) -> ResultRow:
         """Changes a checkpoint's state and body, unless its state has changed meanwhile. Returns the stored
         checkpoint."""
         if self._results.change_step(self.id, row.step, row.state, state, body):
-            return self._noted(Row(row.step, 0, state, row.source, body, row.at))
+            return self._noted(ResultRow(row.step, 0, state, row.source, body, row.at))
         self.refresh()
         return self._noted(self._results.one(self.id, row.step) or row)
 
-    def correct(self, row: Row, source: str) -> Row:
+    def correct(self, row: ResultRow, source: str) -> ResultRow:
         """Gives the next checkpoint the ``source`` of a corrected call, and returns it."""
         self.refresh()
         self._results.change_source(self.id, row, source)
@@ -257,7 +267,7 @@ class Journal:
         self.history.correct(corrected)
         return corrected
 
-    def _noted(self, row: Row) -> Row:
+    def _noted(self, row: ResultRow) -> ResultRow:
         self.history.store(row)
         self._attempt.checkpointed = True
         return row
@@ -278,12 +288,12 @@ class Journal:
         longer holds the flow."""
         self._adopt(self.store.load(self.id))
 
-    def _adopt(self, stored: Stored | None) -> None:
+    def _adopt(self, stored: StoredFlow | None) -> None:
         if stored is None or not holds(stored, self._lease):
             self._lose(stored)
         self._stored = stored
 
-    def _lose(self, stored: Stored | None) -> NoReturn:
+    def _lose(self, stored: StoredFlow | None) -> NoReturn:
         # The event is not acknowledged, because the other delivery may be of the same one, and may still need it.
         is_running = stored is not None and stored.state is FlowState.RUNNING and stored.runner == self._stored.runner
         after = STALL_CHECK_INTERVAL if is_running else 0
@@ -291,10 +301,12 @@ class Journal:
 
     # Changes of the flow's state
 
-    def _continue(self, arrived: Suspends | Restarts | Amends | Returns, kept: float = 0.0) -> Action:
+    def _continue(
+        self, arrived: SuspendInput | RestartInput | AmendInput | ReturnInput, kept: float = 0.0
+    ) -> FollowUp:
         self._attempt.flush_output()
         stored, action = self.store.apply(self.id, self._stored, arrived, kept or self._retention)
-        if stored is None or action is Action.POSTPONE:
+        if stored is None or action is FollowUp.POSTPONE:
             self._lose(stored)
         if stored.state in ENDED:
             self.report.ending = stored.state.name.lower()
@@ -306,11 +318,11 @@ class Journal:
 
     def cancel_at(self, operation: str) -> None:
         """Records where EventCancelled is raised, so that every replay raises it there."""
-        self._continue(Amends(self._lease, operation))
+        self._continue(AmendInput(self._lease, operation))
         self._attempt.checkpointed = True
 
     def suspend(self, suspension: Suspension, describe: Callable[[], str] | None = None) -> NoReturn:
-        self._continue(Suspends(self._lease, suspension))
+        self._continue(SuspendInput(self._lease, suspension))
         self.store.arm(self.id, self._stored, first=True)
         self.report.step = reported_name(suspension.operation)
         if describe is not None:
@@ -328,7 +340,7 @@ class Journal:
         used = [row for name, rows in notifications.items() for row in rows if row.item <= taken.get(name, 0)]
         old = sorted(used, key=lambda row: row.at)[:-REMEMBERED_NOTIFICATIONS]
         taken = {name: number for name, number in taken.items() if notifications.get(name)}
-        if self._continue(Restarts(self._lease, event, taken)) is Action.REPORT:
+        if self._continue(RestartInput(self._lease, event, taken)) is FollowUp.REPORT:
             self._conclude(self._stored)
         # Nothing reads these rows any more. If this process dies now, the next restart deletes them.
         names = self.history.obsolete | {step for step, _ in self.history.rows}
@@ -345,7 +357,7 @@ class Journal:
         """Stores the flow's result and its note at least until the time ``keep_until``, and deletes its
         checkpoints. Without a result it ends as cancelled, and LeaveFunction is raised."""
         kept = max(self._retention, keep_until - self._attempt.clock())
-        self._continue(Returns(self._lease, result, note), kept)
+        self._continue(ReturnInput(self._lease, result, note), kept)
         self._conclude(self._stored)
 
     @property
@@ -354,7 +366,7 @@ class Journal:
         delivered or published again, and only that row keeps it from running from the top."""
         return max(self._definition.keep_results, MAX_RETENTION if h.STEP in self.event.headers else 0.0)
 
-    def _conclude(self, ended: Stored) -> None:
+    def _conclude(self, ended: StoredFlow) -> None:
         self._results.forget_steps(self.id)
         if self.has_transactions:
             exactly_once.forget(self.store.queue, self.id, self._definition.using)

@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn, Self, cast
 
 from postroom.base.wire.steps import StepReport
 from postroom.extend import Attempt
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import StepState
 
 from .definition import Definition, StepOptions
@@ -23,14 +23,14 @@ from .history import LenientHistory
 from .journal import Journal, LeaveFunction
 from .lost_result import USES
 from .step_call import StepCall
-from .steps import Items
+from .steps import ParallelItems
 
 MAX_GUESSES: Final = 1000
 """How many new steps and sleeps a lookahead passes in a row. A guess may keep a loop from ending."""
 MAX_USES: Final = 100_000
 """How often the function may use a guess, for the same reason."""
 
-_GUESSED: Final = Row("", 0, StepState.DONE, "", b"null", 0.0)
+_GUESSED: Final = ResultRow("", 0, StepState.DONE, "", b"null", 0.0)
 
 
 def lookaheads(definition: Definition, attempt: Attempt, journal: Journal) -> Iterator["Lookahead"]:
@@ -67,7 +67,7 @@ class Lookahead(Execution):
         self._new_operations = 0
 
     @property
-    def unvisited_steps(self) -> list[Row]:
+    def unvisited_steps(self) -> list[ResultRow]:
         return self._history.unvisited_steps
 
     def find_step(
@@ -87,7 +87,7 @@ class Lookahead(Execution):
         return self._guess
 
     def _collect(
-        self, items: Items, call: StepCall, name: str, row: Row | None, return_exceptions: bool
+        self, items: ParallelItems, call: StepCall, name: str, row: ResultRow | None, return_exceptions: bool
     ) -> list[Any]:
         self._count(row)
         if row is not None:
@@ -100,10 +100,10 @@ class Lookahead(Execution):
         self._count(row)
         self._check_cancelled(name, is_over=True)
 
-    def _await_running_steps(self, items: Items, name: str) -> None:
+    def _await_running_steps(self, items: ParallelItems, name: str) -> None:
         """Does nothing, because a lookahead compensates nothing."""
 
-    def _count(self, row: Row | None) -> None:
+    def _count(self, row: ResultRow | None) -> None:
         self._new_operations = self._new_operations + 1 if row is None else 0
         if self._new_operations > MAX_GUESSES:
             raise LeaveFunction(None)

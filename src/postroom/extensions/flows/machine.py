@@ -27,10 +27,11 @@ responsible.
     Buried      report     DEAD, report      DEAD, report          DEAD, report
     Dropped     report     CANCELLED, report CANCELLED, report     CANCELLED, report
 
-``Suspends``, ``Restarts``, ``Amends`` and ``Returns`` come from the running function, and count only while its
-delivery holds the lease; otherwise the event is postponed. ``Restarts`` ends a flow that has compensated. ``Buried``
-and ``Dropped`` count only for a responsible event, or without a row for a start. If the buried event has itself
-ended or suspended the flow, its action is repeated. A late copy of the first start does not resume a dead flow.
+``SuspendInput``, ``RestartInput``, ``AmendInput`` and ``ReturnInput`` come from the running function, and count only
+while its delivery holds the lease; otherwise the event is postponed. ``RestartInput`` ends a flow that has
+compensated. ``BuryInput`` and ``DropInput`` count only for a responsible event, or without a row for a start. If the
+buried event has itself ended or suspended the flow, its action is repeated. A late copy of the first start does not
+resume a dead flow.
 """
 
 from enum import Enum, auto
@@ -43,10 +44,10 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.extensions.results.states import ENDED, FlowState
 
-from .record import NOTIFIED, SUSPENDED, Record, Stored, Suspension
+from .record import NOTIFIED, SUSPENDED, FlowRecord, StoredFlow, Suspension
 
 
-class Action(Enum):
+class FollowUp(Enum):
     """What the caller does after the new state is stored."""
 
     RUN = auto()
@@ -60,7 +61,7 @@ class Action(Enum):
     IGNORE = auto()
 
 
-class Delivered(Struct, frozen=True):
+class DeliveryInput(Struct, frozen=True):
     """An event has arrived. ``lease`` is new for each delivery. ``stalled``: the flow has long made no progress."""
 
     queue: str
@@ -69,14 +70,14 @@ class Delivered(Struct, frozen=True):
     stalled: bool = False
 
 
-class Suspends(Struct, frozen=True):
+class SuspendInput(Struct, frozen=True):
     """The function has reached a sleep, a wait or a parallel step that is not over."""
 
     lease: str
     suspension: Suspension
 
 
-class Restarts(Struct, frozen=True):
+class RestartInput(Struct, frozen=True):
     """The function has called ``Run.restart``. ``event`` has the new payload."""
 
     lease: str
@@ -84,15 +85,15 @@ class Restarts(Struct, frozen=True):
     taken: dict[str, int]
 
 
-class Amends(Struct, frozen=True):
-    """The function continues, and has deleted the checkpoints in ``Record.forget``. With ``cancelled_at``, it is
+class AmendInput(Struct, frozen=True):
+    """The function continues, and has deleted the checkpoints in ``FlowRecord.forget``. With ``cancelled_at``, it is
     about to raise EventCancelled at that operation."""
 
     lease: str
     cancelled_at: str = ""
 
 
-class Returns(Struct, frozen=True):
+class ReturnInput(Struct, frozen=True):
     """The function has returned this JSON. It is None if EventCancelled has been raised in the function.
     ``note`` is what ``result_notes`` stores beside it, if anything."""
 
@@ -101,7 +102,7 @@ class Returns(Struct, frozen=True):
     note: str = ""
 
 
-class Cancel(Struct, frozen=True):
+class CancelInput(Struct, frozen=True):
     """Somebody has cancelled the flow. ``request`` identifies the call. ``take_over`` is the lease of a runner that
     is known not to execute the function now. With ``unborn``, a flow that has not begun is cancelled too.
     ``interrupting_until`` is stored for a running flow that is not compensating yet. ``take_over`` resets it."""
@@ -112,7 +113,7 @@ class Cancel(Struct, frozen=True):
     interrupting_until: float = 0.0
 
 
-class Rewind(Struct, frozen=True):
+class RewindInput(Struct, frozen=True):
     """Somebody wants these steps to run again, without the notifications that they have taken. ``lease`` is that of
     the state in which they were chosen, and ``instance`` is new."""
 
@@ -124,37 +125,47 @@ class Rewind(Struct, frozen=True):
     event: Message
 
 
-class Buried(Struct, frozen=True):
+class BuryInput(Struct, frozen=True):
     """An event becomes a dead letter."""
 
     event: Message
     reason: str
 
 
-class Dropped(Struct, frozen=True):
+class DropInput(Struct, frozen=True):
     """An event is discarded without a result."""
 
     event: Message
 
 
-Input = Delivered | Suspends | Restarts | Amends | Returns | Cancel | Rewind | Buried | Dropped
-Transition = tuple[Stored | None, Action]
+Input = (
+    DeliveryInput
+    | SuspendInput
+    | RestartInput
+    | AmendInput
+    | ReturnInput
+    | CancelInput
+    | RewindInput
+    | BuryInput
+    | DropInput
+)
+Transition = tuple[StoredFlow | None, FollowUp]
 
 
-def transition(stored: Stored | None, arrived: Input) -> Transition:
+def transition(stored: StoredFlow | None, arrived: Input) -> Transition:
     """Returns the next state and the action. ``stored`` is None if the flow has not begun or was deleted."""
     match arrived:
-        case Delivered():
+        case DeliveryInput():
             return _delivered(stored, arrived)
-        case Suspends() | Restarts() | Amends() | Returns():
+        case SuspendInput() | RestartInput() | AmendInput() | ReturnInput():
             if stored is None or not holds(stored, arrived.lease):
-                return stored, Action.POSTPONE
+                return stored, FollowUp.POSTPONE
             return _continued(stored, arrived)
-        case Cancel():
+        case CancelInput():
             return _cancelled(stored, arrived)
-        case Rewind():
+        case RewindInput():
             return _rewound(stored, arrived)
-        case Buried() | Dropped():
+        case BuryInput() | DropInput():
             return _discarded(stored, arrived)
     assert_never(arrived)
 
@@ -164,11 +175,11 @@ def token_of(event: Message) -> str:
     return h.text(event.headers, h.RUNNER) or f"@{event.published!r}"
 
 
-def wake_up_token(record: Record, unique: str) -> str:
+def wake_up_token(record: FlowRecord, unique: str) -> str:
     return f"{record.lease}/{unique}"
 
 
-def holds(stored: Stored, lease: str) -> bool:
+def holds(stored: StoredFlow, lease: str) -> bool:
     """Returns whether the delivery with this lease still runs the flow."""
     return stored.state is FlowState.RUNNING and stored.record.lease == lease
 
@@ -183,7 +194,7 @@ def template(event: Message) -> Message:
     return Message(event.id, event.body, headers, event.published)
 
 
-def _is_responsible(stored: Stored, event: Message) -> bool:
+def _is_responsible(stored: StoredFlow, event: Message) -> bool:
     token = token_of(event)
     if stored.state in SUSPENDED and token.startswith(wake_up_token(stored.record, "")):
         return True
@@ -191,44 +202,44 @@ def _is_responsible(stored: Stored, event: Message) -> bool:
     return token == stored.runner or (stored.state is FlowState.DEAD and not stored.runner)
 
 
-def _delivered(stored: Stored | None, arrived: Delivered) -> Transition:
+def _delivered(stored: StoredFlow | None, arrived: DeliveryInput) -> Transition:
     event = arrived.event
     token, is_start = token_of(event), h.RUNNER not in event.headers
     if stored is None:
         if not is_start:
-            return None, Action.IGNORE
-        record = Record(arrived.queue, template(event), lease=arrived.lease, instance=arrived.lease)
-        return Stored(FlowState.RUNNING, token, record), Action.RUN
+            return None, FollowUp.IGNORE
+        record = FlowRecord(arrived.queue, template(event), lease=arrived.lease, instance=arrived.lease)
+        return StoredFlow(FlowState.RUNNING, token, record), FollowUp.RUN
     if stored.state in ENDED:
-        return stored, Action.REPORT
+        return stored, FollowUp.REPORT
     record = stored.record
     if _is_responsible(stored, event):
-        return _claimed(stored, arrived), Action.RUN
+        return _claimed(stored, arrived), FollowUp.RUN
     if stored.state in SUSPENDED:
         # The event that suspended the flow may have died before it armed it. It may also have been acknowledged
         # already, so it must not run the flow itself.
         needs_arming = is_start or token == record.previous or not record.lease
-        return stored, Action.ARM if needs_arming else Action.IGNORE
+        return stored, FollowUp.ARM if needs_arming else FollowUp.IGNORE
     if not is_start:
-        return stored, Action.IGNORE
+        return stored, FollowUp.IGNORE
     if stored.state is FlowState.DEAD:
         is_late_copy = record.event is not None and token == token_of(record.event)
         if is_late_copy:
-            return stored, Action.IGNORE
+            return stored, FollowUp.IGNORE
     elif not arrived.stalled:
         # Usually the flow was published twice. But an event that another program has published to RabbitMQ without a
         # timestamp also looks like a new start at each delivery.
-        return stored, Action.POSTPONE
+        return stored, FollowUp.POSTPONE
     if record.event is None:
-        return _claimed(stored, arrived), Action.RUN
+        return _claimed(stored, arrived), FollowUp.RUN
     resumed = record.event
     if stored.state is FlowState.DEAD and h.STEP in event.headers and not record.turn:
         # The parent may have corrected the arguments. The time still identifies the first start.
         resumed = replace(template(event), published=resumed.published)
-    return _suspended(replace(stored, runner=token), Suspension(), event=resumed), Action.ARM
+    return _suspended(replace(stored, runner=token), Suspension(), event=resumed), FollowUp.ARM
 
 
-def _claimed(stored: Stored, arrived: Delivered) -> Stored:
+def _claimed(stored: StoredFlow, arrived: DeliveryInput) -> StoredFlow:
     """Returns the state in which this delivery runs the flow. Its new lease keeps an earlier delivery of the same
     event from storing anything more."""
     record = replace(
@@ -241,45 +252,45 @@ def _claimed(stored: Stored, arrived: Delivered) -> Stored:
         suspension=Suspension(),
         reason="",
     )
-    return Stored(FlowState.RUNNING, token_of(arrived.event), record)
+    return StoredFlow(FlowState.RUNNING, token_of(arrived.event), record)
 
 
-def _suspended(stored: Stored, suspension: Suspension, **changes: object) -> Stored:
+def _suspended(stored: StoredFlow, suspension: Suspension, **changes: object) -> StoredFlow:
     names = list(suspension.notifications)
     step = NOTIFIED + names[0] if names else suspension.operation
     previous = stored.record.previous if stored.state in SUSPENDED else stored.runner
     record = replace(stored.record, step=step, previous=previous, suspension=suspension, reason="", **changes)
     if suspension.until is None or names:
-        return Stored(FlowState.WAITING, "", record)
+        return StoredFlow(FlowState.WAITING, "", record)
     # Release 0.2 resumes a sleeping flow only for the token in its row, which matters while both versions run.
-    return Stored(FlowState.SLEEPING, wake_up_token(record, "timer"), record)
+    return StoredFlow(FlowState.SLEEPING, wake_up_token(record, "timer"), record)
 
 
-def _continued(stored: Stored, arrived: Suspends | Restarts | Amends | Returns) -> Transition:
+def _continued(stored: StoredFlow, arrived: SuspendInput | RestartInput | AmendInput | ReturnInput) -> Transition:
     record = stored.record
-    if isinstance(arrived, Amends):
+    if isinstance(arrived, AmendInput):
         amended = replace(record, forget=[], cancelled_at=arrived.cancelled_at or record.cancelled_at)
-        return replace(stored, record=amended), Action.RUN
-    if isinstance(arrived, Suspends):
+        return replace(stored, record=amended), FollowUp.RUN
+    if isinstance(arrived, SuspendInput):
         cancelled_at = record.cancelled_at or (arrived.suspension.operation if record.cancellation else "")
-        return _suspended(stored, arrived.suspension, cancelled_at=cancelled_at), Action.ARM
-    if isinstance(arrived, Restarts):
+        return _suspended(stored, arrived.suspension, cancelled_at=cancelled_at), FollowUp.ARM
+    if isinstance(arrived, RestartInput):
         if record.cancelled_at:
-            return Stored(FlowState.CANCELLED, stored.runner), Action.REPORT
+            return StoredFlow(FlowState.CANCELLED, stored.runner), FollowUp.REPORT
         discarded = [(name, item) for name, item in record.discarded if item > arrived.taken.get(name, 0)]
         changes = {"event": arrived.event, "turn": record.turn + 1, "taken": arrived.taken, "discarded": discarded}
-        return _suspended(stored, Suspension(), **changes), Action.ARM
+        return _suspended(stored, Suspension(), **changes), FollowUp.ARM
     if arrived.result is None:
-        return Stored(FlowState.CANCELLED, stored.runner), Action.REPORT
+        return StoredFlow(FlowState.CANCELLED, stored.runner), FollowUp.REPORT
     source = arrived.note or stored.runner
-    return Stored(FlowState.DONE, source, result=arrived.result), Action.REPORT
+    return StoredFlow(FlowState.DONE, source, result=arrived.result), FollowUp.REPORT
 
 
-def _cancelled(stored: Stored | None, arrived: Cancel) -> Transition:
+def _cancelled(stored: StoredFlow | None, arrived: CancelInput) -> Transition:
     if stored is None:
-        return (Stored(FlowState.CANCELLED) if arrived.unborn else None), Action.IGNORE
+        return (StoredFlow(FlowState.CANCELLED) if arrived.unborn else None), FollowUp.IGNORE
     if stored.state in ENDED:
-        return stored, Action.IGNORE
+        return stored, FollowUp.IGNORE
     record = stored.record
     if not record.cancellation:
         record = replace(record, cancellation=arrived.request, cancelled_at=record.suspension.operation)
@@ -289,33 +300,33 @@ def _cancelled(stored: Stored | None, arrived: Cancel) -> Transition:
         record = replace(record, interrupting_until=arrived.interrupting_until)
     stored = replace(stored, record=record)
     if stored.state in SUSPENDED:
-        return stored, Action.ARM
+        return stored, FollowUp.ARM
     if arrived.take_over is not None and holds(stored, arrived.take_over) and record.event is not None:
-        return _suspended(stored, Suspension()), Action.ARM
-    return stored, Action.IGNORE
+        return _suspended(stored, Suspension()), FollowUp.ARM
+    return stored, FollowUp.IGNORE
 
 
-def _rewound(stored: Stored | None, arrived: Rewind) -> Transition:
+def _rewound(stored: StoredFlow | None, arrived: RewindInput) -> Transition:
     if stored is None or stored.state not in (*SUSPENDED, FlowState.DEAD) or stored.record.lease != arrived.lease:
-        return stored, Action.IGNORE
+        return stored, FollowUp.IGNORE
     forget = list(dict.fromkeys(stored.record.forget + arrived.steps))
     changes = {"queue": arrived.queue, "event": arrived.event, "instance": arrived.instance, "forget": forget}
     discarded = list(dict.fromkeys(stored.record.discarded + arrived.notifications))
-    return _suspended(stored, Suspension(), discarded=discarded, **changes), Action.ARM
+    return _suspended(stored, Suspension(), discarded=discarded, **changes), FollowUp.ARM
 
 
-def _discarded(stored: Stored | None, arrived: Buried | Dropped) -> Transition:
+def _discarded(stored: StoredFlow | None, arrived: BuryInput | DropInput) -> Transition:
     if stored is None:
-        return None, Action.IGNORE if h.RUNNER in arrived.event.headers else Action.REPORT
+        return None, FollowUp.IGNORE if h.RUNNER in arrived.event.headers else FollowUp.REPORT
     token = token_of(arrived.event)
     # The executor may have died after it stored the flow's state, and no redelivery will now do what was left.
-    if isinstance(arrived, Buried) and stored.state in ENDED and token == stored.runner:
-        return stored, Action.REPORT
-    if isinstance(arrived, Buried) and stored.state in SUSPENDED and token == stored.record.previous:
-        return stored, Action.ARM
+    if isinstance(arrived, BuryInput) and stored.state in ENDED and token == stored.runner:
+        return stored, FollowUp.REPORT
+    if isinstance(arrived, BuryInput) and stored.state in SUSPENDED and token == stored.record.previous:
+        return stored, FollowUp.ARM
     if stored.state in ENDED or not _is_responsible(stored, arrived.event):
-        return stored, Action.IGNORE
-    if isinstance(arrived, Dropped):
-        return Stored(FlowState.CANCELLED, token), Action.REPORT
+        return stored, FollowUp.IGNORE
+    if isinstance(arrived, DropInput):
+        return StoredFlow(FlowState.CANCELLED, token), FollowUp.REPORT
     record = replace(stored.record, step="", suspension=Suspension(), reason=arrived.reason)
-    return Stored(FlowState.DEAD, token, record), Action.REPORT
+    return StoredFlow(FlowState.DEAD, token, record), FollowUp.REPORT

@@ -17,7 +17,7 @@ TIMER_PREFIX: Final = "timer-"
 """Begins the id of every ``Timer``."""
 
 
-class Call(Struct, tag="call"):
+class ParallelCall(Struct, tag="call"):
     """A parallel step. With ``once``, the function runs in a transaction that stores its result. ``shape`` restores
     the types of arguments that have no annotation. The other fields are those of ``Run.options``."""
 
@@ -39,7 +39,7 @@ class JobCall(Struct, omit_defaults=True):
     max_attempts: int | None = None
 
 
-class Notification(Struct, tag="notification"):
+class FlowNotification(Struct, tag="notification"):
     """The payload of ``notify_flow``. Without an ``event_id``, it is deduplicated by the id of its event."""
 
     flow: str
@@ -48,7 +48,7 @@ class Notification(Struct, tag="notification"):
     event_id: str = ""
 
 
-class Cancellation(Struct, tag="cancellation", omit_defaults=True):
+class FlowCancellation(Struct, tag="cancellation", omit_defaults=True):
     """Cancels a flow. ``running`` is the argument of ``cancel_event``. ``child``: the flow's parent was cancelled.
     ``repeat``: the signal is sent once more later, in case the broker's own cancellation has deleted the wake-up."""
 
@@ -73,7 +73,7 @@ class Timeout(Struct, tag="timeout"):
     lease: str
 
 
-Signal = Notification | Cancellation | Timer | Timeout
+Signal = FlowNotification | FlowCancellation | Timer | Timeout
 
 
 def message_for(signal: Signal, event_id: str | None = None, ordered: bool = True) -> Message:

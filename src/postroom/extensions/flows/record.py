@@ -8,7 +8,7 @@ from msgspec import Struct
 from postroom.base.wire.message import Message
 from postroom.base.wire.values import FINGERPRINT, StoredValue
 from postroom.extensions.results.result_notes import read_note
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 NOTIFIED: Final = "?"
@@ -48,7 +48,7 @@ class Suspension(Struct, frozen=True, omit_defaults=True):
     until: float | None = None
 
 
-class Taken(Struct, frozen=True):
+class TakenNotification(Struct, frozen=True):
     """The checkpoint of a wait that has ended with the notification of this name and number."""
 
     name: str
@@ -56,14 +56,14 @@ class Taken(Struct, frozen=True):
     until: float | None
 
 
-class Begun(Struct, frozen=True):
+class KeyReservation(Struct, frozen=True):
     """The step for which an idempotency key is reserved. It is void once the flow has another ``instance``."""
 
     step: str
     instance: str
 
 
-class Record(Struct, frozen=True, omit_defaults=True):
+class FlowRecord(Struct, frozen=True, omit_defaults=True):
     """The body of the row of a flow that has not ended. Release 0.2 stored only the first three fields, and
     only while a flow waited."""
 
@@ -109,14 +109,14 @@ class Record(Struct, frozen=True, omit_defaults=True):
         return step not in self.forget and (not self.turn or step.endswith(f"@{self.turn}"))
 
 
-class Stored(Struct, frozen=True):
+class StoredFlow(Struct, frozen=True):
     """A flow's state. ``runner`` is the token of the event that runs the flow, or of its dead letter. ``result`` is
     the JSON that an ended flow has returned. If that could not be kept, ``runner`` says why, as the ``source`` of a
     job's result does. ``version`` changes with every write, and is also the time of it."""
 
     state: FlowState
     runner: str = ""
-    record: Record = Record()
+    record: FlowRecord = FlowRecord()
     result: bytes = b"null"
     version: float = 0.0
 
@@ -133,36 +133,39 @@ class Stored(Struct, frozen=True):
         return self.result if self.state in ENDED else msgspec.json.encode(self.record)
 
 
-_decode = msgspec.json.Decoder(Record | float | str | None).decode
+_decode = msgspec.json.Decoder(FlowRecord | float | str | None).decode
 
 
-def stored_in(row: Row) -> Stored:
+def stored_in(row: ResultRow) -> StoredFlow:
     """Decodes a flow's own row. Release 0.2 stored a sleeping flow's time, or a dead flow's reason, as the
     body."""
     state = FlowState(row.state)
     if state in ENDED:
-        return Stored(state, row.source, result=row.body, version=row.at)
+        return StoredFlow(state, row.source, result=row.body, version=row.at)
     match _decode(row.body):
-        case Record() as record:
+        case FlowRecord() as record:
             pass
         case float(until):
-            record = Record(suspension=Suspension(until=until))
+            record = FlowRecord(suspension=Suspension(until=until))
         case str(reason):
-            record = Record(reason=reason)
+            record = FlowRecord(reason=reason)
         case _:
-            record = Record()
-    return Stored(state, row.source, record, version=row.at)
+            record = FlowRecord()
+    return StoredFlow(state, row.source, record, version=row.at)
 
 
-def begun_in(row: Row, instance: str) -> Row | None:
+def begun_in(row: ResultRow, instance: str) -> ResultRow | None:
     """Returns a placeholder checkpoint if this row reserves a step's idempotency key for this instance of the flow,
     and otherwise None. The placeholder has the name of the step, and the key as its body."""
-    if row.state != StepState.BEGUN or (begun := msgspec.json.decode(row.body, type=Begun)).instance != instance:
+    if (
+        row.state != StepState.BEGUN
+        or (begun := msgspec.json.decode(row.body, type=KeyReservation)).instance != instance
+    ):
         return None
-    return Row(begun.step, 0, row.state, row.source, row.step.removeprefix(BEGUN).encode(), row.at)
+    return ResultRow(begun.step, 0, row.state, row.source, row.step.removeprefix(BEGUN).encode(), row.at)
 
 
-def taken_in(row: Row) -> Taken | None:
+def taken_in(row: ResultRow) -> TakenNotification | None:
     """Returns the notification that a checkpoint names, if it is that of a wait."""
     is_wait = row.state == StepState.DONE and not row.source and row.step.startswith(WAIT)
-    return msgspec.json.decode(row.body, type=Taken | None) if is_wait else None
+    return msgspec.json.decode(row.body, type=TakenNotification | None) if is_wait else None

@@ -6,7 +6,7 @@ from typing import Any
 from postroom.extend import assignments, find_assignment
 from postroom.extensions.calls.definition import definition_of
 
-from .fingerprint import Details, Source
+from .fingerprint import Details, StepSource
 from .functions import exists, location_of
 
 
@@ -24,7 +24,7 @@ def jobs_among(functions: Iterable[Callable[..., Any]]) -> dict[str, str]:
     }
 
 
-def former_locations(jobs: Mapping[str, str], source: Source, details: Details) -> dict[str, str]:
+def former_locations(jobs: Mapping[str, str], source: StepSource, details: Details) -> dict[str, str]:
     """Returns where a checkpoint has called those of the ``jobs`` that have been renamed, by their present
     location."""
     locations = {}

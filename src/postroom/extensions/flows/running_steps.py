@@ -14,12 +14,12 @@ import msgspec
 from postroom.base.policy.report import MAX_RUNNING, ConsumerReport
 from postroom.base.signals import Retry
 from postroom.base.wire.step_key import ID_PREFIX
-from postroom.extend import Broker, Cancelling, MissingQueue
+from postroom.extend import Broker, CancelMode, MissingQueue
 from postroom.extensions.results.flow_rows import FlowRows
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import StepState
 
-from .failure import Abandoned
+from .failure import AbandonedStep
 from .fingerprint import details_in
 from .store import FlowStore
 
@@ -36,7 +36,7 @@ def wait_for_items(store: FlowStore, flow: str, step: str, queues: Collection[st
     row = store.results.one(flow, step)
     if row is None or row.state != StepState.FAILED:
         return
-    waited = time.time() - msgspec.json.decode(row.body, type=Abandoned).at
+    waited = time.time() - msgspec.json.decode(row.body, type=AbandonedStep).at
     if _has_live_children(store, row) or store.call(lambda: _is_running(store.broker, queues, row, waited)):
         delay = min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), MAX_POLL_INTERVAL)
         raise Retry(f"the flow is cancelled, and compensates when step {step!r} has ended", after=delay)
@@ -52,15 +52,15 @@ def interrupt_items(store: FlowStore, flow: str, step: str, queues: Collection[s
     for report in store.call(partial(_reports, store.broker, queues)):
         for running in report.running:
             if running.event.startswith(prefix):
-                store.call(partial(store.broker.cancel_in_hand, report.queue, running.event, Cancelling.ANY))
+                store.call(partial(store.broker.cancel_in_hand, report.queue, running.event, CancelMode.ANY))
 
 
-def _has_live_children(store: FlowStore, step: Row) -> bool:
+def _has_live_children(store: FlowStore, step: ResultRow) -> bool:
     queues = details_in(step.source).child_queues
     return any(FlowRows(store.results.table, queue).has_live_flow(_prefix(step)) for queue in queues)
 
 
-def _is_running(broker: Broker, queues: Collection[str], step: Row, waited: float) -> bool:
+def _is_running(broker: Broker, queues: Collection[str], step: ResultRow, waited: float) -> bool:
     prefix = _prefix(step)
     return any(_may_run(report, prefix, waited) for report in _reports(broker, queues))
 
@@ -82,5 +82,5 @@ def _may_run(report: ConsumerReport, prefix: str, waited: float) -> bool:
     return is_incomplete or any(running.event.startswith(prefix) for running in report.running)
 
 
-def _prefix(step: Row) -> str:
+def _prefix(step: ResultRow) -> str:
     return f"{ID_PREFIX}{details_in(step.source).seed}-"

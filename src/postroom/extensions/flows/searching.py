@@ -5,12 +5,12 @@ import msgspec
 from postroom.base.text.matching import Value
 from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_message
-from postroom.extensions.results.searched_rows import Kept
+from postroom.extensions.results.searched_rows import SearchedRow
 
 from .record import stored_in
 
 
-def starting_event(kept: Kept) -> Message | None:
+def starting_event(kept: SearchedRow) -> Message | None:
     """Returns the event that has started an unfinished flow, if this row stores it."""
     try:
         return stored_in(kept.row).record.event if kept.is_unfinished_flow else None
@@ -18,8 +18,8 @@ def starting_event(kept: Kept) -> Message | None:
         return None
 
 
-def in_kept(value: Value, kept: Kept) -> bool:
-    """Does what ``Kept.contains`` does, but searches an unfinished flow by the event that has started it."""
+def in_kept(value: Value, kept: SearchedRow) -> bool:
+    """Does what ``SearchedRow.contains`` does, but searches an unfinished flow by the event that has started it."""
     event = starting_event(kept)
     if event is None:
         return kept.contains(value)

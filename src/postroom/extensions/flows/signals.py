@@ -18,7 +18,7 @@ from postroom.base.wire.secret import is_secret_type
 from postroom.base.wire.states import CancelOutcome
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extend import (
-    Cancelling,
+    CancelMode,
     QueueLike,
     aqueue_json_publish,
     current,
@@ -34,9 +34,9 @@ from postroom.extensions.former_names import given_twice
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from .functions import as_json
-from .machine import Action, Cancel
-from .messages import Cancellation, Notification, Signal, Timeout, Timer, message_for
-from .record import NOTIFIED, Stored
+from .machine import CancelInput, FollowUp
+from .messages import FlowCancellation, FlowNotification, Signal, Timeout, Timer, message_for
+from .record import NOTIFIED, StoredFlow
 from .running_steps import interrupt_items
 from .store import FlowStore, seconds_until
 
@@ -108,7 +108,7 @@ async def anotify_flow(
 
 def _notification(
     queue: QueueLike, flow_id: str, name: str, value: Any, notification_id: str | None, event_id: str | None
-) -> Notification:
+) -> FlowNotification:
     """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
     if not isinstance(flow_id, str):
         raise WrongPayload(f"the id of a flow is the text that enqueue has returned, and this is {flow_id!r:.80}")
@@ -128,7 +128,7 @@ def _notification(
         if not is_secret_type(type(change.sent)):
             subject = f"a notification for flow {find_queue(queue).name!r}"
             warn_once(subject, change.describe_warning())
-    return Notification(flow_id, name, data, notification_id or "")
+    return FlowNotification(flow_id, name, data, notification_id or "")
 
 
 def check_name(name: str) -> None:
@@ -160,9 +160,9 @@ def receive(queue: str, event: Message, signal: Signal) -> None:
     the timeout of a wait. It is idempotent."""
     store, flow = FlowStore(queue, epoch=event.epoch), signal.flow
     stored = store.load(flow)
-    if isinstance(signal, Notification):
+    if isinstance(signal, FlowNotification):
         _store_notification(store, stored, signal, signal.event_id or event.id)
-    elif isinstance(signal, Cancellation):
+    elif isinstance(signal, FlowCancellation):
         _receive_cancellation(store, stored, signal, event)
     elif stored is not None and stored.state is FlowState.WAITING and stored.record.lease == signal.lease:
         suspension = stored.record.suspension
@@ -181,7 +181,9 @@ def receive(queue: str, event: Message, signal: Signal) -> None:
         store.wake_if_ready(flow)
 
 
-def _store_notification(store: FlowStore, stored: Stored | None, notification: Notification, source: str) -> None:
+def _store_notification(
+    store: FlowStore, stored: StoredFlow | None, notification: FlowNotification, source: str
+) -> None:
     """Stores a notification after the others of its name, and wakes the flow if it is ready. Nothing is stored if the
     flow has ended, or has a notification of this name with the id ``source``."""
     if stored is not None and stored.state in ENDED:
@@ -214,7 +216,9 @@ def _waits_in_outbox(store: FlowStore, deadline: float) -> bool:
     return False
 
 
-def _receive_cancellation(store: FlowStore, stored: Stored | None, signal: Cancellation, event: Message) -> None:
+def _receive_cancellation(
+    store: FlowStore, stored: StoredFlow | None, signal: FlowCancellation, event: Message
+) -> None:
     if stored is None and signal.repeat:  # A transaction has cancelled the event in the broker.
         store.leave_tombstone(signal.flow)
         stored = store.load(signal.flow)
@@ -224,11 +228,11 @@ def _receive_cancellation(store: FlowStore, stored: Stored | None, signal: Cance
         if not is_the_same:
             return  # the id was published again after the cancellation
     if cancel(store, signal, event.id, stored) is not None and signal.repeat:
-        repeated = message_for(Cancellation(signal.flow), ordered=False)
+        repeated = message_for(FlowCancellation(signal.flow), ordered=False)
         store.publish(store.signals, lambda: [repeated], REPEAT_DELAY)
 
 
-def cancel(store: FlowStore, signal: Cancellation, request: str, stored: Stored | None) -> Stored | None:
+def cancel(store: FlowStore, signal: FlowCancellation, request: str, stored: StoredFlow | None) -> StoredFlow | None:
     """Marks a flow as cancelled, and makes it run once more so that it can compensate. It is idempotent. Returns the
     new state, or None if the flow has not begun or has ended.
 
@@ -242,25 +246,25 @@ def cancel(store: FlowStore, signal: Cancellation, request: str, stored: Stored 
         elif signal.running and not stored.record.cancelled_at:
             # The mark comes first, so that the interruption is not mistaken for the dashboard's "stop".
             until = current().clock() + INTERRUPT_TIMEOUT
-            stored, _ = store.apply(flow, stored, Cancel(request, interrupting_until=until))
+            stored, _ = store.apply(flow, stored, CancelInput(request, interrupting_until=until))
             # While its consumer was asked, the flow may have noticed the mark and begun to compensate.
             if stored is not None and stored.record.interrupting_until == until:
-                store.call(lambda: store.broker.cancel_in_hand(store.queue, flow, Cancelling.ANY))
+                store.call(lambda: store.broker.cancel_in_hand(store.queue, flow, CancelMode.ANY))
                 if _keeps_running(store, flow):
                     raise Retry("the flow compensates when its interrupted step has ended", after=1)
                 stored = store.load(flow)
                 take_over = None if stored is None else stored.record.lease
-    stored, action = store.apply(flow, stored, Cancel(request, take_over, signal.child))
+    stored, action = store.apply(flow, stored, CancelInput(request, take_over, signal.child))
     if stored is not None and signal.running:
         _interrupt_parallel_step(store, flow, stored)
-    if stored is not None and action is Action.ARM:
+    if stored is not None and action is FollowUp.ARM:
         store.arm(flow, stored)
     elif stored is not None and stored.state is FlowState.RUNNING and stored.record.event is None:
         store.make_due(flow)  # release 0.2 has left it waiting for a retry
     return None if stored is None or stored.state in ENDED else stored
 
 
-def _interrupt_parallel_step(store: FlowStore, flow: str, stored: Stored) -> None:
+def _interrupt_parallel_step(store: FlowStore, flow: str, stored: StoredFlow) -> None:
     """Interrupts the functions and jobs for which a cancelled flow waits. Its child flows get signals instead."""
     suspension = stored.record.suspension
     if suspension.items and stored.record.cancelled_at == suspension.operation:
@@ -284,7 +288,7 @@ def is_executing(store: FlowStore, flow: str) -> bool:
     return store.call(lambda: store.broker.shows_in_hand(store.queue, flow)) if held is None else held.running
 
 
-def cancel_now(store: FlowStore, flow: str, running: bool, stored: Stored) -> CancelOutcome:
+def cancel_now(store: FlowStore, flow: str, running: bool, stored: StoredFlow) -> CancelOutcome:
     """Cancels a flow that has begun, for ``cancel_event``. The outcome is ``DEFERRED`` if the
     flow is executing and is not interrupted: it may be in its last step, and then ends normally."""
     # A flow that is cancelled but has not noticed it yet can still be interrupted.
@@ -294,11 +298,11 @@ def cancel_now(store: FlowStore, flow: str, running: bool, stored: Stored) -> Ca
     goes_on = stored.state is FlowState.RUNNING and not running and is_executing(store, flow)
     # The signal comes first, so that a worker completes the cancellation if this process dies. It also does the
     # interrupting, which must not happen twice.
-    event = message_for(Cancellation(flow, running))
+    event = message_for(FlowCancellation(flow, running))
     started = stored.record.event
     event.published = max(time.time(), 0.0 if started is None else started.published)
     store.publish(store.signals, lambda: [event])
-    after, _ = store.apply(flow, stored, Cancel(event.id))
+    after, _ = store.apply(flow, stored, CancelInput(event.id))
     if after is None or after.state in ENDED:
         is_cancelled = after is not None and after.state is FlowState.CANCELLED
         return CancelOutcome.CANCELLED if is_cancelled else CancelOutcome.TOO_LATE

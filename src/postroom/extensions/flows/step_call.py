@@ -13,7 +13,7 @@ from .fingerprint import (
     OPAQUE,
     Details,
     Revealed,
-    Source,
+    StepSource,
     call_digest_of,
     details_in,
     field_hashes,
@@ -32,7 +32,7 @@ NAMED: Final = "="
 _is_findable: Final = lru_cache(1000)(exists)
 
 
-class Likeness(Enum):
+class CheckpointMatch(Enum):
     """How a checkpoint relates to a call."""
 
     SAME = auto()
@@ -94,7 +94,7 @@ class StepCall:
         calls: Sequence[str] = (),
         children_by_item: dict[int, str] | None = None,
         queue: str = "",
-    ) -> Source:
+    ) -> StepSource:
         """Returns the description of the call for its checkpoint. The arguments are those of ``Details``.
         Call it before the step runs, which may change its arguments."""
         findable = ":" in self.location and _is_findable(self.location)
@@ -112,13 +112,13 @@ class StepCall:
             queue=queue,
         )
         path = self.location if findable and "<" not in self.location else ""
-        return Source(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())
+        return StepSource(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())
 
-    def compare(self, text: str) -> Likeness:
+    def compare(self, text: str) -> CheckpointMatch:
         """Compares the call with the source of a checkpoint whose name begins with its ``base``, or which
         ``is_renamed_since``."""
         likeness = self._compare(text)
-        if likeness is not Likeness.SAME and (former := self._former_locations(text)):
+        if likeness is not CheckpointMatch.SAME and (former := self._former_locations(text)):
             return self._at(former)._compare(text)
         return likeness
 
@@ -144,38 +144,38 @@ class StepCall:
             call.identity = call.location + self.identity.removeprefix(self.location)
         return call
 
-    def _compare(self, text: str) -> Likeness:
+    def _compare(self, text: str) -> CheckpointMatch:
         source = source_in(text)
         if self._has_function_of(source):
-            return Likeness.SAME if self._has_arguments_of(source, text) else Likeness.OTHER_ARGUMENTS
+            return CheckpointMatch.SAME if self._has_arguments_of(source, text) else CheckpointMatch.OTHER_ARGUMENTS
         if source.location.startswith(NAMED):
-            return Likeness.SAME if self._has_arguments_of(source, text) else Likeness.UNCLEAR
+            return CheckpointMatch.SAME if self._has_arguments_of(source, text) else CheckpointMatch.UNCLEAR
         if source.location == self.location or (source.identity and not details_in(text).findable):
-            return Likeness.UNCLEAR
+            return CheckpointMatch.UNCLEAR
         before = (source.identity or source.path).partition(":")[2]
         now = (self.location if source.identity is None else self.identity).partition(":")[2]
         if before == now and not exists(source.location):
-            return Likeness.MOVED if self._has_arguments_of(source, text) else Likeness.OTHER_ARGUMENTS
-        return Likeness.UNRELATED
+            return CheckpointMatch.MOVED if self._has_arguments_of(source, text) else CheckpointMatch.OTHER_ARGUMENTS
+        return CheckpointMatch.UNRELATED
 
-    def compare_other_form(self, text: str) -> Likeness:
+    def compare_other_form(self, text: str) -> CheckpointMatch:
         """Compares the call with a checkpoint that has another name, but calls a function of one of its ``names``."""
         source = source_in(text)
         function = source.path if source.identity is None else details_in(text).function
         if not function or not self._function or (LAMBDA in function) != (LAMBDA in self._function):
-            return Likeness.UNCLEAR
+            return CheckpointMatch.UNCLEAR
         if function != self._function or not self._has_arguments_of(source, text):
-            return Likeness.UNRELATED
-        return Likeness.UNCLEAR if self.is_opaque else Likeness.SAME
+            return CheckpointMatch.UNRELATED
+        return CheckpointMatch.UNCLEAR if self.is_opaque else CheckpointMatch.SAME
 
-    def _has_function_of(self, source: Source) -> bool:
+    def _has_function_of(self, source: StepSource) -> bool:
         if self.identity.startswith(NAMED):
             return True
         if source.identity is None:  # it is known by its name and position alone, unless it has a path
             return source.path in ("", self.location) or ":" not in self.location
         return source.identity == self.identity
 
-    def _has_arguments_of(self, source: Source, text: str) -> bool:
+    def _has_arguments_of(self, source: StepSource, text: str) -> bool:
         if source.identity is None:
             arguments = self._old_arguments()
             choices: Iterable[Revealed] = chain([{}], choices_to_reveal(self._arguments))

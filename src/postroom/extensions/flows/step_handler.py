@@ -31,7 +31,7 @@ from .calling import call_in_thread, call_step, call_step_in_thread, idempotent,
 from .corrections import note_used_key
 from .definition import Definition
 from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
-from .failure import FAILURES, Failure, check_attempts, failure_of, failure_of_burial, is_last
+from .failure import FAILURES, FinalFailure, check_attempts, failure_of, failure_of_burial, is_last
 from .functions import (
     function_at,
     is_async,
@@ -41,7 +41,7 @@ from .functions import (
     typed,
     with_shapes_restored,
 )
-from .messages import Call, JobCall
+from .messages import JobCall, ParallelCall
 from .renamed_jobs import present_location
 from .store import FlowStore
 
@@ -49,7 +49,7 @@ Prepared = tuple[Callable[..., Any], "partial[Any]"]
 """The function of a step, and its call."""
 
 
-class Finished(Struct, frozen=True):
+class EncodedResult(Struct, frozen=True):
     """A step's result, which is already encoded."""
 
     body: bytes
@@ -73,7 +73,7 @@ class StepHandler(Struct):
     def event(self) -> Message:
         return self.attempt.messages[0]
 
-    def run(self, prepare: Callable[[], Prepared]) -> Finished | Failure:
+    def run(self, prepare: Callable[[], Prepared]) -> EncodedResult | FinalFailure:
         """Returns the step's result, or its failure after its last attempt. After an earlier attempt the exception is
         raised, so that the event is retried."""
         try:
@@ -83,13 +83,13 @@ class StepHandler(Struct):
                 if is_async(act.func):  # the flow has been async, and a deploy has changed that
                     raise DeclarationError(f"{self.path} is async, so it can only be a step of an async flow")
                 call = partial(unless_cut_short, act)
-                return Finished(
+                return EncodedResult(
                     *(self._in_transaction(function, call) if self.once else self._store(function, call()))
                 )
         except FAILURES as error:
             return self._failed(error)
 
-    async def run_async(self, prepare: Callable[[], Prepared], limit: float | None) -> Finished | Failure:
+    async def run_async(self, prepare: Callable[[], Prepared], limit: float | None) -> EncodedResult | FinalFailure:
         """Does what ``run`` does, for an async handler. ``limit`` is a time limit that the executor does not know."""
         try:
             self._begin()
@@ -102,7 +102,7 @@ class StepHandler(Struct):
                 return self._store(function, await value if inspect.isawaitable(value) else value)
 
             async with idempotent_async(self._use_key):
-                return Finished(*await call_step(self.attempt, call, limit))
+                return EncodedResult(*await call_step(self.attempt, call, limit))
         except FAILURES as error:
             if self.once or self.uses_key:
                 return await call_in_thread(partial(self._failed, error))
@@ -133,36 +133,38 @@ class StepHandler(Struct):
         key = step_key_in(self.event)
         return self.event.id if key.seed else f"{key.step} {key.item}"
 
-    def _failed(self, error: BaseException) -> Finished | Failure:
+    def _failed(self, error: BaseException) -> EncodedResult | FinalFailure:
         if self.uses_key:
             note_used_key(self.event)
         if not is_last(error, self.rules, self.attempt.events[0].attempt, self.route.max_attempts, self.max_attempts):
             self.attempt.max_attempts = self.max_attempts
             raise error
         if self.once and (result := result_despite_failure(self.using, step_key_in(self.event), self._unique())):
-            return Finished(*result)
+            return EncodedResult(*result)
         if h.EXHAUSTED in self.event.headers:
             return failure_of_burial(self.event.headers)
         return failure_of(error)
 
 
-def run_call(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
+def run_call(definition: Definition, attempt: Attempt, call: ParallelCall) -> EncodedResult | FinalFailure:
     """Runs an event of the flow's queue of parallel steps."""
     return _for_call(definition, attempt, call).run(partial(_prepare, attempt, call))
 
 
-async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
+async def run_call_async(
+    definition: Definition, attempt: Attempt, call: ParallelCall
+) -> EncodedResult | FinalFailure:
     """Does what ``run_call`` does, for an async flow."""
     step = _for_call(definition, attempt, call)
     return await step.run_async(partial(_prepare, attempt, call), call.timeout or definition.timeout)
 
 
-def _for_call(definition: Definition, attempt: Attempt, call: Call) -> StepHandler:
+def _for_call(definition: Definition, attempt: Attempt, call: ParallelCall) -> StepHandler:
     queue, own_attempts = definition.steps, call.max_attempts or None
     return StepHandler(attempt, queue, definition.rules, call.function, call.once, definition.using, own_attempts)
 
 
-def _prepare(attempt: Attempt, call: Call) -> Prepared:
+def _prepare(attempt: Attempt, call: ParallelCall) -> Prepared:
     if call.timeout:
         attempt.restart_time_limit(call.timeout)
     function = function_at(present_location(call.function))
@@ -172,14 +174,14 @@ def _prepare(attempt: Attempt, call: Call) -> Prepared:
 
 def run_job(
     function: Callable[..., Any], call: Callable[..., Any], arguments: Arguments, payload: Any
-) -> Finished | Failure:
+) -> EncodedResult | FinalFailure:
     """Runs the current event, a call of the job ``function``, as the step of a flow. ``call`` runs its decorators."""
     return _for_job(function).run(partial(_prepare_job, function, call, arguments, payload))
 
 
 async def run_job_async(
     function: Callable[..., Any], call: Callable[..., Any], arguments: Arguments, payload: Any
-) -> Finished | Failure:
+) -> EncodedResult | FinalFailure:
     """Does what ``run_job`` does, for an async job."""
     return await _for_job(function).run_async(partial(_prepare_job, function, call, arguments, payload), None)
 
@@ -203,17 +205,17 @@ def _for_job(function: Callable[..., Any]) -> StepHandler:
 
 
 def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
-    """Stores the result of a step's event. A ``Failure`` fails the step."""
-    if isinstance(value, Failure):
+    """Stores the result of a step's event. A ``FinalFailure`` fails the step."""
+    if isinstance(value, FinalFailure):
         attempt.void_output()
     attempt.flush_output()
     key = step_key_in(attempt.messages[0])
     store = FlowStore(key.queue, epoch=attempt.messages[0].epoch)
-    if isinstance(value, Failure):
+    if isinstance(value, FinalFailure):
         store.fail_item(key, value)
         report = attempt.steps = attempt.steps or StepReport(reported_name(key.step))
         report.caught.append(StepFailure(report.step, value.info, value.traceback))
-    elif isinstance(value, Finished):
+    elif isinstance(value, EncodedResult):
         store.store_item(key, StepState.DONE, value.shape, value.body)
     else:  # The handler of another queue returns plain JSON, which gets the attributes of its annotated classes.
         declared = result_type_of_handler(current().registry.assignments[attempt.queue].target)
@@ -238,7 +240,7 @@ async def try_store_result(attempt: Attempt, value: Any) -> bool:
     """Does what ``store_result`` does for a function that has returned, and returns whether that has succeeded."""
     if attempt.has_unflushed_output:
         return False
-    if not isinstance(value, Finished) or not isinstance(table := broker().results, ResultsThread):
+    if not isinstance(value, EncodedResult) or not isinstance(table := broker().results, ResultsThread):
         return False
     key, table = step_key_in(attempt.messages[0]), table.fenced(attempt.messages[0].epoch)
     try:

@@ -37,7 +37,7 @@ from postroom.extensions.results.retrying import retry_while_unavailable
 
 from .definition import Definition, StepOptions
 from .exactly_once import check_step
-from .fingerprint import Source
+from .fingerprint import StepSource
 from .functions import (
     as_json,
     location_of,
@@ -48,7 +48,7 @@ from .functions import (
     with_secrets,
     with_shapes,
 )
-from .messages import Call, JobCall
+from .messages import JobCall, ParallelCall
 from .signals import has_flow
 from .step_call import StepCall
 from .store import FlowStore
@@ -62,7 +62,7 @@ Outgoing = tuple[str, Message]
 """The event of an item, after the name of its queue."""
 
 
-class Items(Struct):
+class ParallelItems(Struct):
     """The items of a parallel step. ``base``, ``identity``, ``functions`` and ``arguments`` are those of its
     ``StepCall``, and ``result_types`` turn the results' JSON and shapes into values.
 
@@ -99,7 +99,7 @@ class Items(Struct):
     @property
     def has_transactions(self) -> bool:
         """Whether an item stores its result in the application's database."""
-        if isinstance(self.payloads[0], Call) and self.payloads[0].once:
+        if isinstance(self.payloads[0], ParallelCall) and self.payloads[0].once:
             return True
         assignments = (find_assignment(queue) for queue in self.queue_names)
         return bool(self.jobs) and any(
@@ -111,7 +111,7 @@ class Items(Struct):
             self.base, self.options.name, self.functions, self.arguments, lambda: self.payloads, self.identity
         )
 
-    def source(self, call: StepCall, seed: str) -> Source:
+    def source(self, call: StepCall, seed: str) -> StepSource:
         """Returns the description of the step for its checkpoint."""
         children = {item: job.route.name for item, job in self.jobs.items() if job.is_flow}
         if self.identity == "all":
@@ -123,7 +123,7 @@ class Items(Struct):
     def function_of(self, item: int) -> str:
         """Returns the path of the function of an item, which counts from 1. It is empty for a step on a queue."""
         payload = self.payloads[item - 1]
-        return payload.function if isinstance(payload, Call) else ""
+        return payload.function if isinstance(payload, ParallelCall) else ""
 
     def calls(self) -> list[tuple[str, object]]:
         """Returns the function and the arguments of each item."""
@@ -153,7 +153,7 @@ class Items(Struct):
             events.append((self.queue.name, message))
         return events
 
-    def _message_for_job(self, job: JobDefinition, call: Call, inherited: Headers, priority: int) -> Message:
+    def _message_for_job(self, job: JobDefinition, call: ParallelCall, inherited: Headers, priority: int) -> Message:
         args = tuple(call.args)
         content = job.content(args, call.kwargs)
         body = content.body
@@ -172,7 +172,7 @@ class Items(Struct):
         return headers
 
     def _portable(self, payload: Any, functions: dict[str, Callable[..., Any]]) -> Any:
-        if not isinstance(payload, Call):
+        if not isinstance(payload, ParallelCall):
             return payload
         arguments: list[Any] = [payload.args, payload.kwargs]
         if (function := functions.get(payload.function)) is not None:
@@ -187,7 +187,7 @@ class Items(Struct):
                 shape = shape_of(arguments) or UNSET
             except RecursionError:
                 raise DeclarationError(f"an argument of the step {payload.function} {TOO_DEEP}") from None
-            return Call(payload.function, args, kwargs, payload.once, shape, max_attempts, timeout)
+            return ParallelCall(payload.function, args, kwargs, payload.once, shape, max_attempts, timeout)
         return payload
 
 
@@ -198,7 +198,7 @@ def listed(items: Iterable[Any]) -> list[Any]:
     return in_order(iter(items)) if is_unordered else list(items)
 
 
-def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOptions) -> Items:
+def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOptions) -> ParallelItems:
     """Returns a step that publishes these payloads to one of the application's queues."""
     if once:
         raise DeclarationError("once=True is for functions: a queue has its own, in assign_queue")
@@ -206,7 +206,7 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
         raise DeclarationError(f"a step on queue {queue.name!r} has the attempts and the time limit of that queue")
     assignment = find_assignment(queue.name)
     declared = ANY if assignment is None else result_type_of_handler(assignment.target)
-    return Items(queue.name, "queue", [], payloads, queue, payloads, [declared] * len(payloads), options)
+    return ParallelItems(queue.name, "queue", [], payloads, queue, payloads, [declared] * len(payloads), options)
 
 
 def of_function(
@@ -215,7 +215,7 @@ def of_function(
     calls: "Sequence[partial[Any]]",
     once: bool,
     options: StepOptions,
-) -> Items:
+) -> ParallelItems:
     """Returns a step that makes these calls of one function."""
     _check(definition, function, once, options)
     return _of_calls(definition, *_describe(function, calls), calls, once, options)
@@ -237,7 +237,7 @@ def _describe(function: Callable[..., Any], calls: "Sequence[partial[Any]]") -> 
 
 def of_calls(
     definition: Definition, functions: Sequence[Callable[[], Any]], once: bool, options: StepOptions
-) -> Items:
+) -> ParallelItems:
     """Returns a step that calls each of these functions."""
     for function in functions:
         _check(definition, function, once, options)
@@ -271,7 +271,7 @@ def _of_calls(
     calls: "Sequence[partial[Any]]",
     once: bool,
     options: StepOptions,
-) -> Items:
+) -> ParallelItems:
     paths: dict[Callable[..., Any], str] = {}
     own_queues: dict[Callable[..., Any], JobDefinition] = {}
     for function in {call.func for call in calls}:
@@ -284,14 +284,18 @@ def _of_calls(
             raise DeclarationError(
                 f"{name_of(function)} cannot be a step on other machines: give a function at the top of a module"
             )
-    payloads = [Call(paths[call.func], list(call.args), call.keywords, once) for call in calls]
+    payloads = [ParallelCall(paths[call.func], list(call.args), call.keywords, once) for call in calls]
     types = [result_type(call.func) for call in calls]
     jobs = {item: own_queues[call.func] for item, call in enumerate(calls, 1) if call.func in own_queues}
     queue = definition.steps
-    return Items(base, identity, list(paths), arguments, queue, payloads, types, options, jobs, definition.using)
+    return ParallelItems(
+        base, identity, list(paths), arguments, queue, payloads, types, options, jobs, definition.using
+    )
 
 
-def publish(items: Items, events: list[Outgoing], step: StepKey, missing: Sequence[int], is_old: bool) -> None:
+def publish(
+    items: ParallelItems, events: list[Outgoing], step: StepKey, missing: Sequence[int], is_old: bool
+) -> None:
     """Publishes the events of the ``missing`` items, numbered from 1, after giving each its id and the header
     ``STEP``. ``is_old``: release 0.2 has begun the flow."""
     dead_children = _dead_children(items.queue.name, step) if is_old and items.are_flows else {}

@@ -25,16 +25,23 @@ from postroom.base.wire.step_key import StepKey, item_id
 from postroom.extend import Broker, MissingQueue, SweepAction
 from postroom.extensions.results.flow_rows import FlowRows
 from postroom.extensions.results.item_rows import ItemRows, is_complete
-from postroom.extensions.results.output_rows import OutputRows, Part
-from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION, Row, check_epoch, fenced, results_of
+from postroom.extensions.results.output_rows import OutputPart, OutputRows
+from postroom.extensions.results.results import (
+    DEFAULT_RETENTION,
+    MAX_RETENTION,
+    ResultRow,
+    check_epoch,
+    fenced,
+    results_of,
+)
 from postroom.extensions.results.retrying import retry_while_unavailable, retrying
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
-from .failure import CANCELLED, Abandoned, Failure
+from .failure import CANCELLED, AbandonedStep, FinalFailure
 from .fingerprint import Details, details_in
-from .machine import Action, Delivered, Dropped, Input, transition, wake_up_token
-from .messages import TIMER_PREFIX, Cancellation, Timer, message_for
-from .record import NOTIFIED, SUSPENDED, TOMBSTONE, Record, Stored, stored_in
+from .machine import DeliveryInput, DropInput, FollowUp, Input, transition, wake_up_token
+from .messages import TIMER_PREFIX, FlowCancellation, Timer, message_for
+from .record import NOTIFIED, SUSPENDED, TOMBSTONE, FlowRecord, StoredFlow, stored_in
 
 T = TypeVar("T")
 
@@ -72,14 +79,14 @@ class FlowStore:
 
         return retry_while_unavailable(in_epoch) if self._in_handler else act()
 
-    def load(self, flow: str) -> Stored | None:
+    def load(self, flow: str) -> StoredFlow | None:
         row = self.results.one(flow)
         return None if row is None else stored_in(row)
 
     def output(self, flow: str) -> OutputRows:
         return OutputRows(self.results.table, self.queue, flow)
 
-    def begin(self, arrived: Delivered) -> Stored | None:
+    def begin(self, arrived: DeliveryInput) -> StoredFlow | None:
         """Claims a new flow without reading first, and returns its state. Returns None if the event is no start, or
         if the flow has a row."""
         first, _ = transition(None, arrived)
@@ -89,8 +96,8 @@ class FlowStore:
         return first if self.results.swap_own(arrived.event.id, None, row, MAX_RETENTION) else None
 
     def apply(
-        self, flow: str, stored: Stored | None, arrived: Input, kept: float = DEFAULT_RETENTION
-    ) -> tuple[Stored | None, Action]:
+        self, flow: str, stored: StoredFlow | None, arrived: Input, kept: float = DEFAULT_RETENTION
+    ) -> tuple[StoredFlow | None, FollowUp]:
         """Stores the state that follows an input, and returns it with the action. ``stored`` is the latest state that
         the caller knows: the write is a compare-and-swap. If the flow ends, its row is ``kept`` for so many
         seconds."""
@@ -113,8 +120,8 @@ class FlowStore:
         row = self.results.one(letter.id)
         if row is None or row.state != FlowState.DEAD:
             return False
-        _, action = self.apply(letter.id, stored_in(row), Dropped(letter), MAX_RETENTION)
-        if action is Action.REPORT:
+        _, action = self.apply(letter.id, stored_in(row), DropInput(letter), MAX_RETENTION)
+        if action is FollowUp.REPORT:
             self.results.forget_steps(letter.id)
         return True
 
@@ -133,7 +140,7 @@ class FlowStore:
         self.call(sweep)
         return letters
 
-    def drop_dead_items(self, step: Row) -> None:
+    def drop_dead_items(self, step: ResultRow) -> None:
         """Drops the dead letters of the items of a step that was rewound, and cancels those that are flows."""
         details = details_in(step.source)
         if not details.seed or step.state == StepState.FAILED:
@@ -156,7 +163,7 @@ class FlowStore:
 
     # Resuming a flow
 
-    def arm(self, flow: str, stored: Stored, first: bool = False) -> None:
+    def arm(self, flow: str, stored: StoredFlow, first: bool = False) -> None:
         """Publishes a wake-up if a suspended flow can resume now, or else the timer of its sleep or timeout. It first
         abandons a parallel step at which the flow is cancelled. It is idempotent.
 
@@ -175,11 +182,11 @@ class FlowStore:
         else:
             self.set_timer(flow, record, seconds_until(suspension.until))
 
-    def set_timer(self, flow: str, record: Record, seconds: float) -> None:
+    def set_timer(self, flow: str, record: FlowRecord, seconds: float) -> None:
         event_id = timer_id(flow, record, record.suspension.operation)
         self.publish(self.signals, lambda: [message_for(Timer(flow, record.lease), event_id, ordered=False)], seconds)
 
-    def wake_if_ready(self, flow: str) -> Stored | None:
+    def wake_if_ready(self, flow: str) -> StoredFlow | None:
         """Wakes the flow if it is suspended and has what it waits for, and returns its state. Call it after storing
         something for it."""
         stored = self.load(flow)
@@ -187,12 +194,12 @@ class FlowStore:
             self._wake(flow, stored.record)
         return stored
 
-    def is_notified(self, flow: str, record: Record) -> bool:
+    def is_notified(self, flow: str, record: FlowRecord) -> bool:
         awaited = {NOTIFIED + name: taken for name, taken in record.suspension.notifications.items()}
         last = self.results.last_items(flow, list(awaited))
         return any(last.get(step, 0) > taken for step, taken in awaited.items())
 
-    def _is_ready(self, flow: str, stored: Stored) -> bool:
+    def _is_ready(self, flow: str, stored: StoredFlow) -> bool:
         assert stored.state in SUSPENDED
         record, suspension = stored.record, stored.record.suspension
         if not suspension.operation or record.cancelled_at == suspension.operation:
@@ -206,7 +213,7 @@ class FlowStore:
         wait = None if suspension.until is None else self.results.one(flow, suspension.operation)
         return wait is not None and wait.state == StepState.FAILED
 
-    def _wake(self, flow: str, record: Record, delay: float = 0.0, token: str = "") -> None:
+    def _wake(self, flow: str, record: FlowRecord, delay: float = 0.0, token: str = "") -> None:
         """Publishes a wake-up that is due after ``delay`` seconds. Only the first try uses ``token``, if it is given.
         Each other try has a new one, because a publish that fails may still have succeeded."""
         event, tokens = record.event, iter([token])
@@ -255,13 +262,13 @@ class FlowStore:
             self.wake_if_ready(key.flow)
         return added
 
-    def fail_item(self, key: StepKey, failure: Failure) -> None:
+    def fail_item(self, key: StepKey, failure: FinalFailure) -> None:
         """Stores an item's failure, unless its flow is dead and will publish the item again when it is requeued. The
         requeued flow would otherwise find this failure, and die again without having tried."""
         stored = self.load(key.flow)
         is_cancelled = stored is not None and stored.record.cancelled_at == key.step
         if not is_cancelled and self.wants(key):
-            self.output(key.flow).void(Part(key.step, key.item))
+            self.output(key.flow).void(OutputPart(key.step, key.item))
         if stored is not None and stored.state is FlowState.DEAD:
             step = self.results.one(key.flow, key.step)
             if step is not None and step.state == StepState.RESERVED:
@@ -280,12 +287,12 @@ class FlowStore:
             return
         details = details_in(row.source)
         for queue, children in self._unfinished_children(flow, row, details).items():
-            signals = [Cancellation(child, child=True) for child in children]
+            signals = [FlowCancellation(child, child=True) for child in children]
             self.publish(signals_queue(queue), partial(_messages_for, signals))
-        abandoned = Abandoned(CANCELLED.error, CANCELLED.text, at=time.time())
+        abandoned = AbandonedStep(CANCELLED.error, CANCELLED.text, at=time.time())
         self.results.change_step(flow, step, row.state, StepState.FAILED, msgspec.json.encode(abandoned))
 
-    def _unfinished_children(self, flow: str, step: Row, details: Details) -> dict[str, list[str]]:
+    def _unfinished_children(self, flow: str, step: ResultRow, details: Details) -> dict[str, list[str]]:
         """Returns the ids of a parallel step's child flows that have no result, by their queue."""
         if not details.child_queues:
             return {}
@@ -298,14 +305,14 @@ class FlowStore:
         return children
 
 
-def _messages_for(signals: list[Cancellation]) -> list[Message]:
+def _messages_for(signals: list[FlowCancellation]) -> list[Message]:
     return [message_for(signal) for signal in signals]
 
 
-def _versioned(before: Stored | None, after: Stored) -> tuple[Stored, Row]:
+def _versioned(before: StoredFlow | None, after: StoredFlow) -> tuple[StoredFlow, ResultRow]:
     """Returns a new state with a version that follows that of the previous one, and its row."""
     version = round(max(time.time(), 0.0 if before is None else before.version + 0.001), 3)
-    return replace(after, version=version), Row("", 0, after.state, after.runner, after.body(), version)
+    return replace(after, version=version), ResultRow("", 0, after.state, after.runner, after.body(), version)
 
 
 def seconds_until(moment: float) -> float:
@@ -314,6 +321,6 @@ def seconds_until(moment: float) -> float:
     return left if left > PRECISION else 0.0
 
 
-def timer_id(flow: str, record: Record, operation: str) -> str:
+def timer_id(flow: str, record: FlowRecord, operation: str) -> str:
     """Returns the id of a wait's timer, by which it is deleted if a notification comes first."""
     return TIMER_PREFIX + blake2b(f"{flow} {record.instance} {operation}".encode(), digest_size=12).hexdigest()

@@ -9,18 +9,18 @@ from typing import Final
 import msgspec
 from msgspec import structs
 
-from postroom.base.formatting import clipped
+from postroom.base.formatting import truncate
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.step_key import UNNAMED, reported_name
 from postroom.base.wire.steps import RecordedStep, base_name
 from postroom.extend import current
-from postroom.extensions.results.flow_rows import FlowRows, Items
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.flow_rows import FlowRows, ItemSummary
+from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import StepState
 
-from .failure import Failure
+from .failure import FinalFailure
 from .fingerprint import details_in, source_in
-from .record import NOTIFIED, Record, taken_in
+from .record import NOTIFIED, FlowRecord, taken_in
 from .store import PRECISION
 
 MAX_STEPS: Final = 500
@@ -37,36 +37,36 @@ MAX_ERROR_LENGTH: Final = 1000
 class LoadedRows:
     """Answers the timeline's queries of ``FlowRows`` from the rows of one flow that a replay has in memory."""
 
-    def __init__(self, rows: Iterable[Row]) -> None:
-        self._steps: dict[str, Row] = {}
-        self._items: defaultdict[str, dict[int, Row]] = defaultdict(dict)
+    def __init__(self, rows: Iterable[ResultRow]) -> None:
+        self._steps: dict[str, ResultRow] = {}
+        self._items: defaultdict[str, dict[int, ResultRow]] = defaultdict(dict)
         for row in rows:
             if row.item:
                 self._items[row.step][row.item] = row
             elif row.state != StepState.BEGUN:
                 self._steps[row.step] = row
 
-    def one(self, event: str, step: str, item: int = 0) -> Row | None:
+    def one(self, event: str, step: str, item: int = 0) -> ResultRow | None:
         return self._items[step].get(item) if item else self._steps.get(step)
 
-    def latest_steps(self, event: str, limit: int, max_bytes: int) -> list[Row]:
+    def latest_steps(self, event: str, limit: int, max_bytes: int) -> list[ResultRow]:
         return sorted(self._steps.values(), key=attrgetter("at"))[-limit:]
 
-    def first_items(self, event: str, step: str, limit: int, max_bytes: int) -> list[Row]:
+    def first_items(self, event: str, step: str, limit: int, max_bytes: int) -> list[ResultRow]:
         return nsmallest(limit, self._items[step].values(), key=lambda row: (row.state != StepState.FAILED, row.item))
 
-    def items_by_state(self, event: str) -> list[Items]:
+    def items_by_state(self, event: str) -> list[ItemSummary]:
         groups = defaultdict(list)
         for rows in self._items.values():
             for row in rows.values():
                 groups[row.step, row.state].append(row)
         return [
-            Items(*key, len(rows), min(row.item for row in rows), max(row.at for row in rows))
+            ItemSummary(*key, len(rows), min(row.item for row in rows), max(row.at for row in rows))
             for key, rows in groups.items()
         ]
 
 
-def final_timeline(stored: FlowRows | LoadedRows, flow: str, record: Record) -> tuple[RecordedStep, ...]:
+def final_timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord) -> tuple[RecordedStep, ...]:
     """Returns the timeline that the history keeps of a flow that ends. It has no results and no tracebacks."""
     return tuple(map(_final, timeline(stored, flow, record, is_dead=False)))
 
@@ -89,9 +89,9 @@ def _final(step: RecordedStep) -> RecordedStep:
     return structs.replace(step, state=state, result="", error=error, traceback="", parts=parts, checkpoint=False)
 
 
-def timeline(stored: FlowRows | LoadedRows, flow: str, record: Record, is_dead: bool) -> list[RecordedStep]:
+def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_dead: bool) -> list[RecordedStep]:
     """Returns the latest steps of a flow: those that have ended, in that order, and then the running ones."""
-    items: dict[str, list[Items]] = {}
+    items: dict[str, list[ItemSummary]] = {}
     for some in stored.items_by_state(flow):
         items.setdefault(some.step, []).append(some)
     found, used = [], [*record.taken.items(), *record.discarded]
@@ -134,7 +134,7 @@ def timeline(stored: FlowRows | LoadedRows, flow: str, record: Record, is_dead: 
     return sorted(found, key=lambda step: (step.state == "begun", step.at))
 
 
-def _step(row: Row) -> RecordedStep:
+def _step(row: ResultRow) -> RecordedStep:
     if row.state == StepState.DONE:
         return RecordedStep(row.step, "done", row.at, result=_beginning(row) if row.source else "")
     if row.state == StepState.CANCELLED:
@@ -149,7 +149,9 @@ def _step(row: Row) -> RecordedStep:
     return RecordedStep(row.step, "done", until)
 
 
-def _parallel(stored: FlowRows | LoadedRows, flow: str, row: Row, items: list[Items], is_dead: bool) -> RecordedStep:
+def _parallel(
+    stored: FlowRows | LoadedRows, flow: str, row: ResultRow, items: list[ItemSummary], is_dead: bool
+) -> RecordedStep:
     body = msgspec.json.decode(row.body)
     count, done = body if isinstance(body, int) else None, sum(each.number for each in items)
     failed = next((each for each in items if each.state == StepState.FAILED), None)
@@ -168,7 +170,7 @@ def _parallel(stored: FlowRows | LoadedRows, flow: str, row: Row, items: list[It
     return step if first is None else _failed(step, first)
 
 
-def _parts(stored: FlowRows | LoadedRows, flow: str, row: Row, step: RecordedStep) -> tuple[RecordedStep, ...]:
+def _parts(stored: FlowRows | LoadedRows, flow: str, row: ResultRow, step: RecordedStep) -> tuple[RecordedStep, ...]:
     """Returns rows for the items of a parallel step: for all if they are few, and otherwise for the first failed."""
     count, calls = step.items or 0, details_in(row.source).calls
     is_small = 0 < count <= MAX_PARTS
@@ -188,13 +190,13 @@ def _parts(stored: FlowRows | LoadedRows, flow: str, row: Row, step: RecordedSte
     return tuple(parts)
 
 
-def _beginning(row: Row | None) -> str:
+def _beginning(row: ResultRow | None) -> str:
     """Returns the first characters of a step's result."""
     if row is None:
         return ""
-    return clipped(masked_json(row.body[: 4 * PREVIEW_LENGTH + 1]).decode(errors="replace"), PREVIEW_LENGTH)
+    return truncate(masked_json(row.body[: 4 * PREVIEW_LENGTH + 1]).decode(errors="replace"), PREVIEW_LENGTH)
 
 
-def _failed(step: RecordedStep, row: Row) -> RecordedStep:
-    failure = msgspec.json.decode(row.body, type=Failure)
+def _failed(step: RecordedStep, row: ResultRow) -> RecordedStep:
+    failure = msgspec.json.decode(row.body, type=FinalFailure)
     return structs.replace(step, error=failure.summary, traceback=failure.traceback)

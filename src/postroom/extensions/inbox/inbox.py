@@ -65,8 +65,8 @@ _PLAIN_QUEUE = re.compile(r"[0-9a-z_.-]{1,100}")
 
 
 class SQLInbox(ABC):
-    """The inbox of one queue in one database. See ``runtime.database.Inbox``. A subclass supplies the connections
-    and transactions of a framework.
+    """The inbox of one queue in one database. See ``runtime.database.InboxStore``. A subclass supplies the
+    connections and transactions of a framework.
 
     ``database`` is how messages name the database. ``dialect.error`` is the base class of the framework's errors."""
 

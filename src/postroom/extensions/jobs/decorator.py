@@ -9,7 +9,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar, Unpack, overload
 from msgspec import structs
 
 from postroom.base.policy.retry_rule import RetryRule
-from postroom.base.schedules.schedule_times import Missed, Schedule
+from postroom.base.schedules.schedule_times import Missed, ScheduleTimes
 from postroom.base.system.annotations import name_after
 from postroom.base.system.annotations import signature as signature_of
 from postroom.base.text.advice import DeclaredBy
@@ -37,7 +37,7 @@ from postroom.extensions.calls.function import DeclaredFunction
 from postroom.extensions.calls.keywords_codec import codec_of_job
 
 from .enqueuer import EnqueueOptions, Enqueuer, add_methods, check_names
-from .observer import Observed
+from .observer import ObserverMethods
 from .shared_queue import add_job, assignment_on_shared
 
 P = ParamSpec("P")
@@ -65,12 +65,12 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     keep_results: float | timedelta | None
     burst: tuple[float | timedelta, float | timedelta]
     steady: tuple[float | timedelta, float | timedelta]
-    every: str | float | timedelta | Schedule | None
+    every: str | float | timedelta | ScheduleTimes | None
     missed: Missed
     retry_rules: Mapping[type[Exception], RetryRule] | None
 
 
-class Job(Observed[R_co], Protocol[P, R_co]):
+class Job(ObserverMethods[R_co], Protocol[P, R_co]):
     """A function that is decorated with ``@job``. Calling it runs it at once, in this process.
 
     Functions such as ``find_jobs`` take a job in place of its queue.
@@ -92,14 +92,14 @@ class Job(Observed[R_co], Protocol[P, R_co]):
     async def aset_limits(self, **options: Unpack[LimitOptions]) -> None: ...
 
 
-class _Decorator(Protocol):
+class _JobDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Job[P, R]: ...
 
 
 @overload
 def job(function: Callable[P, R], /) -> Job[P, R]: ...
 @overload
-def job(name: str | None = None, **options: Unpack[JobOptions]) -> _Decorator: ...
+def job(name: str | None = None, **options: Unpack[JobOptions]) -> _JobDecorator: ...
 def job(name: Any = None, **options: Any) -> Any:
     """Makes the decorated function a job: ``send_invite.enqueue(user_id=7)`` stores its arguments, and a worker calls
     it with them. The function may be async, and gets the methods of ``Job``.

@@ -26,7 +26,7 @@ from postroom.base.wire.step_key import StepKey, step_key_in
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import Attempt, current, current_event, running
 from postroom.extensions.results.outcomes import retention
-from postroom.extensions.results.output_rows import JOB, OutputRows, Part
+from postroom.extensions.results.output_rows import JOB, OutputPart, OutputRows
 from postroom.extensions.results.results import Results, fenced, results
 from postroom.extensions.results.retrying import retry_while_unavailable
 from postroom.extensions.results.states import ResultState, StepState
@@ -47,7 +47,7 @@ class Destination(Struct, frozen=True):
     """Where a chunk goes. ``is_open`` looks up whether the part still takes this attempt's output. Code that is
     replayed also gives the chunk's ``number``, from 1, and a chunk whose number is stored already is skipped."""
 
-    part: Part
+    part: OutputPart
     is_open: Callable[[Results], bool]
     number: int = 0
     after: str = ""
@@ -136,7 +136,7 @@ def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":
     event = attempt.messages[0]
     if not is_flow and h.STEP in event.headers:
         step = step_key_in(event)
-        destination = Destination(Part(step.step, step.item), partial(_awaits_item, step))
+        destination = Destination(OutputPart(step.step, step.item), partial(_awaits_item, step))
         return OutputWriter(step.queue, step.flow, event.epoch, destination)
     job = h.name_of(event.headers)
     if not is_flow and not retention(attempt.queue, job):
@@ -177,7 +177,7 @@ class _PartState(Struct):
 class _PendingBatch(Struct):
     """A batch that may have been stored, so that it must be tried again with the same ``item``."""
 
-    part: Part
+    part: OutputPart
     token: str
     chunks: list[bytes]
     item: int = 0
@@ -191,8 +191,8 @@ class OutputWriter:
         self.own_destination = own_destination
         self._label = f"{queue} {event_id}"
         self._rows = OutputRows(fenced(results(queue).table, epoch), queue, event_id)
-        self._parts: dict[Part, _PartState] = {}
-        self._claimed: set[Part] = set()
+        self._parts: dict[OutputPart, _PartState] = {}
+        self._claimed: set[OutputPart] = set()
         """The parts that are neither confirmed nor withdrawn yet."""
         self._buffer: deque[tuple[Destination, bytes]] = deque()
         self._pending: _PendingBatch | None = None
@@ -248,7 +248,7 @@ class OutputWriter:
         except Exception as error:  # noqa: BLE001 - the next write or ``flush`` tries again
             log.debug("the output of %s cannot be stored yet: %s", self._label, error)
 
-    def _settle(self, settle_part: Callable[[Part], None]) -> None:
+    def _settle(self, settle_part: Callable[[OutputPart], None]) -> None:
         with self._flushing:
             self._store_buffer()
             for part in tuple(self._claimed):
@@ -256,7 +256,7 @@ class OutputWriter:
                 self._parts[part].is_closed = True
                 self._claimed.remove(part)
 
-    def _confirm(self, part: Part) -> None:
+    def _confirm(self, part: OutputPart) -> None:
         owner = self._rows.owner(part)
         if owner is None or not self._parts[part].destination.is_open(self._rows.results):
             return
@@ -265,7 +265,7 @@ class OutputWriter:
             self._rows.restart(part, token)
         self._rows.forget_others(part, token)
 
-    def _withdraw(self, part: Part) -> None:
+    def _withdraw(self, part: OutputPart) -> None:
         self._rows.withdraw(part, self._parts[part].token)
 
     def _restart(self, destination: Destination, state: _PartState) -> None:
@@ -303,7 +303,7 @@ class OutputWriter:
                 if not 0 < destination.number <= state.stored:
                     chunks.append(chunk)
             if chunks and not state.is_closed:
-                token = Part(first.after).key if first.number else state.token
+                token = OutputPart(first.after).key if first.number else state.token
                 self._pending = _PendingBatch(part, token, chunks)
                 self._store_pending()
 

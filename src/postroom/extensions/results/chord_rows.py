@@ -43,7 +43,7 @@ _PARTS: Final = f"SELECT body FROM results WHERE {_ROWS} AND {_IS_PART} ORDER BY
 _FORGET_PARTS: Final = f"DELETE FROM results WHERE {_ROWS} AND {_IS_PART}"  # noqa: S608
 
 
-class Claim(Enum):
+class ChordClaim(Enum):
     """What a header task claims. The values are stored in the column ``step``."""
 
     BODY = _BODY
@@ -125,7 +125,7 @@ class ChordRows:
         """Returns the parts in the order of the header."""
         return [bytes(part) for (part,) in rows.select(_PARTS, *self._key)]
 
-    def claim(self, claim: Claim, claimant: str) -> str | None:
+    def claim(self, claim: ChordClaim, claimant: str) -> str | None:
         """Claims the chord's body or failure for the header task ``claimant``, and returns the claim's id. Returns
         None if the claim belongs to another task or has been carried out."""
         claim_id = uuid.uuid4().hex
@@ -136,10 +136,10 @@ class ChordRows:
                 return bytes(body).decode()
         return None
 
-    def finish(self, claim: Claim) -> None:
+    def finish(self, claim: ChordClaim) -> None:
         """Records that a claim has been carried out. After the body, it also deletes the parts."""
         rows.change(_FINISH, b"", *self._key, claim.value, 0)
-        if claim is Claim.BODY:
+        if claim is ChordClaim.BODY:
             rows.change(_FORGET_PARTS, *self._key)
 
     def _update_own(self, statement: str, value: object) -> None:

@@ -4,21 +4,21 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Protocol
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.extend import Erasure, ResultsTable, current
 
 from .results import Results, results_beside
-from .searched_rows import Kept, kept_rows
+from .searched_rows import SearchedRow, kept_rows
 
 
 class UnfinishedFlows(Protocol):
     """What an erasure needs from flows, because the rows of one that has not ended cannot simply be deleted."""
 
-    def has_value(self, flow: Kept) -> bool:
+    def has_value(self, flow: SearchedRow) -> bool:
         """Returns whether the flow's own row has the value."""
 
-    def release(self, flow: Kept) -> bool:
+    def release(self, flow: SearchedRow) -> bool:
         """Ends the flow, or begins to. Returns whether its rows may be deleted now."""
 
 
@@ -34,10 +34,10 @@ def erase(erasure: Erasure, flows: UnfinishedFlows) -> None:
             _erase_in(database.results(None), erasure, flows, counted_once)
 
 
-def own_row(erasure: Erasure, queue: str, event_id: str) -> Kept | None:
+def own_row(erasure: Erasure, queue: str, event_id: str) -> SearchedRow | None:
     stored = results_beside(erasure.broker, queue)
     row = None if stored is None else stored.one(event_id)
-    return None if row is None else Kept(queue, event_id, row)
+    return None if row is None else SearchedRow(queue, event_id, row)
 
 
 def _erase_in(
@@ -59,12 +59,12 @@ def _erase_in(
                 still_running += 1
         if still_running:
             erasure.left.append(
-                f"{counted(still_running, 'flow')} of {queue} must end first. A flow that waits is cancelled, and "
+                f"{pluralize(still_running, 'flow')} of {queue} must end first. A flow that waits is cancelled, and "
                 "needs its checkpoints to compensate: run this command again after its end."
             )
 
 
-def _place(queue: str, unfinished_flow: Kept | None) -> str:
+def _place(queue: str, unfinished_flow: SearchedRow | None) -> str:
     if queue == CELERY_RESULTS:
         return "results of Celery's tasks"
     return f"results and checkpoints of {queue}" if unfinished_flow is None else f"unfinished flows of {queue}"

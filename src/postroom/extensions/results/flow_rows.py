@@ -19,8 +19,8 @@ from .results import (
     NO_OUTPUT,
     OF_EVENT,
     VERSION_TOLERANCE,
+    ResultRow,
     Results,
-    Row,
     plain_values,
     results_beside,
     results_of,
@@ -81,7 +81,7 @@ DELETE FROM results WHERE queue = %s AND event IN (
 """
 
 
-class Items(Struct, frozen=True):
+class ItemSummary(Struct, frozen=True):
     """A summary of a step's items that have the same state. ``number`` counts them, ``first`` is the lowest item, and
     ``latest`` is when the last one was stored, in seconds since the epoch."""
 
@@ -95,15 +95,15 @@ class Items(Struct, frozen=True):
 class FlowRows(Results):
     """Reads and writes the rows of a queue's flows."""
 
-    def add_step(self, event: str, version: float, row: Row) -> bool:
+    def add_step(self, event: str, version: float, row: ResultRow) -> bool:
         """Inserts a checkpoint. Returns False if it exists already, or if the flow's row has another version."""
         return bool(self.table(_ADD_IF_VERSION, self._step_values(event, version, row), True))
 
-    async def add_step_async(self, table: ResultsThread, event: str, version: float, row: Row) -> bool:
+    async def add_step_async(self, table: ResultsThread, event: str, version: float, row: ResultRow) -> bool:
         """Does what ``add_step`` does, in a broker's own table and without a thread. It is not retried."""
         return bool(await table.call_async(_ADD_IF_VERSION, self._step_values(event, version, row), True))
 
-    def _step_values(self, event: str, version: float, row: Row) -> tuple[object, ...]:
+    def _step_values(self, event: str, version: float, row: ResultRow) -> tuple[object, ...]:
         key = self._queue, event
         return plain_values((*key, *structs.astuple(row), *key, version))
 
@@ -111,7 +111,7 @@ class FlowRows(Results):
         """Changes the state of a checkpoint. Returns False if it was not ``before``."""
         return bool(self._change(_CHANGE_STEP, after, body, self._queue, event, step, before))
 
-    def change_source(self, event: str, step: Row, source: str) -> None:
+    def change_source(self, event: str, step: ResultRow, source: str) -> None:
         """Changes the source of a checkpoint, unless that or its state has changed meanwhile."""
         self._change(_CHANGE_SOURCE, source, self._queue, event, step.step, step.state, step.source)
 
@@ -142,17 +142,17 @@ class FlowRows(Results):
         ((number,),) = self._rows(_COUNT_ITEMS, self._queue, event, step)
         return int(number)
 
-    def latest_steps(self, event: str, limit: int, max_bytes: int) -> list[Row]:
+    def latest_steps(self, event: str, limit: int, max_bytes: int) -> list[ResultRow]:
         """Returns the most recent steps, oldest first and without their items. Results are cut to ``max_bytes``."""
         return [row_from(columns) for columns in self._rows(_LATEST, max_bytes, self._queue, event, limit)][::-1]
 
-    def first_items(self, event: str, step: str, limit: int, max_bytes: int) -> list[Row]:
+    def first_items(self, event: str, step: str, limit: int, max_bytes: int) -> list[ResultRow]:
         """Returns a step's first items, the failed ones before the others. Results are cut to ``max_bytes``."""
         return [row_from(columns) for columns in self._rows(_FIRST_ITEMS, max_bytes, self._queue, event, step, limit)]
 
-    def items_by_state(self, event: str) -> list[Items]:
+    def items_by_state(self, event: str) -> list[ItemSummary]:
         """Returns a summary of the event's items for each step and state."""
-        return [Items(*columns) for columns in self._rows(_ITEMS_BY_STATE, self._queue, event)]
+        return [ItemSummary(*columns) for columns in self._rows(_ITEMS_BY_STATE, self._queue, event)]
 
     def forget_named(self, event: str, steps: Sequence[str], until: float = 1e18) -> None:
         """Deletes these steps with their items, except rows whose time is after ``until``."""
@@ -172,7 +172,7 @@ class FlowRows(Results):
             DELETE_WHERE + "step = %s AND item > 0 AND state = %s", self._queue, event, step, StepState.FAILED
         )
 
-    def flows(self, state: IntEnum, limit: int) -> list[tuple[str, Row]]:
+    def flows(self, state: IntEnum, limit: int) -> list[tuple[str, ResultRow]]:
         """Returns the ids and rows of the flows in this state, starting with the one that entered it first."""
         found = self._rows(_FLOWS, self._queue, state, limit)
         return [(str(event), row_from(columns)) for event, *columns in found]

@@ -6,7 +6,7 @@ from enum import Enum, auto
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.base.wire.stream import is_stream
 
-from .results import OUTPUT, Row
+from .results import OUTPUT, ResultRow
 from .schedule_rows import SCHEDULE_QUEUES
 from .states import NOT_ENDED, NOT_KEPT, FlowState, ResultState
 
@@ -28,7 +28,7 @@ class RowKind(Enum):
     """A value of ``Documents``."""
 
 
-def kind_of(queue: str, row: Row, is_declared_flow: bool = False) -> RowKind:
+def kind_of(queue: str, row: ResultRow, is_declared_flow: bool = False) -> RowKind:
     """Returns the kind of one of a queue's rows. ``is_declared_flow`` matters only for a flow that is done and has no
     token in its ``source``, because that row is the same as a job's."""
     if is_stream(queue):

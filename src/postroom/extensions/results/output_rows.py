@@ -41,7 +41,7 @@ SELECT body FROM results WHERE queue = %s AND event = %s AND item = 0 AND substr
 """  # noqa: S608
 
 
-class Part(Struct, frozen=True):
+class OutputPart(Struct, frozen=True):
     """A job, which has no fields, a ``step`` or its ``item``, or the function of a flow in one ``turn``."""
 
     step: str = ""
@@ -62,7 +62,7 @@ class Part(Struct, frozen=True):
         return blake2b(name.encode(), digest_size=12).hexdigest()
 
 
-JOB: Final = Part()
+JOB: Final = OutputPart()
 
 
 class Batch(Struct, frozen=True):
@@ -110,18 +110,18 @@ class OutputRows:
     def restarts(self) -> list[Entry]:
         return _entries(self._table(_RESTARTS, self._key, False))
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[OutputPart]:
         """Returns the parts that have written, except those that release 0.5 has begun and a flow's function."""
         rows = self._table(_PARTS, self._key, False)
-        parts = [msgspec.json.decode(bytes(body), type=Part | None) for (body,) in rows]
+        parts = [msgspec.json.decode(bytes(body), type=OutputPart | None) for (body,) in rows]
         return [part for part in parts if part is not None]
 
-    def owner(self, part: Part) -> str | None:
+    def owner(self, part: OutputPart) -> str | None:
         """Returns the token of the part's latest restart, or None if it has had none."""
         found = _entries(self._table(_LATEST_RESTART, (*self._key, part.key), False))
         return found[0].token if found else None
 
-    def count(self, part: Part) -> int:
+    def count(self, part: OutputPart) -> int:
         """Returns the number of a part's chunks."""
         ((count,),) = self._table(f"SELECT SUM(state) {_OF_PART}", (*self._key, part.key), False)
         return int(count or 0)
@@ -132,12 +132,12 @@ class OutputRows:
 
     # Writing
 
-    def begin(self, part: Part) -> bool:
+    def begin(self, part: OutputPart) -> bool:
         """Notes that a part has output. Returns False if another attempt has noted that."""
         body = msgspec.json.encode(part)
         return self.results.add(self._event_id, OUTPUT + part.key, 0, 0, "", body, DEFAULT_RETENTION)
 
-    def add(self, item: int, part: Part, token: str, chunks: Sequence[bytes]) -> bool:
+    def add(self, item: int, part: OutputPart, token: str, chunks: Sequence[bytes]) -> bool:
         """Inserts a batch. Returns False if another entry has its number. It is idempotent."""
         row = self._event_id, OUTPUT, item
         source = f"{part.key} {token}"
@@ -147,25 +147,25 @@ class OutputRows:
         found = self.results.one(*row)
         return found is not None and (found.source, found.body) == (source, body)
 
-    def restart(self, part: Part, token: str = _NOBODY) -> None:
+    def restart(self, part: OutputPart, token: str = _NOBODY) -> None:
         """Appends a restart, after which only the part's batches with this token count."""
         item = self.next_item()
         while not self.add(item, part, token, []):
             item = max(item + 1, self.next_item())
 
-    def void(self, part: Part) -> None:
+    def void(self, part: OutputPart) -> None:
         """Voids all that a part has written. For a part without output, that is one read."""
         has_written = self.results.one(self._event_id, OUTPUT + part.key) is not None
         if has_written and self.owner(part) != _NOBODY:
             self.restart(part)
 
-    def withdraw(self, part: Part, token: str) -> None:
+    def withdraw(self, part: OutputPart, token: str) -> None:
         """Voids and deletes the batches of one attempt. It leaves those of an attempt that has taken over."""
         if self.owner(part) in (None, token):
             self.restart(part)
         self._delete_batches(part, "source = %s", f"{part.key} {token}")
 
-    def forget_others(self, part: Part, token: str) -> None:
+    def forget_others(self, part: OutputPart, token: str) -> None:
         """Deletes the part's batches that have another token."""
         self._delete_batches(part, "source <> %s", f"{part.key} {token}")
 
@@ -176,14 +176,14 @@ class OutputRows:
         self._void_steps(steps)
         # A flow has no part JOB. The first restart lets the last batch be deleted, and the second tells the readers.
         self.restart(JOB)
-        function = Part(turn=turn)
-        sources = {f"{function.key} {Part(step).key}" for step in steps}
+        function = OutputPart(turn=turn)
+        sources = {f"{function.key} {OutputPart(step).key}" for step in steps}
         for (source,) in self._table(f"SELECT DISTINCT source {_OF_PART}", (*self._key, function.key), False):
             if source in sources:
                 self._delete_batches(function, "source = %s", source)
         self.restart(JOB)
 
-    def take_back(self, function: Part, count: int, steps: frozenset[str]) -> None:
+    def take_back(self, function: OutputPart, count: int, steps: frozenset[str]) -> None:
         """Voids the output of these steps, and the first ``count`` chunks of the flow's function. Their batches are
         emptied but keep their counts, so that no replay writes them again. It is idempotent."""
         self._void_steps(steps)
@@ -201,7 +201,7 @@ class OutputRows:
             if part.step in steps:
                 self.void(part)
 
-    def _delete_batches(self, part: Part, condition: str, value: object) -> None:
+    def _delete_batches(self, part: OutputPart, condition: str, value: object) -> None:
         """Spares the last entry, because a reader would miss an entry that got its number again."""
         statement = f"DELETE {_OF_PART} AND state > 0 AND item < %s AND {condition}"
         self._table(statement, (*self._key, part.key, self.next_item() - 1, value), True)

@@ -57,7 +57,7 @@ DELETE FROM results WHERE queue = %s AND event IN (
 """  # noqa: S608
 
 
-class Row(Struct, frozen=True):
+class ResultRow(Struct, frozen=True):
     """An event's own row, in which ``step`` is empty and ``item`` is 0, or the row of one of its steps.
 
     ``state`` and the JSON in ``body`` are described in ``states``. ``at`` is in seconds since the epoch. ``source``
@@ -86,15 +86,15 @@ class Results:
         """Returns a store of this class for the same table and queue."""
         return cls(rows.table, rows._queue)
 
-    def rows_of(self, event: str) -> list[Row]:
+    def rows_of(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its output, as they were at one moment."""
         return [row_from(columns) for columns in self._rows(_ALL, self._queue, event)]
 
-    def steps_of(self, event: str) -> list[Row]:
+    def steps_of(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its own."""
         return [row for row in self.rows_of(event) if row.step]
 
-    def one(self, event: str, step: str = "", item: int = 0) -> Row | None:
+    def one(self, event: str, step: str = "", item: int = 0) -> ResultRow | None:
         """Returns the row of a step's item, or by default the event's own row."""
         key = self._queue, event
         found = self._rows(_ONE, *key, step, item) if step else self._rows(_OWN_ROW, *key)
@@ -126,7 +126,7 @@ class Results:
             self._write_own(SET_OWN, event, state, source, body, kept)
         return is_first
 
-    def swap_own(self, event: str, before: tuple[float, str] | None, row: Row, kept: float) -> bool:
+    def swap_own(self, event: str, before: tuple[float, str] | None, row: ResultRow, kept: float) -> bool:
         """Writes a flow's row if its time and source are those in ``before``, or if that is None and there is no row.
         Returns whether it did."""
         expires = time.time() + kept
@@ -183,9 +183,9 @@ def plain_values(values: Sequence[object]) -> tuple[object, ...]:
     return tuple(int(value) if isinstance(value, IntEnum) else value for value in values)
 
 
-def row_from(columns: Sequence[object]) -> Row:
+def row_from(columns: Sequence[object]) -> ResultRow:
     step, item, state, source, body, at = columns
-    return Row(str(step), int(item), int(state), str(source), bytes(body), float(at))  # type: ignore[call-overload, arg-type]
+    return ResultRow(str(step), int(item), int(state), str(source), bytes(body), float(at))  # type: ignore[call-overload, arg-type]
 
 
 def fenced(table: ResultsTable, epoch: str) -> ResultsTable:

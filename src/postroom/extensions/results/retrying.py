@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 from postroom.base.policy.retry import backoff
 from postroom.base.signals import Retry
 from postroom.errors import BrokerError
-from postroom.extend import Refused, ResultsTable, running
+from postroom.extend import ResultsTable, ValueRefused, running
 
 from .outcome_rows import OutcomeRows
 from .results import fenced, results
@@ -27,7 +27,7 @@ def retry_while_unavailable(act: Callable[[], T]) -> T:
     while True:
         try:
             return act()
-        except Refused:
+        except ValueRefused:
             raise  # waiting would not help, so this is a failed attempt
         except BrokerError as error:
             if error.permanent or time.monotonic() > until:

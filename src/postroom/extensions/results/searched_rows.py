@@ -9,7 +9,7 @@ from postroom.base.text.matching import Value
 from postroom.extend import ResultsTable
 
 from .kinds import RowKind, kind_of
-from .results import Row
+from .results import ResultRow
 from .states import NOT_ENDED
 
 PAGE_SIZE: Final = 500
@@ -20,12 +20,12 @@ WHERE (queue, event, step, item) > (%s, %s, %s, %s) ORDER BY queue, event, step,
 """  # noqa: S608
 
 
-class Kept(Struct, frozen=True):
+class SearchedRow(Struct, frozen=True):
     """A row of ``results`` with the queue and the id of its event."""
 
     queue: str
     event: str
-    row: Row
+    row: ResultRow
 
     @property
     def kind(self) -> RowKind:
@@ -42,7 +42,7 @@ class Kept(Struct, frozen=True):
         return "@" in value.text and value.in_text(self.row.step)
 
 
-def kept_rows(table: ResultsTable, queue: str = "") -> Iterator[Kept]:
+def kept_rows(table: ResultsTable, queue: str = "") -> Iterator[SearchedRow]:
     """Yields the rows of one queue or of all, page by page, but no documents. An event's own row comes before those
     of its steps."""
     after: tuple[object, ...] = queue, "", "", -1
@@ -51,6 +51,6 @@ def kept_rows(table: ResultsTable, queue: str = "") -> Iterator[Kept]:
         for name, event, step, item, state, source, body, at in rows:
             if queue and name != queue:
                 return
-            kept = Kept(name, event, Row(step, item, state, source, bytes(body), at))
+            kept = SearchedRow(name, event, ResultRow(step, item, state, source, bytes(body), at))
             if kept.kind is not RowKind.DOCUMENT:
                 yield kept

@@ -22,7 +22,7 @@ class FlowState(IntEnum):
                   ├─► DONE
                   └─► CANCELLED     after cancel_event and the compensation, or after Drop
 
-    Until the flow has ended, ``body`` is a ``flows.record.Record``.
+    Until the flow has ended, ``body`` is a ``flows.record.FlowRecord``.
     """
 
     WAITING = 0
@@ -65,7 +65,7 @@ class StepState(IntEnum):
     """The step has not run, because the flow was cancelled."""
     BEGUN = 9
     """The step may have used its idempotency key. This row is beside its checkpoint, and ``body`` is a
-    ``flows.record.Begun``."""
+    ``flows.record.KeyReservation``."""
 
 
 class ResultState(IntEnum):

@@ -11,7 +11,7 @@ from postroom.extend import find_assignment
 
 from .kinds import RowKind, kind_of
 from .result_notes import read_note
-from .results import Row
+from .results import ResultRow
 from .states import FlowState, ResultState
 
 SOURCES: Final = {Outcome.CANCELLED: "cancelled", Outcome.DROPPED: "discarded"}
@@ -22,13 +22,13 @@ class StoredOutcome(Struct, frozen=True):
     """``outcome`` is None for a flow that has not ended. ``error`` is the reason of a job's dead letter, why the
     event was cancelled or dropped, or why its result was not kept."""
 
-    row: Row
+    row: ResultRow
     is_flow: bool
     outcome: Outcome | None
     error: str = ""
 
 
-def outcome_in(queue: str, row: Row) -> StoredOutcome | None:
+def outcome_in(queue: str, row: ResultRow) -> StoredOutcome | None:
     """Decodes an event's own row. Returns None if the row belongs to no job and no flow."""
     assignment = find_assignment(queue)
     kind = kind_of(queue, row, is_declared_flow=assignment is not None and assignment.role is QueueRole.FLOW)
@@ -37,7 +37,7 @@ def outcome_in(queue: str, row: Row) -> StoredOutcome | None:
     return _of_job(row) if kind is RowKind.RESULT else None
 
 
-def _of_flow(row: Row) -> StoredOutcome:
+def _of_flow(row: ResultRow) -> StoredOutcome:
     if row.state == FlowState.DONE:
         return StoredOutcome(row, True, Outcome.SUCCEEDED, _why_not_kept(row))
     if row.state == FlowState.CANCELLED:
@@ -45,7 +45,7 @@ def _of_flow(row: Row) -> StoredOutcome:
     return StoredOutcome(row, True, Outcome.FAILED if row.state == FlowState.DEAD else None)
 
 
-def _of_job(row: Row) -> StoredOutcome:
+def _of_job(row: ResultRow) -> StoredOutcome:
     if row.state == ResultState.DONE:
         return StoredOutcome(row, False, Outcome.SUCCEEDED, _why_not_kept(row))
     outcome = next((outcome for outcome, source in SOURCES.items() if source == row.source), Outcome.FAILED)
@@ -53,5 +53,5 @@ def _of_job(row: Row) -> StoredOutcome:
     return StoredOutcome(row, False, outcome, reason if isinstance(reason, str) else "")
 
 
-def _why_not_kept(row: Row) -> str:
+def _why_not_kept(row: ResultRow) -> str:
     return row.source if read_note(row.source, row.body).problem else ""

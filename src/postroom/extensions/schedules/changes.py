@@ -10,7 +10,7 @@ from typing import Any, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 
@@ -25,7 +25,7 @@ class StoredSchedule(Struct, frozen=True):
     payload: Any
     version: int
     is_call: bool
-    times: Schedule
+    times: ScheduleTimes
     next: datetime | None = None
     latest: datetime | None = None
     problem: str = ""
@@ -99,7 +99,7 @@ def changed(
     return replace(new, next=following, latest=latest, problem="", retry_at=None)
 
 
-def _next_run(old: StoredSchedule | None, times: Schedule, after: datetime) -> datetime:
+def _next_run(old: StoredSchedule | None, times: ScheduleTimes, after: datetime) -> datetime:
     """Returns when a schedule is due. One whose times stay keeps its next run."""
     if old is not None and old.next is not None and old.times == times:
         return old.next

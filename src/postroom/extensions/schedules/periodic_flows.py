@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from postroom.base.policy.overlap import allows_overlap
-from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire.tick_ids import due_of
 from postroom.extend import Attempt, Extension, Handler, assignments, broker, current
@@ -45,7 +45,7 @@ class PeriodicFlows(Extension):
         return run_async if inspect.iscoroutinefunction(handler) else run
 
 
-def _wait_for_previous(queue: str, schedule: Schedule, event_id: str) -> None:
+def _wait_for_previous(queue: str, schedule: ScheduleTimes, event_id: str) -> None:
     """Raises Retry if the event is a tick that must not start its flow yet, or Drop with ``missed="none"``."""
     due = due_of(queue, event_id)
     if due is None:

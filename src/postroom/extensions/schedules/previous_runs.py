@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.policy.overlap import MAX_UNKNOWN, RunState, must_wait
-from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.errors import BrokerError
 from postroom.extend import broker
 from postroom.extensions.locate import RunLookup
@@ -31,7 +31,7 @@ _last_seen: Final[dict[PreviousRun, float]] = {}
 """When this process last knew that a run was unfinished. If that is lost, a schedule only waits less on "unknown"."""
 
 
-def previous_run(target: str, times: Schedule, event_id: str, due: datetime) -> PreviousRun | None:
+def previous_run(target: str, times: ScheduleTimes, event_id: str, due: datetime) -> PreviousRun | None:
     """Describes the event that a schedule has published for the time ``due``. Returns None with ``missed="all"``,
     whose runs may pile up."""
     if times.missed == "all":

@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from postroom.base.schedules.schedule_header import with_schedule
-from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.wire.message import Message, id_for_job
 from postroom.errors import UnknownQueue
 from postroom.extend import find_route
@@ -14,7 +14,9 @@ from postroom.extend import find_route
 MOMENT: Final = timedelta(microseconds=1)
 
 
-def due_times(times: Schedule, first: datetime, now: datetime, until: datetime) -> tuple[list[datetime], datetime]:
+def due_times(
+    times: ScheduleTimes, first: datetime, now: datetime, until: datetime
+) -> tuple[list[datetime], datetime]:
     """Returns the times from ``first`` to ``until`` for which to publish an event, and the time that follows them."""
     since = first - MOMENT
     due = times.due(since, now)
@@ -25,7 +27,7 @@ def due_times(times: Schedule, first: datetime, now: datetime, until: datetime) 
     return due, following
 
 
-def as_run_of(times: Schedule, message: Message) -> Message:
+def as_run_of(times: ScheduleTimes, message: Message) -> Message:
     """Returns the message as a run of a stored schedule with these times."""
     return replace(message, headers=with_schedule(message.headers, times, may_pile_up=times.missed == "all"))
 

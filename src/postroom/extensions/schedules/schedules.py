@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from postroom.base.schedules.schedule_times import Missed, Schedule, from_printed, schedule_of
+from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, from_printed, schedule_of
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import parse, to_json
@@ -34,7 +34,7 @@ from .uncommitted import remember, uncommitted_schedule
 MAX_NAME_LENGTH: Final = 80
 MAX_PREVIEW_COUNT: Final = 100
 
-Every = str | float | timedelta | Schedule
+Every = str | float | timedelta | ScheduleTimes
 
 
 class ScheduleInfo(ResponseStruct, frozen=True):
@@ -211,7 +211,7 @@ class Schedules:
         found = ScheduleStore().page(prefix and _checked(prefix), _checked(after) if after else "", limit)
         return [_info(schedule) for schedule in found]
 
-    def _times(self, every: Every, missed: Missed) -> Schedule:
+    def _times(self, every: Every, missed: Missed) -> ScheduleTimes:
         if isinstance(every, str):
             every = from_printed(every)
         times = schedule_of(every, missed)
@@ -221,7 +221,7 @@ class Schedules:
         return times
 
 
-def _interval(min_interval: str | float | timedelta) -> Schedule:
+def _interval(min_interval: str | float | timedelta) -> ScheduleTimes:
     advice = f'min_interval={min_interval!r}: give 0.1 seconds to a year, such as "15m"'
     try:
         interval = schedule_of(min_interval, "latest")
@@ -244,7 +244,7 @@ def _checked(name: str) -> str:
 
 
 def _set_event(
-    name: str, job: Any, arguments: Mapping[str, Any] | None, times: Schedule, paused: bool | None
+    name: str, job: Any, arguments: Mapping[str, Any] | None, times: ScheduleTimes, paused: bool | None
 ) -> ScheduleEvent:
     definition = definition_of(job)
     if definition is None:

@@ -3,11 +3,11 @@
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from postroom.extend import Uncommitted, uncommitted
+from postroom.extend import UncommittedPublish, uncommitted
 
 from .changes import ScheduleEvent, StoredSchedule
 
-_schedules: Final[WeakKeyDictionary[Uncommitted, StoredSchedule]] = WeakKeyDictionary()
+_schedules: Final[WeakKeyDictionary[UncommittedPublish, StoredSchedule]] = WeakKeyDictionary()
 """An entry ends with its transaction."""
 
 

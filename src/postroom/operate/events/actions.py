@@ -14,8 +14,8 @@ from msgspec import Struct, structs
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Browsed
-from postroom.brokers.questions import Unconfirmed
+from postroom.brokers.interface.inspection import InspectedEvent
+from postroom.brokers.questions import CancelUnconfirmed
 from postroom.core.queues.roles import has_flows
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.searched_rows import kept_rows
@@ -27,7 +27,7 @@ from .contents import mark
 from .search import SearchHit, SearchQuery, SearchResult, flow_mark, search_events
 
 
-class Action(Struct, frozen=True):
+class BulkAction(Struct, frozen=True):
     """``states``: those that it applies to. ``done``: its past participle. ``effect``: a sentence for the preview."""
 
     states: tuple[str, ...]
@@ -36,17 +36,17 @@ class Action(Struct, frozen=True):
 
 
 SEARCH_ACTIONS: Final = {
-    "retry": Action(
+    "retry": BulkAction(
         (EventState.DEAD, EventState.DELAYED),
         "retried",
         "Dead letters are requeued, and jobs that wait after a failure run now.",
     ),
-    "cancel": Action(
+    "cancel": BulkAction(
         (EventState.READY, EventState.DELAYED, "flow"),
         "cancelled",
         "Jobs that have not started are deleted for good, and flows that have begun compensate their steps.",
     ),
-    "drop": Action((EventState.DEAD,), "dropped", "Dead letters are deleted for good."),
+    "drop": BulkAction((EventState.DEAD,), "dropped", "Dead letters are deleted for good."),
 }
 
 
@@ -124,7 +124,7 @@ def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
     number = 0 if with_flows else cancel_waiting_events(broker, queue, partial(_is_marked, queue, marks))
     if number < len(marks):
         for event_id in _waiting(broker, queue, marks, with_flows):
-            with suppress(Unconfirmed):
+            with suppress(CancelUnconfirmed):
                 number += cancel_waiting_event(broker, queue, event_id) is not CancelOutcome.TOO_LATE
     return number
 
@@ -141,7 +141,7 @@ def _waiting(broker: Broker, queue: str, marks: Collection[bytes], with_flows: b
     """Returns the ids of the flows and the waiting events that have these fingerprints."""
     ids: dict[str, None] = {}
 
-    def visit(event: Browsed) -> bool:
+    def visit(event: InspectedEvent) -> bool:
         if _is_marked(queue, marks, event.message):
             ids[event.message.id] = None
         return len(ids) >= len(marks)

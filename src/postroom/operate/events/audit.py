@@ -19,7 +19,7 @@ from postroom.base.wire.message import new_id
 from postroom.base.wire.stream import STREAM_RETENTION, STREAM_SUFFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.storage import ResultsTable
-from postroom.brokers.typed_stream import Record, Stream
+from postroom.brokers.typed_stream import DecodedEntry, TypedStream
 from postroom.extensions.results.documents import Documents
 from postroom.extensions.results.results import MAX_RETENTION
 
@@ -96,7 +96,7 @@ def latest_pauses(broker: Broker, queues: Collection[str]) -> dict[str, AuditEnt
         return {queue: entry for queue in queues if (entry := pauses.get(queue))}
     if not queues:
         return {}
-    latest: dict[str, Record[AuditEntry]] = {}
+    latest: dict[str, DecodedEntry[AuditEntry]] = {}
     for record in sorted(_read_stream(broker), key=lambda record: record.value.at):
         if record.value.queue in queues and record.value.action in ("pause", "resume"):
             latest[record.value.queue] = record
@@ -123,7 +123,7 @@ def redact(broker: Broker, value: Value, change: bool) -> int:
 
 def _store(broker: Broker, entry: AuditEntry) -> None:
     if broker.results is None:
-        Stream(broker, AUDIT_STREAM, AuditEntry).append(entry, TIMEOUT)
+        TypedStream(broker, AUDIT_STREAM, AuditEntry).append(entry, TIMEOUT)
         return
     if entry.action == "pause":
         _pauses(broker.results).set(entry.queue, entry)
@@ -141,7 +141,7 @@ def _pauses(table: ResultsTable) -> Documents[AuditEntry]:
     return Documents(table, "pauses", AuditEntry)
 
 
-def _read_stream(broker: Broker) -> list[Record[AuditEntry]]:
-    records: list[Record[AuditEntry]] = []
-    Stream(broker, AUDIT_STREAM, AuditEntry).read_since(records.append)
+def _read_stream(broker: Broker) -> list[DecodedEntry[AuditEntry]]:
+    records: list[DecodedEntry[AuditEntry]] = []
+    TypedStream(broker, AUDIT_STREAM, AuditEntry).read_since(records.append)
     return records

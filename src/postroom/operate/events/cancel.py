@@ -6,7 +6,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.base import Broker
-from postroom.brokers.questions import Unconfirmed
+from postroom.brokers.questions import CancelUnconfirmed
 from postroom.core.publish.cancel import cancel
 from postroom.core.queues.deleted_events import MAX_REPORTED, DeletedEvents
 from postroom.core.runtime.extension import CancelRequest
@@ -20,7 +20,7 @@ def cancel_waiting_event(broker: Broker, queue: str, event_id: str) -> CancelOut
     Unconfirmed if it may still run, because its consumer does not answer."""
     outcome = cancel(CancelRequest(queue, event_id, broker=broker))
     if outcome is CancelOutcome.UNCONFIRMED:
-        raise Unconfirmed(queue, event_id)
+        raise CancelUnconfirmed(queue, event_id)
     return outcome
 
 

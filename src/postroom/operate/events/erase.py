@@ -13,21 +13,21 @@ from functools import partial
 from typing import Final
 
 from postroom.base.databases.tables import MissingTables
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.policy.report import complete
 from postroom.base.text.matching import Value
 from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
+from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.history.recorder import MAX_RETRY_INTERVALS, WRITE_INTERVAL
 from postroom.core.history.store import store_of
 from postroom.core.publish.cancel import cancel
 from postroom.core.queues import roles
 from postroom.core.queues.deleted_events import DeletedEvents
-from postroom.core.relay.sources import Source, sources
+from postroom.core.relay.sources import OutboxSource, sources
 from postroom.core.runtime.erasure import Erasure
 from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import current, settings
@@ -101,7 +101,7 @@ class _CoreStores:
         self._value = erasure.value
         self._delete = erasure.delete
 
-    def outbox(self, source: Source) -> None:
+    def outbox(self, source: OutboxSource) -> None:
         with closing(source.open()) as database:
             after = 0
             try:
@@ -125,7 +125,7 @@ class _CoreStores:
         # Flows need more than the deletion of an event.
         in_one_pass = self._delete and not self._broker.deletes_events and not has_flows
 
-        def visit(event: Browsed) -> bool:
+        def visit(event: InspectedEvent) -> bool:
             read[event.state] += 1
             if in_one_pass and event.state is EventState.DELAYED:
                 delayed.add(event.message.id)
@@ -144,7 +144,7 @@ class _CoreStores:
         if not self._broker.shows_events and (figures.consumers or figures.ready > read[EventState.READY]):
             hidden = f"the jobs of {queue} that workers hold"
             if (unread := figures.ready - read[EventState.READY]) > 0:
-                hidden = f"{counted(unread, 'ready job')} of {queue}, nor those that workers hold"
+                hidden = f"{pluralize(unread, 'ready job')} of {queue}, nor those that workers hold"
             self._erasure.left.append(
                 f"RabbitMQ does not show {hidden}: {AGAIN} when the jobs that wait now have run."
             )
@@ -157,10 +157,11 @@ class _CoreStores:
             if outcome is CancelOutcome.CANCELLED:
                 self._erasure.counts[f"{'running' if state is EventState.IN_HAND else state} events of {queue}"] += 1
         if started := outcomes[CancelOutcome.TOO_LATE] + outcomes[CancelOutcome.UNCONFIRMED]:
-            self._erasure.left.append(f"{counted(started, 'job')} of {queue} had started: {AGAIN} after their end.")
+            self._erasure.left.append(f"{pluralize(started, 'job')} of {queue} had started: {AGAIN} after their end.")
         if marked := outcomes[CancelOutcome.MARKED]:
             self._erasure.left.append(
-                f"{counted(marked, 'job')} of {queue} will not run, but RabbitMQ keeps them until a worker gets them."
+                f"{pluralize(marked, 'job')} of {queue} will not run, but RabbitMQ keeps them until "
+                "a worker gets them."
             )
         if figures.dead or self._delete:
             chosen = partial(in_message, self._value)
@@ -170,7 +171,9 @@ class _CoreStores:
                 else dead.pin_dead_letters(self._broker, [queue], chosen, lambda _: None)[1]
             )
 
-    def _delete_waiting(self, queue: str, visit_ready: Callable[[Browsed], bool], delayed: set[str]) -> set[str]:
+    def _delete_waiting(
+        self, queue: str, visit_ready: Callable[[InspectedEvent], bool], delayed: set[str]
+    ) -> set[str]:
         """Deletes the waiting events that contain the value, and returns their ids. On
         RabbitMQ, ``cancel`` would only mark them.
 
@@ -180,7 +183,7 @@ class _CoreStores:
 
         def choose(message: Message) -> bool:
             if message.id not in delayed:
-                visit_ready(Browsed(EventState.READY, message))
+                visit_ready(InspectedEvent(EventState.READY, message))
             is_chosen = in_message(self._value, message)
             if is_chosen:
                 ids.add(message.id)
@@ -245,5 +248,5 @@ class _CoreStores:
             self._erasure.counts["mentions in the audit log"] += number
         elif number:
             self._erasure.left.append(
-                f"The audit log has {counted(number, 'mention')}, which RabbitMQ keeps for at least 7 days."
+                f"The audit log has {pluralize(number, 'mention')}, which RabbitMQ keeps for at least 7 days."
             )

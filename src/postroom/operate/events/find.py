@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, get_args
 
 from msgspec import Struct
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.system.durations import in_seconds
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.core.queues import registry
@@ -158,10 +158,12 @@ class _Finder:
         query = SearchQuery(queue=self._queue.name, name=self._queue.job, states=self._searched_states())
         gaps += search_events(runtime.broker(), query, 0, self._seconds, self._collect).gaps
         if self._undecided:
-            number = counted(len(self._undecided), "job")
+            number = pluralize(len(self._undecided), "job")
             gaps.append(f"The arguments of {number} could not be compared, because they are secret or unreadable.")
         if self._held:
-            gaps.append(f"Workers that have not answered hold {counted(len(self._held), 'job')}, which may be ready.")
+            gaps.append(
+                f"Workers that have not answered hold {pluralize(len(self._held), 'job')}, which may be ready."
+            )
         if self._has_more:
             gaps.append(f"More jobs match than the limit of {self._limit:,}.")
         if gaps:

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from postroom.base.formatting import first_line, moment, progress, span
+from postroom.base.formatting import first_line, format_duration, format_progress, format_time
 from postroom.base.policy.error_groups import in_step, raised
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
@@ -15,13 +15,13 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
 from postroom.base.wire.steps import RecordedStep
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Browsed
+from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.core.history.store import store_of
 from postroom.errors import BrokerError
-from postroom.extensions.flows.record import Record, stored_in
+from postroom.extensions.flows.record import FlowRecord, stored_in
 from postroom.extensions.flows.timeline import MAX_STEPS, failed_steps, timeline
 from postroom.extensions.results.flow_rows import flow_rows_of
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.results import ResultRow
 
 from .flows import REWINDABLE, STATES, UNFINISHED_FLOW_STATES, Flow, StateName, find_flow, what
 
@@ -51,7 +51,7 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
         if self.done is not None:
             said.append(f"{self.done:,} ended" if self.items is None else f"{self.done:,} of {self.items:,}")
         if self.until is not None and self.state == "begun":
-            said.append(f"until {moment(self.until, zone=True)}")
+            said.append(f"until {format_time(self.until, zone=True)}")
         if self.error or self.failed or self.state == "failed":
             failed = f"{self.failed:,} failed" if self.failed else "failed"
             said.append(f"{failed}: {first_line(self.error)}" if self.error else failed)
@@ -64,7 +64,7 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
 
 class FlowEvent(Struct, frozen=True):
     """The event of a flow. ``due``: in how many seconds, if it is delayed. ``error`` and ``traceback``: of its last
-    attempt, or why it is dead. ``progress``: what its handler says, if that runs. ``step``: the failed one."""
+    attempt, or why it is dead. ``format_progress``: what its handler says, if that runs. ``step``: the failed one."""
 
     state: EventState
     due: float = 0.0
@@ -82,9 +82,13 @@ class FlowEvent(Struct, frozen=True):
             case EventState.DEAD:
                 return error
             case EventState.RUNNING:
-                return f"it runs: {progress(self.progress)}" if self.progress else "it runs"
+                return f"it runs: {format_progress(self.progress)}" if self.progress else "it runs"
             case EventState.DELAYED:
-                return f"next attempt in {span(self.due)}, after {error}" if error else f"due in {span(self.due)}"
+                return (
+                    f"next attempt in {format_duration(self.due)}, after {error}"
+                    if error
+                    else f"due in {format_duration(self.due)}"
+                )
             case EventState.READY:
                 return "it waits for a worker"
         return "a worker has it"
@@ -144,7 +148,7 @@ def _steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[FlowStep
     taken from the flow's event."""
     stored = flow_rows_of(broker, flow.queue)
     own = stored.one(flow.id)
-    record = Record() if own is None else stored_in(own).record
+    record = FlowRecord() if own is None else stored_in(own).record
     steps = list(map(_shown, timeline(stored, flow.id, record, flow.state == "dead")))
     if event is None or not event.step:
         return steps
@@ -190,7 +194,7 @@ def _event(broker: Broker, queue: str, event: str, is_dead: bool) -> FlowEvent |
     if is_dead and found is not None and found.state is EventState.DELAYED:
         # This is the timer of a sleep that was cancelled or rewound.
         letter = broker.dead_letter(queue, event)
-        found = None if letter is None else Browsed(EventState.DEAD, letter)
+        found = None if letter is None else InspectedEvent(EventState.DEAD, letter)
     if found is None:
         return None
     headers = found.message.headers
@@ -214,5 +218,5 @@ def flow_start_events(
     return {flow: _event_in(row) for state in chosen for flow, row in stored.flows(state, most)}
 
 
-def _event_in(row: Row) -> Message | None:
+def _event_in(row: ResultRow) -> Message | None:
     return stored_in(row).record.event

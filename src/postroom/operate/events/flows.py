@@ -7,7 +7,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct
 
-from postroom.base.formatting import first_line, moment
+from postroom.base.formatting import first_line, format_time
 from postroom.base.policy.error_groups import failed_step, in_step, raised
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.printable import safe
@@ -21,12 +21,12 @@ from postroom.core.queues.roles import owning_queue, role_of
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
-from postroom.extensions.flows.machine import Action, Rewind, template
+from postroom.extensions.flows.machine import FollowUp, RewindInput, template
 from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
 from postroom.extensions.flows.record import NOTIFIED, begun_in, stored_in, taken_in
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.flow_rows import FlowRows, count_by_state, flow_rows_of
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import FlowState
 
 from .abbreviations import abbreviates, names_another_event
@@ -153,8 +153,10 @@ def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: f
         raise PostroomError(f"{refusal} before it has woken, because an earlier version has put it to sleep")
     steps = [name for name, at in times.items() if at >= times[step]]
     taken = [(took.name, took.item) for row in rows if row.at >= times[step] and (took := taken_in(row))]
-    after, action = store.apply(flow_id, stored, Rewind(stored.record.lease, steps, taken, new_id(), queue, event))
-    if after is None or action is not Action.ARM:
+    after, action = store.apply(
+        flow_id, stored, RewindInput(stored.record.lease, steps, taken, new_id(), queue, event)
+    )
+    if after is None or action is not FollowUp.ARM:
         raise has_gone_on
     for row in rows:
         if stored.record.suspension.items and row.step == stored.record.suspension.operation:
@@ -205,7 +207,7 @@ def flows_by_state(
     ]
 
 
-def _flow(stored: FlowRows, queue: str, event: str, row: Row) -> Flow:
+def _flow(stored: FlowRows, queue: str, event: str, row: ResultRow) -> Flow:
     record = stored_in(row).record
     flow = Flow(queue, event, STATES[FlowState(row.state)], row.at)
     flow.cancelling, flow.turn = bool(record.cancellation), record.turn
@@ -248,10 +250,10 @@ def summarize_flow(flow: Flow) -> str:
 def what(flow: Flow) -> str:
     """Describes what the flow waits for, how far it is, or why it is dead."""
     if flow.notification:
-        deadline = "" if flow.until is None else f", until {moment(flow.until, zone=True)}"
+        deadline = "" if flow.until is None else f", until {format_time(flow.until, zone=True)}"
         return f"notification {' or '.join(map(safe, flow.notifications))}{deadline}"
     if flow.until is not None:
-        return f"until {moment(flow.until, zone=True)}"
+        return f"until {format_time(flow.until, zone=True)}"
     if flow.step:
         return f"{'after ' if flow.state == 'running' else ''}step {safe(flow.step)}"
     if flow.state in ("waiting", "sleeping"):

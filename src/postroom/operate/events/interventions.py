@@ -3,15 +3,15 @@
 from postroom.base.wire.retries import awaits_retry
 from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.base import Broker
-from postroom.brokers.questions import Cancelling, Unconfirmed
+from postroom.brokers.questions import CancelMode, CancelUnconfirmed
 
 
 def stop_running_event(broker: Broker, queue: str, event_id: str) -> bool:
     """Asks the consumers to stop an event and make it a dead letter. Returns whether one of them does. Raises
     Unconfirmed if the one that holds it does not answer."""
-    outcome = broker.cancel_in_hand(queue, event_id, Cancelling.BURY)
+    outcome = broker.cancel_in_hand(queue, event_id, CancelMode.BURY)
     if outcome is CancelOutcome.UNCONFIRMED and broker.shows_in_hand(queue, event_id):
-        raise Unconfirmed(queue, event_id)
+        raise CancelUnconfirmed(queue, event_id)
     return outcome is CancelOutcome.CANCELLED
 
 

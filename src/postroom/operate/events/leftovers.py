@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
@@ -31,9 +31,9 @@ class Leftovers(Struct):
     flows: int = 0
 
     def __str__(self) -> str:
-        flows = f", {counted(self.flows, 'unfinished flow')}" if self.flows else ""
-        letters = counted(self.dead_letters, "dead letter")
-        return f"{', '.join(self.queues)} with {counted(self.events, 'job')}{flows} and {letters}"
+        flows = f", {pluralize(self.flows, 'unfinished flow')}" if self.flows else ""
+        letters = pluralize(self.dead_letters, "dead letter")
+        return f"{', '.join(self.queues)} with {pluralize(self.events, 'job')}{flows} and {letters}"
 
 
 def find_leftovers(broker: Broker, queue: str) -> Leftovers:

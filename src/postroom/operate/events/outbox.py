@@ -11,8 +11,8 @@ from postroom.base.databases.tables import MissingTables
 from postroom.base.system.threads import in_background
 from postroom.base.wire.reserved_names import CONTROLS
 from postroom.brokers import mounts
-from postroom.core.outbox.database import Waiting
-from postroom.core.relay.sources import Source, sources
+from postroom.core.outbox.database import OutboxBacklog
+from postroom.core.relay.sources import OutboxSource, sources
 from postroom.errors import OutboxError
 
 DATABASE_TIMEOUT = 5.0
@@ -25,7 +25,7 @@ class OutboxState(Struct, frozen=True):
     its tables, if they are missing. ``risk``: why its events can get lost, or empty."""
 
     name: str
-    waiting: dict[str, Waiting] = {}
+    waiting: dict[str, OutboxBacklog] = {}
     relays: int | None = 0
     error: str = ""
     make: str = ""
@@ -36,21 +36,21 @@ class OutboxState(Struct, frozen=True):
         return max((each.age for each in self.waiting.values()), default=None)
 
 
-NOTHING_WAITING: Final = Waiting("", 0, math.inf)
+NOTHING_WAITING: Final = OutboxBacklog("", 0, math.inf)
 
 
-def waiting_by_queue(outboxes: list[OutboxState]) -> dict[str, Waiting]:
+def waiting_by_queue(outboxes: list[OutboxState]) -> dict[str, OutboxBacklog]:
     """Sums up the waiting events of all outboxes by queue, leaving out databases that did not answer."""
-    totals: dict[str, Waiting] = {}
+    totals: dict[str, OutboxBacklog] = {}
     for outbox in outboxes:
         for queue, waiting in outbox.waiting.items():
             total = totals.get(queue, NOTHING_WAITING)
-            totals[queue] = Waiting(queue, total.depth + waiting.depth, min(total.since, waiting.since))
+            totals[queue] = OutboxBacklog(queue, total.depth + waiting.depth, min(total.since, waiting.since))
     totals.pop(CONTROLS, None)  # Changes of limits are not jobs.
     return totals
 
 
-def read_outboxes(places: list[Source] | None = None) -> list[OutboxState]:
+def read_outboxes(places: list[OutboxSource] | None = None) -> list[OutboxState]:
     """Reads these outboxes, by default those of the application, all at the same time, so that a database that hangs
     does not delay the others. Left out are read-only replicas, and an outbox that is neither used nor has events."""
     from concurrent.futures import wait  # --help does without
@@ -62,13 +62,13 @@ def read_outboxes(places: list[Source] | None = None) -> list[OutboxState]:
     return [outbox for outbox in outboxes if outbox is not None]
 
 
-def _silent(source: Source) -> OutboxState:
+def _silent(source: OutboxSource) -> OutboxState:
     return OutboxState(
         source.name, error=f"the outbox in database {source.name!r}: no answer within {DATABASE_TIMEOUT:g} s"
     )
 
 
-def read_outbox(source: Source) -> OutboxState | None:
+def read_outbox(source: OutboxSource) -> OutboxState | None:
     """Returns the state of one outbox, read on the calling thread; an OutboxError becomes its ``error``. Returns None
     for a read-only database, and for an unused outbox that has no events or no tables."""
     try:
@@ -78,7 +78,7 @@ def read_outbox(source: Source) -> OutboxState | None:
             waiting = {each.queue: each for each in database.waiting()}
             if not waiting and not source.used:
                 return None
-            risk = mounts.trouble(database.file())
+            risk = mounts.find_location_problem(database.file())
             error = risk if database.in_lost_log() else ""
             relays = database.relays() if source.used else None
             return OutboxState(database.name, waiting, relays, error, risk=risk)

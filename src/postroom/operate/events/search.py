@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
-from postroom.base.formatting import counted, moment
+from postroom.base.formatting import format_time, pluralize
 from postroom.base.policy.report import MAX_RUNNING
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
@@ -24,7 +24,7 @@ from postroom.base.wire.retries import awaits_retry
 from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import EventState, Outcome
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import MAX_PEEKED, Browsed, Figures, MissingQueue
+from postroom.brokers.interface.inspection import MAX_PEEKED, Figures, InspectedEvent, MissingQueue
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
@@ -32,7 +32,7 @@ from postroom.core.queues.roles import has_flows, role_of
 from postroom.errors import PostroomError
 from postroom.extensions.flows.searching import in_kept, starting_event
 from postroom.extensions.results.results import results_beside
-from postroom.extensions.results.searched_rows import Kept, kept_rows
+from postroom.extensions.results.searched_rows import SearchedRow, kept_rows
 from postroom.extensions.results.states import FlowState
 from postroom.operate.queue_names import known_queues_with
 
@@ -146,7 +146,7 @@ def search_events(
     queues = [query.queue] if query.queue else names
     if has_flows(query.queue, names) and steps_queue(query.queue) in names and not query.event:
         queues.append(steps_queue(query.queue))  # a flow's parallel steps are a part of it
-    run = _Search(broker, query, queues, limit, until, keep)
+    run = _EventSearch(broker, query, queues, limit, until, keep)
     if not queues and not broker.lists_queues:
         run.result.gaps.append("RabbitMQ does not list its queues: name one, or the application with --app MODULE.")
     of_flows = [queue for queue in queues if has_flows(queue, names)]
@@ -173,7 +173,7 @@ def outbox_gaps(queue: str = "") -> list[str]:
     for outbox in read_outboxes():
         waiting = sum(each.depth for name, each in outbox.waiting.items() if queue in ("", name))
         if waiting:
-            gaps.append(f"The outbox of {outbox.name} is not searched, and holds {counted(waiting, 'job')}.")
+            gaps.append(f"The outbox of {outbox.name} is not searched, and holds {pluralize(waiting, 'job')}.")
         elif outbox.error and not outbox.make:
             gaps.append(f"Jobs may wait in the outbox of {outbox.name}, which cannot be read.")
     return gaps
@@ -188,7 +188,7 @@ def _place(hit: SearchHit) -> tuple[int, float]:
     return order, (hit.at or 0.0) * (-1 if hit.state in (EventState.DEAD, "finished") else 1)
 
 
-class _Search:
+class _EventSearch:
     def __init__(
         self,
         broker: Broker,
@@ -208,7 +208,7 @@ class _Search:
         self._value = Value(query.text, words=True)
         self._prefixes = {text for text in (query.text.strip(), self._value.text) if len(text) >= MIN_PREFIX_LENGTH}
         self._is_list = not (query.text or query.name or query.event or query.parent or keep)
-        self._flows: dict[tuple[str, str], Kept] = {}  # those that match, and that have no hit yet
+        self._flows: dict[tuple[str, str], SearchedRow] = {}  # those that match, and that have no hit yet
         self._live: set[tuple[str, str]] = set()  # the listed events and flows that have not ended
 
     def flows(self, queues: list[str]) -> None:
@@ -227,7 +227,7 @@ class _Search:
             raise PostroomError("they are in the application's database, so name it with --app MODULE.")
         # An id is found at once, however many flows there are.
         if (wanted := query.event or query.text) and (row := stored.one(wanted)):
-            self._flows[queue, wanted] = Kept(queue, wanted, row)
+            self._flows[queue, wanted] = SearchedRow(queue, wanted, row)
         own, readable = None, query.readable(queue)
         for number, kept in enumerate(() if query.event else kept_rows(stored.table, queue)):
             own = own if kept.row.step else kept
@@ -262,7 +262,7 @@ class _Search:
             wanted, delayed = (EventState.RUNNING, EventState.DEAD), 0
             self.result.gaps.append("RabbitMQ's ready and delayed jobs are only read if you search for them.")
         if delayed > MAX_DELAYED:
-            self.result.gaps.append(f"The {counted(delayed, 'delayed job')} in RabbitMQ are too many to search.")
+            self.result.gaps.append(f"The {pluralize(delayed, 'delayed job')} in RabbitMQ are too many to search.")
             delayed = 0
         for queue, its in self._broker.all_figures(self._queues).items():
             if not isinstance(its, Figures):
@@ -304,7 +304,7 @@ class _Search:
         until, ended = now + (self._until - now) / places, ""
         matches = partial(self._matches, queue, self._query.readable(queue))
 
-        def visit(event: Browsed) -> bool:
+        def visit(event: InspectedEvent) -> bool:
             nonlocal read, ended
             read += wanted or event.state is EventState.IN_HAND
             if event.state is EventState.IN_HAND:
@@ -447,7 +447,7 @@ class _Search:
             if len(page) < RECENT or len(found) > self._limit:
                 break
             if time.monotonic() > self._until:
-                self._cut(f"Attempts before {moment(page[-1].ended, zone=True)} were not searched.", "finished")
+                self._cut(f"Attempts before {format_time(page[-1].ended, zone=True)} were not searched.", "finished")
                 self.result.cursor = before
                 break
         return found
@@ -524,7 +524,7 @@ class _Search:
         self.result.timed_out = True
 
 
-def hit_of(queue: str, event: Browsed) -> SearchHit:
+def hit_of(queue: str, event: InspectedEvent) -> SearchHit:
     message, headers = event.message, event.message.headers
     state = EventState.RUNNING if event.state is EventState.IN_HAND else event.state
     hit = SearchHit(
@@ -570,20 +570,24 @@ def history_gaps(
             sentences.append("What has ended in the last few seconds may not be recorded yet.")
         else:
             when = (
-                f"between {moment(gap.since, zone=True)} and" if gap.since > 0 and gap.kind != "before" else "before"
+                f"between {format_time(gap.since, zone=True)} and"
+                if gap.since > 0 and gap.kind != "before"
+                else "before"
             )
             where = f" in {_listed(sorted(gap.queues))}" if gap.queues else ""
-            sentences.append(f"What ended{where} {when} {moment(gap.until, zone=True)} is not known: {gap.reason}.")
+            sentences.append(
+                f"What ended{where} {when} {format_time(gap.until, zone=True)} is not known: {gap.reason}."
+            )
     if len(gaps) > MAX_GAPS + 1:
-        sentences.append(f"The history has {counted(len(gaps) - MAX_GAPS - 1, 'more gap')}.")
+        sentences.append(f"The history has {pluralize(len(gaps) - MAX_GAPS - 1, 'more gap')}.")
     return list(dict.fromkeys(sentences))
 
 
 def _listed(queues: list[str]) -> str:
-    return ", ".join(queues[:3]) + (f" and {counted(len(queues) - 3, 'more queue')}" if len(queues) > 3 else "")
+    return ", ".join(queues[:3]) + (f" and {pluralize(len(queues) - 3, 'more queue')}" if len(queues) > 3 else "")
 
 
-def flow_mark(kept: Kept) -> bytes:
+def flow_mark(kept: SearchedRow) -> bytes:
     """Returns the fingerprint of a flow that can be cancelled, or empty bytes if it has ended or is dead."""
     if not kept.is_unfinished_flow or kept.row.state == FlowState.DEAD:
         return b""

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from postroom.base.formatting import span
+from postroom.base.formatting import format_duration
 from postroom.base.policy.report import Closure
 from postroom.base.text.state_words import word
 from postroom.base.wire import headers as h
@@ -22,7 +22,7 @@ def describe_closure(closure: Closure | None) -> str:
     subject = "its key" if closure.kind in ("key_pause", "key_hold") else "its queue"
     if closure.seconds is None:
         return f"{subject} is paused"
-    return f"{subject} is held for another {span(closure.seconds)}"
+    return f"{subject} is held for another {format_duration(closure.seconds)}"
 
 
 def state_of(hit: "SearchHit") -> str:

@@ -20,7 +20,7 @@ from urllib.request import HTTPErrorProcessor, Request, build_opener
 
 from msgspec import Struct
 
-from postroom.base.formatting import clipped
+from postroom.base.formatting import truncate
 from postroom.base.text.printable import safe
 from postroom.base.version import VERSION
 
@@ -60,7 +60,7 @@ def send(url: str, message: AlertMessage) -> Receipt:
     answer = receipt.answer
     for secret in filter(None, [*secrets, parts.password]):
         answer = answer.replace(secret, "***").replace(unquote(secret), "***")
-    answer = clipped(safe(" ".join(answer.split())), MAX_ANSWER_LENGTH)
+    answer = truncate(safe(" ".join(answer.split())), MAX_ANSWER_LENGTH)
     receipt.answer = f"the {'webhook' if is_webhook else 'mail server'} {answer}"
     return receipt
 

@@ -109,7 +109,7 @@ class Alert(Struct, frozen=True):
     errors: Sequence[str] = ()
 
 
-class Comparison(Struct):
+class IncidentChanges(Struct):
     """The incidents after a check, the alerts that are due, and the resolved incidents by their keys."""
 
     incidents: dict[str, Incident] = {}
@@ -138,12 +138,12 @@ class Comparison(Struct):
         return incidents
 
 
-def compare(known: Mapping[str, Incident], problems: Sequence[Problem], now: float) -> Comparison:
+def compare(known: Mapping[str, Incident], problems: Sequence[Problem], now: float) -> IncidentChanges:
     """Compares a check's problems with the ``known`` incidents of the previous check. Returns the updated incidents,
     the alerts that are due, and the incidents that are now resolved."""
     if any(problem.state in NOTHING_KNOWN for problem in problems):
         problems = [problem for problem in problems if problem.state in INDEPENDENT]
-    result = Comparison()
+    result = IncidentChanges()
     for problem in problems:
         if problem.alerts and problem.key not in result.incidents:
             incident = result.incidents[problem.key] = _seen(known.get(problem.key), problem, now)

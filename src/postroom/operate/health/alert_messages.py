@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from postroom.base.formatting import clipped, span
+from postroom.base.formatting import format_duration, truncate
 from postroom.base.settings import DJANGO
 from postroom.base.text.printable import safe
 from postroom.core.runtime import runtime
@@ -53,7 +53,7 @@ class AlertMessage(Struct):
             for each in map(self._problem, self.alerts)
         ]
         resolved = [
-            f"Resolved: {each['queue']}: {clipped(each['what'], max_length)} [{each['state']}]"
+            f"Resolved: {each['queue']}: {truncate(each['what'], max_length)} [{each['state']}]"
             for each in self._resolved()
         ]
         lines = [*_shortened(problems, max_lines), *_shortened(resolved, max_lines)]
@@ -91,7 +91,7 @@ class AlertMessage(Struct):
         return {
             "queue": safe(problem.subject),
             "state": problem.state.value,
-            "what": clipped(safe(what), MAX_LENGTH),
+            "what": truncate(safe(what), MAX_LENGTH),
             "key": problem.key,
             "level": problem.level.name.lower(),
             "reason": alert.reason.value,
@@ -105,9 +105,9 @@ class AlertMessage(Struct):
     def _resolved(self) -> list[dict[str, Any]]:
         entries = []
         for key, each in self.resolved.items():
-            what = f"the problem is over; it had begun {span(max(0.0, time.time() - each.since))} ago"
+            what = f"the problem is over; it had begun {format_duration(max(0.0, time.time() - each.since))} ago"
             if each.undelivered:
-                what += f", when no alert could be delivered: {clipped(safe(each.undelivered), MAX_LENGTH)}"
+                what += f", when no alert could be delivered: {truncate(safe(each.undelivered), MAX_LENGTH)}"
             subject, url = safe(each.subject), self._url(each.path)
             entries.append({"queue": subject, "state": each.state, "what": what, "key": key, "url": url})
         return entries

@@ -30,7 +30,7 @@ from postroom.base.problem import Problem
 from postroom.base.system.threads import in_background
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import Stream
+from postroom.brokers.typed_stream import TypedStream
 from postroom.errors import PostroomError
 
 from .alert_checker import Checker, Findings
@@ -55,7 +55,7 @@ ELECTION: Final = WRITE_TIMEOUT + 1
 RESIGN_TIMEOUT: Final = 1.0
 
 
-class Record(Struct):
+class AlertRecord(Struct):
     """An entry of the stream. ``at`` is in seconds since the epoch. ``leader`` is empty if the author has stopped.
     ``delivery_error`` says why the latest alert was not delivered, for the list of problems.
 
@@ -93,7 +93,7 @@ class Watcher:
         self._host_lock = HostLock(f"{broker.url} {url}")
         self._stopped = threading.Event()
         self._ticket = random.random()
-        self._newest = Record(0, 0.0, {})
+        self._newest = AlertRecord(0, 0.0, {})
         self._newest_since = time.monotonic()
         self._incidents: dict[str, Incident] = {}
         self._dashboard_url: str | None = None
@@ -152,7 +152,7 @@ class Watcher:
             self._host_lock.release()
 
     def _read(self) -> None:
-        record = Stream(self._broker, ALERTS_STREAM, Record).latest() or Record(0, 0.0, {})
+        record = TypedStream(self._broker, ALERTS_STREAM, AlertRecord).latest() or AlertRecord(0, 0.0, {})
         if record.at != self._newest.at:
             self._newest_since = time.monotonic()
         self._newest = record
@@ -181,7 +181,7 @@ class Watcher:
     def _append(self, leader: str) -> None:
         if leader and self._stopped.is_set():
             return
-        record = Record(
+        record = AlertRecord(
             self._newest.number + 1, time.time(), {}, leader, self._consumers, self._incidents, self._delivery_error
         )
         self._broker.publish(

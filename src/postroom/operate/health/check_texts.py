@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from postroom.base.formatting import counted, span, with_name
+from postroom.base.formatting import format_duration, pluralize, with_name
 from postroom.base.policy import checks
-from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
+from postroom.base.policy.checks import CheckState, CheckThresholds, Judgement, Level, QueueObservation
 from postroom.base.policy.failures import always_failing
 from postroom.base.policy.report import ConsumerReport, Occupant, Running, backlog, main_occupant, stranger
 
@@ -13,9 +13,9 @@ from .listing import REPORT_TIMEOUT
 SHARED_REMEDY: Final = "give one of them the setting namespace"
 
 
-def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tuple[str, str]:
+def describe(queue: str, seen: QueueObservation, judgement: Judgement, bounds: CheckThresholds) -> tuple[str, str]:
     """Returns a sentence about a queue's state, and the command that shows more or solves the problem."""
-    waiting = counted(backlog(seen.ready, seen.reports), "job")
+    waiting = pluralize(backlog(seen.ready, seen.reports), "job")
     seconds = f"{judgement.seconds or 0:,.0f} s"
     reports = [*seen.reports, *seen.stopping]
     running = checks.longest(reports)
@@ -23,7 +23,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
     occupant = main_occupant(reports)
     obstacle = f", because {occupied_by(occupant)}" if occupant else at_work
     if orphans := sum(report.orphans for report in reports):
-        obstacle += f"; a disconnected worker may still be running {counted(orphans, 'task')}"
+        obstacle += f"; a disconnected worker may still be running {pluralize(orphans, 'task')}"
     show_running = f"postroom running {occupant.queue if occupant else queue}"
     match judgement.state:
         case CheckState.PAUSED:
@@ -32,7 +32,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
             return f"no worker serves it, {waiting} waiting", f"postroom worker {queue}"
         case CheckState.DEAD_LETTERS:
             limit_note = f", above the limit of {bounds.dead:,}" if bounds.dead else ""
-            return f"{counted(seen.dead, 'dead letter')}{limit_note}", f"postroom dead list {queue}"
+            return f"{pluralize(seen.dead, 'dead letter')}{limit_note}", f"postroom dead list {queue}"
         case CheckState.BACKLOG_BURST | CheckState.BACKLOG_STEADY:
             burst = judgement.state is CheckState.BACKLOG_BURST
             limit = (bounds.burst if burst else bounds.steady)[judgement.level is Level.CRITICAL]
@@ -54,7 +54,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
             other = next(filter(None, (stranger(seen.reports, each.project) for each in seen.reports)))
             return shared_with(other), SHARED_REMEDY
         case CheckState.NO_ANSWER:
-            answered = f"{checks.answering(seen)} of {counted(seen.consumers, 'worker')} answered"
+            answered = f"{checks.answering(seen)} of {pluralize(seen.consumers, 'worker')} answered"
             others = "the others hang, or have lost the broker"
             return (
                 f"{waiting} waiting, and {answered} within {REPORT_TIMEOUT:g} s: {others}",
@@ -72,9 +72,9 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
         case CheckState.STUCK | CheckState.LONG_RUNNING:
             return f"{waiting} waiting, and no progress for {seconds}{obstacle}", show_running
     if held_for := max((report.held_for for report in seen.reports), default=0.0):
-        return f"{waiting} waiting, because a job's Retry holds the queue for another {span(held_for)}", ""
+        return f"{waiting} waiting, because a job's Retry holds the queue for another {format_duration(held_for)}", ""
     clear = f", clear in about {seconds}" if judgement.seconds else ""
-    return f"{waiting} waiting{clear}, {counted(seen.consumers, 'worker')}{at_work}", ""
+    return f"{waiting} waiting{clear}, {pluralize(seen.consumers, 'worker')}{at_work}", ""
 
 
 def list_failures(queue: str, dead: int, delayed: int | None) -> str:
@@ -85,9 +85,8 @@ def list_failures(queue: str, dead: int, delayed: int | None) -> str:
 
 
 def occupied_by(occupant: Occupant) -> str:
-    return (
-        f"its pool is occupied by {counted(occupant.events, 'job')} of {occupant.queue}: {how_long(occupant.longest)}"
-    )
+    jobs = pluralize(occupant.events, "job")
+    return f"its pool is occupied by {jobs} of {occupant.queue}: {how_long(occupant.longest)}"
 
 
 def how_long(running: Running) -> str:

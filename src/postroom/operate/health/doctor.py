@@ -8,16 +8,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from postroom.base.finding import Finding
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.policy import checks
-from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.policy.report import stranger
 from postroom.base.problem import Problem
 from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.settings import DJANGO, SETTINGS, Settings
 from postroom.base.url import masked
 from postroom.base.version import VERSION
-from postroom.base.wire.decodable import trouble
+from postroom.base.wire.decodable import find_decoding_problem
 from postroom.brokers.base import Broker
 from postroom.core.queues import registry, unused_broker
 from postroom.core.queues.project import packages
@@ -158,7 +158,7 @@ def _outbox(outbox: OutboxState, about: str) -> Finding:
             about, outbox.error, "" if outbox.risk else "start the database, or correct its settings"
         )
     depth, age = sum(each.depth for each in outbox.waiting.values()), outbox.age()
-    what = "it is empty" if age is None else f"{counted(depth, 'job')} waiting, the oldest for {age:,.0f} s"
+    what = "it is empty" if age is None else f"{pluralize(depth, 'job')} waiting, the oldest for {age:,.0f} s"
     severity = checks.outbox(age, outbox.relays, OUTBOX_BOUNDS).level
     level = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
@@ -167,9 +167,9 @@ def _outbox(outbox: OutboxState, about: str) -> Finding:
         start = "postroom worker, which includes a relay; if one runs, its log says why it cannot reach the outbox"
         return level(about, f"{what}; no relay runs, so the jobs of a killed process stay there", start)
     if severity is not Level.OK:
-        late = f"{what}, although {counted(outbox.relays, 'relay')} run"
+        late = f"{what}, although {pluralize(outbox.relays, 'relay')} run"
         return level(about, late, "usually the broker does not accept it: the relay's log says why")
-    return Finding.ok(about, f"{what}; {counted(outbox.relays, 'relay')} running")
+    return Finding.ok(about, f"{what}; {pluralize(outbox.relays, 'relay')} running")
 
 
 def _left_behind(current: Settings) -> Iterator[Finding]:
@@ -193,7 +193,7 @@ def _left_behind(current: Settings) -> Iterator[Finding]:
         events = sum(each.ready + (each.delayed or 0) for each in figures)
         letters = sum(each.dead for each in figures)
         if events or letters:
-            what = f"{counted(events, 'job')} and {counted(letters, 'dead letter')} are left in {url}"
+            what = f"{pluralize(events, 'job')} and {pluralize(letters, 'dead letter')} are left in {url}"
             yield Finding.warning(
                 "broker",
                 f"{what}, which this application does not use",
@@ -298,11 +298,11 @@ def _declared(state: ListedQueue) -> Iterator[Finding]:
     if name not in current().registry.assignments:
         what = "this application has no job or handler for it"
         yield Finding.warning(about, what, f'@assign_queue("{name}"), unless another program serves it')
-    if undecodable := trouble(declared[name].payload):
+    if undecodable := find_decoding_problem(declared[name].payload):
         yield Finding.problem(about, undecodable, "change its payload type")
 
 
-def _without_problem(state: ListedQueue, bounds: Bounds) -> Iterator[Finding]:
+def _without_problem(state: ListedQueue, bounds: CheckThresholds) -> Iterator[Finding]:
     """Yields the findings about a queue that has no entry in the list of problems, such as one without a handler: a
     read error, a pause, dead letters, another project's consumer, or else that it is OK."""
     about, figures = f"queue {state.queue}", state.figures
@@ -321,4 +321,4 @@ def _without_problem(state: ListedQueue, bounds: Bounds) -> Iterator[Finding]:
         yield Finding.ok(about, "it does not exist yet; the first job or worker creates it")
     else:
         at_work = f", {how_long(state.running)}" if state.running else ""
-        yield Finding.ok(about, f"{figures.ready:,} ready, {counted(figures.consumers, 'worker')}{at_work}")
+        yield Finding.ok(about, f"{figures.ready:,} ready, {pluralize(figures.consumers, 'worker')}{at_work}")

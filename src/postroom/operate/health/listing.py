@@ -7,13 +7,13 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.formatting import first_line
-from postroom.base.policy.checks import Seen, longest
+from postroom.base.policy.checks import QueueObservation, longest
 from postroom.base.policy.failures import FailureReport
 from postroom.base.policy.report import ConsumerReport, Running, put_off, time_to_clear
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
-from postroom.core.outbox.database import Waiting
+from postroom.core.outbox.database import OutboxBacklog
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow
 from postroom.operate.events.flows import count_flows
@@ -33,7 +33,7 @@ class ListedQueue(Struct):
     queue: str
     figures: Figures | None
     error: str | None = None
-    outbox: Waiting | None = None
+    outbox: OutboxBacklog | None = None
     reports: list[ConsumerReport] = []
     waiting_flows: int = 0
     asked: bool = False
@@ -47,10 +47,10 @@ class ListedQueue(Struct):
         return [*(report.failures for report in self.reports), *self.former]
 
     @property
-    def seen(self) -> Seen:
+    def seen(self) -> QueueObservation:
         """What ``policy.checks`` judges."""
         figures = self.figures_or_empty
-        return Seen(
+        return QueueObservation(
             ready=figures.ready,
             consumers=figures.consumers,
             dead=figures.dead,
@@ -149,7 +149,7 @@ def list_queues(
 def _of_broker(
     broker: Broker,
     queues: list[str],
-    waits: dict[str, Waiting],
+    waits: dict[str, OutboxBacklog],
     age: float,
     everyone: bool,
     unlisted: Collection[str],

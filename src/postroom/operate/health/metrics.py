@@ -17,12 +17,12 @@ import msgspec
 
 from postroom.base.system.threads import Lock, new_lock, start
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import Record, Stream
+from postroom.brokers.typed_stream import DecodedEntry, TypedStream
 from postroom.core.consumer.recording.metrics_records import (
     BOUNDS,
     FINE_BOUNDS,
     METRICS,
-    Backlog,
+    BacklogSample,
     Counts,
     Outcomes,
     Timings,
@@ -318,7 +318,7 @@ class _ReadRecord(msgspec.Struct):
     named: dict[str, dict[str, Outcomes]] = {}
     release: str = ""
     timings: dict[str, Timings] = {}
-    backlog: dict[str, Backlog] = {}
+    backlog: dict[str, BacklogSample] = {}
     stopped: bool | None = None
 
 
@@ -486,7 +486,7 @@ class _Followed:
         self._only_today = only_today
         self.complete = False
         self.problem = ""
-        self._stream = Stream(broker, METRICS, _ReadRecord)
+        self._stream = TypedStream(broker, METRICS, _ReadRecord)
         self._lock = lock
 
     async def run(self) -> None:
@@ -511,7 +511,7 @@ class _Followed:
         self.last_hour = hour
         self.has_last_hour = True
 
-    def _add(self, summary: _Numbers, record: Record[_ReadRecord]) -> None:
+    def _add(self, summary: _Numbers, record: DecodedEntry[_ReadRecord]) -> None:
         if summary is not self.summary:  # Nobody reads it before it has caught up, so pages need not wait for that.
             summary.add(record.value, record.appended)
             return

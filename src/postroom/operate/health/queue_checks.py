@@ -4,8 +4,8 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.formatting import counted
-from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.formatting import pluralize
+from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.brokers.base import Broker
 
@@ -65,10 +65,10 @@ def check_queues(broker: Broker, what: str, queues: list[str], bounds_of: Bounds
         finder = ProblemFinder(broker, bounds_of)
         found = _about(queues, [*finder.of_queues(listed), *of_policies(broker)] if queues else finder.find(listed))
         gaps = finder.not_checked(all_queues=not queues)
-        fine = "; ".join(filter(None, (f"no problems in {counted(len(listed.queues), 'queue')}", gaps)))
+        fine = "; ".join(filter(None, (f"no problems in {pluralize(len(listed.queues), 'queue')}", gaps)))
         return CheckResult(found, [Measure("problems", len(found))], fine)
 
-    def bounds_for_check(queue: str) -> Bounds:
+    def bounds_for_check(queue: str) -> CheckThresholds:
         bounds = bounds_of(queue)
         return structs.replace(bounds, scales_to_zero=False) if what == "consumers" else bounds
 
@@ -103,7 +103,7 @@ def _is_reported(what: str, problem: Problem) -> bool:
     return has_events and problem.state in REPORTED_WHILE_EVENTS_WAIT.get(what, ())
 
 
-def _measures(what: str, state: ListedQueue, bounds: Bounds) -> list[Measure]:
+def _measures(what: str, state: ListedQueue, bounds: CheckThresholds) -> list[Measure]:
     queue, figures = state.queue, state.figures_or_empty
     if what == "consumers":
         return [Measure(f"{queue} consumers", figures.consumers)]

@@ -5,9 +5,9 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.policy import checks
-from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level
+from postroom.base.policy.checks import CheckState, CheckThresholds, Judgement, Level
 from postroom.base.policy.failures import together
 from postroom.base.policy.report import backlog, main_occupant
 from postroom.base.problem import Problem, with_errors
@@ -31,7 +31,7 @@ ALL_CONSUMERS = "all consumers"
 """A subject. Stored incidents and the labels of metrics contain it, so it must not be reworded."""
 """The subject of the status that says that no consumer can be asked."""
 
-BoundsOf = Callable[[str], Bounds]
+BoundsOf = Callable[[str], CheckThresholds]
 """Returns the bounds of a queue."""
 
 
@@ -73,7 +73,7 @@ def overdue_problem(queue: str, count: int) -> Problem:
     )
 
 
-def judge(state: ListedQueue, bounds: Bounds) -> list[Problem]:
+def judge(state: ListedQueue, bounds: CheckThresholds) -> list[Problem]:
     """Returns the problems that a queue's figures and reports show, the worst first, without their causes."""
     if state.error is not None:
         return [
@@ -86,7 +86,7 @@ def judge(state: ListedQueue, bounds: Bounds) -> list[Problem]:
     return [_problem(state, judgement, bounds) for judgement in checks.judge(state.seen, bounds)]
 
 
-def status_without_problem(state: ListedQueue, bounds: Bounds) -> Problem:
+def status_without_problem(state: ListedQueue, bounds: CheckThresholds) -> Problem:
     """Returns what a check says of a queue in which it has found nothing."""
     judgement = checks.waiting(state.seen, bounds)
     if judgement.level:  # Another check reports that.
@@ -94,12 +94,12 @@ def status_without_problem(state: ListedQueue, bounds: Bounds) -> Problem:
     return structs.replace(_problem(state, judgement, bounds), remedy="")
 
 
-def _problem(state: ListedQueue, judgement: Judgement, bounds: Bounds) -> Problem:
+def _problem(state: ListedQueue, judgement: Judgement, bounds: CheckThresholds) -> Problem:
     seen = state.seen
     what, command = describe(state.queue, seen, judgement, bounds)
     is_dead = judgement.state is CheckState.DEAD_LETTERS
     if state.waiting_flows and not is_dead:
-        what += f"; {counted(state.waiting_flows, 'waiting flow')}"
+        what += f"; {pluralize(state.waiting_flows, 'waiting flow')}"
     count = seen.dead if is_dead else backlog(seen.ready, state.reports)
     problem = Problem(judgement.level, judgement.state, state.queue, what, command, state.queue, count=count)
     if is_dead or judgement.state is CheckState.FAILING:
@@ -116,11 +116,11 @@ def declared_bounds() -> BoundsOf:
     assignments = registry.assignments()
     owners = {name: assignment for assignment in assignments.values() for name in assignment.companions}
 
-    def bounds_of(queue: str) -> Bounds:
+    def bounds_of(queue: str) -> CheckThresholds:
         if (assignment := assignments.get(queue)) is None:
-            return Bounds()
+            return CheckThresholds()
         owner = owners.get(queue, assignment)
         scales_to_zero = owner.options.dedicated and owner.schedule is None
-        return Bounds(assignment.options.burst, assignment.options.steady, scales_to_zero=scales_to_zero)
+        return CheckThresholds(assignment.options.burst, assignment.options.steady, scales_to_zero=scales_to_zero)
 
     return bounds_of

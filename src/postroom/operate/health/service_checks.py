@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
@@ -82,10 +82,10 @@ def check_live_servers(places: list[tuple[str, int]]) -> CheckResult:
             what = "it has lost the broker, and tries to reconnect"
             outcome.statuses.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, about, what, "postroom doctor"))
         else:
-            outcome.statuses.append(Problem(Level.OK, CheckState.FINE, about, counted(connected, "client")))
+            outcome.statuses.append(Problem(Level.OK, CheckState.FINE, about, pluralize(connected, "client")))
         outcome.measures.append(Measure(f"{host}:{port} clients", connected))
         clients += connected
-    outcome.fine = counted(clients, "client")
+    outcome.fine = pluralize(clients, "client")
     return outcome
 
 
@@ -102,7 +102,7 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
         waited = backlog.age
         judged = checks.outbox(waited, outbox.relays, late)
         bound = late[judged.level is Level.CRITICAL and judged.state is CheckState.OUTBOX_LATE]
-        what = f"{counted(backlog.depth, 'job')} in the {about}, the oldest for {waited:,.0f} s"
+        what = f"{pluralize(backlog.depth, 'job')} in the {about}, the oldest for {waited:,.0f} s"
         if waited > bound:
             what += f", above {bound:,.0f} s"
         command = "postroom doctor"

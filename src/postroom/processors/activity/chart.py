@@ -21,7 +21,7 @@ class Bar:
 
 
 @dataclass(frozen=True)
-class Label:
+class AxisLabel:
     """A text on an axis, with its position."""
 
     text: str
@@ -35,8 +35,8 @@ class Chart:
     axis, each of which has a grid line."""
 
     bars: list[Bar]
-    across: list[Label]
-    up: list[Label]
+    across: list[AxisLabel]
+    up: list[AxisLabel]
     height: int
     width: int = WIDTH
     left: int = LEFT
@@ -55,8 +55,8 @@ def bar_chart(columns: list[tuple[str, int]], every: int) -> Chart:
         x, height = LEFT + place * step, number * scale
         bars.append(Bar(f"{label}: {number}", *_rounded(x + step * 0.14, floor - height, step * 0.72, height)))
         if (len(columns) - 1 - place) % every == 0:
-            across.append(Label(label, round(x + step / 2, 1), HEIGHT - 8))
-    up = [Label(str(top * part // 4), LEFT - 8, round(floor - top * part / 4 * scale, 1)) for part in range(5)]
+            across.append(AxisLabel(label, round(x + step / 2, 1), HEIGHT - 8))
+    up = [AxisLabel(str(top * part // 4), LEFT - 8, round(floor - top * part / 4 * scale, 1)) for part in range(5)]
     return Chart(bars, across, up, HEIGHT)
 
 
@@ -77,8 +77,8 @@ def timeline(spans: list[tuple[datetime, datetime]], days: list[date], zone: tzi
                 )
                 bars.append(Bar(label, *place))
     height = len(days) * ROW_HEIGHT + BOTTOM
-    across = [Label(f"{at}:00", round(DATE_WIDTH + at * hour, 1), height - 8) for at in (0, 6, 12, 18)]
-    up = [Label(f"{day.day} {day:%b}", DATE_WIDTH - 8, (row + 0.5) * ROW_HEIGHT) for row, day in enumerate(days)]
+    across = [AxisLabel(f"{at}:00", round(DATE_WIDTH + at * hour, 1), height - 8) for at in (0, 6, 12, 18)]
+    up = [AxisLabel(f"{day.day} {day:%b}", DATE_WIDTH - 8, (row + 0.5) * ROW_HEIGHT) for row, day in enumerate(days)]
     return Chart(bars, across, up, height, left=DATE_WIDTH)
 
 

@@ -17,7 +17,7 @@ MAX_BUFFERED = 100_000
 MAX_PER_EVENT = 100
 
 
-class _Recorder(BackgroundPublisher[list[Views]]):
+class _ViewRecorder(BackgroundPublisher[list[Views]]):
     """Buffers page views, and publishes them aggregated by minute, user, page and client."""
 
     what, period, queue = "page views", 5.0, user_activity
@@ -48,5 +48,5 @@ class _Recorder(BackgroundPublisher[list[Views]]):
         return [views[at : at + MAX_PER_EVENT] for at in range(0, len(views), MAX_PER_EVENT)]
 
 
-_recorder = _Recorder()
+_recorder = _ViewRecorder()
 record_view, publish_views = _recorder.add, _recorder.publish

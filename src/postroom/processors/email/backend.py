@@ -22,7 +22,7 @@ from postroom import queue_json_publish_many
 from postroom.errors import PostroomError
 
 from .attributes import extra_attributes, pack, strip_type_tags
-from .queues import Attachment, Mail, bulk_emails, emails
+from .queues import Mail, OutgoingAttachment, bulk_emails, emails
 from .sending import backend_class, is_plain_smtp
 from .smtp import address_of, render_for_smtp
 
@@ -141,18 +141,18 @@ def _to_str(value: object) -> str:
     return "" if value is None else str.__str__(value if isinstance(value, str) else str(value))
 
 
-def _to_attachment(attached: Any) -> Attachment:
+def _to_attachment(attached: Any) -> OutgoingAttachment:
     """Converts an item of ``EmailMessage.attachments`` to its payload."""
     if isinstance(attached, Message):  # with headers of its own, such as Content-ID
-        return Attachment(part=attached.as_bytes())
+        return OutgoingAttachment(part=attached.as_bytes())
     name, content, kind = attached
     if isinstance(content, EmailMessage):
         content = content.message()
     if isinstance(content, Message):
         content = content.as_bytes()
     if isinstance(content, str):
-        return Attachment(name, kind, text=_to_str(content))
-    return Attachment(name, kind, data=bytes(content or b""))
+        return OutgoingAttachment(name, kind, text=_to_str(content))
+    return OutgoingAttachment(name, kind, data=bytes(content or b""))
 
 
 def _packed_options(message: EmailMessage, mailer: str) -> dict[str, Any]:

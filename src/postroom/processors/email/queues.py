@@ -7,7 +7,7 @@ from postroom import Queue
 
 
 @dataclass
-class Attachment:
+class OutgoingAttachment:
     """An attached file, whose content is ``text`` or ``data``, or a complete MIME ``part``."""
 
     name: str | None = None
@@ -40,7 +40,7 @@ class Mail:
     reply_to: list[str] = field(default_factory=list)
     headers: dict[str, str] = field(default_factory=dict)
     alternatives: list[tuple[str, str]] = field(default_factory=list)
-    attachments: list[Attachment] = field(default_factory=list)
+    attachments: list[OutgoingAttachment] = field(default_factory=list)
     options: dict[str, Any] = field(default_factory=dict)
     whole: bytes = b""
     only: list[str] = field(default_factory=list)

@@ -43,7 +43,7 @@ class _RecordingBackend(SMTPBackend):
         self.sent = parseaddr(sender)[1], [parseaddr(recipient)[1] for recipient in recipients], content
 
 
-class Session:
+class SmtpSession:
     """The connection of one of Django's SMTP backends. It is opened for the first mail, and again after errors."""
 
     def __init__(self, backend: SMTPBackend) -> None:

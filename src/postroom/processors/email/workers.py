@@ -28,7 +28,7 @@ from .models import StoredMail
 from .queues import Mail, bulk_emails, emails
 from .sending import create_backend, is_plain_smtp
 from .signals import mail_refused, mail_sent
-from .smtp import Session, address_of, render_for_smtp
+from .smtp import SmtpSession, address_of, render_for_smtp
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class MailWorker(Worker[Mail]):
         if mail.mailer not in self._backends:
             self._backends[mail.mailer] = _new_backend(mail.mailer)
         backend = self._backends[mail.mailer]
-        if not isinstance(backend, Session):
+        if not isinstance(backend, SmtpSession):
             if not isinstance(backend, FileBackend):  # an open one would keep writing to a deleted file
                 backend.open()  # opened explicitly, so that it stays open after sending
             backend.send_messages([message])
@@ -109,9 +109,9 @@ def _throttle() -> None:
 
 
 def _new_backend(mailer: str) -> Any:
-    """Returns a ``Session`` for a mailer that uses plain SMTP, and Django's backend for any other."""
+    """Returns a ``SmtpSession`` for a mailer that uses plain SMTP, and Django's backend for any other."""
     backend = create_backend(mailer)
-    return Session(backend) if is_plain_smtp(type(backend)) else backend
+    return SmtpSession(backend) if is_plain_smtp(type(backend)) else backend
 
 
 def _load_stored_mail(key: int) -> Mail:

@@ -15,7 +15,7 @@ from postroom.processors.publisher import BackgroundPublisher
 
 from .kinds import kind_of
 from .legacy_kinds import legacy_kind_of
-from .queues import Occurred, Report, browser_errors, errors
+from .queues import ErrorOccurrences, Report, browser_errors, errors
 from .report import MAX_PUBLIC_CHARACTERS, report_of
 from .sentry_event import tags_of
 
@@ -29,19 +29,19 @@ def publish_errors() -> None:
     _public.publish()
 
 
-class _Collector(BackgroundPublisher[Occurred]):
+class _ErrorCollector(BackgroundPublisher[ErrorOccurrences]):
     """Counts errors by kind and release, and publishes the counts to one queue every second."""
 
     what, period = "errors", 1.0
 
-    def __init__(self, queue: Queue[Occurred]) -> None:
+    def __init__(self, queue: Queue[ErrorOccurrences]) -> None:
         self.queue = queue
         self._public = queue is browser_errors
         super().__init__()
 
     def reset(self) -> None:
         super().reset()
-        self._kinds: dict[tuple[str, str], Occurred] = {}
+        self._kinds: dict[tuple[str, str], ErrorOccurrences] = {}
         self._lock = threading.RLock()  # a signal handler may report an error while its thread has the lock
 
     def add(self, event: dict[str, Any]) -> bool:
@@ -57,7 +57,7 @@ class _Collector(BackgroundPublisher[Occurred]):
                 return False
             report = report_of(event, MAX_PUBLIC_CHARACTERS) if self._public else report_of(event)
             same = kind_of(event, mask=False)
-            self._count(key, 1, Occurred(legacy_kind_of(event), report, 0, 0, self._public, same, kind))
+            self._count(key, 1, ErrorOccurrences(legacy_kind_of(event), report, 0, 0, self._public, same, kind))
         return True
 
     def add_lost(self, number: int, reason: str) -> None:
@@ -65,9 +65,9 @@ class _Collector(BackgroundPublisher[Occurred]):
         message = f"Errors were not reported: {reason}"
         event = {"message": message}
         kind, report = kind_of(event), Report(uuid4().hex, time.time(), "", message, [])
-        self._count((kind, ""), number, Occurred(legacy_kind_of(event), report, 0, 0, self._public, kind))
+        self._count((kind, ""), number, ErrorOccurrences(legacy_kind_of(event), report, 0, 0, self._public, kind))
 
-    def _count(self, key: tuple[str, str], number: int, new: Occurred | None = None) -> bool:
+    def _count(self, key: tuple[str, str], number: int, new: ErrorOccurrences | None = None) -> bool:
         """Adds ``number`` to the count of a kind and release. Returns False if the key is unknown and ``new``, its
         initial entry, is not given."""
         with self._lock:
@@ -79,12 +79,12 @@ class _Collector(BackgroundPublisher[Occurred]):
         self.start()
         return True
 
-    def take(self) -> list[Occurred]:
+    def take(self) -> list[ErrorOccurrences]:
         with self._lock:
             kinds, self._kinds = self._kinds, {}
         return list(kinds.values())
 
 
-_site, _public = _Collector(errors), _Collector(browser_errors)
+_site, _public = _ErrorCollector(errors), _ErrorCollector(browser_errors)
 collect = _site.add
 collect_public, collect_lost = _public.add, _public.add_lost  # for errors sent with the public key

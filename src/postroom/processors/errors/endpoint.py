@@ -17,7 +17,7 @@ from django.utils.crypto import constant_time_compare
 from django.views.decorators.csrf import csrf_exempt
 
 from .collect import collect_lost, collect_public
-from .envelope import Envelope, Item, Refused, decompressed, discarded_errors, dsn_key, read_event
+from .envelope import Envelope, EnvelopeRefused, Item, decompressed, discarded_errors, dsn_key, read_event
 from .rate_limit import MAX_PER_MINUTE, may_send
 
 log = logging.getLogger("postroom")
@@ -68,7 +68,7 @@ def _receive(request: HttpRequest, read: Parser) -> HttpResponse:
             decompressed(_body_reader(request), request.headers.get("Content-Encoding", "").lower()), key
         )
     except ValueError as error:
-        return _error_response(error.status if isinstance(error, Refused) else 400, str(error))
+        return _error_response(error.status if isinstance(error, EnvelopeRefused) else 400, str(error))
     except UnreadablePostError:
         return _error_response(400, "the connection was closed too early")
     refused = None
@@ -126,7 +126,7 @@ def _request_key(request: HttpRequest) -> str:
 def _check_key(key: str) -> None:
     """Raises Refused with status 403 unless the key equals the setting ERRORS_KEY."""
     if not constant_time_compare(key.encode("utf-8", "replace"), settings.ERRORS_KEY):
-        raise Refused(403, "the key in the DSN is not ERRORS_KEY")
+        raise EnvelopeRefused(403, "the key in the DSN is not ERRORS_KEY")
 
 
 def _error_response(status: int, reason: str) -> HttpResponse:

@@ -18,7 +18,7 @@ MAX_ITEMS = 100
 _CHUNK_SIZE = 1 << 16
 
 
-class Refused(ValueError):
+class EnvelopeRefused(ValueError):
     """A request is rejected. ``status`` is the HTTP status of the response, such as 413 if a limit is exceeded."""
 
     def __init__(self, status: int, reason: str) -> None:
@@ -37,7 +37,7 @@ def decompressed(read: Callable[[int], bytes], encoding: str) -> BufferedReader:
     elif encoding == "br":
         chunks = _decompress_brotli(chunks)
     elif encoding not in ("", "identity"):
-        raise Refused(415, f"Content-Encoding {encoding!r} is unknown: use gzip")
+        raise EnvelopeRefused(415, f"Content-Encoding {encoding!r} is unknown: use gzip")
     return BufferedReader(_ChunkStream(chunks), _CHUNK_SIZE)
 
 
@@ -82,7 +82,9 @@ def _decompress_brotli(chunks: Iterator[bytes]) -> Iterator[bytes]:
     try:
         import brotli  # optional: only some SDKs use it
     except ModuleNotFoundError:
-        raise Refused(415, "to accept brotli, install it on the server: pip install 'postroom[errors]'") from None
+        raise EnvelopeRefused(
+            415, "to accept brotli, install it on the server: pip install 'postroom[errors]'"
+        ) from None
     decompressor = brotli.Decompressor()
     try:
         for chunk in chunks:
@@ -129,8 +131,8 @@ class Envelope:
                     items.append((item_header["type"], _parse_object(self._read(self._data.read, length))))
             else:
                 if self._data.peek(1):
-                    raise Refused(413, f"an envelope may have {MAX_ITEMS} items")
-        except Refused:
+                    raise EnvelopeRefused(413, f"an envelope may have {MAX_ITEMS} items")
+        except EnvelopeRefused:
             if "event" not in dict(items):
                 raise
         if [kind for kind, _ in items].count("event") > 1:  # Sentry's rule; it also limits the work of a request
@@ -142,7 +144,7 @@ class Envelope:
         data = read(min(length, self._left + 1))
         self._left -= len(data)
         if self._left < 0:
-            raise Refused(413, f"an envelope may have {MAX_BYTES} bytes, without its attachments")
+            raise EnvelopeRefused(413, f"an envelope may have {MAX_BYTES} bytes, without its attachments")
         return data
 
     def _skip(self, length: int | None) -> None:
@@ -152,7 +154,7 @@ class Envelope:
             part = self._data.readline(_CHUNK_SIZE) if length is None else self._data.read(min(length, _CHUNK_SIZE))
             self._left_to_skip -= len(part)
             if self._left_to_skip < 0:
-                raise Refused(413, f"attachments may have {MAX_SKIPPED_BYTES} bytes")
+                raise EnvelopeRefused(413, f"attachments may have {MAX_SKIPPED_BYTES} bytes")
             if not part or (length is None and part.endswith(b"\n")):
                 return
             length = None if length is None else length - len(part)
@@ -168,7 +170,7 @@ def read_event(data: BufferedReader) -> dict[str, Any]:
         except (ValueError, zlib.error):
             raise ValueError("an event is a JSON object") from None
     if len(content) > MAX_BYTES:
-        raise Refused(413, f"an event may have {MAX_BYTES} bytes")
+        raise EnvelopeRefused(413, f"an event may have {MAX_BYTES} bytes")
     return {_LEGACY_KEYS.get(name, name): value for name, value in _parse_object(content).items()}
 
 

@@ -15,7 +15,7 @@ from postroom import queue_json_publish
 from postroom.django.toolkit import safe
 
 from .models import ErrorKind, ErrorMail
-from .queues import About, News, error_news
+from .queues import About, NotificationRequest, error_news
 from .signals import errors_reported
 
 MAIL_INTERVAL = 600.0
@@ -33,7 +33,7 @@ def schedule_mail(about: About) -> None:
         return
     mail.planned = now + DIGEST_DELAY if about == "digest" else max(now, mail.planned + MAIL_INTERVAL)
     mail.save()
-    queue_json_publish(error_news, News(about), delay=mail.planned - now)
+    queue_json_publish(error_news, NotificationRequest(about), delay=mail.planned - now)
 
 
 def send_mails(about: About) -> None:

@@ -28,7 +28,7 @@ class Frame:
 
 
 @dataclass(frozen=True)
-class Raised:
+class RaisedException:
     """An exception with its traceback. The last of ``frames`` raised it."""
 
     type: str
@@ -44,7 +44,7 @@ class Report:
     at: float  # seconds since the epoch
     platform: str
     message: str
-    exceptions: list[Raised]
+    exceptions: list[RaisedException]
     place: str = ""  # the route, the task or the function
     release: str = ""
     environment: str = ""
@@ -58,7 +58,7 @@ class Report:
 
 
 @dataclass
-class Occurred:
+class ErrorOccurrences:
     """The errors of one kind that one process counted in about a second. ``report`` describes the first of them.
 
     ``public`` means that they were sent with the public key, as those of browsers are, so they may be forged."""
@@ -78,14 +78,14 @@ errors."""
 
 
 @dataclass(frozen=True)
-class News:
+class NotificationRequest:
     """A request to send the notification of one category."""
 
     about: About
 
 
-browser_errors = Queue("browser_errors", Occurred)
+browser_errors = Queue("browser_errors", ErrorOccurrences)
 """The queue of errors sent with the public key. Its handler applies source maps, and republishes them to
 ``errors``."""
-errors = Queue("errors", Occurred)
-error_news = Queue("error_news", News)
+errors = Queue("errors", ErrorOccurrences)
+error_news = Queue("error_news", NotificationRequest)

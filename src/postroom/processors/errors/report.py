@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from .kinds import has_fingerprint
-from .queues import Frame, Raised, Report
+from .queues import Frame, RaisedException, Report
 from .secrets import (
     MAX_SECRET_LENGTH,
     REMOVED,
@@ -118,14 +118,14 @@ def _debug_ids(event: Json) -> dict[str, str]:
     return {file: debug_id for file, debug_id in ids if re.fullmatch(r"[0-9a-f-]{36}", debug_id)}
 
 
-def _exception(sanitizer: _Sanitizer, exception: Json, debug_ids: dict[str, str]) -> Raised:
+def _exception(sanitizer: _Sanitizer, exception: Json, debug_ids: dict[str, str]) -> RaisedException:
     """Converts one exception of a Sentry event. Of a very long traceback, only the two ends are kept."""
     kind, message = sanitizer.cut(exception.get("type"), 200), sanitizer.cut(exception.get("value"), 2000)
     frames = frames_of(exception)
     if len(frames) > MAX_FRAMES:  # probably infinite recursion, where the middle only repeats
         frames = frames[: MAX_FRAMES // 3] + frames[-2 * MAX_FRAMES // 3 :]
     innermost_first = [_frame(sanitizer, each, debug_ids) for each in reversed(frames) if sanitizer.begin_frame()]
-    return Raised(kind, message, innermost_first[::-1])
+    return RaisedException(kind, message, innermost_first[::-1])
 
 
 def _frame(sanitizer: _Sanitizer, frame: Json, debug_ids: dict[str, str]) -> Frame:

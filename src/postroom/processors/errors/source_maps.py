@@ -19,7 +19,7 @@ from .debug_ids import with_debug_id
 from .kinds import kind_of_report
 from .legacy_kinds import legacy_kind_of_report
 from .models import SourceMap
-from .queues import Frame, Occurred, Raised
+from .queues import ErrorOccurrences, Frame, RaisedException
 from .secrets import without_literals
 
 CONTEXT_LINES = 5
@@ -83,7 +83,7 @@ def _parse(content: dict[str, Any]) -> Script:
     return Script(starts.tobytes(), places.tobytes(), list(sources), lines, list(names))
 
 
-def with_sources(event: Occurred) -> Occurred:
+def with_sources(event: ErrorOccurrences) -> ErrorOccurrences:
     """Returns the event with its frames mapped to the original code, where source maps are stored. Its kinds are then
     recomputed, unless it has a custom fingerprint."""
     report = event.report
@@ -161,7 +161,7 @@ def _original_frames(frames: list[Frame], places: dict[GeneratedPosition, Origin
     return original
 
 
-def _limit_source(exceptions: list[Raised]) -> list[Raised]:
+def _limit_source(exceptions: list[RaisedException]) -> list[RaisedException]:
     """Returns the exceptions without the source code that exceeds ``MAX_SOURCE_CHARACTERS``. The innermost frames of
     the reported exception have priority."""
     left = MAX_SOURCE_CHARACTERS

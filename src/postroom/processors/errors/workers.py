@@ -13,7 +13,7 @@ from postroom.processors.rows import lock
 from .kinds import innermost, kind_of_report
 from .models import ErrorKind, ErrorSample
 from .notifications import schedule_mail, send_mails
-from .queues import About, News, Occurred, Report, browser_errors, error_news, errors
+from .queues import About, ErrorOccurrences, NotificationRequest, Report, browser_errors, error_news, errors
 from .sentry_event import INFO_LEVELS
 from .source_maps import with_sources
 
@@ -31,24 +31,24 @@ MAX_RELEASES = 20
 
 
 @assign_queue(error_news, once=True, timeout=60)
-def send_news(event: News) -> None:
+def send_news(event: NotificationRequest) -> None:
     """Sends a notification that has become due."""
     send_mails(event.about)
 
 
 @assign_queue(browser_errors, timeout=60)
-def find_sources(event: Occurred) -> None:
+def find_sources(event: ErrorOccurrences) -> None:
     """Applies source maps to an error, and republishes it to the queue ``errors``. It runs without a transaction,
     because it can be slow and would block all other writers on SQLite."""
     queue_json_publish(errors, with_sources(event), event_id=current_event().id)
 
 
 @assign_queue(errors, batch_size=100, batch_seconds=0.2, once=True, timeout=60)
-class ErrorWorker(BatchWorker[Occurred]):
+class ErrorWorker(BatchWorker[ErrorOccurrences]):
     """Stores errors and schedules their notifications. With ``once=True``, each batch is a transaction, and an event
     that is delivered twice is counted once."""
 
-    def consume_batch(self, events: list[Occurred]) -> None:
+    def consume_batch(self, events: list[ErrorOccurrences]) -> None:
         by_kind = _group_by_kind(events)
         _evict_kinds(by_kind)
         kinds = lock(ErrorKind, [_new_kind(kind, same[0]) for kind, same in by_kind.items()])
@@ -63,7 +63,7 @@ class ErrorWorker(BatchWorker[Occurred]):
 UPDATED_FIELDS = ("message", "place", "count", "first_seen", "last_seen", "resolved", "news", "told", "releases")
 
 
-def _group_by_kind(events: list[Occurred]) -> dict[str, list[Occurred]]:
+def _group_by_kind(events: list[ErrorOccurrences]) -> dict[str, list[ErrorOccurrences]]:
     """Returns the events grouped by the key of the ErrorKind that counts them. An error that release 0.1 or
     0.2 has stored keeps that release's key."""
     keys = [
@@ -72,7 +72,7 @@ def _group_by_kind(events: list[Occurred]) -> dict[str, list[Occurred]]:
     ]
     changed = {key for each in keys if len(set(each)) > 1 for key in each}
     stored = set(ErrorKind.objects.filter(kind__in=changed).values_list("kind", flat=True))
-    by_kind: defaultdict[str, list[Occurred]] = defaultdict(list)
+    by_kind: defaultdict[str, list[ErrorOccurrences]] = defaultdict(list)
     for event, (key, key_0_2, key_0_1) in zip(events, keys, strict=True):
         if key not in stored and key_0_2 in stored:
             key = key_0_2
@@ -82,13 +82,13 @@ def _group_by_kind(events: list[Occurred]) -> dict[str, list[Occurred]]:
     return by_kind
 
 
-def _key(event: Occurred, kind: str) -> str:
+def _key(event: ErrorOccurrences, kind: str) -> str:
     """Returns the primary key for a kind. Errors sent with the public key get a prefix, so that forged ones cannot
     alter the site's own."""
     return f"p{kind[:31]}" if event.public else kind
 
 
-def _matches_latest_sample(kind: str, event: Occurred) -> bool:
+def _matches_latest_sample(kind: str, event: ErrorOccurrences) -> bool:
     """Returns whether an error belongs to a kind that release 0.1 has stored.
 
     That release may have grouped different errors as one, so the error must match the kind's latest sample. An error
@@ -106,7 +106,7 @@ def _call_stacks(report: Report) -> list[tuple[str, list[tuple[str, str]]]]:
     return [(each.type, [(frame.file, frame.function) for frame in each.frames]) for each in report.exceptions]
 
 
-def _evict_kinds(by_kind: dict[str, list[Occurred]]) -> None:
+def _evict_kinds(by_kind: dict[str, list[ErrorOccurrences]]) -> None:
     """Deletes stored kinds if the batch's new ones would exceed a limit. It deletes a tenth of the limit or more,
     starting with the oldest of those that occurred only once."""
     known = set(ErrorKind.objects.filter(kind__in=by_kind).values_list("kind", flat=True))
@@ -120,14 +120,14 @@ def _evict_kinds(by_kind: dict[str, list[Occurred]]) -> None:
             log.warning("%d kinds of errors were deleted, because there are more than %d", len(old), limit)
 
 
-def _new_kind(kind: str, event: Occurred) -> ErrorKind:
+def _new_kind(kind: str, event: ErrorOccurrences) -> ErrorKind:
     """Returns an unsaved ErrorKind for the first occurrence of an error."""
     report = event.report
     title = report.exceptions[-1].type if report.exceptions else report.message.partition("\n")[0][:200]
     return ErrorKind(kind=kind, title=title, first_seen=report.at, last_seen=report.at, public=event.public)
 
 
-def _add_occurrences(kind: ErrorKind, events: list[Occurred]) -> None:
+def _add_occurrences(kind: ErrorKind, events: list[ErrorOccurrences]) -> None:
     """Updates a kind's counts, times, message and releases from the events, without saving it. Marks it for a
     notification if it is new or has returned, unless it is only informational."""
     latest = max(events, key=lambda event: event.last)
@@ -155,7 +155,7 @@ def _mail_category(kind: ErrorKind) -> About:
     return "public" if kind.public else "site"
 
 
-def _add_samples(by_kind: dict[str, list[Occurred]]) -> None:
+def _add_samples(by_kind: dict[str, list[ErrorOccurrences]]) -> None:
     """Stores one report for each kind in the batch, and deletes the oldest samples beyond the limits."""
     samples = []
     for kind, events in by_kind.items():

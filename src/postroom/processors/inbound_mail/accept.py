@@ -8,8 +8,8 @@ from postroom.errors import PostroomError
 
 from .addresses import read
 from .charsets import sanitize
-from .mime import Part, TooComplex, parse
-from .queues import Arrived, inbound_mails
+from .mime import MimePart, TooComplex, parse
+from .queues import UnparsedMail, inbound_mails
 
 LARGEST = 10_240_000
 """The maximum size of a mail in bytes, which is also the default of Postfix."""
@@ -42,12 +42,12 @@ def accept(sender: str, recipients: list[str], content: bytes) -> list[str]:
         return ["554 5.4.6 Mail loop detected"] * len(recipients)
     sender = sanitize(sender)  # it may contain bytes that are not UTF-8
     return [
-        recipient_rejection(recipient) or _publish(Arrived(sender, recipient, content), mail)
+        recipient_rejection(recipient) or _publish(UnparsedMail(sender, recipient, content), mail)
         for recipient in recipients
     ]
 
 
-def _publish(event: Arrived, mail: Part) -> str:
+def _publish(event: UnparsedMail, mail: MimePart) -> str:
     """Publishes the event under an id derived from the mail and the recipient, and returns the SMTP reply."""
     # A redelivered mail differs only in its headers, so it gets the same id and is received once. The body is hashed
     # too, because some programs give all their mails the same Message-ID.

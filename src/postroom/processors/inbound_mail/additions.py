@@ -6,7 +6,7 @@ else, and a footer is below everything else. A block is removed whole or not at 
 from typing import NamedTuple
 
 from . import boilerplate
-from .html import Line
+from .html import TextLine
 from .signatures import (
     HORIZONTAL_RULE,
     MAX_SIGNATURE_LINES,
@@ -27,8 +27,8 @@ class _Block(NamedTuple):
 
 
 def strip_additions(
-    lines: list[Line], sender: str, *, is_top: bool = True, is_below_reply: bool = False
-) -> list[Line]:
+    lines: list[TextLine], sender: str, *, is_top: bool = True, is_below_reply: bool = False
+) -> list[TextLine]:
     """Returns the lines without warnings, footers and client signatures.
 
     ``is_top`` says whether they begin the mail. ``is_below_reply`` says whether they follow the last quote, and the
@@ -42,7 +42,7 @@ def strip_additions(
     return strip_trailing_blanks(_strip_client_signatures(lines))
 
 
-def _strip_list_footer(lines: list[Line]) -> list[Line]:
+def _strip_list_footer(lines: list[TextLine]) -> list[TextLine]:
     """Removes a mailing list's footer, which is the last paragraph and directly below a horizontal rule."""
     texts = [line.text for line in lines[-MAX_SIGNATURE_LINES:]]
     rule = max((at for at, text in enumerate(texts) if _is_gap(text)), default=None)
@@ -51,7 +51,7 @@ def _strip_list_footer(lines: list[Line]) -> list[Line]:
     return lines[: rule - len(texts)] if boilerplate.is_list_footer(texts[rule + 1 :]) else lines
 
 
-def _strip_footers(lines: list[Line], sender: str, is_below_reply: bool) -> list[Line]:
+def _strip_footers(lines: list[TextLine], sender: str, is_below_reply: bool) -> list[TextLine]:
     """Removes the disclaimers and notices that end the lines. A disclaimer must be set apart from the sender's text
     by a heading, a signature, a horizontal rule or the quote."""
     texts = [line.text for line in lines]
@@ -76,7 +76,7 @@ def _strip_footers(lines: list[Line], sender: str, is_below_reply: bool) -> list
     return lines[:end]
 
 
-def _strip_client_signatures(lines: list[Line]) -> list[Line]:
+def _strip_client_signatures(lines: list[TextLine]) -> list[TextLine]:
     """Removes lines such as "Sent from my iPhone", unless they are announced or part of a wrapped sentence. People
     type both above and below them."""
     texts = ["", *(line.text for line in lines), ""]
@@ -97,7 +97,7 @@ def _is_one_sentence(above: str, below: str) -> bool:
     return (above[-1:].isalnum() or above.endswith(",")) and not above.istitle() and below[:1].islower()
 
 
-def _blocks(lines: list[Line]) -> list[_Block]:
+def _blocks(lines: list[TextLine]) -> list[_Block]:
     """Splits the lines into blocks. The sender's words may touch an addition, so a paragraph can have several."""
     found: list[tuple[int, list[str]]] = []
     above = ""

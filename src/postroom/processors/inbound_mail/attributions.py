@@ -4,7 +4,7 @@
 import re
 from functools import lru_cache
 
-from .phrases import LABEL, LABELS, NEXT_LABEL, QUOTING, WROTE, Label, topic
+from .phrases import LABEL, LABELS, NEXT_LABEL, QUOTING, WROTE, HeaderLabel, topic
 
 MAX_LINE_LENGTH = 500  # only this many characters of a line are examined
 
@@ -17,13 +17,13 @@ def is_header_block(lines: list[str], first: int, subject: str) -> bool:
     "Subject: …", as Outlook writes it, or in another order.
 
     A filled-in form has such lines too, so the labels must also pass ``_describes_mail``."""
-    labels: list[tuple[Label, list[str]]] = []
+    labels: list[tuple[HeaderLabel, list[str]]] = []
     above = ""
     for line in lines[first : first + 14]:
         for label, value in _parse_labels(line[:MAX_LINE_LENGTH]):
-            if label is not Label.OTHER and any(label is seen for seen, _ in labels):
+            if label is not HeaderLabel.OTHER and any(label is seen for seen, _ in labels):
                 return not above and _describes_mail(labels, subject)  # the first may be the sender's own
-            if label and (labels or label is not Label.OTHER):
+            if label and (labels or label is not HeaderLabel.OTHER):
                 labels.append((label, [value]))
             elif not labels:
                 return False
@@ -36,10 +36,10 @@ def is_header_block(lines: list[str], first: int, subject: str) -> bool:
 
 
 @lru_cache(maxsize=64)  # overlapping ranges of lines are examined one after the other
-def _parse_labels(line: str) -> list[tuple[Label | None, str]]:
+def _parse_labels(line: str) -> list[tuple[HeaderLabel | None, str]]:
     """Splits a line into (label, value) pairs, such as ``(Label.FROM, "Ada")``. The label is None for a part without
     a known one."""
-    found: list[tuple[Label | None, str]] = []
+    found: list[tuple[HeaderLabel | None, str]] = []
     for part in NEXT_LABEL.split(line) if line.count(":") > 1 else [line]:
         match = LABEL.match(part)
         # Mail clients capitalize labels.
@@ -48,18 +48,20 @@ def _parse_labels(line: str) -> list[tuple[Label | None, str]]:
     return found
 
 
-def _describes_mail(labels: list[tuple[Label, list[str]]], subject: str) -> bool:
+def _describes_mail(labels: list[tuple[HeaderLabel, list[str]]], subject: str) -> bool:
     """Returns whether labeled values are the header of a mail, and not a form.
 
     They need a From or a To, and two of these: a time; an address, or both Sent and Subject; the same topic as
     ``subject``, among at least three labels."""
     kinds = {label for label, _ in labels}
-    people = kinds & {Label.FROM, Label.TO}
-    timed = any(label in (Label.DATE, Label.SENT) and _has_time(value) for label, value in labels)
-    sent = {Label.SENT, Label.SUBJECT} <= kinds or any(
+    people = kinds & {HeaderLabel.FROM, HeaderLabel.TO}
+    timed = any(label in (HeaderLabel.DATE, HeaderLabel.SENT) and _has_time(value) for label, value in labels)
+    sent = {HeaderLabel.SENT, HeaderLabel.SUBJECT} <= kinds or any(
         label in people and "@" in " ".join(value) for label, value in labels
     )
-    answered = any(label is Label.SUBJECT and topic(value[0]) == topic(subject) != "" for label, value in labels)
+    answered = any(
+        label is HeaderLabel.SUBJECT and topic(value[0]) == topic(subject) != "" for label, value in labels
+    )
     return people != set() and ((timed and sent) or (answered and (timed or sent) and len(kinds) > 2))
 
 
@@ -75,7 +77,7 @@ def is_notes_header(lines: list[str], first: int) -> bool:
         return False
     written = [normalize_line(line) for line in lines[first : first + 24] if line]
     labels = {LABELS.get(word.lower()) for line in written[1:10] for word in line.split()[:1]}
-    return {Label.TO, Label.SUBJECT} <= labels and _has_time(written[1:2] or written)
+    return {HeaderLabel.TO, HeaderLabel.SUBJECT} <= labels and _has_time(written[1:2] or written)
 
 
 def names_other_subject(lines: list[str], subject: str) -> bool:
@@ -85,7 +87,7 @@ def names_other_subject(lines: list[str], subject: str) -> bool:
         topic(value)
         for line in lines
         for label, value in _parse_labels(normalize_line(line))
-        if label is Label.SUBJECT
+        if label is HeaderLabel.SUBJECT
     ]
     is_named = named != [] and any(LABEL.match(line) for line in lines[:3])
     return is_named and named[0] not in topic(subject.replace(":", "")) and topic(subject) not in named[0]

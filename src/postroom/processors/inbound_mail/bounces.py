@@ -9,7 +9,7 @@ from django.utils import timezone
 from postroom.processors.users import email_of
 
 from .keep import retention_cutoff
-from .mime import Part, read_headers
+from .mime import MimePart, read_headers
 from .models import Bounced
 
 _ADDRESS = re.compile(r"(?<![\w.+=%'-])'?([\w.+=%'-]+@[\w-]+(?:\.[\w-]+)*)")
@@ -52,7 +52,7 @@ def bounces(address: str) -> bool:
     return Bounced.objects.filter(address=address.lower(), at__gt=retention_cutoff()).exists()
 
 
-def record_bounce(report: Part, user: Any) -> str:
+def record_bounce(report: MimePart, user: Any) -> str:
     """Records the user's address as bounced if the report shows that it does not exist. Returns a summary of the
     report for the log in either case."""
     address = email_of(user)
@@ -71,7 +71,7 @@ def record_bounce(report: Part, user: Any) -> str:
     return f"{address} does not exist: {reason}"
 
 
-def _find_failure(report: Part, address: str) -> tuple[str, str]:
+def _find_failure(report: MimePart, address: str) -> tuple[str, str]:
     """Returns the reason that the report gives for a failed delivery to the address, and the surrounding text to
     search for other causes. Both are "" if it reports no such failure."""
     parts = list(takewhile(lambda part: "rfc822" not in part.type, report.leaves()))

@@ -11,7 +11,7 @@ from typing import NamedTuple
 MAX_TEXT_LENGTH = 500_000  # characters
 
 
-class Mark(Enum):
+class ElementMark(Enum):
     """How the mail client has marked the element around a line. This is only a hint, because people type into all of
     these elements. ``OLD_MAIL`` is an earlier mail that is included without being quoted."""
 
@@ -21,11 +21,11 @@ class Mark(Enum):
     OLD_MAIL = auto()
 
 
-class Line(NamedTuple):
+class TextLine(NamedTuple):
     """A line of text, and the mark of the element that contains it."""
 
     text: str
-    mark: Mark = Mark.NONE
+    mark: ElementMark = ElementMark.NONE
 
 
 _PARAGRAPH_TAGS = re.compile("p|h[1-6]|[uo]l")
@@ -54,7 +54,7 @@ _EMOJI = re.compile(r"(?=.*[^\x00-\xff])(?:[^\w\s]|\d|_){1,20}")
 """Matches the alt text of an emoji, which Gmail and others send as an image."""
 
 
-def to_lines(html: str, images: dict[Mark, set[str]]) -> list[Line]:
+def to_lines(html: str, images: dict[ElementMark, set[str]]) -> list[TextLine]:
     """Converts HTML to lines of text. Adds the Content-ID of each inline image to ``images``, under the mark of its
     position. It stops early once there are more than ``MAX_TEXT_LENGTH`` lines."""
     reader = _LineBuilder(images)
@@ -77,8 +77,8 @@ def to_lines(html: str, images: dict[Mark, set[str]]) -> list[Line]:
 class _LineBuilder:
     """Builds ``lines`` from the start tags, end tags and text of an HTML document."""
 
-    def __init__(self, images: dict[Mark, set[str]]) -> None:
-        self.lines: list[Line] = []
+    def __init__(self, images: dict[ElementMark, set[str]]) -> None:
+        self.lines: list[TextLine] = []
         self._images = images
         self._line: list[str] = []
         self._quotes: list[bool] = []  # for each blockquote that is open, whether its lines are quoted
@@ -87,7 +87,7 @@ class _LineBuilder:
         self._skipped_tag = ""  # the invisible element whose content is being skipped
         self._marked_tag = ""  # the open element that the mail client has marked
         self._marked_depth = 0  # how many elements of that name are open, from it inward
-        self._mark = Mark.NONE  # the mark of the lines in that element
+        self._mark = ElementMark.NONE  # the mark of the lines in that element
         self._below_header = False
         self._link = ""
         self._link_text: list[str] = []
@@ -111,7 +111,7 @@ class _LineBuilder:
         """Handles a start tag. ``tag`` is its whole source, with the attributes."""
         attributes = _attributes(tag)
         if name == "img" and (source := attributes.get("src", "")).startswith("cid:"):
-            self._images[Mark.OLD_MAIL if self._below_header else self._current_mark()].add(source[4:])
+            self._images[ElementMark.OLD_MAIL if self._below_header else self._current_mark()].add(source[4:])
         if name == "img" and _EMOJI.fullmatch(unescape(attributes.get("alt", ""))):
             self.text(attributes["alt"])
         if self._skipped_tag:
@@ -144,18 +144,22 @@ class _LineBuilder:
         """Starts a marked section if the element's name or attributes identify a signature or an earlier mail. Marks
         within quotes or other marked sections are ignored."""
         marks = f"{attributes.get('class', '')} {attributes.get('id', '')} name={attributes.get('name', '')}".lower()
-        if self._current_mark() is Mark.QUOTE:
+        if self._current_mark() is ElementMark.QUOTE:
             return
         is_header = _HEADER.search(f"{marks} {attributes.get('style', '').lower()}") is not None
         self._below_header |= is_header
         is_old = is_header or _OLD_MAIL.search(marks)
         if name != "hr" and not self._marked_tag and (is_old or _SIGNATURE.search(f"{name} {marks}")):
             self.end_block()
-            self._marked_tag, self._marked_depth, self._mark = name, 1, Mark.OLD_MAIL if is_old else Mark.SIGNATURE
+            self._marked_tag, self._marked_depth, self._mark = (
+                name,
+                1,
+                ElementMark.OLD_MAIL if is_old else ElementMark.SIGNATURE,
+            )
 
     def _end_mark(self) -> None:
         self.end_block()
-        self._marked_tag, self._mark = "", Mark.NONE
+        self._marked_tag, self._mark = "", ElementMark.NONE
 
     def end(self, name: str) -> None:
         """Handles an end tag."""
@@ -180,9 +184,9 @@ class _LineBuilder:
             if not self._marked_depth:
                 self._end_mark()
 
-    def _current_mark(self) -> Mark:
+    def _current_mark(self) -> ElementMark:
         """Returns the mark for text at the current position."""
-        return Mark.QUOTE if any(self._quotes[-1:]) else self._mark
+        return ElementMark.QUOTE if any(self._quotes[-1:]) else self._mark
 
     def _next_bullet(self) -> str:
         """Returns the prefix of the next list item, such as "- " or "3. ", and advances the list's number."""
@@ -210,7 +214,7 @@ class _LineBuilder:
         self._line = []
         line = line.rstrip() if self._pre_depth else re.sub(r" {2,}", " ", line).strip()
         mark = self._current_mark()
-        self.lines.append(Line(f"> {line}".rstrip() if mark is Mark.QUOTE else line, mark))
+        self.lines.append(TextLine(f"> {line}".rstrip() if mark is ElementMark.QUOTE else line, mark))
 
 
 def _first_number(attributes: dict[str, str]) -> int:

@@ -9,8 +9,8 @@ from urllib.parse import quote
 
 from django.conf import settings
 
-from .html import MAX_TEXT_LENGTH, Line, Mark, to_lines
-from .mime import Part, decode_encoded_words, one_line
+from .html import MAX_TEXT_LENGTH, ElementMark, TextLine, to_lines
+from .mime import MimePart, decode_encoded_words, one_line
 from .phrases import is_reply
 from .replies import extract_new_text
 
@@ -61,17 +61,19 @@ class ReceivedMail:
     truncated: list[str] = field(default_factory=list)
 
 
-def read_mail(mail: Part) -> ReceivedMail:
+def read_mail(mail: MimePart) -> ReceivedMail:
     """Returns the sender, subject, text and attachments of a parsed mail, with ``user`` set to None. Inline images
     that appear only in removed quotes or signatures are left out."""
     reader = _PartReader()
     lines, _ = reader.lines(mail)
     whole = "\n".join(line.text for line in lines)
-    lines = [Line(text, line.mark) for text, line in zip(whole[:MAX_TEXT_LENGTH].split("\n"), lines, strict=False)]
+    lines = [
+        TextLine(text, line.mark) for text, line in zip(whole[:MAX_TEXT_LENGTH].split("\n"), lines, strict=False)
+    ]
     subject, author = (decode_encoded_words(mail.headers.get(name, "")) for name in ("subject", "from"))
     replying = is_reply(subject, "in-reply-to" in mail.headers or "references" in mail.headers, whole)
     written = extract_new_text(lines, subject, author, is_reply=replying)
-    kept = {Mark.NONE} | {line.mark for line in written if line.text}
+    kept = {ElementMark.NONE} | {line.mark for line in written if line.text}
     dropped = set().union(*reader.images.values()).difference(*(reader.images[mark] for mark in kept))
     files = [file for file in reader.files if file.headers.get("content-id", "").strip("<> ") not in dropped]
     truncated = {
@@ -116,10 +118,10 @@ class _PartReader:
     images in ``images``."""
 
     def __init__(self) -> None:
-        self.files: list[Part] = []
-        self.images: dict[Mark, set[str]] = defaultdict(set)
+        self.files: list[MimePart] = []
+        self.images: dict[ElementMark, set[str]] = defaultdict(set)
 
-    def lines(self, part: Part) -> tuple[list[Line], bool]:
+    def lines(self, part: MimePart) -> tuple[list[TextLine], bool]:
         """Returns the lines of text in a part and its subparts, and whether any came from HTML."""
         if not part.parts:
             return self._lines_of_leaf(part), part.type == "text/html"
@@ -133,7 +135,7 @@ class _PartReader:
             texts = [next((each for each in texts if each[1]), texts[0])]
         return [line for lines, _ in texts for line in lines], any(is_html for _, is_html in texts)
 
-    def _lines_of_leaf(self, part: Part) -> list[Line]:
+    def _lines_of_leaf(self, part: MimePart) -> list[TextLine]:
         """Returns the lines of a text part. Any other part gives no lines, and is added to ``files`` unless it is a
         digital signature."""
         is_attached = part.headers.get("content-disposition", "").lower().startswith("attachment") or _filename(
@@ -147,7 +149,7 @@ class _PartReader:
             return to_lines(text, self.images)
         if part.parameter("format").lower() == "flowed":
             text = _unflow(text, part.parameter("delsp").lower() == "yes")
-        return [Line(line.rstrip()) for line in text.split("\n", MAX_TEXT_LENGTH + 1)]
+        return [TextLine(line.rstrip()) for line in text.split("\n", MAX_TEXT_LENGTH + 1)]
 
 
 def _unflow(text: str, delete_space: bool) -> str:
@@ -169,7 +171,7 @@ def _unflow(text: str, delete_space: bool) -> str:
     return "\n".join([*lines, "".join(paragraph)])
 
 
-def _filename(part: Part, default: str = "attachment") -> str:
+def _filename(part: MimePart, default: str = "attachment") -> str:
     """Returns the part's file name, decoded, without directories and cut to 200 characters, or ``default`` if it has
     none."""
     name = part.parameter("filename", "content-disposition") or part.parameter("name")

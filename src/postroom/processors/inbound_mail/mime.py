@@ -34,12 +34,12 @@ class TooComplex(Exception):
 
 
 @dataclass
-class Part:
+class MimePart:
     """A mail or one of its MIME parts. One with ``parts`` has no content of its own."""
 
     headers: "Message[str, str]"
     body: bytes = b""
-    parts: list["Part"] = field(default_factory=list)
+    parts: list["MimePart"] = field(default_factory=list)
 
     @property
     def type(self) -> str:
@@ -49,7 +49,7 @@ class Part:
             return "text/plain"  # a multipart without parts is read as text
         return content_type if _TYPE.fullmatch(content_type) else "application/octet-stream"
 
-    def leaves(self) -> Iterator["Part"]:
+    def leaves(self) -> Iterator["MimePart"]:
         """Yields the parts at any depth that have no subparts, in order."""
         if not self.parts:
             yield self
@@ -84,12 +84,12 @@ class Part:
         return decode_text(content, charset)
 
 
-def parse(mail: bytes) -> Part:
+def parse(mail: bytes) -> MimePart:
     """Parses a mail into a tree of parts. Raises TooComplex if it exceeds a limit."""
     return _parse(mail.replace(b"\r\n", b"\n"), 0, count(1), "")
 
 
-def _parse(data: bytes, depth: int, numbers: Iterator[int], charset: str) -> Part:
+def _parse(data: bytes, depth: int, numbers: Iterator[int], charset: str) -> MimePart:
     """Parses one part and its subparts. ``numbers`` counts the parts of the whole mail. ``charset`` is that of the
     enclosing part, and is used for the headers if this part declares none."""
     if depth > MAX_DEPTH or next(numbers) > MAX_PARTS:
@@ -103,7 +103,7 @@ def _parse(data: bytes, depth: int, numbers: Iterator[int], charset: str) -> Par
     if len(head) > MAX_HEADERS_BYTES and depth == 0:
         raise TooComplex(f"its headers have more than {MAX_HEADERS_BYTES} bytes")
     charset = _first_charset(data[:20_000]) or charset
-    part = Part(read_headers(head if depth == 0 else head[:MAX_PART_HEADERS_BYTES], charset), body)
+    part = MimePart(read_headers(head if depth == 0 else head[:MAX_PART_HEADERS_BYTES], charset), body)
     boundary = part.parameter("boundary") if part.headers.get_content_maintype() == "multipart" else ""
     if boundary:
         part.parts = [_parse(each, depth + 1, numbers, charset) for each in _split_multipart(body, boundary.encode())]

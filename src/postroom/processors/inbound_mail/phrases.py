@@ -5,7 +5,7 @@ import re
 from enum import Enum, auto
 
 
-class Label(Enum):
+class HeaderLabel(Enum):
     """The meaning of the label in a line of a header block, such as "Sent: Monday"."""
 
     FROM = auto()
@@ -17,22 +17,22 @@ class Label(Enum):
 
 
 _LABELS = {
-    Label.FROM: (
+    HeaderLabel.FROM: (
         "from|von|de|de la|da|van|från|fra|lähettäjä|od|nadawca|odesílatel|odosielateľ|feladó|expeditor|от|от кого"
         "|отправитель|від|від кого|από|kimden|gönderen|מאת|من|差出人|送信者|发件人|發件人|寄件者|寄件人|보낸 사람"
         "|보낸사람|จาก|từ|người gửi|dari|pengirim|expéditeur|remitente|remetente|mittente|afzender|avsändare"
         "|afsender|avsender|desde|pošiljatelj|saatja|no|nuo|frá|daripada|प्रेषक|از|فرستنده"
     ),
-    Label.TO: (
+    HeaderLabel.TO: (
         "to|an|à|a|para|naar|aan|till|til|vastaanottaja|do|adresat|komu|pre|címzett|către|кому|получатель|προς|kime"
         "|alıcı|אל|إلى|宛先|收件人|收件者|받는 사람|받는사람|ถึง|đến|tới|kepada|pour|destinataire|destinatario"
         "|destinatário|za|prima|до|per a|kam|প্রতি|प्रति|به|گیرنده"
     ),
-    Label.DATE: (
+    HeaderLabel.DATE: (
         "date|datum|data|fecha|dato|päiväys|päivämäärä|dátum|dată|дата|ημερομηνία|tarih|תאריך|التاريخ|日付|日時"
         "|日期|날짜|วันที่|ngày|tanggal|message du"
     ),
-    Label.SENT: (
+    HeaderLabel.SENT: (
         "sent|gesendet|gesendet am|envoyé|envoyé le|enviado|enviado el|enviada|enviada em|enviado em|inviato"
         "|inviato il|verzonden|skickat|sendt|lähetetty|wysłano|wysłane|odesláno|odoslané|elküldve|küldve|trimis"
         "|отправлено|надіслано|відправлено|στάλθηκε|gönderildi|gönderilme tarihi|gönderilmiş|נשלח"
@@ -40,12 +40,12 @@ _LABELS = {
         "|送信日時|发送时间|發送時間|傳送時間|寄件日期|发送日期|보낸 날짜|보낸날짜|ส่ง|ส่งเมื่อ|đã gửi|dikirim|poslano"
         "|poslato|изпратено|enviat el|saadetud|nosūtīts|išsiųsta|dihantar|भेजा गया|ارسال شده|تاریخ ارسال"
     ),
-    Label.SUBJECT: (
+    HeaderLabel.SUBJECT: (
         "subject|betreff|objet|sujet|asunto|assunto|oggetto|onderwerp|ämne|emne|aihe|temat|předmět|predmet|tárgy"
         "|subiect|тема|θέμα|konu|נושא|الموضوع|件名|主题|主題|主旨|제목|เรื่อง|chủ đề|subjek|perihal|naslov"
         "|относно|assumpte|teema|tēma|efni|विषय|موضوع"
     ),
-    Label.OTHER: (
+    HeaderLabel.OTHER: (
         "cc|bcc|reply-to|kopie|copie à|copia|kopia|kopi|копия|копія|κοιν|bilgi|עותק|抄送|副本|참조|répondre à"
         "|antwort an|risposta|rispondi a|responder a|attachments|anlagen|importance|priority|wichtigkeit|sensitivity"
     ),

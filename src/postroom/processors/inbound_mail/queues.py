@@ -6,7 +6,7 @@ from postroom import Queue
 
 
 @dataclass
-class Arrived:
+class UnparsedMail:
     """An unparsed mail, for one of its recipients. ``sender`` is the envelope sender, which is empty for bounces."""
 
     sender: str
@@ -17,4 +17,4 @@ class Arrived:
 MAX_BYTES = 14 * 2**20
 """The maximum size of an event. It fits a mail of ``accept.LARGEST`` bytes as base64 in JSON."""
 
-inbound_mails = Queue("inbound_mail", Arrived, max_bytes=MAX_BYTES)
+inbound_mails = Queue("inbound_mail", UnparsedMail, max_bytes=MAX_BYTES)

@@ -12,7 +12,7 @@ from itertools import groupby, pairwise
 
 from .additions import strip_additions
 from .attributions import find_attribution, is_header_block, is_notes_header, names_other_subject, normalize_line
-from .html import Line, Mark
+from .html import ElementMark, TextLine
 from .phrases import ANSWERS_BELOW, GREETING, LABEL, WROTE, is_forwarded_message, is_original_message, topic
 from .signatures import HORIZONTAL_RULE, is_announced, is_name_of, is_only_greeting, strip_signature
 
@@ -25,7 +25,7 @@ _LITERAL_GREATER_THAN = re.compile(r">=?\s?\d|>>> ")
 """Matches a leading ">" that is no quote, as in ">100 pieces" or in text pasted from Python's prompt."""
 
 
-def extract_new_text(lines: list[Line], subject: str, sender: str, *, is_reply: bool) -> list[Line]:
+def extract_new_text(lines: list[TextLine], subject: str, sender: str, *, is_reply: bool) -> list[TextLine]:
     """Returns the lines that the sender has written, without quotes, earlier mails, signatures and boilerplate.
 
     Forwarded mails are kept, and so are quotes unless ``is_reply`` is true. The earlier mail is also kept if the
@@ -37,10 +37,10 @@ def extract_new_text(lines: list[Line], subject: str, sender: str, *, is_reply: 
     if forwarded is not None:
         return [
             *_strip_quotes_and_signatures(lines[:forwarded], subject, sender, is_reply),
-            Line(""),
+            TextLine(""),
             *_unquote(lines[forwarded:]),
         ]
-    written = _strip_quotes_and_signatures([*lines[:start], Line(""), *lines[end:]], subject, sender, is_reply)
+    written = _strip_quotes_and_signatures([*lines[:start], TextLine(""), *lines[end:]], subject, sender, is_reply)
     said = [line.text for line in written if line.text]
     last = next(filter(None, reversed(texts)), "")
     announces_answers = ANSWERS_BELOW.search(" ".join(said)[:2000]) and (start < len(lines) or last.startswith(">"))
@@ -55,25 +55,25 @@ def extract_new_text(lines: list[Line], subject: str, sender: str, *, is_reply: 
     return strip_additions(lines, sender) if keeps_all else written
 
 
-def _repair_wrapping(lines: list[Line]) -> list[Line]:
+def _repair_wrapping(lines: list[TextLine]) -> list[TextLine]:
     """Rejoins an attribution that was wrapped before the ">" of its address, and quotes the wrapped end of a quoted
     link."""
     joined = lines[:1]
     for line in lines[1:]:
         above = joined[-1].text
         if above.startswith(">") and _END_OF_LINK.fullmatch(line.text) and "http" in above[-500:] + line.text[:7]:
-            line = Line(f"> {line.text}", joined[-1].mark)
+            line = TextLine(f"> {line.text}", joined[-1].mark)
         elif (
             _ATTRIBUTION_TAIL.match(line.text)
             and not above.startswith(">")
             and re.search(r"@[\w.-]+>?$", above[-100:])
         ):
-            line = Line(joined.pop().text + line.text)
+            line = TextLine(joined.pop().text + line.text)
         joined.append(line)
     return joined
 
 
-def _find_earlier_mail(lines: list[Line], texts: list[str], subject: str) -> tuple[int, int]:
+def _find_earlier_mail(lines: list[TextLine], texts: list[str], subject: str) -> tuple[int, int]:
     """Returns the start and end index of an earlier mail whose lines are not quoted. Both are ``len(lines)`` if there
     is none.
 
@@ -96,20 +96,20 @@ def _find_earlier_mail(lines: list[Line], texts: list[str], subject: str) -> tup
             if not is_announced(texts, first) and not names_other_subject(rest, subject):
                 place = first, _end_of_earlier_mail(lines, number)
                 about = topic(subject) in topic("".join(rest).replace(":", ""))
-                if about or lines[number].mark is Mark.OLD_MAIL or not all(map(LABEL.match, rest[:3])):
+                if about or lines[number].mark is ElementMark.OLD_MAIL or not all(map(LABEL.match, rest[:3])):
                     return place
                 candidate = candidate or place
         elif not "".join(texts[number + 1 : number + 4]).startswith(">"):
             found = find_attribution(texts, number, quoted=False)
             if found and not found[1] and not is_announced(texts, found[0]):
                 place = _include_separator(texts, found[0]), _end_of_earlier_mail(lines, number)
-                if candidate or lines[number].mark is Mark.OLD_MAIL:
+                if candidate or lines[number].mark is ElementMark.OLD_MAIL:
                     return candidate or place  # two attributions show a thread
                 candidate = place
     return candidate or (len(lines), len(lines))
 
 
-def _starts_earlier_mail(lines: list[Line], texts: list[str], number: int, subject: str) -> bool:
+def _starts_earlier_mail(lines: list[TextLine], texts: list[str], number: int, subject: str) -> bool:
     """Returns whether line ``number`` is the separator, or the first line of the header block, of an earlier mail."""
     if is_original_message(normalize_line(texts[number])) or is_notes_header(texts, number):
         return True
@@ -118,7 +118,9 @@ def _starts_earlier_mail(lines: list[Line], texts: list[str], number: int, subje
         # If another block follows the blank line, this one is the sender's own text, such as "Date: Monday".
         return not is_header_block(texts, below + 1, subject)
     # For an unknown language, the mail client's mark and three labeled lines must suffice.
-    marked = lines[number].mark is Mark.OLD_MAIL and re.search(r"@|\d\W?:\W?\d", "".join(texts[number : number + 2]))
+    marked = lines[number].mark is ElementMark.OLD_MAIL and re.search(
+        r"@|\d\W?:\W?\d", "".join(texts[number : number + 2])
+    )
     labels = [text for text in texts[number : number + 3] if marked and LABEL.match(normalize_line(text))]
     return len(labels) == 3 and not any(is_header_block(texts, number + below, subject) for below in (1, 2))
 
@@ -132,23 +134,23 @@ def _include_separator(texts: list[str], number: int) -> int:
     return next((at + 1 for at in above if normalize_line(texts[at]) != "Original Message"), 0)
 
 
-def _end_of_earlier_mail(lines: list[Line], start: int) -> int:
+def _end_of_earlier_mail(lines: list[TextLine], start: int) -> int:
     """Returns the index after the earlier mail that begins at ``start``. It ends with the marked element that
     contains its text, or with the quote below its header, or else with the whole mail."""
     rest = range(start + 1 + any(WROTE.search(line.text) for line in lines[start + 1 : start + 2]), len(lines))
     body = next((at for at in rest if lines[at].text and not LABEL.match(lines[at].text)), -1)
-    if lines[body].mark is Mark.OLD_MAIL:
-        return next((at for at in rest if at > body > 0 and lines[at].mark is Mark.NONE), len(lines))
+    if lines[body].mark is ElementMark.OLD_MAIL:
+        return next((at for at in rest if at > body > 0 and lines[at].mark is ElementMark.NONE), len(lines))
     if lines[body].text.startswith("> "):
         return next((at for at in rest if at > body and lines[at].text[:1] not in ("", ">")), len(lines))
     return len(lines)
 
 
-def _strip_quotes_and_signatures(lines: list[Line], subject: str, sender: str, is_reply: bool) -> list[Line]:
+def _strip_quotes_and_signatures(lines: list[TextLine], subject: str, sender: str, is_reply: bool) -> list[TextLine]:
     """Returns the lines without signatures and boilerplate, and in a reply also without quotes and their
     attributions. Quotes that the sender has typed or announced are kept."""
     runs = [list(run) for _, run in groupby(lines, lambda line: line.text.startswith(">") and line.mark)]
-    parts: list[list[Line]] = [[]]  # the text between the removed quotes
+    parts: list[list[TextLine]] = [[]]  # the text between the removed quotes
     shown = None  # the mark of the last quote that was removed
     is_top_posted = False
     for number, run in enumerate(runs):
@@ -163,7 +165,7 @@ def _strip_quotes_and_signatures(lines: list[Line], subject: str, sender: str, i
         quoted = [line.text.lstrip("> ") for line in run]
         last = max((at for at, text in enumerate(above) if text), default=None)
         if last is not None and (found := find_attribution(above[: last + 1], last, quoted=True)):
-            part[found[0] - len(above) :] = [Line(found[1])]
+            part[found[0] - len(above) :] = [TextLine(found[1])]
         elif is_announced(above, len(above)):
             part += run
             continue
@@ -183,20 +185,20 @@ def _strip_quotes_and_signatures(lines: list[Line], subject: str, sender: str, i
         for part in parts
     ]
     written = [
-        line for part in parts if (own_part := strip_signature(part, sender)) for line in (*own_part, Line(""))
+        line for part in parts if (own_part := strip_signature(part, sender)) for line in (*own_part, TextLine(""))
     ]
     rest = [line for part in parts for line in part if line.text]
     is_signature = len(rest) > 2 or any(is_name_of(sender, line.text) for line in rest)
     return written if written or is_signature else rest
 
 
-def _is_wrapped_quote(above: Line, run: list[Line], below: Line) -> bool:
+def _is_wrapped_quote(above: TextLine, run: list[TextLine], below: TextLine) -> bool:
     """Returns whether ``run`` is the rest of the quoted line ``above``, which was wrapped without ">".
 
     That line must be full and stop in the middle of a sentence. The run must touch the quote on both sides and finish
     the sentence, which the quoted line ``below`` therefore does not continue."""
     texts = [above.text, *(line.text for line in run)]
-    if above.mark is not Mark.NONE or below.text.lstrip("> ")[:1].islower():
+    if above.mark is not ElementMark.NONE or below.text.lstrip("> ")[:1].islower():
         return False
     return texts[-1].endswith((".", "!", "?", '"', "”")) and all(
         len(full) <= 80
@@ -207,11 +209,11 @@ def _is_wrapped_quote(above: Line, run: list[Line], below: Line) -> bool:
     )
 
 
-def _is_quote(run: list[Line], following: list[list[Line]], shown: Mark | None) -> bool:
+def _is_quote(run: list[TextLine], following: list[list[TextLine]], shown: ElementMark | None) -> bool:
     """Returns whether a run of lines without an attribution continues a removed quote, or is a blockquote that ends
     the mail. ``shown`` is the mark of the last removed quote."""
-    if run[0].mark is Mark.QUOTE:
-        return shown is Mark.QUOTE or not any(line.text for each in following for line in each)
+    if run[0].mark is ElementMark.QUOTE:
+        return shown is ElementMark.QUOTE or not any(line.text for each in following for line in each)
     return shown is run[0].mark and not _LITERAL_GREATER_THAN.match(run[0].text)
 
 
@@ -239,7 +241,7 @@ def _find_forwarded_mail(texts: list[str], old: int, is_reply: bool) -> int | No
     return old if is_forwarded else None
 
 
-def _unquote(lines: list[Line]) -> list[Line]:
+def _unquote(lines: list[TextLine]) -> list[TextLine]:
     """Removes one level of ">" from a forwarded mail that is quoted as a whole, as by Apple Mail."""
     quoted = any(line.text.startswith(">") for line in lines[:3])
-    return [Line(re.sub("^> ?", "", line.text), line.mark) for line in lines] if quoted else lines
+    return [TextLine(re.sub("^> ?", "", line.text), line.mark) for line in lines] if quoted else lines

@@ -4,7 +4,7 @@ import re
 from itertools import takewhile
 
 from .boilerplate import is_client_signature
-from .html import Line, Mark
+from .html import ElementMark, TextLine
 from .phrases import GREETING
 
 MAX_SIGNATURE_LINES = 15  # also the limit for a mailing list's footer
@@ -55,7 +55,7 @@ _SENTENCE = re.compile(
 _PARTICLES = re.compile(r"\b(?:of|at|and|for|de|du|des|der|van|von|und|für|et|di|da|y|via)\b")
 
 
-def ends_with_signature(lines: list[Line], sender: str) -> bool:
+def ends_with_signature(lines: list[TextLine], sender: str) -> bool:
     """Returns whether the lines end with a signature, a closing or a horizontal rule, which no sentence follows.
     A "Thanks!" that opens the mail is not a closing."""
     texts = [line.text for line in lines if line.text]
@@ -71,7 +71,7 @@ def ends_with_signature(lines: list[Line], sender: str) -> bool:
     return False
 
 
-def strip_signature(lines: list[Line], sender: str) -> list[Line]:
+def strip_signature(lines: list[TextLine], sender: str) -> list[TextLine]:
     """Returns the lines without the signature at their end. ``sender`` is the From header.
 
     A signature contains no sentence, and begins with a line of dashes or with a name. If neither dashes nor the mail
@@ -91,7 +91,7 @@ def strip_signature(lines: list[Line], sender: str) -> list[Line]:
         if HORIZONTAL_RULE.fullmatch(text):
             if texts.count(text) == 1 and _is_signature_below_rule(texts[number - 1 : number], text, below, sender):
                 return strip_trailing_blanks(lines[:number])
-        elif lines[number].mark is Mark.SIGNATURE:
+        elif lines[number].mark is ElementMark.SIGNATURE:
             is_name = " " in text and text.istitle() and not any(is_name_of(sender, each) for each in below)
             if is_name_of(sender, text) or (has_contact and is_name):
                 return strip_trailing_blanks(lines[:number])
@@ -184,7 +184,7 @@ def is_announced(texts: list[str], number: int) -> bool:
     return above.endswith((":", "：")) and not above.startswith(":")  # ":+1:" is an emoji.
 
 
-def strip_trailing_blanks(lines: list[Line]) -> list[Line]:
+def strip_trailing_blanks(lines: list[TextLine]) -> list[TextLine]:
     """Returns the lines without the blank lines and horizontal rules at their end."""
     end = len(lines)
     while end and (not lines[end - 1].text or HORIZONTAL_RULE.fullmatch(lines[end - 1].text[:100])):

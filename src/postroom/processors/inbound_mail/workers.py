@@ -20,7 +20,7 @@ from . import addresses
 from .bounces import record_bounce
 from .mail import ReceivedMail, read_mail, sender_address
 from .mime import parse
-from .queues import MAX_BYTES, Arrived, inbound_mails
+from .queues import MAX_BYTES, UnparsedMail, inbound_mails
 
 MOST_ANSWERS = 100
 """The maximum number of replies per day from one user about one object. More indicate a loop between two programs
@@ -30,18 +30,18 @@ log = logging.getLogger("postroom")
 
 
 @dataclass
-class Parsed:
+class ParsedMail:
     """A parsed mail, and the object that it is about. ``target`` has a user only if the mail comes from that user."""
 
     target: addresses.Target
     mail: ReceivedMail
 
 
-parsed_mails = Queue("inbound_mail_parsed", Parsed, max_bytes=MAX_BYTES + 2**20)  # it contains the text twice
+parsed_mails = Queue("inbound_mail_parsed", ParsedMail, max_bytes=MAX_BYTES + 2**20)  # it contains the text twice
 
 
 @assign_queue(inbound_mails, timeout=60)
-def parse_mail(event: Arrived) -> None:
+def parse_mail(event: UnparsedMail) -> None:
     """Parses a mail and publishes it for ``receive``. Bounce reports are recorded instead, and automatic replies are
     dropped.
 
@@ -66,7 +66,7 @@ def parse_mail(event: Arrived) -> None:
     elif _count_reply(event.recipient) > MOST_ANSWERS:
         raise Bury(f"{MOST_ANSWERS} answers to {event.recipient} have arrived today: does a program write them?")
     # The event keeps its id, so that a mail that is delivered or parsed twice is received once.
-    queue_json_publish(parsed_mails, Parsed(target, read_mail(mail)), event_id=current_event().id)
+    queue_json_publish(parsed_mails, ParsedMail(target, read_mail(mail)), event_id=current_event().id)
 
 
 def _count_reply(recipient: str) -> int:
@@ -78,7 +78,7 @@ def _count_reply(recipient: str) -> int:
 
 
 @assign_queue(parsed_mails, timeout=60, once=True)
-def receive(event: Parsed) -> None:
+def receive(event: ParsedMail) -> None:
     """Calls the function that INBOUND_MAIL names for the target's model, with the object and the mail. Drops the mail
     if the object no longer exists."""
     target, mail = event.target, event.mail

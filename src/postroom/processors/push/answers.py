@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import Struct
 
 
-class Response(Struct):
+class ServiceResponse(Struct):
     """An HTTP response. The names in ``headers`` are in lower case."""
 
     status: int

@@ -10,7 +10,7 @@ from django.conf import settings
 from postroom import Bury
 
 from .answers import Gone, Refused
-from .client import Client
+from .client import PushClient
 from .models import Device, Kind
 from .queues import DevicePush
 from .signing import encode_jwt, read_key
@@ -39,7 +39,7 @@ minutes between two of them."""
 class APNs:
     """Sends notifications to Apple devices."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: PushClient) -> None:
         """Reads the PUSH_APNS_… settings and the signing key. Raises Refused if one is missing or wrong."""
         self._client = client
         names = ("PUSH_APNS_KEY", "PUSH_APNS_KEY_ID", "PUSH_APNS_TEAM_ID", "PUSH_APNS_TOPIC")
@@ -55,7 +55,7 @@ class APNs:
 
     async def send(self, device: Device, push: DevicePush, lifetime: int) -> None:
         """Sends a notification or a withdrawal to the device. Apple stores a notification for ``lifetime`` seconds if
-        the device is offline. Raises Gone, Refused, Bury, and what ``Client.post`` raises."""
+        the device is offline. Raises Gone, Refused, Bury, and what ``PushClient.post`` raises."""
         url = f"https://{HOSTS[device.kind]}/3/device/{device.address}"
         body = json.dumps(payload(push), ensure_ascii=False).encode()
         fixed = {"apns-topic": self._topic, **headers(push, lifetime)}

@@ -14,7 +14,7 @@ from django.utils.http import urlsafe_base64_decode
 from postroom import Bury
 
 from .answers import Gone, Refused
-from .client import Client
+from .client import PushClient
 from .devices import check_endpoint
 from .models import Device
 from .queues import DevicePush
@@ -24,12 +24,12 @@ from .signing import authorization, public_key_bytes
 class Browsers:
     """Sends notifications to browsers by Web Push."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: PushClient) -> None:
         self._client = client
 
     async def send(self, device: Device, push: DevicePush, lifetime: int) -> None:
         """Encrypts a notification and sends it to the browser's push service, which stores it for ``lifetime``
-        seconds if the browser is offline. Raises Gone, Refused, Bury, and what ``Client.post`` raises."""
+        seconds if the browser is offline. Raises Gone, Refused, Bury, and what ``PushClient.post`` raises."""
         assert push.notification is not None
         shown = push.notification
         content = {"title": shown.title, "body": shown.body, "url": shown.url, "tag": shown.tag, "sent": push.sent}

@@ -17,7 +17,7 @@ import httpcore2
 
 from postroom import Retry
 
-from .answers import Later, Response
+from .answers import Later, ServiceResponse
 from .breaker import Breaker
 
 # At DEBUG it logs request paths, which contain the devices' secrets.
@@ -39,7 +39,7 @@ KEEPALIVE_EXPIRY = 1800.0
 TIMEOUTS = {"connect": 5.0, "read": 10.0, "write": 10.0, "pool": REQUEST_TIMEOUT}
 
 
-class Client:
+class PushClient:
     """An HTTP/2 client that pauses requests to services that are failing or rate limiting. An instance belongs to one
     event loop. It uses the proxy in the environment variable HTTPS_PROXY, if that is set."""
 
@@ -64,7 +64,7 @@ class Client:
 
     async def post(
         self, url: str, headers: dict[str, str], body: bytes, device: int | None, service: str = ""
-    ) -> Response:
+    ) -> ServiceResponse:
         """Sends a POST request, and returns the response unless it is a rate limit or a server error. ``device`` is
         the primary key of the device that the request concerns, if any. ``service`` defaults to the host.
 
@@ -100,7 +100,9 @@ class Client:
             raise Retry(f"{host} answered {answer}", after=min(after, MAX_DELAY) * random.uniform(1, 1.2))
         raise Later(f"{host} answered {answer}")
 
-    async def _request(self, url: str, headers: dict[str, str], body: bytes, is_first: bool = True) -> Response:
+    async def _request(
+        self, url: str, headers: dict[str, str], body: bytes, is_first: bool = True
+    ) -> ServiceResponse:
         """Sends one POST request, and repeats it once if the service has closed the connection."""
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT):
@@ -113,7 +115,7 @@ class Client:
                 return await self._request(url, headers, body, is_first=False)
             raise
         given = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers}
-        return Response(response.status, given, response.content)
+        return ServiceResponse(response.status, given, response.content)
 
 
 _DISCONNECT_ERRORS = (httpcore2.ReadError, httpcore2.WriteError, httpcore2.ProtocolError)

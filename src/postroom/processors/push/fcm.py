@@ -12,8 +12,8 @@ from django.conf import settings
 from postroom import Bury
 
 from . import apns
-from .answers import Gone, Refused, Response
-from .client import Client
+from .answers import Gone, Refused, ServiceResponse
+from .client import PushClient
 from .models import Device
 from .queues import DevicePush
 from .signing import encode_jwt, read_key
@@ -24,7 +24,7 @@ SCOPE = "https://www.googleapis.com/auth/firebase.messaging"
 class FCM:
     """Sends notifications to apps through Firebase Cloud Messaging."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: PushClient) -> None:
         """Reads the service account in PUSH_FCM_ACCOUNT. Raises Refused if it is missing or wrong."""
         self._client = client
         file = getattr(settings, "PUSH_FCM_ACCOUNT", None)
@@ -45,7 +45,7 @@ class FCM:
 
     async def send(self, device: Device, push: DevicePush, lifetime: int) -> None:
         """Sends a notification or a withdrawal to the device. Google stores it for ``lifetime`` seconds if the device
-        is offline. Raises Gone, Refused, Bury, and what ``Client.post`` raises."""
+        is offline. Raises Gone, Refused, Bury, and what ``PushClient.post`` raises."""
         body = json.dumps({"message": build_message(device.address, push, lifetime)}).encode()
         started = time.time()
         token = await self._current_token()
@@ -65,7 +65,7 @@ class FCM:
             raise Bury(f"FCM answered {answer}")
         raise Refused(f"FCM answered {answer}: check that PUSH_FCM_ACCOUNT is of the app's Firebase project")
 
-    async def _post(self, device: Device, token: str, body: bytes) -> Response:
+    async def _post(self, device: Device, token: str, body: bytes) -> ServiceResponse:
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         # Chrome's push service has the same host, but fails and limits requests independently.
         return await self._client.post(self._url, headers, body, device.pk, service="firebase")

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from .apns import APNs
 from .browsers import Browsers
-from .client import Client
+from .client import PushClient
 from .fcm import FCM
 from .models import Device, Kind
 from .queues import DevicePush
@@ -25,7 +25,7 @@ class Services:
     event loop."""
 
     def __init__(self) -> None:
-        self.client = Client()
+        self.client = PushClient()
         self._services: dict[type[Service], Service] = {}
 
     async def send_all(self, pushes: Iterable[tuple[Device, DevicePush, int]]) -> list[Exception | None]:

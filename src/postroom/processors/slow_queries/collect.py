@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from postroom.processors.publisher import BackgroundPublisher
 
-from .queues import Slow, slow_queries
+from .queues import SlowQueryReport, slow_queries
 from .shape import shape_of
 
 log = logging.getLogger("postroom")
@@ -20,9 +20,9 @@ only counted."""
 MAX_PER_EVENT = 100
 
 
-class Measured(Struct, gc=False):
-    """A timed query whose SQL still contains its values, unlike that of ``queues.Slow``. For a query that a request
-    repeats, ``sql`` is the first occurrence."""
+class MeasuredQuery(Struct, gc=False):
+    """A timed query whose SQL still contains its values, unlike that of ``queues.SlowQueryReport``. For a query that
+    a request repeats, ``sql`` is the first occurrence."""
 
     sql: str
     vendor: str
@@ -32,18 +32,18 @@ class Measured(Struct, gc=False):
     line: str = ""
 
 
-class _Collector(BackgroundPublisher[list[Slow]]):
+class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
     """Buffers slow queries, and publishes them with their values removed."""
 
     what, period, queue = "slow queries", 5.0, slow_queries
 
     def reset(self) -> None:
         super().reset()
-        self._waiting: deque[tuple[Measured, str, str]] = deque()
+        self._waiting: deque[tuple[MeasuredQuery, str, str]] = deque()
         self._lost = 0
         self._lock = threading.RLock()  # a signal handler may make a slow query while its thread has the lock
 
-    def add(self, queries: Iterable[Measured], page: str, user: str) -> None:
+    def add(self, queries: Iterable[MeasuredQuery], page: str, user: str) -> None:
         """Buffers queries, with the page and user that made them. Those that do not fit are counted as lost."""
         for query in queries:
             if len(self._waiting) < MAX_BUFFERED:
@@ -57,18 +57,20 @@ class _Collector(BackgroundPublisher[list[Slow]]):
         with self._lock:
             self._lost += number
 
-    def take(self) -> list[list[Slow]]:
+    def take(self) -> list[list[SlowQueryReport]]:
         with self._lock:
             lost, self._lost = self._lost, 0
         if lost:
             log.warning("%d slow queries are not shown: there were too many at the same time", lost)
         waiting = [self._waiting.popleft() for _ in range(len(self._waiting))]
         slow = [
-            Slow(shape_of(query.sql, query.vendor), query.times, query.seconds, query.at, page, user, query.line)
+            SlowQueryReport(
+                shape_of(query.sql, query.vendor), query.times, query.seconds, query.at, page, user, query.line
+            )
             for query, page, user in waiting
         ]
         return [slow[at : at + MAX_PER_EVENT] for at in range(0, len(slow), MAX_PER_EVENT)]
 
 
-_collector = _Collector()
+_collector = _QueryCollector()
 collect, collect_lost, publish_queries = _collector.add, _collector.add_lost, _collector.publish

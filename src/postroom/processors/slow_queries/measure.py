@@ -14,7 +14,7 @@ from typing import Any
 from postroom import current_events
 from postroom.processors.durations import seconds_of_setting
 
-from .collect import Measured, collect, collect_lost
+from .collect import MeasuredQuery, collect, collect_lost
 from .queues import slow_queries
 from .shape import shape_of
 
@@ -36,9 +36,11 @@ class RequestQueries:
 
     def __init__(self) -> None:
         self.first: list[tuple[str, float, str]] = []  # the first queries, as (sql, seconds, vendor)
-        self.runs: dict[str, Measured] = {}  # counters by SQL, because computing each query's shape would be slow
-        self.shapes: dict[str, Measured] = {}
-        self.slow: list[Measured] = []
+        self.runs: dict[
+            str, MeasuredQuery
+        ] = {}  # counters by SQL, because computing each query's shape would be slow
+        self.shapes: dict[str, MeasuredQuery] = {}
+        self.slow: list[MeasuredQuery] = []
 
     def count(self, sql: str, seconds: float, context: dict[str, Any]) -> None:
         """Counts one execution of a query. When the count reaches ``REPEAT_THRESHOLD``, records the calling line."""
@@ -49,7 +51,7 @@ class RequestQueries:
             if run.times == REPEAT_THRESHOLD:
                 run.line = _calling_line()
 
-    def _new_run(self, sql: str, seconds: float, vendor: str) -> Measured | None:
+    def _new_run(self, sql: str, seconds: float, vendor: str) -> MeasuredQuery | None:
         """Returns the counter for SQL that is not in ``runs`` yet, or None if the query is not counted now.
 
         A request's first queries are only put aside, and counted when more follow. So a request with too few queries
@@ -64,19 +66,19 @@ class RequestQueries:
                     run.seconds += its_seconds
         return self._run_of_shape(sql, vendor)
 
-    def _run_of_shape(self, sql: str, vendor: str) -> Measured | None:
+    def _run_of_shape(self, sql: str, vendor: str) -> MeasuredQuery | None:
         """Returns the counter for the query's shape, and creates it if needed. Returns None if the request has too
         many distinct shapes."""
         shape = shape_of(sql, vendor).lower()
         if shape not in self.shapes:
             if len(self.shapes) == MAX_PER_REQUEST:
                 return None
-            self.shapes[shape] = Measured(sql, vendor)
+            self.shapes[shape] = MeasuredQuery(sql, vendor)
         if len(self.runs) < MAX_PER_REQUEST:
             self.runs[sql] = self.shapes[shape]
         return self.shapes[shape]
 
-    def slow_or_repeated(self) -> list[Measured]:
+    def slow_or_repeated(self) -> list[MeasuredQuery]:
         """Returns the request's slow queries, followed by those that reached ``REPEAT_THRESHOLD``."""
         repeated = [run for run in self.shapes.values() if run.times >= REPEAT_THRESHOLD]
         for run in repeated:
@@ -116,7 +118,7 @@ def _sql_text(sql: Any, context: dict[str, Any]) -> str:
 
 def _record_slow(queries: RequestQueries | None, sql: str, seconds: float, context: dict[str, Any]) -> None:
     """Records a slow query. In a request it is kept until the request ends; otherwise it is collected at once."""
-    slow = Measured(sql, context["connection"].vendor, 1, seconds, time.time(), _calling_line())
+    slow = MeasuredQuery(sql, context["connection"].vendor, 1, seconds, time.time(), _calling_line())
     if queries is None:
         events = current_events()
         queue = events[0].queue if events else ""

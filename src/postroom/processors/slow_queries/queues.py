@@ -6,7 +6,7 @@ from postroom import Queue
 
 
 @dataclass(frozen=True)
-class Slow:
+class SlowQueryReport:
     """A slow query, or one that a request has repeated. ``seconds`` is the total for all ``times`` executions."""
 
     sql: str
@@ -18,4 +18,4 @@ class Slow:
     line: str  # the line of the application that made the query
 
 
-slow_queries = Queue("slow_queries", list[Slow])
+slow_queries = Queue("slow_queries", list[SlowQueryReport])

@@ -9,16 +9,16 @@ from postroom.processors.rows import lock
 
 from .durations import bucket_of
 from .models import SlowQuery
-from .queues import Slow, slow_queries
+from .queues import SlowQueryReport, slow_queries
 
 
 @assign_queue(slow_queries, batch_size=100, batch_seconds=0.5, once=True, timeout=60)
-class SlowQueryWorker(BatchWorker[list[Slow]]):
+class SlowQueryWorker(BatchWorker[list[SlowQueryReport]]):
     """Stores slow queries. With ``once=True``, each batch is a transaction, and an event that is delivered twice is
     counted once."""
 
-    def consume_batch(self, events: list[list[Slow]]) -> None:
-        by_kind: defaultdict[str, list[Slow]] = defaultdict(list)
+    def consume_batch(self, events: list[list[SlowQueryReport]]) -> None:
+        by_kind: defaultdict[str, list[SlowQueryReport]] = defaultdict(list)
         for event in events:
             for slow in event:
                 by_kind[_kind_of(slow)].append(slow)
@@ -31,7 +31,7 @@ class SlowQueryWorker(BatchWorker[list[Slow]]):
 UPDATED_FIELDS = ("count", "seconds", "durations", "last_seen", "slowest", "times", "at", "page", "user", "line")
 
 
-def _kind_of(slow: Slow) -> str:
+def _kind_of(slow: SlowQueryReport) -> str:
     """Returns the hash by which queries are grouped: that of the SQL, ignoring case outside quoted names. For a
     repeated query it includes the calling function, because that is the code to fix."""
     words = re.split(r'("[^"]*"|`[^`]*`)', slow.sql)  # every other one is a quoted name
@@ -40,7 +40,7 @@ def _kind_of(slow: Slow) -> str:
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]
 
 
-def _add_occurrences(row: SlowQuery, queries: list[Slow]) -> None:
+def _add_occurrences(row: SlowQuery, queries: list[SlowQueryReport]) -> None:
     """Adds the queries to the row's totals and histogram, and records the slowest one. It does not save the row."""
     row.count += len(queries)
     row.seconds += sum(slow.seconds for slow in queries)

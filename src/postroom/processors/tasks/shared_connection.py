@@ -32,7 +32,7 @@ Operation = Callable[[Any, Mapping[str, Any]], Mapping[str, Any]]
 """Takes a Django connection and an argument for each result's id. Returns an answer for each row that it finds."""
 
 
-class _Request:
+class _OperationRequest:
     def __init__(self, alias: str, operation: Operation, result_id: str, argument: Any) -> None:
         self.alias = alias
         self.operation = operation
@@ -60,7 +60,7 @@ class SharedConnection:
         """Runs the operation for one result, and returns its answer, or None if the row was not found. ``database``
         is the calling thread's connection. Its errors pass through."""
         if self._may_share(database, task_path):
-            answer = self._ask(_Request(database.alias, operation, result_id, argument))
+            answer = self._ask(_OperationRequest(database.alias, operation, result_id, argument))
             if answer is not None:
                 return answer
         return operation(database, {result_id: argument}).get(result_id)
@@ -75,7 +75,7 @@ class SharedConnection:
             return False
         return time.monotonic() >= self._recheck_at.get(database.alias, 0.0)
 
-    def _ask(self, request: _Request) -> Any:
+    def _ask(self, request: _OperationRequest) -> Any:
         """Waits for the answer. Once the statement has begun, only the task's time limit ends the wait, because a
         late write could undo a newer one."""
         try:
@@ -89,7 +89,7 @@ class SharedConnection:
         finally:
             request.claim()
 
-    def _serve(self, requests: list[_Request]) -> None:
+    def _serve(self, requests: list[_OperationRequest]) -> None:
         self._is_stuck = False
         batches = defaultdict(list)
         for request in requests:
@@ -102,7 +102,7 @@ class SharedConnection:
                 with suppress(RuntimeError):  # A withdrawn request comes twice.
                     request.answered.open()
 
-    def _answer(self, alias: str, operation: Operation, requests: Mapping[str, _Request]) -> None:
+    def _answer(self, alias: str, operation: Operation, requests: Mapping[str, _OperationRequest]) -> None:
         arguments = {result_id: request.argument for result_id, request in requests.items()}
         try:
             database = connections[alias]

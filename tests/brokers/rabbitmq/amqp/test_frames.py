@@ -22,7 +22,14 @@ from postroom.base.policy.verdict import Moment, buried
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq import messages
-from postroom.brokers.rabbitmq.amqp.frames import Decoder, Delivered, Malformed, Receiver, Transport, ignore
+from postroom.brokers.rabbitmq.amqp.frames import (
+    ChannelReceiver,
+    Decoder,
+    Delivered,
+    MalformedFrame,
+    SocketTransport,
+    ignore,
+)
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from testbed.rabbit import RabbitNode
@@ -39,7 +46,7 @@ class Wire:
     """A connection with no socket: ``arrived`` is what came out of it, in order within each channel."""
 
     def __init__(self) -> None:
-        receivers = {channel: Receiver() for channel in CHANNELS}
+        receivers = {channel: ChannelReceiver() for channel in CHANNELS}
         for channel, receiver in receivers.items():
             receiver.on_messages = partial(self._on_messages, channel)
             receiver.on_confirm = partial(self._on_confirm, channel)
@@ -259,7 +266,7 @@ def test_a_wrong_end_mark_ends_the_connection(number: int, cuts: list[int]) -> N
     frames = a_message(1)
     frames[number] = frames[number][:-1] + b"\xcd"
     wire = Wire()
-    with pytest.raises(Malformed):
+    with pytest.raises(MalformedFrame):
         wire.feed(b"".join(a_message(1) + frames), cuts)
     assert [entry[1] for entry in wire.arrived[1]] == [7]
 
@@ -295,7 +302,7 @@ def test_a_wrong_end_mark_ends_the_connection(number: int, cuts: list[int]) -> N
     ],
 )
 def test_what_is_no_message_ends_the_connection(frames: list[bytes], cuts: list[int]) -> None:
-    with pytest.raises(Malformed):
+    with pytest.raises(MalformedFrame):
         Wire().feed(b"".join(frames), cuts)
 
 
@@ -383,7 +390,7 @@ def test_deferred_frames_are_sent_together_and_are_never_overtaken() -> None:
     async def main() -> None:
         ours, theirs = socket.socketpair(type=socket.SOCK_DGRAM)  # each system call arrives as one datagram
         theirs.setblocking(False)
-        transport = Transport(asyncio.get_running_loop(), ours, Decoder({}, ignore), ignore)
+        transport = SocketTransport(asyncio.get_running_loop(), ours, Decoder({}, ignore), ignore)
         with theirs:
             transport.write_soon(b"a")
             transport.write_soon(b"b")

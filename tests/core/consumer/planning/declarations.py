@@ -3,7 +3,7 @@
 from ast import literal_eval
 
 from postroom.base.policy.startup import PoolFlags
-from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.text.advice import DeclaredBy
 from postroom.core.consumer.planning.planner import plan_queues
 from postroom.core.consumer.planning.presets import PROCESS_QUEUE, WORKER
@@ -18,7 +18,7 @@ def celery(**size):
 
 
 PRESETS = {"worker": WORKER, "process_queue": PROCESS_QUEUE}
-EVERY_MINUTE = Schedule(seconds=60)
+EVERY_MINUTE = ScheduleTimes(seconds=60)
 HANDLERS = {
     "job": {},
     "async job": {"kind": HandlerKind.ASYNC},

@@ -10,7 +10,7 @@ from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.pool.quarantine import Quarantine
 from postroom.core.consumer.recording.log import Log
 from postroom.core.consumer.state.active_queues import ActiveQueues
-from postroom.core.consumer.state.in_flight import Cancelled, InFlight
+from postroom.core.consumer.state.in_flight import Cancelled, InFlightEvents
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
 from tests.core.consumer.queue_states import queue_state
@@ -26,7 +26,7 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
     async def arrive_and_settle():
         active = ActiveQueues()
         queues = {name: queue_of(name, active) for name in ("one", "two")}
-        in_flight = InFlight()
+        in_flight = InFlightEvents()
         settlement = Settlement(SimpleNamespace(reschedule=reschedule), in_flight, queues, Log())
         executors = SimpleNamespace(all=[])
 
@@ -55,7 +55,7 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
 def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
     async def cancel():
         queue = queue_of("one")
-        in_flight = InFlight()
+        in_flight = InFlightEvents()
         settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, Log())
         quarantine = create_quarantine(SimpleNamespace(all=[]), {"one": queue}, queue.active, settlement)
         quarantine.executors = [

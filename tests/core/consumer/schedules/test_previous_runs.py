@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 from postroom.base.wire.message import Message
 from postroom.brokers.memory import MemoryBroker
-from postroom.core.consumer.schedules.previous_runs import PreviousRuns
+from postroom.core.consumer.schedules.previous_runs import PreviousRunLookups
 
 
 def test_one_request_gives_each_schedule_its_own_answer() -> None:
@@ -14,7 +14,7 @@ def test_one_request_gives_each_schedule_its_own_answer() -> None:
     broker.publish("busy", [Message("run", b"{}", {}, 0.0)], 0, 1)
 
     async def look_up_both() -> list[tuple[int, set[str]]]:
-        runs = PreviousRuns(broker, asyncio.Semaphore(4))
+        runs = PreviousRunLookups(broker, asyncio.Semaphore(4))
         answers = await asyncio.gather(*(runs.look_up(queue, "run", lambda _: True) for queue in ("idle", "busy")))
         return [(figures.ready, set(unfinished.ids)) for figures, unfinished in answers]
 

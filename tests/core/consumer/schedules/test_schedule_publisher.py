@@ -8,11 +8,16 @@ from typing import Any
 
 import pytest
 
-from postroom.base.schedules.schedule_times import Schedule
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.brokers.memory import MemoryBroker
-from postroom.brokers.typed_stream import Stream
+from postroom.brokers.typed_stream import TypedStream
 from postroom.core.consumer.schedules import wall_clock
-from postroom.core.consumer.schedules.schedule_publisher import Kind, Record, ScheduledQueue, stream_of
+from postroom.core.consumer.schedules.schedule_publisher import (
+    ScheduledQueue,
+    ScheduleRecord,
+    ScheduleRecordKind,
+    stream_of,
+)
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import messages
 
@@ -36,7 +41,7 @@ def test_it_goes_on_after_an_unexpected_exception(caplog: pytest.LogCaptureFixtu
 
 
 async def _until_it_has_published() -> None:
-    await _publish_with(Faulty(), Schedule(seconds=0.2))
+    await _publish_with(Faulty(), ScheduleTimes(seconds=0.2))
 
 
 @pytest.mark.slow
@@ -47,7 +52,7 @@ def test_a_schedule_that_returns_begins_now(caplog: pytest.LogCaptureFixture) ->
 
 async def _replace_and_return() -> None:
     broker = MemoryBroker()
-    often, rarely = (Schedule(seconds=seconds, missed="all") for seconds in (0.2, 0.5))
+    often, rarely = (ScheduleTimes(seconds=seconds, missed="all") for seconds in (0.2, 0.5))
     for schedule in (often, rarely):
         await _publish_with(broker, schedule)
     await asyncio.sleep(0.5)
@@ -66,9 +71,9 @@ def test_consumers_that_disagree_about_a_schedule_say_so_once(caplog: pytest.Log
 
 async def _disagree(caplog: pytest.LogCaptureFixture) -> None:
     broker = MemoryBroker("memory://disagreeing")
-    running = asyncio.create_task(ScheduledQueue(broker, "report", Schedule(seconds=0.2)).run())
+    running = asyncio.create_task(ScheduledQueue(broker, "report", ScheduleTimes(seconds=0.2)).run())
     await _until_published(broker)
-    other = asyncio.create_task(ScheduledQueue(broker, "report", Schedule(seconds=0.3)).run())
+    other = asyncio.create_task(ScheduledQueue(broker, "report", ScheduleTimes(seconds=0.3)).run())
     async with asyncio.timeout(PATIENCE):
         while "has the schedule 'every 0.3s'" not in caplog.text:
             await _until_published(broker)
@@ -83,10 +88,10 @@ def test_a_schedule_begins_in_a_broker_that_has_been_used_for_long() -> None:
     """SQLite numbers the entries of all streams together, as this one does."""
     broker = MemoryBroker("memory://used")
     broker.publish("other.stream", messages(500), 0, PATIENCE)
-    asyncio.run(_publish_with(broker, Schedule(seconds=0.2)))
+    asyncio.run(_publish_with(broker, ScheduleTimes(seconds=0.2)))
 
 
-async def _publish_with(broker: MemoryBroker, schedule: Schedule) -> None:
+async def _publish_with(broker: MemoryBroker, schedule: ScheduleTimes) -> None:
     running = asyncio.create_task(ScheduledQueue(broker, "report", schedule).run())
     await _until_published(broker)
     running.cancel()
@@ -103,7 +108,9 @@ async def _until_published(broker: MemoryBroker) -> None:
 
 def test_a_doubtful_schedule_is_logged_at_the_start(caplog: pytest.LogCaptureFixture) -> None:
     async def start() -> None:
-        running = asyncio.create_task(ScheduledQueue(MemoryBroker(), "report", Schedule(cron="0 7 * * * *")).run())
+        running = asyncio.create_task(
+            ScheduledQueue(MemoryBroker(), "report", ScheduleTimes(cron="0 7 * * * *")).run()
+        )
         await asyncio.sleep(0)
         running.cancel()
 
@@ -124,13 +131,13 @@ class Counting(MemoryBroker):
 def test_a_schedule_that_is_not_due_does_not_read_its_stream(monkeypatch):
     monkeypatch.setattr(wall_clock, "MAX_SLEEP", 0.001)
     broker = Counting("memory://not-due")
-    schedule = Schedule(seconds=3650 * 86400)
+    schedule = ScheduleTimes(seconds=3650 * 86400)
     # Another consumer has published the latest event, so this one stands by.
-    stream = Stream(broker, stream_of("rare"), Record)
+    stream = TypedStream(broker, stream_of("rare"), ScheduleRecord)
     now = datetime.now(UTC)
-    stream.append(Record(Kind.BEGIN, str(schedule), now - timedelta(days=365)), PATIENCE)
-    claim = stream.append(Record(Kind.CLAIM, str(schedule), now), PATIENCE)
-    stream.append(Record(Kind.DONE, str(schedule), now, of=claim), PATIENCE)
+    stream.append(ScheduleRecord(ScheduleRecordKind.BEGIN, str(schedule), now - timedelta(days=365)), PATIENCE)
+    claim = stream.append(ScheduleRecord(ScheduleRecordKind.CLAIM, str(schedule), now), PATIENCE)
+    stream.append(ScheduleRecord(ScheduleRecordKind.DONE, str(schedule), now, of=claim), PATIENCE)
 
     async def wait_beside_a_frequent_schedule():
         rare = ScheduledQueue(broker, "rare", schedule)
@@ -139,7 +146,7 @@ def test_a_schedule_that_is_not_due_does_not_read_its_stream(monkeypatch):
             while not rare.has_caught_up:
                 await asyncio.sleep(0.01)
         before = broker.reads
-        await _publish_with(MemoryBroker("memory://frequent"), Schedule(seconds=0.1))
+        await _publish_with(MemoryBroker("memory://frequent"), ScheduleTimes(seconds=0.1))
         running.cancel()
         return broker.reads - before
 
@@ -160,7 +167,7 @@ class SlowToStart(MemoryBroker):
 
 def test_a_time_that_passes_while_the_stream_is_created_is_published() -> None:
     broker = SlowToStart("memory://slow-to-start")
-    asyncio.run(_publish_with(broker, Schedule(seconds=0.2, missed="all")))
+    asyncio.run(_publish_with(broker, ScheduleTimes(seconds=0.2, missed="all")))
     first = json.loads(broker.peek("report", 1)[0].body)
     assert broker.created is not None
     assert datetime.fromisoformat(first["due"]) < broker.created

@@ -17,7 +17,7 @@ from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
-from postroom.extensions.flows.messages import Notification
+from postroom.extensions.flows.messages import FlowNotification
 from postroom.extensions.results.results import Results, results
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate.events import flows
@@ -133,7 +133,7 @@ def test_a_step_inside_a_transaction_is_refused(postroom: Room) -> None:
 
 def test_what_the_database_refuses_is_buried(postroom: Room) -> None:
     for flow_id in ("order\0", "x" * 200):  # other programs can publish this
-        queue_json_publish("orders.steps", Notification(flow_id, "paid", None))
+        queue_json_publish("orders.steps", FlowNotification(flow_id, "paid", None))
     refuses = broker().results is None and connection.vendor == "postgresql"
     assert postroom.drain(raises=False).buried == (2 if refuses else 0)
 

@@ -34,7 +34,7 @@ from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.django.connections import FreshConnections
-from postroom.django.inbox import Inbox, execute
+from postroom.django.inbox import DjangoInbox, execute
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.inbox.cleanup import delete_old_ids
 from postroom.extensions.results.results import Results
@@ -134,7 +134,7 @@ def test_an_error_that_a_savepoint_bears_harms_nobody() -> None:
             cursor.execute("SELECT nothing FROM nowhere")
         Entry.objects.create(number=1)
 
-    Inbox("q", None).recording(["A"], bear)
+    DjangoInbox("q", None).recording(["A"], bear)
     assert (entries(), recorded()) == ([1], [("q", "A")])
 
 
@@ -195,7 +195,7 @@ def test_wherever_a_time_limit_strikes(postroom: Room, monkeypatch: pytest.Monke
 def test_it_costs_two_statements(postroom: Room, django_assert_num_queries: DjangoAssertNumQueries) -> None:
     publish("deposits", 1, "A")
     postroom.drain()
-    inbox = Inbox("q", None)
+    inbox = DjangoInbox("q", None)
     for ids in (["A"], ["B", "C", "D"]):
         with django_assert_num_queries(4):  # beside BEGIN and COMMIT
             assert inbox.recording(ids, len) == len(ids)
@@ -238,13 +238,13 @@ def in_thread(act: Callable[[], object]) -> threading.Thread:
 
 def test_an_alias_that_does_not_exist() -> None:
     with pytest.raises(DeclarationError, match=r"'q' records in database 'othr'.*; did you mean 'other'"):
-        Inbox("q", "othr")
+        DjangoInbox("q", "othr")
 
 
 def test_a_database_without_autocommit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connection.settings_dict, "AUTOCOMMIT", False)
     with pytest.raises(DeclarationError, match="has AUTOCOMMIT off"):
-        Inbox("q", None)
+        DjangoInbox("q", None)
 
 
 @contextmanager
@@ -301,7 +301,7 @@ def test_nothing_is_read_through_where_nothing_is_old() -> None:
             "INSERT INTO postroom_inbox (queue, event_id, at) "
             "SELECT 'q', 'n' || n, extract(epoch FROM now()) FROM generate_series(1, 20000) AS n"
         )
-    inbox = Inbox("q", None)
+    inbox = DjangoInbox("q", None)
 
     def read_through(prefix: str) -> int:
         inbox.recording([f"{prefix}{number}" for number in range(500)], len)

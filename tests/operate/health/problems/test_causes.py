@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from postroom import assign_queue
-from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import Problem
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.inspection import Figures
@@ -44,10 +44,12 @@ def problems_of(state, queues, error=""):
 @pytest.mark.parametrize("check", ["problems", "consumers", "worker"])
 def test_an_absent_worker_is_one_line(broker, check):
     assign(broker)
-    (problem,) = [line for line in check_queues(broker, check, [], lambda _: Bounds()).statuses if line.level]
+    (problem,) = [
+        line for line in check_queues(broker, check, [], lambda _: CheckThresholds()).statuses if line.level
+    ]
     assert (problem.level, problem.state, problem.remedy) == (Level.CRITICAL, "no-consumers", "postroom worker")
     assert problem.what == "no worker serves 30 queues (job00, job01, job02 and 27 more), 0 jobs waiting"
-    (own,) = check_queues(broker, check, ["job07"], lambda _: Bounds()).statuses
+    (own,) = check_queues(broker, check, ["job07"], lambda _: CheckThresholds()).statuses
     assert (own.subject, own.what) == ("job07", "no worker serves it, 0 jobs waiting")
 
 

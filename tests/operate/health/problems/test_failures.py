@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from postroom.base.policy.checks import Bounds, CheckState
+from postroom.base.policy.checks import CheckState, CheckThresholds
 from postroom.base.problem import Problem
 from postroom.base.wire import headers as h
 from postroom.operate.health.listing import list_queues_in_broker
@@ -13,7 +13,7 @@ from tests.core.consumer.simulated import SimulatedStage
 
 
 def problems(stage: SimulatedStage, queue: str = "plain", stuck: float = 5.0) -> dict[CheckState, Problem]:
-    finder = ProblemFinder(stage.broker, lambda _: Bounds(stuck=stuck, dead=1000))
+    finder = ProblemFinder(stage.broker, lambda _: CheckThresholds(stuck=stuck, dead=1000))
     return {each.state: each for each in finder.of_queues(list_queues_in_broker(stage.broker, [queue]))}
 
 

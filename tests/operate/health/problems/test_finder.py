@@ -12,7 +12,7 @@ import pytest
 
 from postroom import assign_queue
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.policy.failures import Failure, FailureReport, RecentAttempts
+from postroom.base.policy.failures import FailureReport, RecentAttempts, RecentFailure
 from postroom.base.policy.report import ExecutorReport
 from postroom.base.problem import Problem
 from postroom.base.wire.message import Message, new_id
@@ -20,7 +20,7 @@ from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.inspection import Figures
-from postroom.core.consumer.schedules.schedule_publisher import Kind, Record, stream_of
+from postroom.core.consumer.schedules.schedule_publisher import ScheduleRecord, ScheduleRecordKind, stream_of
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
 from postroom.operate.health.listing import ListedQueue, QueueListing
@@ -64,16 +64,20 @@ def test_an_old_pause_says_who_and_why(broker: Broker, monkeypatch: pytest.Monke
 
 def test_a_schedule_that_is_late_or_whose_runs_fail(broker: Broker) -> None:
     assign_queue("q", every="1m")(lambda _: None)
-    append(broker, stream_of("q"), Record(Kind.DONE, "every 1m", datetime.now(UTC) - timedelta(minutes=5)))
+    append(
+        broker,
+        stream_of("q"),
+        ScheduleRecord(ScheduleRecordKind.DONE, "every 1m", datetime.now(UTC) - timedelta(minutes=5)),
+    )
     (late,) = found(broker)
     assert late.state is CheckState.SCHEDULE_LATE
     assert "no worker enqueues it" in late.what
     broker.pause("q")
     assert [each.state for each in found(broker)] == [CheckState.PAUSED]
     broker.resume("q")
-    append(broker, stream_of("q"), Record(Kind.DONE, "every 1m", datetime.now(UTC)))
+    append(broker, stream_of("q"), ScheduleRecord(ScheduleRecordKind.DONE, "every 1m", datetime.now(UTC)))
     assert found(broker) == []
-    (broken,) = found(broker, failures=FailureReport(90.0, [Failure("q@now", 5.0, 3, "OSError")]))
+    (broken,) = found(broker, failures=FailureReport(90.0, [RecentFailure("q@now", 5.0, 3, "OSError")]))
     assert broken.what == "its schedule (every 1m) is broken: the last 3 attempts failed, the latest with OSError"
 
 

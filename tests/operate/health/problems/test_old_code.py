@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import Problem
 from postroom.operate.health import doctor
 from postroom.operate.health.queue_checks import check_queues
@@ -30,7 +30,11 @@ def reload(stage: SimulatedStage, worker: Process, expected: str) -> None:
 
 
 def problems(stage: SimulatedStage, check: str = "problems") -> list[Problem]:
-    return [status for status in check_queues(stage.broker, check, [], lambda _: Bounds()).statuses if status.level]
+    return [
+        status
+        for status in check_queues(stage.broker, check, [], lambda _: CheckThresholds()).statuses
+        if status.level
+    ]
 
 
 def test_a_failed_reload_is_a_problem_until_one_succeeds(simulated: SimulatedStage) -> None:

@@ -18,7 +18,7 @@ from postroom.base.problem import Problem
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.interface.inspection import Figures
-from postroom.core.consumer.recording.metrics_records import METRICS, Backlog, Counts, MetricsRecord
+from postroom.core.consumer.recording.metrics_records import METRICS, BacklogSample, Counts, MetricsRecord
 from postroom.core.runtime.runtime import broker
 from testbed.waiting import PATIENCE, eventually
 
@@ -98,7 +98,7 @@ def test_a_queue_without_consumers_says_so(staff: Client, monkeypatch: pytest.Mo
 def test_the_backlog_and_the_failures_of_two_consumers(staff: Client) -> None:
     at = time.time() - 300
     for host, counts in (("good", Counts(9)), ("bad", Counts(1, 3))):
-        record = MetricsRecord(host, 1, at, {"orders": counts}, backlog={"orders": Backlog(100, 10)})
+        record = MetricsRecord(host, 1, at, {"orders": counts}, backlog={"orders": BacklogSample(100, 10)})
         broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, PATIENCE)
     eventually(lambda: "Failures by worker" in text(staff, "/queues/queue/orders/"))
     page = text(staff, "/queues/queue/orders/?period=15min")

@@ -13,7 +13,7 @@ from postroom.processors.errors import collect
 from postroom.processors.errors.kinds import kind_of
 from postroom.processors.errors.legacy_kinds import legacy_kind_of
 from postroom.processors.errors.models import ErrorKind, ErrorSample
-from postroom.processors.errors.queues import Occurred, errors
+from postroom.processors.errors.queues import ErrorOccurrences, errors
 from postroom.processors.errors.report import report_of
 from tests import long_runs
 
@@ -242,7 +242,7 @@ def test_modules_of_the_platform_are_not_the_applications() -> None:
 
 def publish_as_released(event: Event) -> None:
     """As a process of the first release does."""
-    queue_json_publish(errors, Occurred(legacy_kind_of(event), report_of(event), 1, time.time()))
+    queue_json_publish(errors, ErrorOccurrences(legacy_kind_of(event), report_of(event), 1, time.time()))
 
 
 @pytest.mark.medium
@@ -280,7 +280,7 @@ def test_what_is_stored_goes_on(event: Event, postroom: Any) -> None:
 def test_what_the_second_release_has_stored_goes_on(postroom: Any) -> None:
     old, *new = ({"message": f"'Ada' cannot buy {slug}"} for slug in ("blue-shoes", "red-hat", "green-tea"))
     stored = "048a85d989a244dcc9e16d404811d15e"
-    queue_json_publish(errors, Occurred(legacy_kind_of(old), report_of(old), 1, time.time(), same=stored))
+    queue_json_publish(errors, ErrorOccurrences(legacy_kind_of(old), report_of(old), 1, time.time(), same=stored))
     postroom.drain()
     for event in (old, *new, new[0]):
         collect.collect(event)

@@ -40,7 +40,7 @@ from postroom.processors.errors.envelope import MAX_BYTES, MAX_SKIPPED_BYTES
 from postroom.processors.errors.keep import expired, forget
 from postroom.processors.errors.kinds import kind_of
 from postroom.processors.errors.models import ErrorKind, ErrorMail, ErrorSample
-from postroom.processors.errors.queues import Frame, Occurred, Raised, Report, errors
+from postroom.processors.errors.queues import ErrorOccurrences, Frame, RaisedException, Report, errors
 from postroom.processors.errors.report import MAX_CHARACTERS, report_of
 from postroom.processors.errors.secrets import without_literals, without_secrets, without_tokens
 from postroom.processors.errors.signals import errors_reported
@@ -221,7 +221,7 @@ def test_a_failing_worker_is_reported_but_not_the_worker_of_errors(
     assert "there is no order 7" in {error.message for error in keep()}
     known = ErrorKind.objects.count()
     monkeypatch.setattr("postroom.processors.errors.workers._add_samples", lambda *_: 1 / 0)
-    queue_json_publish(errors, Occurred("kind", Report("id", 1.0, "", "text", []), 1, 1.0))
+    queue_json_publish(errors, ErrorOccurrences("kind", Report("id", 1.0, "", "text", []), 1, 1.0))
     postroom.drain(raises=False)
     monkeypatch.undo()
     assert len(keep()) == known
@@ -626,9 +626,9 @@ def test_each_script_is_loaded_only_once(tmp_path: Path, django_assert_max_num_q
         script.with_name(f"{number}.js.map").write_text(json.dumps(encode([place])))
         call_command("store_source_maps", str(tmp_path), verbosity=0)
         frames.append(Frame(str(script), "f", 2, 1, debug_id=script.read_text().rpartition("=")[2].strip()))
-    report = Report("id", 1.0, "", "", [Raised("E", "", frames * 5)])
+    report = Report("id", 1.0, "", "", [RaisedException("E", "", frames * 5)])
     with django_assert_max_num_queries(1 + MAX_SCRIPTS):
-        found = with_sources(Occurred("kind", report, 1, 1.0))
+        found = with_sources(ErrorOccurrences("kind", report, 1, 1.0))
     files = [frame.file for frame in found.report.exceptions[0].frames]
     assert files == [str(tmp_path / "0.js"), str(tmp_path / "1.js"), *(f"{each}.ts" for each in range(2, 12))] * 5
 
@@ -640,8 +640,8 @@ def test_the_new_map_of_an_unchanged_script_replaces_the_old_one(tmp_path):
         script.with_name("same.js.map").write_text(json.dumps(encode([Mapping(0, 0, file, 0, 0)])))
         call_command("store_source_maps", str(tmp_path), verbosity=0)
         frame = Frame(str(script), "f", 2, 1, debug_id=script.read_text().rpartition("=")[2].strip())
-        report = Report("id", 1.0, "", "", [Raised("E", "", [frame])])
-        assert with_sources(Occurred("kind", report, 1, 1.0)).report.exceptions[0].frames[0].file == file
+        report = Report("id", 1.0, "", "", [RaisedException("E", "", [frame])])
+        assert with_sources(ErrorOccurrences("kind", report, 1, 1.0)).report.exceptions[0].frames[0].file == file
 
 
 def test_source_code_has_a_limit(tmp_path: Path) -> None:
@@ -652,8 +652,8 @@ def test_source_code_has_a_limit(tmp_path: Path) -> None:
     script.with_name("long.js.map").write_text(json.dumps(content))
     call_command("store_source_maps", str(tmp_path), verbosity=0)
     frame = Frame(str(script), "f", 2, 1, debug_id=script.read_text().rpartition("=")[2].strip())
-    report = Report("id", 1.0, "", "", [Raised("E", "", [frame] * 60)] * 5)
-    exceptions = with_sources(Occurred("kind", report, 1, 1.0)).report.exceptions
+    report = Report("id", 1.0, "", "", [RaisedException("E", "", [frame] * 60)] * 5)
+    exceptions = with_sources(ErrorOccurrences("kind", report, 1, 1.0)).report.exceptions
     lines = [line for each in exceptions for its in each.frames for line in its.source]
     assert 10_000 < sum(map(len, lines)) <= 20_000
     assert exceptions[-1].frames[-1].source, "the function that failed matters most"
@@ -739,7 +739,7 @@ def test_the_application_can_tell_people_too(keep: Keep, caplog: Any) -> None:
 
 def test_events_that_are_delivered_twice_are_counted_once(postroom: Any) -> None:
     for number in range(30):
-        queue_json_publish(errors, Occurred("kind", Report(str(number), 1.0, "", "text", []), 2, time.time()))
+        queue_json_publish(errors, ErrorOccurrences("kind", Report(str(number), 1.0, "", "text", []), 2, time.time()))
     with faults(twice=0.5, crash_after_effect=0.5, seed=1) as dealt:
         postroom.drain()
     assert dealt.twice > 0

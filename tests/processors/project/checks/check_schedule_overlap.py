@@ -12,12 +12,17 @@ from msgspec import structs
 from postroom import Drop, Retry, Run, Tick, flow, job
 from postroom.base.policy.overlap import MAX_UNKNOWN
 from postroom.base.schedules.schedule_header import until_next_run
-from postroom.base.schedules.schedule_times import Schedule as Times
+from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.tick_ids import tick_id
 from postroom.brokers.reported_events import reported_unfinished
-from postroom.brokers.typed_stream import Stream
-from postroom.core.consumer.schedules.schedule_publisher import Kind, Record, ScheduledQueue, stream_of
+from postroom.brokers.typed_stream import TypedStream
+from postroom.core.consumer.schedules.schedule_publisher import (
+    ScheduledQueue,
+    ScheduleRecord,
+    ScheduleRecordKind,
+    stream_of,
+)
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.django.schedules.models import Schedule
@@ -30,7 +35,7 @@ from postroom.extensions.schedules.store import ScheduleStore, StoredSchedule
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.consumer import Consumer
 
-TIMES = Times(seconds=30)
+TIMES = ScheduleTimes(seconds=30)
 
 
 class InCode:
@@ -38,9 +43,9 @@ class InCode:
         self.queue = queue
         self.is_flow = is_flow
         self.previous_id = tick_id(queue, latest)
-        stream = Stream(broker(), stream_of(queue), Record)
-        claim = stream.append(Record(Kind.CLAIM, str(TIMES), latest, [latest]), PATIENCE)
-        stream.append(Record(Kind.DONE, str(TIMES), latest, of=claim), PATIENCE)
+        stream = TypedStream(broker(), stream_of(queue), ScheduleRecord)
+        claim = stream.append(ScheduleRecord(ScheduleRecordKind.CLAIM, str(TIMES), latest, [latest]), PATIENCE)
+        stream.append(ScheduleRecord(ScheduleRecordKind.DONE, str(TIMES), latest, of=claim), PATIENCE)
         self.due = TIMES.after(latest)
 
     def starts_a_run(self):

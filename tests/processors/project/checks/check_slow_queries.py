@@ -141,7 +141,7 @@ def test_a_query_that_is_stored_stays_the_same(keep: Keep) -> None:
     kind = hashlib.sha256(sql.encode()).hexdigest()[:32]
     SlowQuery.objects.create(kind=kind, sql=sql, count=7, last_seen=time.time())
     for each in (sql.replace("?", "5"), sql.replace("SELECT", "select").replace("?", "%s")):
-        collect.collect([collect.Measured(each, "postgresql", 1, 1.0, time.time(), "")], "", "")
+        collect.collect([collect.MeasuredQuery(each, "postgresql", 1, 1.0, time.time(), "")], "", "")
     assert keep()[sql].count == 9
 
 
@@ -172,7 +172,7 @@ def test_what_does_not_fit_is_counted(
 ) -> None:
     monkeypatch.setattr(collect, "MAX_BUFFERED", 2)
     monkeypatch.setattr(measure, "SLOW_THRESHOLD", float("inf"))
-    collect.collect([collect.Measured("SELECT 1", "sqlite", 1, 1.0, time.time(), "")] * 5, "", "")
+    collect.collect([collect.MeasuredQuery("SELECT 1", "sqlite", 1, 1.0, time.time(), "")] * 5, "", "")
     assert keep()["SELECT ?"].count == 2
     assert "3 slow queries are not shown" in caplog.text
 

@@ -52,7 +52,7 @@ _REMEDIES: Final = {
 }
 
 
-class Owner(Struct, frozen=True):
+class ValidatedOwner(Struct, frozen=True):
     """The outermost object around a part that has been through its validators before it was sent."""
 
     path: Path
@@ -61,7 +61,7 @@ class Owner(Struct, frozen=True):
     arriving: Any
 
 
-class Change(Struct, frozen=True):
+class ValueChange(Struct, frozen=True):
     """A part of a value that does not arrive as it was sent. ``field`` is its path for people, without positions
     and keys, such as ``$.rows[*].price``."""
 
@@ -70,7 +70,7 @@ class Change(Struct, frozen=True):
     field: str
     sent: Any
     arriving: Any
-    owner: Owner | None = None
+    owner: ValidatedOwner | None = None
 
     @property
     def is_error(self) -> bool:
@@ -103,11 +103,11 @@ class Change(Struct, frozen=True):
         )
 
 
-def first_error(changes: Iterable[Change]) -> Change | None:
+def first_error(changes: Iterable[ValueChange]) -> ValueChange | None:
     return next((change for change in changes if change.is_error), None)
 
 
-def warn_of_changes(subject: str, changes: Iterable[Change]) -> None:
+def warn_of_changes(subject: str, changes: Iterable[ValueChange]) -> None:
     """Warns once about each field that changes. Scalars without an annotation are known to become plain JSON."""
     replaced_records: set[str] = set()
     for change in changes:

@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from postroom.base.wire.secret import is_masked, is_only_mask, is_secret_type
 
-from .changes import Change, ChangeKind, Owner, Path
+from .changes import ChangeKind, Path, ValidatedOwner, ValueChange
 from .expected import ANYTHING, JSON_SCALARS, JSON_TYPES, Expected, expected_fields
 from .fingerprint import outline
 from .records import field_values, is_model, is_record, without_parameters
@@ -35,15 +35,17 @@ _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 def compare(
     sent: Any, arriving: Any, expected: Expected, *, is_validated: bool = False, finds_all_classes: bool = False
-) -> list[Change]:
+) -> list[ValueChange]:
     """Returns the changes of a value. ``is_validated`` says that even its plain parts have been through the
     annotation's validators. ``finds_all_classes`` is for a caller that records them."""
     if is_builtin(sent) and _are_equal(sent, arriving):
         return []
-    place = _Place((), "$", expected)
+    place = _ComparedPart((), "$", expected)
     if is_validated:
-        place = _Place((), "$", expected, is_in_record=True, owner=Owner((), expected, sent, arriving))
-    comparison = _Comparison(expected, finds_all_classes=finds_all_classes)
+        place = _ComparedPart(
+            (), "$", expected, is_in_record=True, owner=ValidatedOwner((), expected, sent, arriving)
+        )
+    comparison = _ValueComparison(expected, finds_all_classes=finds_all_classes)
     with suppress(RecursionError):  # JSON carries deeper values than this walk can reach.
         comparison.visit(sent, arriving, place)
     return comparison.changes
@@ -58,31 +60,31 @@ def is_builtin(value: Any) -> bool:
     return True
 
 
-class _Place(Struct, frozen=True):
+class _ComparedPart(Struct, frozen=True):
     path: Path
     field: str
     expected: Expected
     is_in_record: bool = False
-    owner: Owner | None = None
+    owner: ValidatedOwner | None = None
 
-    def child(self, step: str | int) -> "_Place":
+    def child(self, step: str | int) -> "_ComparedPart":
         if step not in self.expected.named_children:
             field = f"{self.field}[*]"
         elif isinstance(step, int):
             field = f"{self.field}[{step}]"
         else:
             field = f"{self.field}.{step}"
-        return _Place((*self.path, step), field, self.expected.child(step), self.is_in_record, self.owner)
+        return _ComparedPart((*self.path, step), field, self.expected.child(step), self.is_in_record, self.owner)
 
 
-class _Comparison:
+class _ValueComparison:
     def __init__(self, root: Expected, *, finds_all_classes: bool) -> None:
-        self.changes: list[Change] = []
+        self.changes: list[ValueChange] = []
         self._root = root
         self._finds_all_classes = finds_all_classes
         self._visited_items: dict[str, int] = {}
 
-    def visit(self, sent: Any, arriving: Any, place: _Place) -> None:
+    def visit(self, sent: Any, arriving: Any, place: _ComparedPart) -> None:
         if type(sent) is not type(arriving):
             kind = self._classify(sent, arriving, place)
             if kind is not None:
@@ -100,10 +102,10 @@ class _Comparison:
         else:
             self._visit_scalar(sent, arriving, place)
 
-    def _add(self, kind: ChangeKind, sent: Any, arriving: Any, place: _Place) -> None:
-        self.changes.append(Change(kind, place.path, place.field, sent, arriving, place.owner))
+    def _add(self, kind: ChangeKind, sent: Any, arriving: Any, place: _ComparedPart) -> None:
+        self.changes.append(ValueChange(kind, place.path, place.field, sent, arriving, place.owner))
 
-    def _classify(self, sent: Any, arriving: Any, place: _Place) -> ChangeKind | None:
+    def _classify(self, sent: Any, arriving: Any, place: _ComparedPart) -> ChangeKind | None:
         """Returns the kind of change for values of different classes, or None if the difference is harmless."""
         if not (is_record(sent) and is_record(arriving)):
             return _classify_values(sent, arriving, place)
@@ -112,25 +114,25 @@ class _Comparison:
             expected = Expected(*self._root.reachable_classes)
         return _classify_records(sent, arriving, expected)
 
-    def _visit_fields(self, sent: Any, arriving: Any, place: _Place) -> None:
+    def _visit_fields(self, sent: Any, arriving: Any, place: _ComparedPart) -> None:
         is_in_record = is_record(sent)
         sent_values = field_values(sent) if is_in_record else sent
         owner = None
         if _is_instance(sent, type(arriving)):
-            owner = place.owner or Owner(place.path, place.expected, sent, arriving)
+            owner = place.owner or ValidatedOwner(place.path, place.expected, sent, arriving)
         fields = expected_fields(arriving.__class__)
         for name, value in field_values(arriving).items():
             if name not in sent_values or _is_same_scalar(sent_values[name], value):
                 continue
             first = len(self.changes)
             expected = fields.get(name, ANYTHING)
-            field_place = _Place((*place.path, name), f"{place.field}.{name}", expected, is_in_record, owner)
+            field_place = _ComparedPart((*place.path, name), f"{place.field}.{name}", expected, is_in_record, owner)
             self.visit(sent_values[name], value, field_place)
             found = self.changes[first:]
             if any(map(_may_be_serialized_so, found)) and _is_written_alike(sent, arriving, name):
                 self.changes[first:] = [change for change in found if not _may_be_serialized_so(change)]
 
-    def _visit_mapping(self, sent: Mapping[Any, Any], arriving: Mapping[Any, Any], place: _Place) -> None:
+    def _visit_mapping(self, sent: Mapping[Any, Any], arriving: Mapping[Any, Any], place: _ComparedPart) -> None:
         if place.expected.named_children and arriving.keys() <= sent.keys():
             for key, value in arriving.items():
                 if not _is_same_scalar(sent[key], value):
@@ -149,17 +151,19 @@ class _Comparison:
             if type(key) is str and key == sent_keys[position]:
                 self.visit(sent_values[position], values[position], place.child(key))
             else:
-                key_place = _Place(place.path, place.field, place.expected.keys, place.is_in_record, place.owner)
+                key_place = _ComparedPart(
+                    place.path, place.field, place.expected.keys, place.is_in_record, place.owner
+                )
                 self.visit(sent_keys[position], key, key_place)
                 self.visit(sent_values[position], values[position], place.child(position))
 
-    def _visit_set(self, sent: Any, arriving: Any, place: _Place) -> None:
+    def _visit_set(self, sent: Any, arriving: Any, place: _ComparedPart) -> None:
         if _are_equal(sent, arriving):
             return
         if len(sent) <= MAX_SET_SIZE or self._needs_all_differences(place):
             self._visit_sequence(_sort_distinct(sent), _sort_distinct(arriving), place)
 
-    def _visit_sequence(self, sent: list[Any], arriving: list[Any], place: _Place) -> None:
+    def _visit_sequence(self, sent: list[Any], arriving: list[Any], place: _ComparedPart) -> None:
         if len(sent) != len(arriving):
             if place.is_in_record:
                 self._add(ChangeKind.CONTENT, sent, arriving, place)
@@ -174,7 +178,7 @@ class _Comparison:
             if place.is_in_record:
                 self._add(ChangeKind.ORDER, sent, arriving, place)
 
-    def _select(self, sent: list[Any], arriving: list[Any], place: _Place) -> Iterator[int]:
+    def _select(self, sent: list[Any], arriving: list[Any], place: _ComparedPart) -> Iterator[int]:
         """Yields the positions that are worth a walk. All collections of a field share one sample."""
         visited = self._visited_items.get(place.field, 0)
         sample_size = min(len(sent), max(0, SAMPLE_SIZE - visited))
@@ -189,12 +193,12 @@ class _Comparison:
             self._visited_items[place.field] += 1
             yield position
 
-    def _needs_all_differences(self, place: _Place) -> bool:
+    def _needs_all_differences(self, place: _ComparedPart) -> bool:
         if self._finds_all_classes:
             return not place.expected.reachable_classes <= JSON_TYPES
         return place.expected.has_union_of_records
 
-    def _visit_scalar(self, sent: Any, arriving: Any, place: _Place) -> None:
+    def _visit_scalar(self, sent: Any, arriving: Any, place: _ComparedPart) -> None:
         # An instance of a subclass may have more content than its JSON, as pandas' nanoseconds.
         is_input = not place.is_in_record and (type(sent) is type(arriving) or type(arriving) in JSON_TYPES)
         if is_input or not _has_other_content(sent, arriving):
@@ -220,7 +224,7 @@ def _classify_records(sent: Any, arriving: Any, expected: Expected) -> ChangeKin
     return ChangeKind.BASE_CLASS
 
 
-def _classify_values(sent: Any, arriving: Any, place: _Place) -> ChangeKind | None:
+def _classify_values(sent: Any, arriving: Any, place: _ComparedPart) -> ChangeKind | None:
     """Returns the kind of change for values of different classes, of which at most one is a record."""
     if is_secret_type(type(arriving)):
         return None
@@ -252,7 +256,7 @@ def _is_instance(value: Any, cls: type) -> bool:
     return cls in own_class.__mro__
 
 
-def _may_be_serialized_so(change: Change) -> bool:
+def _may_be_serialized_so(change: ValueChange) -> bool:
     """Returns whether a field's own serializer may explain a change. pydantic writes all secrets alike."""
     if change.kind not in (ChangeKind.CONTENT, ChangeKind.ORDER) or is_secret_type(type(change.sent)):
         return False

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from .changes import Change, ChangeKind, Owner
+from .changes import ChangeKind, ValidatedOwner, ValueChange
 from .comparison import compare
 from .records import is_record
 
@@ -26,7 +26,7 @@ _regenerated_fields: set[tuple[type, str]] = set()
 """The fields that are known to get a fresh value. Remembering them saves a round trip for every value."""
 
 
-def mark_compounding(changes: list[Change], reread: Reread) -> list[Change]:
+def mark_compounding(changes: list[ValueChange], reread: Reread) -> list[ValueChange]:
     """Returns the changes with the first one that compounds marked as such. One change of each field is examined."""
     examined_fields = set()
     for position, change in enumerate(changes):
@@ -38,13 +38,13 @@ def mark_compounding(changes: list[Change], reread: Reread) -> list[Change]:
     return changes
 
 
-def _compounds(change: Change, owner: Owner, reread: Reread) -> bool:
+def _compounds(change: ValueChange, owner: ValidatedOwner, reread: Reread) -> bool:
     cls = type(owner.arriving)
     path = change.path[len(owner.path) :]
     if (cls, change.field) in _regenerated_fields:
         return False
 
-    def find_differences(value: Any) -> list[Change]:
+    def find_differences(value: Any) -> list[ValueChange]:
         differences = compare(owner.arriving, reread(value, cls), owner.expected, is_validated=True)
         return [difference for difference in differences if difference.path == path]
 
@@ -64,7 +64,7 @@ def _compounds(change: Change, owner: Owner, reread: Reread) -> bool:
     return not is_regenerated
 
 
-def _settles(change: Change) -> bool:
+def _settles(change: ValueChange) -> bool:
     """Returns whether repeating this change cannot lead ever further away from the value."""
     if change.kind is not ChangeKind.CONTENT:
         return True

@@ -10,7 +10,7 @@ from pika import frame, spec
 from postroom.errors import BrokerError
 
 from . import frames
-from .frames import MAX_FRAME_SIZE, Decoder, Receiver, Transport, ignore
+from .frames import MAX_FRAME_SIZE, ChannelReceiver, Decoder, SocketTransport, ignore
 from .names import Names
 
 MAX_CHANNELS: Final = 65_535  # the broker may lower it
@@ -37,7 +37,7 @@ Resource = tuple[str, str]
 """The kind, such as "queue" or "exchange", and a name."""
 
 
-class Connection:
+class AMQPConnection:
     """An AMQP connection. When it ends, the future ``lost`` gets the reason. ``blocked`` is true during a memory or
     disk alarm, when RabbitMQ stops reading from publishing connections. ``on_unblocked`` is called afterwards.
 
@@ -71,7 +71,7 @@ class Connection:
         self._control = Channel(self, 0)
         self._channels = {0: self._control}
         self._decoder = Decoder(self._channels, self._on_method)
-        self._transport = Transport(loop, sock, self._decoder, self._end)
+        self._transport = SocketTransport(loop, sock, self._decoder, self._end)
         self.write = self._transport.write
         self.write_soon = self._transport.write_soon
 
@@ -256,18 +256,18 @@ class NotPermitted(ChannelClosed):
 _BY_CODE = {403: NotPermitted, 404: NotFound}
 
 
-class NoAnswer(BrokerError):
+class RequestTimeout(BrokerError):
     """The broker did not answer a request in time, so its channel was closed or the connection was aborted."""
 
 
-class Channel(Receiver):
+class Channel(ChannelReceiver):
     """An AMQP channel. ``call_timeout`` is the seconds that ``call`` waits for a reply.
 
     ``on_return`` receives a ``basic.return`` and the properties of its message. ``on_cancelled`` is called when the
     broker cancels a consumer, and ``on_closed`` when anything other than ``close`` closes the channel.
     """
 
-    def __init__(self, connection: Connection, number: int, call_timeout: float = REPLY_TIMEOUT) -> None:
+    def __init__(self, connection: AMQPConnection, number: int, call_timeout: float = REPLY_TIMEOUT) -> None:
         super().__init__()
         self.connection = connection
         self.number = number
@@ -281,7 +281,7 @@ class Channel(Receiver):
 
     async def call(self, name: str, **arguments: Any) -> Any:
         """Sends an AMQP method (``queue_declare`` is ``queue.declare``) and returns the reply. Concurrent calls wait
-        for their turn. Raises ChannelClosed, or NoAnswer after a timeout: see ``Connection``."""
+        for their turn. Raises ChannelClosed, or NoAnswer after a timeout: see ``AMQPConnection``."""
         group, verb = name.title().split("_")
         request = getattr(getattr(spec, group), verb)(**self.connection.names.request(arguments))
         return await self.ask(request, f"{name} {arguments.get('queue', '')}".rstrip(), self.call_timeout)
@@ -311,7 +311,7 @@ class Channel(Receiver):
             else:
                 self.connection.abort(why)
             hint = "; the queue may have no leader: see rabbitmq-queues quorum_status" if self.number else ""
-            raise NoAnswer(why + hint) from None
+            raise RequestTimeout(why + hint) from None
         answer = reply.result()
         if isinstance(answer, BrokerError):
             raise answer
@@ -322,7 +322,7 @@ class Channel(Receiver):
     def abandon(self, why: str) -> None:
         """Closes the channel without waiting. Its number stays taken until the broker confirms that, so a late answer
         reaches no other channel."""
-        self._answer(NoAnswer(why))
+        self._answer(RequestTimeout(why))
         if self.open:
             on_closed = self.on_closed
             self.on_messages = self.on_cancelled = self.on_closed = ignore

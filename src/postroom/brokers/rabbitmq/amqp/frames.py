@@ -80,7 +80,7 @@ def requeue(channel: int, tag: int) -> bytes:
     return _SETTLE.pack(METHOD, channel, 13, NACK, tag, 2, END)
 
 
-class Transport:
+class SocketTransport:
     """A connected socket, plain or with TLS. ``lost`` is called on the loop, with the reason, when the peer
     disconnects or does not speak AMQP.
 
@@ -182,7 +182,7 @@ class Transport:
         self.heard = True
         try:
             self._decoder.feed(data)
-        except Malformed as error:
+        except MalformedFrame as error:
             self._lost(str(error))
 
     def close(self) -> None:
@@ -199,11 +199,11 @@ def _describe(error: OSError) -> str:
     return error.strerror or str(error) or type(error).__name__
 
 
-class Malformed(Exception):
+class MalformedFrame(Exception):
     """The received data is not AMQP 0-9-1."""
 
 
-class Content(Struct, eq=False):
+class PartialMessage(Struct, eq=False):
     """A message that has not arrived completely. ``returned`` is the ``basic.return`` that it came with, or None."""
 
     tag: int
@@ -219,7 +219,7 @@ def ignore(*_: object) -> None:
     """Does nothing. This is the default for callbacks."""
 
 
-class Receiver:
+class ChannelReceiver:
     """The callbacks of a channel. ``on_messages`` receives deliveries, oldest first. ``on_confirm`` receives a
     publisher confirm: its delivery tag, its ``multiple`` flag, and true for an ack or false for a nack."""
 
@@ -232,11 +232,13 @@ class Decoder:
     """Splits incoming bytes into frames, and passes deliveries and confirms to ``receivers``, by channel number.
     ``on_method`` gets all other methods: the channel number, pika's object, and a returned message's properties."""
 
-    def __init__(self, receivers: Mapping[int, Receiver], on_method: Callable[[int, Any, bytes], None]) -> None:
+    def __init__(
+        self, receivers: Mapping[int, ChannelReceiver], on_method: Callable[[int, Any, bytes], None]
+    ) -> None:
         self._receivers = receivers
         self._on_method = on_method
         self._messages: defaultdict[int, list[Delivered]] = defaultdict(list)  # for the next callbacks, by channel
-        self._contents: dict[int, Content] = {}
+        self._contents: dict[int, PartialMessage] = {}
         self._rest = bytearray()  # an incomplete frame
         self._needed = 0  # how long _rest must be before it is parsed again
 
@@ -336,16 +338,16 @@ class Decoder:
             (tag,) = _TAG.unpack_from(taken, _DELIVER.size + name)
             exchange = _DELIVER.size + name + 9
             key = taken[exchange + taken[exchange] + 2 : -1]
-            self._contents[channel] = Content(tag, key, taken[exchange - 1] & 1)
+            self._contents[channel] = PartialMessage(tag, key, taken[exchange - 1] & 1)
             return
         self._dispatch()  # first: the method may close the channel of these messages
         try:
             _, value = frame.decode_frame(taken)
         except (AMQPError, ValueError, LookupError, struct.error) as error:
-            raise Malformed(f"a method cannot be read ({error!r})") from error
+            raise MalformedFrame(f"a method cannot be read ({error!r})") from error
         decoded = value.method  # type: ignore[union-attr]
         if method == RETURN:
-            self._contents[channel] = Content(0, b"", 0, decoded)
+            self._contents[channel] = PartialMessage(0, b"", 0, decoded)
         else:
             self._on_method(channel, decoded, b"")
 
@@ -387,4 +389,4 @@ class Decoder:
 
     def _malformed(self, why: str) -> NoReturn:
         self._dispatch()
-        raise Malformed(why)
+        raise MalformedFrame(why)

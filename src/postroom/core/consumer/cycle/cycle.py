@@ -23,7 +23,7 @@ from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recovery import NotSent
 from postroom.core.consumer.state.active_queues import ActiveQueues
-from postroom.core.consumer.state.in_flight import InFlight, InFlightEvent, InFlightState
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents, InFlightState
 from postroom.core.executor.protocol import Done, Failed, JobDeclaration, Work
 
 from .holds import Holds
@@ -38,7 +38,7 @@ class Cycle:
         self,
         queues: Mapping[str, QueueState],
         active: ActiveQueues[QueueState],
-        in_flight: InFlight,
+        in_flight: InFlightEvents,
         settlement: Settlement,
         missed_ticks: MissedTicks,
         holds: Holds,

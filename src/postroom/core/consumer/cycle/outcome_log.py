@@ -7,7 +7,7 @@ from enum import Enum, auto
 from typing import Final
 
 from postroom.base.policy.failures import Failures, Fate
-from postroom.base.policy.verdict import Ack, Bury, FailureKind, Reschedule, Verdict
+from postroom.base.policy.verdict import AckVerdict, BuryVerdict, FailureKind, RescheduleVerdict, Verdict
 from postroom.base.wire import headers as h
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.queue_state import QueueState
@@ -46,9 +46,9 @@ def cancellation_reason(stage: CancelStage, failed: Failed | None) -> str:
 
 
 def fate_of(verdict: Verdict) -> Fate:
-    if isinstance(verdict, Bury):
+    if isinstance(verdict, BuryVerdict):
         return "buried"
-    if isinstance(verdict, Reschedule):
+    if isinstance(verdict, RescheduleVerdict):
         return "retried"
     return ""
 
@@ -81,11 +81,11 @@ class OutcomeLog:
             self._failures_of(delivery).expired(time.monotonic(), h.name_of(delivery.message.headers))
         elif failed.kind is FailureKind.NEWER:
             self._queues[delivery.queue].failures.newer(time.monotonic())
-            if isinstance(verdict, Reschedule):
+            if isinstance(verdict, RescheduleVerdict):
                 self._log.needs_newer_code(delivery, failed.error, verdict.delay)
             else:
                 self._log.verdict(delivery, verdict)
-        elif failed.kind is FailureKind.RETRY and isinstance(verdict, Reschedule):
+        elif failed.kind is FailureKind.RETRY and isinstance(verdict, RescheduleVerdict):
             self._log.retry_requested(delivery, verdict.delay, failed.error, failed.seconds)
             if failed.max_attempts is None:
                 job_name = h.name_of(delivery.message.headers)
@@ -101,7 +101,7 @@ class OutcomeLog:
         is_own_reason = failed.kind in (FailureKind.BURY, FailureKind.RETRY) and not failed.info.type
         error = "" if is_own_reason else failed.error
         self._log.verdict(delivery, verdict, failed.seconds, traceback, error)
-        if isinstance(verdict, Ack):
+        if isinstance(verdict, AckVerdict):
             self._log.request_failed(delivery, failed.error, failed.traceback, failed.seconds)
         if not is_deliberate:
             self.count_failure(delivery, _error_type(failed), failed.error, fate_of(verdict), step=failed.step)

@@ -14,7 +14,16 @@ from typing import Final
 
 from postroom.base.policy import verdict as policy
 from postroom.base.policy.blame import ExitCause, ExitKind
-from postroom.base.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Unrecorded, Verdict
+from postroom.base.policy.verdict import (
+    AckVerdict,
+    BuryVerdict,
+    FailureKind,
+    Moment,
+    RescheduleVerdict,
+    RetryOptions,
+    Unrecorded,
+    Verdict,
+)
 from postroom.base.schedules.schedule_header import until_next_run
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
@@ -25,7 +34,7 @@ from postroom.brokers.session import Delivery, Session
 from postroom.core.consumer.gates.gate import Gate
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import Log, duration, name
-from postroom.core.consumer.state.in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
+from postroom.core.consumer.state.in_flight import Cancelled, InFlightEvent, InFlightEvents, InFlightState
 from postroom.core.executor.protocol import Done, Failed
 from postroom.core.history.attempt import CUT_OFF
 from postroom.errors import PostroomError
@@ -54,7 +63,7 @@ class Settlement:
     def __init__(
         self,
         session: Session,
-        in_flight: InFlight,
+        in_flight: InFlightEvents,
         queues: Mapping[str, QueueState],
         log: Log,
         hooks: Hooks | None = None,
@@ -90,13 +99,13 @@ class Settlement:
                 self._failed(event, outcome)
         elif steps is not None and steps.caught:  # The event is done, but it is no success.
             reply = None if outcome.reply is None else Reply({}, outcome.reply)
-            self._carry_out(events[0], Ack(), reply)
+            self._carry_out(events[0], AckVerdict(), reply)
         elif outcome.reply is None:
             self.consumed(events, outcome.seconds / len(events))
         else:
             self._outcomes.succeeded(events, outcome.seconds)
             for event in events:
-                self._carry_out(event, Ack(), Reply({}, outcome.reply))
+                self._carry_out(event, AckVerdict(), Reply({}, outcome.reply))
 
     def consumed(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
         """Acknowledges successful events of one queue. ``seconds`` is the run time of each, if known."""
@@ -134,7 +143,7 @@ class Settlement:
         if len(valid_deliveries) < len(events):
             for event in events:
                 if not event.is_delivery_valid:
-                    self._keep(event, Ack())
+                    self._keep(event, AckVerdict())
             events = [event for event in events if event.is_delivery_valid]
         gate.finished(events)
 
@@ -187,7 +196,7 @@ class Settlement:
             ending = Unrecorded.CANCELLED
             self._log.verdict(event.delivery, burial)
         else:
-            verdict = Ack()
+            verdict = AckVerdict()
             ending = Unrecorded.DISCARDED
             self._log.cancelled(event.delivery, reason)
         may_have_started = event.is_start_recorded or h.CRASHES in headers
@@ -201,7 +210,7 @@ class Settlement:
             return
         verdict = policy.after_failure(event.delivery.message, failed, self.limits(event), self.moment())
         self._outcomes.failed(event.delivery, failed, verdict)
-        if isinstance(verdict, Bury) and self._is_unrecorded(event, failed):
+        if isinstance(verdict, BuryVerdict) and self._is_unrecorded(event, failed):
             verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
         self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.info, verdict))
 
@@ -213,11 +222,11 @@ class Settlement:
         verdict = policy.after_crash(event.delivery.message, cause, self.limits(event), self.moment())
         error = cause.describe()
         self._outcomes.count_failure(event.delivery, f"a crash: {error}", "", fate_of(verdict))
-        if isinstance(verdict, Reschedule) and self._is_unrecorded(event):
+        if isinstance(verdict, RescheduleVerdict) and self._is_unrecorded(event):
             self.cut_short([event], error, seconds)  # Its handler decides whether it runs again.
         else:
             self._log.verdict(event.delivery, verdict, seconds, error=error)
-        if isinstance(verdict, Bury) and self._is_unrecorded(event):
+        if isinstance(verdict, BuryVerdict) and self._is_unrecorded(event):
             verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
         self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
 
@@ -302,7 +311,7 @@ class Settlement:
 
     def _drop_unstarted(self, event: InFlightEvent, reason: str) -> None:
         headers = event.delivery.message.headers
-        verdict: Verdict = Ack()
+        verdict: Verdict = AckVerdict()
         if self._hooks.stores_endings(event.delivery.queue, headers):
             burial = policy.buried(headers, reason, "", self.moment())
             verdict = policy.unrecorded(burial, Unrecorded.REPLACED)
@@ -310,7 +319,7 @@ class Settlement:
 
     def give_id(self, event: InFlightEvent) -> None:
         """Replaces an event without an id by a copy with an id, which stays the same at every delivery."""
-        self._carry_out(event, Reschedule(event.delivery.message.headers, 0.0))
+        self._carry_out(event, RescheduleVerdict(event.delivery.message.headers, 0.0))
 
     def mark_suspect(self, event: InFlightEvent, delay: float = 0.0) -> None:
         """Replaces a suspect by a copy with a header that marks it. The copy's redeliveries are counted from zero."""
@@ -322,7 +331,7 @@ class Settlement:
         self.expect_back(delay)
         headers = event.delivery.message.headers
         postponements = h.number(headers, h.PUT_OFF) + 1
-        self._carry_out(event, Reschedule(h.rescheduled(headers, put_off=postponements), delay))
+        self._carry_out(event, RescheduleVerdict(h.rescheduled(headers, put_off=postponements), delay))
 
     def expect_back(self, delay: float) -> None:
         """Extends ``postponed_until`` to ``delay`` seconds from now, so that ``--until-empty`` waits for a postponed
@@ -337,7 +346,7 @@ class Settlement:
             queue = self._queues[event.delivery.queue]
             queue.gate.returned(event)
             if event.is_start_recorded:  # A copy has no record of a start.
-                self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
+                self._carry_out(event, RescheduleVerdict(h.rescheduled(event.delivery.message.headers), 0.0))
             elif queue.recovery.must_mark(event):
                 self.mark_suspect(event)
             else:
@@ -374,19 +383,19 @@ class Settlement:
             return
         if not event.is_delivery_valid:
             self._keep(event, verdict)
-        elif isinstance(verdict, Bury) and h.UNRECORDED in verdict.headers:
+        elif isinstance(verdict, BuryVerdict) and h.UNRECORDED in verdict.headers:
             event.verdict = None
             self.tasks.start(self._record_ending(event, verdict))
-        elif isinstance(verdict, Ack):
+        elif isinstance(verdict, AckVerdict):
             self._acknowledge([event])
-        elif isinstance(verdict, Reschedule) and self._gate_of(event).retry_here(event, verdict):
+        elif isinstance(verdict, RescheduleVerdict) and self._gate_of(event).retry_here(event, verdict):
             # Store the attempts for the next consumer, if the broker can.
             noted = {name: value for name, value in verdict.headers.items() if name != h.HELD}
             self.tasks.start(self._session.note(event.delivery, noted))
         else:
             self.tasks.start(self._replace(event, verdict))
 
-    async def _record_ending(self, event: InFlightEvent, verdict: Bury) -> None:
+    async def _record_ending(self, event: InFlightEvent, verdict: BuryVerdict) -> None:
         """Has the event's ending recorded, and then buries or discards it. Meanwhile the event has no verdict, which
         another consumer could carry out too."""
         problem = await self._hooks.before_burial(event.delivery, verdict.headers)
@@ -395,12 +404,12 @@ class Settlement:
         else:
             self._carry_out(event, policy.recorded(verdict))
 
-    async def _replace(self, event: InFlightEvent, verdict: Reschedule | Bury) -> None:
+    async def _replace(self, event: InFlightEvent, verdict: RescheduleVerdict | BuryVerdict) -> None:
         """Reschedules or buries the event. A burial calls its hooks first, and is postponed if it cannot be recorded.
         If storing raises, buries the event without its headers, and if that raises too, returns it to the broker
         after a delay."""
         delivery = event.delivery
-        if isinstance(verdict, Bury):
+        if isinstance(verdict, BuryVerdict):
             problem = await self._hooks.before_burial(delivery, verdict.headers)
             if problem:
                 if event.delivery is delivery:  # Otherwise its redelivery is being buried.
@@ -411,7 +420,7 @@ class Settlement:
         except Exception as error:
             log.exception("%s cannot be put back, so it is buried without its headers", name(delivery))
             reason = f"it could not be put back: {type(error).__name__}: {error}"
-            hooks_have_run = isinstance(verdict, Bury)
+            hooks_have_run = isinstance(verdict, BuryVerdict)
             verdict = policy.buried({}, reason, "", self.moment())
             self._log.verdict(delivery, verdict)
             try:
@@ -434,7 +443,9 @@ class Settlement:
         self._in_flight.acknowledged([event.delivery])
         self._in_flight.forget(event)
         gate = self._gate_of(event)
-        if isinstance(verdict, Reschedule):  # Its followers must wait for the retry, which any consumer may run.
+        if isinstance(
+            verdict, RescheduleVerdict
+        ):  # Its followers must wait for the retry, which any consumer may run.
             self.give_back(gate.withdraw_followers(event))
         gate.finished([event])
 
@@ -444,21 +455,23 @@ class Settlement:
         if problem:
             raise PostroomError(f"its burial cannot be recorded: {problem}")
 
-    def _with_due_time(self, event: InFlightEvent, verdict: Reschedule | Bury) -> Reschedule | Bury:
+    def _with_due_time(
+        self, event: InFlightEvent, verdict: RescheduleVerdict | BuryVerdict
+    ) -> RescheduleVerdict | BuryVerdict:
         """Adds the time of a retry in place to the verdict's headers, so that any consumer can find it."""
-        if isinstance(verdict, Bury) or not self._gate_of(event).retries_in_broker(event):
+        if isinstance(verdict, BuryVerdict) or not self._gate_of(event).retries_in_broker(event):
             return verdict
-        return Reschedule(verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}, verdict.delay)
+        return RescheduleVerdict(verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}, verdict.delay)
 
-    async def _store(self, delivery: Delivery, verdict: Reschedule | Bury) -> bool:
-        if isinstance(verdict, Reschedule):
+    async def _store(self, delivery: Delivery, verdict: RescheduleVerdict | BuryVerdict) -> bool:
+        if isinstance(verdict, RescheduleVerdict):
             if h.NEWER_SINCE in verdict.headers:  # An event that waits for newer code has used no rate.
                 delivery.is_unstarted = True
             self.delayed_ticks.add(delivery.queue, delivery.message.id, verdict.delay)
             return await self._session.reschedule(delivery, verdict.headers, verdict.delay)
         return await self._session.bury(delivery, verdict.headers)
 
-    def _postpone_burial(self, event: InFlightEvent, verdict: Bury, problem: str) -> None:
+    def _postpone_burial(self, event: InFlightEvent, verdict: BuryVerdict, problem: str) -> None:
         """Logs the ``problem``, and reschedules the event so that its burial is tried again later. It waits like a
         retry, and so occupies no part of its queue's prefetch."""
         later = policy.burial_postponed(verdict, self.moment().now)
@@ -513,7 +526,7 @@ class Settlement:
     def _gate_of(self, event: InFlightEvent) -> Gate:
         return self._queues[event.delivery.queue].gate
 
-    def limits(self, event: InFlightEvent) -> Limits:
+    def limits(self, event: InFlightEvent) -> RetryOptions:
         declared = self._queues[event.delivery.queue].declaration
         gate = self._gate_of(event)
         max_attempts = declared.max_attempts
@@ -523,7 +536,7 @@ class Settlement:
             if job is not None:
                 max_attempts = job.max_attempts
                 backoff = job.backoff
-        return Limits(
+        return RetryOptions(
             max_attempts=max_attempts,
             backoff=backoff,
             max_crashes=declared.max_crashes,

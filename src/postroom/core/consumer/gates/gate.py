@@ -6,7 +6,7 @@ from typing import Final, Protocol
 
 from postroom.base.policy import prefetch
 from postroom.base.policy.report import KeyBacklog, KeyShare, Limited
-from postroom.base.policy.verdict import Reschedule
+from postroom.base.policy.verdict import RescheduleVerdict
 from postroom.brokers.session import KeyDemand
 from postroom.core.consumer.state.capacity import Capacity
 from postroom.core.consumer.state.in_flight import InFlightEvent
@@ -128,7 +128,7 @@ class Gate:
         """Returns whether the broker keeps the event first among those of its key while it awaits a retry."""
         return False
 
-    def retry_here(self, event: InFlightEvent, verdict: Reschedule) -> bool:
+    def retry_here(self, event: InFlightEvent, verdict: RescheduleVerdict) -> bool:
         """Holds the event in this consumer until its retry, if only that keeps its place. Returns whether it does."""
         return False
 

@@ -8,7 +8,7 @@ from typing import Final
 from postroom.base.policy import prefetch
 from postroom.base.policy.key_rules import TENANT, Throttle
 from postroom.base.policy.report import KeyBacklog, KeyShare, Limited, busiest
-from postroom.base.policy.verdict import Reschedule
+from postroom.base.policy.verdict import RescheduleVerdict
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.session import KeyDemand
@@ -119,7 +119,7 @@ class KeyedGate(Gate):
     def keeps_place(self, event: InFlightEvent) -> bool:
         return self._order_of(event) is not None
 
-    def retry_here(self, event: InFlightEvent, verdict: Reschedule) -> bool:
+    def retry_here(self, event: InFlightEvent, verdict: RescheduleVerdict) -> bool:
         order = self._order_of(event)
         if order is None or self.retries_in_broker(event):
             return False
@@ -165,7 +165,7 @@ class KeyedGate(Gate):
             headers = event.delivery.message.headers
             if h.HELD in headers or h.NEWER_SINCE in headers:
                 event.state = InFlightState.SETTLED
-                event.verdict = Reschedule(headers, 0.0)
+                event.verdict = RescheduleVerdict(headers, 0.0)
         self._order.clear()
 
     # Prefetch

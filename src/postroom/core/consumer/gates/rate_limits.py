@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from postroom.base.policy.key_rules import LimitedLines, Limits, Throttle
+from postroom.base.policy.key_rules import LimitedLines, StartLimits, Throttle
 from postroom.base.policy.report import Limited
 from postroom.base.wire import headers as h
 from postroom.brokers.lines.lines import START_TOLERANCE
@@ -61,7 +61,7 @@ class RateLimits:
     def _set_throttle(self, throttle: Throttle) -> None:
         self.throttle = throttle
         self._level = throttle.level
-        self._declared = Limits(throttle.at_once, throttle.interval)
+        self._declared = StartLimits(throttle.at_once, throttle.interval)
 
     def prefetch(self, slots: int) -> int:
         """Returns the prefetch for a queue with these limits and ``slots``. With one rate for the whole queue, it is

@@ -8,7 +8,7 @@ from postroom.base.policy.startup import PoolFlags
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
 
-from .plan import Bounds, MoveReason, PoolPlan, PoolReason, QueuePlan, Sizing
+from .plan import ConcurrencyBounds, MoveReason, PoolPlan, PoolReason, QueuePlan, Sizing
 from .presets import Preset
 
 PlacedQueue = tuple[QueueDeclaration, PoolReason | MoveReason]
@@ -61,7 +61,9 @@ def plan_fixed_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes: 
         fills_pool = _fills_pool(queue, preset)
         share = _get_share(queue, processes, threads, fills_pool=fills_pool)
         limit = queue.max_concurrency or share.total
-        bounds = Bounds(min(share.executors, limit), min(share.per_executor, limit), min(share.total, limit))
+        bounds = ConcurrencyBounds(
+            min(share.executors, limit), min(share.per_executor, limit), min(share.total, limit)
+        )
         if bounds.total == queue.max_concurrency:
             bottleneck = Bottleneck.CEILING
         elif fills_pool:
@@ -112,28 +114,28 @@ def _fills_pool(queue: QueueDeclaration, preset: Preset) -> bool:
     return not preset.only_jobs_fill_pools
 
 
-def _get_declared_bounds(queue: QueueDeclaration, processes: int) -> Bounds:
+def _get_declared_bounds(queue: QueueDeclaration, processes: int) -> ConcurrencyBounds:
     """Returns the bounds that the queue declares, within so many processes."""
     per_executor = queue.concurrency or 1
     executors = min(queue.processes or 1, processes)
-    return Bounds(executors, per_executor, per_executor * executors)
+    return ConcurrencyBounds(executors, per_executor, per_executor * executors)
 
 
-def _get_elastic_bounds(queue: QueueDeclaration, flags: PoolFlags) -> Bounds:
+def _get_elastic_bounds(queue: QueueDeclaration, flags: PoolFlags) -> ConcurrencyBounds:
     total = queue.max_concurrency or flags.max_concurrency
     if not queue.thread_safe:
-        return Bounds(flags.cores, 1, total)
-    return Bounds(flags.cores, min(total, queue.recycle_events or total), total)
+        return ConcurrencyBounds(flags.cores, 1, total)
+    return ConcurrencyBounds(flags.cores, min(total, queue.recycle_events or total), total)
 
 
-def _get_share(queue: QueueDeclaration, processes: int, threads: int, *, fills_pool: bool) -> Bounds:
+def _get_share(queue: QueueDeclaration, processes: int, threads: int, *, fills_pool: bool) -> ConcurrencyBounds:
     """Returns the part of a fixed pool that the queue may use, apart from its ``max_concurrency``."""
     declared_bounds = _get_declared_bounds(queue, processes)
     if queue.kind.is_async:  # It needs no threads.
         if not fills_pool or queue.kind.is_batch:
             return declared_bounds
         slots = processes * threads
-        return Bounds(declared_bounds.executors, slots, slots * declared_bounds.executors)
+        return ConcurrencyBounds(declared_bounds.executors, slots, slots * declared_bounds.executors)
     if not fills_pool:
         per_executor = declared_bounds.per_executor
         total = per_executor * (queue.processes or 1)
@@ -145,4 +147,4 @@ def _get_share(queue: QueueDeclaration, processes: int, threads: int, *, fills_p
         total = processes
     # A recycled executor lives until its events are done, so each of them would otherwise cost a process.
     per_executor = min(per_executor, threads, queue.recycle_events or per_executor)
-    return Bounds(min(total, processes), per_executor, min(total, per_executor * processes))
+    return ConcurrencyBounds(min(total, processes), per_executor, min(total, per_executor * processes))

@@ -43,7 +43,7 @@ class Move(Struct, frozen=True):
     error: str = ""
 
 
-class Bounds(Struct, frozen=True):
+class ConcurrencyBounds(Struct, frozen=True):
     """How many events of a queue may run at a time: ``per_executor`` in one executor, and ``total`` in the pool. It
     runs in at most ``executors`` of them. A batch counts as one event."""
 
@@ -58,7 +58,7 @@ class QueuePlan(Struct, frozen=True):
     declaration: QueueDeclaration
     reason: PoolReason | MoveReason
     """Why it is in this pool."""
-    bounds: Bounds
+    bounds: ConcurrencyBounds
     """The most events that can ever run at a time."""
     bottleneck: Bottleneck
     """Why no more run, until something has been measured."""

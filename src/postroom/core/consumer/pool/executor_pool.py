@@ -30,6 +30,7 @@ from postroom.core.executor.protocol import (
     Done,
     Failed,
     GaveBack,
+    HandlersFailed,
     Logged,
     NeedsOwnProcess,
     NeedsReplacement,
@@ -41,7 +42,6 @@ from postroom.core.executor.protocol import (
     StartFailed,
     Starting,
     ThreadHazard,
-    Unable,
     UsedDatabase,
     Work,
 )
@@ -263,7 +263,7 @@ class ExecutorPool:
                 if not executor.is_quarantine and not self.stopping:
                     self._size.became_ready(executor, pools)
                 self._became_ready(executor)
-            case Unable() if not self.stopping:
+            case HandlersFailed() if not self.stopping:
                 self.starts.unable(executor, message)
             case StartFailed(outdated=True):
                 executor.end()

@@ -12,14 +12,14 @@ from postroom.core.consumer.planning.plan import Move, MoveReason
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.timers import Timers
-from postroom.core.executor.protocol import QueueDeclaration, Unable
+from postroom.core.executor.protocol import HandlersFailed, QueueDeclaration
 
 log = logging.getLogger("postroom")
 
 SLOW_START: Final = 10.0  # seconds after which a handler that is still starting is logged
 
 
-class Pool(Protocol):
+class PoolForStarts(Protocol):
     """The part of ``ExecutorPool`` that ``HandlerStarts`` uses."""
 
     declarations: list[QueueDeclaration]
@@ -38,7 +38,7 @@ class HandlerStarts:
     """The starts of the handlers in a pool's executors. The future ``first`` resolves when the first start has
     succeeded or failed, with the error of each queue that failed."""
 
-    def __init__(self, pool: Pool, queues: Mapping[str, QueueState]) -> None:
+    def __init__(self, pool: PoolForStarts, queues: Mapping[str, QueueState]) -> None:
         self.first: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
         self._pool = pool
         self._queues = queues
@@ -76,7 +76,7 @@ class HandlerStarts:
             else:
                 self._pool.give_away({name: Move(MoveReason.CANNOT_START, reason)})
 
-    def unable(self, executor: ExecutorProcess, message: Unable) -> None:
+    def unable(self, executor: ExecutorProcess, message: HandlersFailed) -> None:
         """Moves the queues whose handlers cannot start to other pools, and has the executor serve the rest. Ends the
         executor if no queue remains, or if it is the quarantine executor."""
         reasons = {name: reason for name, reason in message.reasons.items() if name in self._pool.names}

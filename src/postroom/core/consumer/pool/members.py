@@ -17,7 +17,7 @@ from postroom.core.executor.protocol import Declared, QueueDeclaration
 log = logging.getLogger("postroom")
 
 
-class Pool(Protocol):
+class PoolForMembers(Protocol):
     """The part of ``ExecutorPool`` that ``PoolMembers`` uses."""
 
     declarations: list[QueueDeclaration]
@@ -43,7 +43,7 @@ class PoolMembers:
 
     def __init__(
         self,
-        pool: Pool,
+        pool: PoolForMembers,
         all_executors: Executors,
         template: Template,
         *,

@@ -48,7 +48,7 @@ MAX_POSTPONE: Final = 2.0  # seconds by which a marked event is delayed if the q
 LIMITS_INTERVAL: Final = 0.1  # seconds between checks whether the limits and the memory let a suspect run
 
 
-class Pool(Protocol):
+class PoolForQuarantine(Protocol):
     """The part of ``ExecutorPool`` that its quarantine uses."""
 
     stopping: bool
@@ -65,7 +65,7 @@ class Quarantine:
 
     def __init__(
         self,
-        pool: Pool,
+        pool: PoolForQuarantine,
         members: PoolMembers,
         *,
         executors: Executors,

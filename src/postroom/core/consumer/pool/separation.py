@@ -11,7 +11,7 @@ from postroom.base.text.advice import OWN_EXECUTOR, OWN_PROCESS, advise
 from postroom.core.consumer.planning.plan import Move, MoveReason
 from postroom.core.consumer.processes.blocked_loop import BlockedLoop
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
-from postroom.core.consumer.processes.workload import Busy
+from postroom.core.consumer.processes.workload import BusySlot
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.sizing.size import PoolSize
 from postroom.core.executor.protocol import QueueDeclaration
@@ -21,7 +21,7 @@ from .members import PoolMembers
 log = logging.getLogger("postroom")
 
 
-class Pool(Protocol):
+class PoolForSeparation(Protocol):
     """The part of ``ExecutorPool`` that ``Separation`` uses."""
 
     declarations: list[QueueDeclaration]
@@ -37,7 +37,7 @@ class Pool(Protocol):
 class Separation:
     """Separates the queues of one pool. The methods take the pool's ``size``, because the pool may replace it."""
 
-    def __init__(self, pool: Pool, members: PoolMembers, queues: Mapping[str, QueueState]) -> None:
+    def __init__(self, pool: PoolForSeparation, members: PoolMembers, queues: Mapping[str, QueueState]) -> None:
         self._pool = pool
         self._members = members
         self._queues = queues
@@ -78,7 +78,7 @@ class Separation:
         if running:
             self._leave_blocked_loop(executor, running)
 
-    def _leave_blocked_loop(self, executor: ExecutorProcess, running: list[Busy]) -> None:
+    def _leave_blocked_loop(self, executor: ExecutorProcess, running: list[BusySlot]) -> None:
         """Gives the queue of each ``running`` event its own executor, and replaces the executor whose shared event
         loop was blocked. The running events go on. If they are of several queues, their failures count as no
         attempt."""

@@ -17,7 +17,7 @@ from postroom.brokers.session import InHandLimit
 from postroom.core.consumer.choice import in_short
 from postroom.core.consumer.processes.blocked_loop import MAX_BLOCKED
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
-from postroom.core.consumer.processes.workload import Busy
+from postroom.core.consumer.processes.workload import BusySlot
 from postroom.core.consumer.recording.log import Log, name
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
 from postroom.core.executor.protocol import QueueDeclaration
@@ -74,7 +74,7 @@ class TimeLimits:
             else:
                 executor.kill()
                 return
-        over: list[Busy] = []
+        over: list[BusySlot] = []
         for busy in running:
             limit = busy.limit
             if limit is not None and busy.seconds >= limit / 2 and busy.event not in self._warned:
@@ -94,7 +94,7 @@ class TimeLimits:
         if confirmed:
             self._end(executor, confirmed)
 
-    def _past_hard_limit(self, busy: Busy) -> float:
+    def _past_hard_limit(self, busy: BusySlot) -> float:
         """Returns the seconds since the event reached its hard limit. They are negative if it has not."""
         margin = self._kill_after if busy.margin is None else max(busy.margin, MIN_MARGIN)
         return max(busy.past_limit - margin, busy.past_cancel - self._kill_after)
@@ -118,7 +118,7 @@ class TimeLimits:
             each.stop_at = math.inf  # this is logged once, however long the process takes to end
         return True
 
-    def _stands_still(self, executor: ExecutorProcess, running: list[Busy], on_loop: bool) -> bool:
+    def _stands_still(self, executor: ExecutorProcess, running: list[BusySlot], on_loop: bool) -> bool:
         """Counts a check, and returns whether the executor has held events without running any for
         ``MAX_IDLE_CHECKS``. It looks at the async events if ``on_loop``, and otherwise at the synchronous ones. No
         time limit covers a process that a signal has stopped, or a loop that a callback blocks."""
@@ -134,7 +134,7 @@ class TimeLimits:
             return False
         return oldest is not None
 
-    def _end(self, executor: ExecutorProcess, over: list[Busy]) -> None:
+    def _end(self, executor: ExecutorProcess, over: list[BusySlot]) -> None:
         """Marks the events in ``over`` as overdue, and kills the executor once its other events have ended or are
         overdue too. Meanwhile ``enforce`` keeps interrupting the overdue ones.
 

@@ -10,7 +10,7 @@ from typing import Final
 from postroom.core.consumer.state.in_flight import InFlightEvent
 
 from .executor_process import ExecutorProcess
-from .workload import Busy
+from .workload import BusySlot
 
 CHECK_INTERVAL: Final = 0.1  # seconds between a pool's checks of the executors that have events
 MAX_LATE: Final = 0.05  # seconds by which a timer of a healthy loop may be late
@@ -26,7 +26,7 @@ class BlockedLoop:
         self._in_a_row = 0
         self._delayed: Counter[InFlightEvent] = Counter()  # the checks at which the loop was late, by running event
 
-    def check(self, executor: ExecutorProcess) -> list[Busy]:
+    def check(self, executor: ExecutorProcess) -> list[BusySlot]:
         """Records whether the executor's event loop is late. Returns the running events if it has been late for
         ``MAX_BLOCKED`` in a row or for ``MAX_SHARE`` of an event's time limit, and otherwise an empty list."""
         running = [busy for busy in executor.workload.busy() if busy.queue.kind.is_async]
@@ -38,5 +38,5 @@ class BlockedLoop:
             return running
         return []
 
-    def _loses_its_time(self, busy: Busy) -> bool:
+    def _loses_its_time(self, busy: BusySlot) -> bool:
         return busy.limit is not None and self._delayed[busy.event] * CHECK_INTERVAL >= busy.limit * MAX_SHARE

@@ -32,7 +32,7 @@ from postroom.core.executor.scoreboard import CANCELLED, SHUTDOWN
 
 from .executor_socket import ExecutorSocket
 from .stacks import HandlerStacks
-from .workload import Busy, Workload
+from .workload import BusySlot, Workload
 
 Callback = Callable[["ExecutorProcess", Any], None]
 
@@ -125,7 +125,7 @@ class ExecutorProcess:
         is_shared = self.shared and not self.is_quarantine
         self.send(Serve(names, threads, self.index, is_shared, offers_main_thread, reports_database_use))
 
-    def interrupt(self, busy: Busy) -> None:
+    def interrupt(self, busy: BusySlot) -> None:
         """Raises EventCancelled in the slot's handler if its event was cancelled, or is overdue and had its start
         recorded. Raises TimeLimitReached otherwise."""
         event = busy.event
@@ -139,7 +139,7 @@ class ExecutorProcess:
         if running := self.workload.busy():
             self._interrupt(running, SHUTDOWN)
 
-    def _interrupt(self, running: list[Busy], reason: float) -> None:
+    def _interrupt(self, running: list[BusySlot], reason: float) -> None:
         for busy in running:
             self.workload.scoreboard.interrupt(busy.slot, busy.since, reason)
         self.signal(SOFT_LIMIT)

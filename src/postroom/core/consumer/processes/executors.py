@@ -25,7 +25,7 @@ from postroom.base.policy.blame import ExitCause
 from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
 from postroom.base.system.release_link import ReleaseLink
 from postroom.base.url import without_login
-from postroom.brokers.questions import Cancelling
+from postroom.brokers.questions import CancelMode
 from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.consumer.unimported_search import UnimportedSearch
 from postroom.core.executor.protocol import (
@@ -231,7 +231,7 @@ class Executors:
         """The live executors that serve queues, which excludes templates and those that run hooks."""
         return [executor for executor in self._processes if executor.serves]
 
-    def recall(self, event: InFlightEvent, how: Cancelling) -> bool:
+    def recall(self, event: InFlightEvent, how: CancelMode) -> bool:
         """Recalls the event from its executor if it has not started. Returns whether the event can be cancelled:
         because it has not started, or because ``how`` allows stopping a running event."""
         for executor in self.all:
@@ -239,7 +239,7 @@ class Executors:
                 if not executor.is_quarantine:
                     executor.send(Recall(event.delivery.queue))
                 return True
-        return how is not Cancelling.UNSTARTED
+        return how is not CancelMode.UNSTARTED
 
     def recall_unstarted(self, queue: str, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
         """Recalls the queue's unstarted events that ``which`` selects, except suspects, and returns them."""

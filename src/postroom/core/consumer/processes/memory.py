@@ -16,7 +16,7 @@ LONG_EVENT: Final = 30.0  # seconds of run time from which an event may be colle
 GLIMPSE_INTERVAL: Final = 0.05  # seconds between two looks at an executor whose memory rises
 
 
-class _Watched:
+class _WatchedExecutor:
     """An executor, with its memory over time. ``began`` is when it was first seen."""
 
     def __init__(self, executor: ExecutorProcess) -> None:
@@ -46,12 +46,12 @@ class _Watched:
 class ExecutorMemory:
     def __init__(self, executors: Executors) -> None:
         self._executors = executors
-        self._watched: dict[ExecutorProcess, _Watched] = {}
+        self._watched: dict[ExecutorProcess, _WatchedExecutor] = {}
 
     async def run(self) -> None:
         """Samples the size of each executor until it is cancelled."""
         while True:
-            self._watched = {each: self._watched.get(each) or _Watched(each) for each in self._executors.all}
+            self._watched = {each: self._watched.get(each) or _WatchedExecutor(each) for each in self._executors.all}
             for executor, watched in self._watched.items():
                 if executor.ready:
                     watched.sample()
@@ -68,7 +68,7 @@ class ExecutorMemory:
         now = time.monotonic()
         found = {}
         for executor in self._executors.all:
-            watched = self._watched.get(executor) or _Watched(executor)
+            watched = self._watched.get(executor) or _WatchedExecutor(executor)
             growth = 0.0 if executor.workload.is_recycled else watched.trend.growth
             up = max(0.0, now - watched.began)
             found[executor] = ExecutorReport(executor.pid, up, resident(executor.pid), growth, watched.suspects)

@@ -23,7 +23,7 @@ from postroom.core.executor.scoreboard import (
 )
 
 
-class Busy(Struct, frozen=True):
+class BusySlot(Struct, frozen=True):
     """A slot of an executor in which ``event``, or a batch that begins with it, is running. ``since`` is the
     monotonic start time, and ``seconds`` the run time so far. ``limit`` is the soft time limit, and
     ``margin`` the seconds from there to the event's own hard limit."""
@@ -193,7 +193,7 @@ class Workload:
         self._recalled.add(place)
         self.scoreboard.recalled[place] = self.scoreboard.recalled[place] or True
 
-    def busy(self) -> list[Busy]:
+    def busy(self) -> list[BusySlot]:
         now = time.monotonic()
         busy = []
         for slot in range(self.scoreboard.slots):
@@ -204,7 +204,7 @@ class Workload:
                 usual, margin = self._time_limits(queue, event)
                 limit = None if self.is_debugged else self.scoreboard.limit(slot, since, usual)
                 margin = self.scoreboard.margin(slot, since, margin)
-                busy.append(Busy(queue, slot, event, since, now - since, limit, margin))
+                busy.append(BusySlot(queue, slot, event, since, now - since, limit, margin))
         return busy
 
     @property

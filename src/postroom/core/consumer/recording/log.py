@@ -11,11 +11,11 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.formatting import some_of
+from postroom.base.formatting import format_names
 from postroom.base.policy.blame import ExitCause
 from postroom.base.policy.failures import places
 from postroom.base.policy.report import HistoryProgress
-from postroom.base.policy.verdict import Ack, Bury, Verdict
+from postroom.base.policy.verdict import AckVerdict, BuryVerdict, Verdict
 from postroom.base.settings import HISTORY_OFF
 from postroom.base.text.printable import json_line, safe
 from postroom.base.wire import headers as h
@@ -25,7 +25,7 @@ from postroom.base.wire.steps import StepReport
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
 from postroom.core.executor.protocol import Declared, LogFailure, Logged, QueueDeclaration
-from postroom.core.history.recorder import Recorder, RecordOptions
+from postroom.core.history.recorder import HistoryRecorder, RecordOptions
 from postroom.core.history.store import HistoryStore
 
 from .metrics import Metrics
@@ -56,7 +56,7 @@ class Log:
         self._writes_consumed = prints or _log.isEnabledFor(logging.DEBUG)
         self._prints = prints
         self._tracebacks: OrderedDict[tuple[str, int], float] = OrderedDict()  # when each kind was last written
-        self._history: Recorder | None = None
+        self._history: HistoryRecorder | None = None
         self._suspended: Delivery | None = None  # the latest event whose flow has only begun to wait
         self._roles: dict[str, QueueRole | None] = {}
         self._thread_hazards: set[str] = set()
@@ -71,7 +71,7 @@ class Log:
             self._history.queues = {**self._history.queues, **options}
             self._history.release = declared.release
         elif declared.history.url != HISTORY_OFF:
-            self._history = Recorder(HistoryStore(broker, declared.history), options, declared.release)
+            self._history = HistoryRecorder(HistoryStore(broker, declared.history), options, declared.release)
         self.metrics.unrecorded = self._history is None
 
     def thread_hazard(self, text: str) -> None:
@@ -152,12 +152,12 @@ class Log:
         traceback: str = "",
         error: str = "",
     ) -> None:
-        """Logs, counts and records that a failed or crashed event was buried or will be retried. Ignores an ``Ack``.
-        ``error`` replaces the reason for a burial in the history."""
-        if isinstance(verdict, Ack):
+        """Logs, counts and records that a failed or crashed event was buried or will be retried. Ignores an
+        ``AckVerdict``. ``error`` replaces the reason for a burial in the history."""
+        if isinstance(verdict, AckVerdict):
             return
         headers = verdict.headers
-        if isinstance(verdict, Bury):
+        if isinstance(verdict, BuryVerdict):
             reason = h.text(headers, h.REASON).rstrip(".")
             self._not_consumed(delivery, seconds, "buried", error or reason, traceback)
             text = "is a dead letter: %s; see: postroom dead show %s"
@@ -303,15 +303,15 @@ class Log:
 
     def executor_started(self, queues: Sequence[str]) -> None:
         self.metrics.started[tuple(queues)] += 1
-        _log.debug("an executor of %s is ready", some_of(queues))
+        _log.debug("an executor of %s is ready", format_names(queues))
 
     def executor_died(self, queues: Sequence[str], cause: ExitCause, is_quarantine: bool) -> None:
         """Records that an executor exited unexpectedly."""
         self.metrics.died[tuple(queues)] += 1
         if is_quarantine:
-            _log.warning("%s", cause.describe(f"the separate executor for suspect jobs of {some_of(queues)}"))
+            _log.warning("%s", cause.describe(f"the separate executor for suspect jobs of {format_names(queues)}"))
         else:
-            _log.warning("%s; another is started", cause.describe(f"an executor of {some_of(queues)}"))
+            _log.warning("%s; another is started", cause.describe(f"an executor of {format_names(queues)}"))
 
 
 def duration(seconds: float) -> str:

@@ -30,7 +30,7 @@ from .metrics_records import (
     BOUNDS,
     FINE_BOUNDS,
     METRICS,
-    Backlog,
+    BacklogSample,
     Counts,
     MetricsRecord,
     Outcomes,
@@ -114,7 +114,7 @@ class Metrics:
                 flows.failed_in[step] = flows.failed_in.get(step, 0) + 1
 
     def take_counts(
-        self, backlog: dict[str, Backlog] | None = None, now: float | None = None
+        self, backlog: dict[str, BacklogSample] | None = None, now: float | None = None
     ) -> MetricsRecord | None:
         """Returns a record of the counts and ``backlog``, and resets the counts. Returns None if nothing was counted
         and nothing waits, or if the counts were already taken in this minute."""
@@ -175,7 +175,7 @@ class MetricsWriter:
             self._take(time.time(), {}, stopped=True)
             await self._append()
 
-    async def _backlog(self) -> dict[str, Backlog]:
+    async def _backlog(self) -> dict[str, BacklogSample]:
         """Measures the backlog if a record is due. Without counts, it does so only once a minute."""
         minute = time.time() // 60
         if minute <= self._metrics.minute or (minute == self._measured and not self._metrics.has_counts):
@@ -183,7 +183,7 @@ class MetricsWriter:
         self._measured = minute
         return await measure_backlog(self._broker, self._reports(), self._metrics.counts)
 
-    def _take(self, now: float, backlog: dict[str, Backlog], *, stopped: bool = False) -> None:
+    def _take(self, now: float, backlog: dict[str, BacklogSample], *, stopped: bool = False) -> None:
         record = self._metrics.take_counts(backlog, now)
         if record is None:
             if not stopped and time.monotonic() - self._succeeded < HEARTBEAT_INTERVAL:

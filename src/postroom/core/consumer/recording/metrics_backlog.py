@@ -11,7 +11,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
-from .metrics_records import Backlog
+from .metrics_records import BacklogSample
 
 EMPTY_FOR: Final = 3.0
 """Seconds for which a queue that the consumer has found empty is assumed to stay so."""
@@ -23,7 +23,7 @@ FEW_QUEUES: Final = 50
 
 async def measure_backlog(
     broker: Broker, reports: Sequence[ConsumerReport], active: Collection[str]
-) -> dict[str, Backlog]:
+) -> dict[str, BacklogSample]:
     """Returns the backlog of the queues that have work, without those that the broker fails to count. ``active`` are
     the queues that have had attempts since the last record. An idle consumer does not query the broker."""
     busy = [report for report in reports if report.queue in active or report.in_hand or not _is_empty(report)]
@@ -37,7 +37,9 @@ async def measure_backlog(
             figures = await asyncio.shield(counting)
             ready |= {queue: its.ready for queue, its in figures.items() if isinstance(its, Figures)}
     return {
-        report.queue: Backlog(ready[report.queue], report.prefetched) for report in listed if report.queue in ready
+        report.queue: BacklogSample(ready[report.queue], report.prefetched)
+        for report in listed
+        if report.queue in ready
     }
 
 

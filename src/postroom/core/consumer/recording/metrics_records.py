@@ -98,7 +98,7 @@ class Timings(Struct, array_like=True, gc=False):
     waits: dict[int, int] = {}
 
 
-class Backlog(Struct, frozen=True, array_like=True):
+class BacklogSample(Struct, frozen=True, array_like=True):
     """A queue's waiting events: those ``ready`` in the broker, and those that one consumer has prefetched."""
 
     ready: int = 0
@@ -118,6 +118,6 @@ class MetricsRecord(Struct, omit_defaults=True):
     release: str = ""
     failures: dict[str, FailureReport] = {}  # by queue, so that its problems outlive the consumer
     timings: dict[str, Timings] = {}
-    backlog: dict[str, Backlog] = {}
+    backlog: dict[str, BacklogSample] = {}
     flows: dict[str, EndedFlows] = {}
     stopped: bool | None = None  # whether it is the last record of a clean shutdown; None up to release 0.6

@@ -7,7 +7,7 @@ from postroom.brokers.session import Session
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recovery import Recovery
-from postroom.core.consumer.state.in_flight import InFlight, InFlightEvent
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents
 from postroom.core.executor.protocol import QueueDeclaration
 
 from .at_most_once import AtMostOnce, SharedParts
@@ -24,7 +24,7 @@ class Recoveries:
         broker: Broker,
         session: Session,
         settlement: Settlement,
-        in_flight: InFlight,
+        in_flight: InFlightEvents,
         queues: Mapping[str, QueueState],
         *,
         admit: Callable[[InFlightEvent], None],

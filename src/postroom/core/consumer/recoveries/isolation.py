@@ -10,7 +10,7 @@ from postroom.base.wire import headers as h
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recovery import Recovery
-from postroom.core.consumer.state.in_flight import InFlight, InFlightEvent
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents
 
 SUSPECT_RETURNS: Final = 2  # redeliveries without an outcome that make an event a suspect
 HAND_OVER_SECONDS: Final = 60.0  # after a reload, in which redeliveries make no new suspect
@@ -19,7 +19,7 @@ HAND_OVER_SECONDS: Final = 60.0  # after a reload, in which redeliveries make no
 class Isolation(Recovery):
     isolates_suspects = True
 
-    def __init__(self, queue: QueueState, settlement: Settlement, in_flight: InFlight) -> None:
+    def __init__(self, queue: QueueState, settlement: Settlement, in_flight: InFlightEvents) -> None:
         super().__init__()
         self._queue = queue
         self._settlement = settlement

@@ -21,19 +21,26 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.policy.blame import ExitCause, ExitKind
-from postroom.base.policy.verdict import Ack, Bury, Reschedule, Verdict
+from postroom.base.policy.verdict import AckVerdict, BuryVerdict, RescheduleVerdict, Verdict
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.message import Headers
 from postroom.base.wire.stream import RECENT_SUFFIX, STREAM_RETENTION
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import Record, Stream
+from postroom.brokers.typed_stream import DecodedEntry, TypedStream
 from postroom.core.consumer.choice import in_short
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import name
-from postroom.core.consumer.state.in_flight import MAX_REMEMBERED, Detached, InFlight, InFlightEvent, Mark, mark_of
+from postroom.core.consumer.state.in_flight import (
+    MAX_REMEMBERED,
+    Detached,
+    InFlightEvent,
+    InFlightEvents,
+    Mark,
+    mark_of,
+)
 from postroom.errors import PostroomError
 
 log = logging.getLogger("postroom")
@@ -59,7 +66,7 @@ _REPORTED_HEADERS: Final = (
 )
 
 
-class Report(Struct, omit_defaults=True):
+class OrphanReport(Struct, omit_defaults=True):
     """An entry of the stream. It names events by ``_digest``, and has the headers that a verdict changes.
     ``orphaned`` names the deliveries that have arrived as orphans."""
 
@@ -74,7 +81,11 @@ class OrphanReporter:
     """Reports on the events whose deliveries this consumer has lost, if their queue ``records_starts``."""
 
     def __init__(
-        self, broker: Broker, in_flight: InFlight, queues: Mapping[str, QueueState], is_connected: Callable[[], bool]
+        self,
+        broker: Broker,
+        in_flight: InFlightEvents,
+        queues: Mapping[str, QueueState],
+        is_connected: Callable[[], bool],
     ) -> None:
         self._broker = broker
         self._in_flight = in_flight
@@ -126,19 +137,19 @@ class OrphanReporter:
         now = time.monotonic()
         if not self._has_news(events) and now < self._reported_at + HEARTBEAT_INTERVAL:
             return
-        report = Report(orphaned=list(self._orphaned))
+        report = OrphanReport(orphaned=list(self._orphaned))
         for mark, event in events.items():
             if event.verdict is None:
                 report.running.append(_digest(mark))
             elif event == self._reported.get(mark):
                 continue
-            elif isinstance(event.verdict, Ack):
+            elif isinstance(event.verdict, AckVerdict):
                 report.done.append(_digest(mark))
-            elif isinstance(event.verdict, Bury):
+            elif isinstance(event.verdict, BuryVerdict):
                 report.buried[_digest(mark)] = _without_texts(event.verdict.headers)
             else:
                 report.rescheduled[_digest(mark, event.returns + 1)] = _without_texts(event.verdict.headers)
-        if report != Report():
+        if report != OrphanReport():
             is_published = await self._publish(report)
             if not is_published:
                 return
@@ -146,9 +157,9 @@ class OrphanReporter:
         self._reported_at = now
         del self._orphaned[: len(report.orphaned)]
 
-    async def _publish(self, report: Report) -> bool:
+    async def _publish(self, report: OrphanReport) -> bool:
         try:
-            await asyncio.to_thread(Stream(self._broker, STREAM, Report).append, report, PUBLISH_TIMEOUT)
+            await asyncio.to_thread(TypedStream(self._broker, STREAM, OrphanReport).append, report, PUBLISH_TIMEOUT)
         except PostroomError as error:
             if not self._failing:
                 text = "the stream %s cannot be written, so other workers may treat this one's tasks as lost: %s"
@@ -225,20 +236,20 @@ class Orphans:
     async def _follow(self) -> None:
         while True:
             try:
-                await Stream(self._broker, STREAM, Report).follow(self._on_report, STREAM_RETENTION)
+                await TypedStream(self._broker, STREAM, OrphanReport).follow(self._on_report, STREAM_RETENTION)
             except PostroomError as error:
                 log.warning(
                     "the stream %s cannot be read, so running tasks may be treated as lost: %s", STREAM, error
                 )
             await asyncio.sleep(HEARTBEAT_INTERVAL)
 
-    def _on_report(self, record: Record[Report]) -> None:
+    def _on_report(self, record: DecodedEntry[OrphanReport]) -> None:
         report = record.value
         self._running.update(report.running)
         self._orphaned.update(dict.fromkeys(report.orphaned))
-        self._verdicts.update(dict.fromkeys(report.done, Ack()))
-        self._verdicts.update({key: Bury(headers) for key, headers in report.buried.items()})
-        self._verdicts.update({key: Reschedule(headers, 0.0) for key, headers in report.rescheduled.items()})
+        self._verdicts.update(dict.fromkeys(report.done, AckVerdict()))
+        self._verdicts.update({key: BuryVerdict(headers) for key, headers in report.buried.items()})
+        self._verdicts.update({key: RescheduleVerdict(headers, 0.0) for key, headers in report.rescheduled.items()})
         for known in (self._verdicts, self._orphaned):
             while len(known) > MAX_KNOWN:
                 known.popitem(last=False)
@@ -259,7 +270,7 @@ def _without_texts(headers: Headers) -> Headers:
 
 
 def _with_headers_of(event: InFlightEvent, reported: Verdict) -> Verdict:
-    if isinstance(reported, Ack):
+    if isinstance(reported, AckVerdict):
         return reported
     headers = h.rescheduled(event.delivery.message.headers) | reported.headers
     if h.DIED in headers:

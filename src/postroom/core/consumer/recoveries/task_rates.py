@@ -31,7 +31,7 @@ class TaskRates:
     """Keeps a backlog for each name."""
 
     def __init__(self) -> None:
-        self._backlogs: defaultdict[str, Backlog] = defaultdict(Backlog)
+        self._backlogs: defaultdict[str, PostponedTasks] = defaultdict(PostponedTasks)
 
     def delay(self, name: str, interval: float, message: Message, now: float) -> float:
         """Returns the seconds by which an event must be postponed. With 0 it may start, and is counted."""
@@ -39,7 +39,7 @@ class TaskRates:
         return self._backlogs[name].delay(key, interval, h.PUT_OFF in message.headers, now)
 
 
-class Backlog:
+class PostponedTasks:
     """The events of one name that this consumer has postponed and expects back."""
 
     def __init__(self) -> None:

@@ -28,7 +28,7 @@ from postroom.core.consumer.cycle.holds import Holds
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.processes.memory import ExecutorMemory
-from postroom.core.consumer.processes.workload import Busy
+from postroom.core.consumer.processes.workload import BusySlot
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import Log
 from postroom.core.consumer.state.active_queues import ActiveQueues
@@ -167,7 +167,7 @@ class Status:
                 found.setdefault(busy.queue.name, []).append(its)
         return found
 
-    def _runs_long(self, busy: Busy) -> bool:
+    def _runs_long(self, busy: BusySlot) -> bool:
         mean = self._queues[busy.queue.name].timing.tally.mean
         return busy.seconds > min(STACK_AFTER, long_after(busy.limit, mean))
 

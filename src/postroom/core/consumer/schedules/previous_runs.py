@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.base.policy.overlap import Unfinished
+from postroom.base.policy.overlap import UnfinishedEvents
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
@@ -15,37 +15,37 @@ BATCH_DELAY: Final = 0.005
 """Seconds within which the schedules of one due time wake up."""
 
 
-class _Request(Struct):
+class _LookupRequest(Struct):
     queue: str
     event_id: str
     needs_events: Callable[[Figures], bool]
 
 
-_Answers = tuple[dict[str, Figures | BrokerError], dict[str, Unfinished]]
+_Answers = tuple[dict[str, Figures | BrokerError], dict[str, UnfinishedEvents]]
 
 
-class PreviousRuns:
+class PreviousRunLookups:
     """Each batch of requests takes one of the ``turns``."""
 
     def __init__(self, broker: Broker, turns: asyncio.Semaphore) -> None:
         self._broker = broker
         self._turns = turns
-        self._requests: list[_Request] = []
+        self._requests: list[_LookupRequest] = []
         self._next_batch: asyncio.Task[_Answers] | None = None
 
     async def look_up(
         self, queue: str, event_id: str, needs_events: Callable[[Figures], bool]
-    ) -> tuple[Figures, Unfinished]:
+    ) -> tuple[Figures, UnfinishedEvents]:
         """Returns the queue's figures and, if ``needs_events`` is true of those, whether the event is unfinished.
         Raises BrokerError."""
-        self._requests.append(_Request(queue, event_id, needs_events))
+        self._requests.append(_LookupRequest(queue, event_id, needs_events))
         if self._next_batch is None:
             self._next_batch = asyncio.create_task(self._run_batch())
         all_figures, unfinished = await asyncio.shield(self._next_batch)
         figures = all_figures[queue]
         if isinstance(figures, BrokerError):
             raise figures
-        return figures, unfinished.get(queue, Unfinished())
+        return figures, unfinished.get(queue, UnfinishedEvents())
 
     async def _run_batch(self) -> _Answers:
         await asyncio.sleep(BATCH_DELAY)
@@ -54,7 +54,7 @@ class PreviousRuns:
             self._next_batch = None
             return await asyncio.to_thread(self._ask, requests)
 
-    def _ask(self, requests: list[_Request]) -> _Answers:
+    def _ask(self, requests: list[_LookupRequest]) -> _Answers:
         answers = self._broker.all_figures([request.queue for request in requests])
         figures = {queue: answer for queue, answer in answers.items() if isinstance(answer, Figures)}
         event_ids = {

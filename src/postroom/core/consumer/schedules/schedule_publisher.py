@@ -31,7 +31,7 @@ from msgspec import Struct
 from postroom.base.policy.overlap import RunState, must_wait
 from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.schedules.schedule_header import with_schedule
-from postroom.base.schedules.schedule_times import Schedule, Tick
+from postroom.base.schedules.schedule_times import ScheduleTimes, Tick
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.tick_ids import tick_id
 from postroom.brokers.base import Broker
@@ -39,7 +39,7 @@ from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.errors import BrokerError, PublishError
 
-from .previous_runs import PreviousRuns
+from .previous_runs import PreviousRunLookups
 from .shared_log import SharedLog
 from .wall_clock import WallClock
 
@@ -60,24 +60,24 @@ IsBlocked = Callable[[str], bool]
 """Returns whether a new tick of this queue would have to wait in this consumer."""
 
 
-class Kind(enum.StrEnum):
+class ScheduleRecordKind(enum.StrEnum):
     BEGIN = "begin"  # a new schedule begins after the time ``due``
     CLAIM = "claim"  # the author wants to publish the events of ``times``, which covers everything up to ``due``
     TAKEOVER = "takeover"  # the same for the claim ``of``, whose author seems to have died
     DONE = "done"  # the events of the claim ``of`` are published
 
 
-class Record(Struct, omit_defaults=True):
+class ScheduleRecord(Struct, omit_defaults=True):
     """An entry of the stream. Entries of another ``schedule`` are from older or newer code."""
 
-    kind: Kind
+    kind: ScheduleRecordKind
     schedule: str
     due: datetime
     times: list[datetime] = []
     of: str = ""
 
 
-class Claim(Struct):
+class TickClaim(Struct):
     """A valid claim whose events are not published yet. ``seen``: when it was read here, by ``time.monotonic``."""
 
     due: datetime
@@ -91,36 +91,36 @@ class Agreement:
 
     def __init__(self, schedule: str, whole: bool) -> None:
         self.covered: datetime | None = None  # the latest due time that was claimed
-        self.open: dict[str, Claim] = {}  # unfinished claims, by record id
+        self.open: dict[str, TickClaim] = {}  # unfinished claims, by record id
         self.previous: datetime | None = None  # the latest due time that has an event
         self.latest = ""  # the id of the latest valid claim
         self.replaced = False  # the newest record belongs to another schedule
         self._schedule = schedule
         self._whole = whole
 
-    def add(self, id: str, record: Record) -> None:
+    def add(self, id: str, record: ScheduleRecord) -> None:
         """Applies the stream's next record to the claims. A record of another schedule only sets ``replaced``."""
         replaced, self.replaced = self.replaced, record.schedule != self._schedule
         if self.replaced:
             return
         covered = self.covered
         match record.kind:
-            case Kind.BEGIN if covered is None or replaced:
+            case ScheduleRecordKind.BEGIN if covered is None or replaced:
                 self.open.clear()
                 self.covered = max(covered or record.due, record.due)
-            case Kind.CLAIM if covered is None or record.due > covered:
+            case ScheduleRecordKind.CLAIM if covered is None or record.due > covered:
                 times = [each for each in record.times if covered is None or each > covered]
-                self._open(id, Claim(record.due, times, time.monotonic()))
+                self._open(id, TickClaim(record.due, times, time.monotonic()))
                 self.covered = record.due
-            case Kind.TAKEOVER if record.of in self.open:
+            case ScheduleRecordKind.TAKEOVER if record.of in self.open:
                 abandoned = self.open.pop(record.of)
-                self._open(id, Claim(abandoned.due, abandoned.times, time.monotonic()))
-            case Kind.DONE:
+                self._open(id, TickClaim(abandoned.due, abandoned.times, time.monotonic()))
+            case ScheduleRecordKind.DONE:
                 self._whole = True
                 self.open.pop(record.of, None)
                 self.covered = max(covered or record.due, record.due)
 
-    def _open(self, id: str, claim: Claim) -> None:
+    def _open(self, id: str, claim: TickClaim) -> None:
         self.latest = id
         if claim.times:
             self.previous = claim.times[-1]
@@ -134,7 +134,7 @@ class Timetable:
     def __init__(self, broker: Broker) -> None:
         self.clock = WallClock()
         self.turns = asyncio.Semaphore(MAX_CONCURRENT)
-        self.previous_runs = PreviousRuns(broker, self.turns)
+        self.previous_runs = PreviousRunLookups(broker, self.turns)
 
 
 class ScheduledQueue:
@@ -144,7 +144,7 @@ class ScheduledQueue:
         self,
         broker: Broker,
         queue: str,
-        schedule: Schedule,
+        schedule: ScheduleTimes,
         is_blocked: IsBlocked = lambda _: False,
         timetable: Timetable | None = None,
     ) -> None:
@@ -164,7 +164,7 @@ class ScheduledQueue:
         self._queue = queue
         self._schedule = schedule
         self._name = str(schedule)
-        self._log = SharedLog(broker, stream_of(queue), Record)
+        self._log = SharedLog(broker, stream_of(queue), ScheduleRecord)
         self._agreement = Agreement(self._name, True)
         self._began = _now()
         self._has_begun = False
@@ -203,14 +203,14 @@ class ScheduledQueue:
         """Replays the latest records. If the schedule is new, or replaces another, records its beginning.
         That is the consumer's start, however long the broker takes to create the stream."""
         records = await self._log.open()
-        done = any(record.kind is Kind.DONE and record.schedule == self._name for _, record in records)
+        done = any(record.kind is ScheduleRecordKind.DONE and record.schedule == self._name for _, record in records)
         self._agreement = Agreement(self._name, whole=not done)
         for id, record in records:
             self._agreement.add(id, record)
         if self._agreement.covered is None or self._agreement.replaced:
             earliest = _now() if self._has_begun else self._began
             beginning = max([earliest, *(record.due for _, record in records)])
-            await self._append(Record(Kind.BEGIN, self._name, min(beginning, _now())))
+            await self._append(ScheduleRecord(ScheduleRecordKind.BEGIN, self._name, min(beginning, _now())))
         self._has_begun = True
 
     async def _turn(self) -> None:
@@ -252,7 +252,9 @@ class ScheduledQueue:
             if not times:
                 return True
         async with self._timetable.turns:
-            await _finish(self._claim(Record(Kind.CLAIM, self._name, times[-1] if times else now, times)))
+            await _finish(
+                self._claim(ScheduleRecord(ScheduleRecordKind.CLAIM, self._name, times[-1] if times else now, times))
+            )
         self._tick_waits = blocked and bool(times)
         return False
 
@@ -261,7 +263,7 @@ class ScheduledQueue:
         self._add(await self._log.read())
         for id, claim in list(agreement.open.items()):
             if id in agreement.open and time.monotonic() - claim.seen > TAKEOVER_AFTER:
-                await _finish(self._claim(Record(Kind.TAKEOVER, self._name, claim.due, of=id)))
+                await _finish(self._claim(ScheduleRecord(ScheduleRecordKind.TAKEOVER, self._name, claim.due, of=id)))
 
     async def _publishable(self, times: list[datetime]) -> list[datetime]:
         """Returns those of the due times that can be published now without running beside an earlier event."""
@@ -306,7 +308,7 @@ class ScheduledQueue:
             return min(times[0], self._began).timestamp()
         return self._schedule.after(previous).timestamp()
 
-    async def _claim(self, record: Record) -> None:
+    async def _claim(self, record: ScheduleRecord) -> None:
         """Appends the claim to the stream. If it wins, publishes its events and appends a DONE record, unless the
         append has used up ``PUBLISH_TIMEOUT``."""
         until = time.monotonic() + PUBLISH_TIMEOUT
@@ -326,16 +328,16 @@ class ScheduledQueue:
             return
         if messages:
             await asyncio.to_thread(self._broker.publish, self._queue, messages, 0, seconds)
-        done = Record(Kind.DONE, self._name, claim.due, of=id)
+        done = ScheduleRecord(ScheduleRecordKind.DONE, self._name, claim.due, of=id)
         self._agreement.add(await self._log.write(done), done)  # The next read applies it again, which is harmless.
 
-    async def _append(self, record: Record) -> str:
+    async def _append(self, record: ScheduleRecord) -> str:
         """Appends the record, applies all records up to it, and returns its id."""
         id, records = await self._log.append(record)
         self._add(records)
         return id
 
-    def _add(self, records: Iterable[tuple[str, Record]]) -> None:
+    def _add(self, records: Iterable[tuple[str, ScheduleRecord]]) -> None:
         """Applies newly read records to the agreement, and warns once about each different schedule that they
         name."""
         for id, record in records:
@@ -358,7 +360,7 @@ class SchedulePublishers:
         self._is_blocked = is_blocked
         self._broker = broker
         self._timetable = Timetable(broker)
-        self._running: dict[tuple[str, Schedule], tuple[ScheduledQueue, asyncio.Task[None]]] = {}
+        self._running: dict[tuple[str, ScheduleTimes], tuple[ScheduledQueue, asyncio.Task[None]]] = {}
 
     def serve(self, queues: Sequence[QueueDeclaration]) -> None:
         """Starts the schedules of these queues, and cancels all others."""

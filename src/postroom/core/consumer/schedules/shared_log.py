@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 
 from postroom.base.wire.stream import STREAM_RETENTION, Entry, StreamChanged
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import CLOCK_TOLERANCE, Stream
+from postroom.brokers.typed_stream import CLOCK_TOLERANCE, TypedStream
 from postroom.errors import BrokerError
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ class SharedLog(Generic[T]):
 
     def __init__(self, broker: Broker, stream: str, record: type[T]) -> None:
         self._broker = broker
-        self._open_stream = partial(Stream, broker, stream, record)
+        self._open_stream = partial(TypedStream, broker, stream, record)
         self._stream = self._open_stream()
         self._position: Entry | None = None  # the next read begins with this entry, which was read before
         self._unread_writes = 0  # at least so many entries follow the position

@@ -8,22 +8,22 @@ from msgspec import structs
 from postroom.base.policy.report import ConsumerReport, InHand
 from postroom.base.wire import headers as h
 from postroom.brokers.merged_reports import ACCEPTS_MERGED, merged
-from postroom.brokers.questions import WANTS_IDS, Answer, Cancel, Cancelling, Question, StatusQuestion
+from postroom.brokers.questions import WANTS_IDS, Answer, CancelMode, CancelQuestion, Question, StatusQuestion
 from postroom.core.consumer.cycle.outcome_log import CancelStage
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.state.in_flight import Cancelled, InFlight, InFlightState
+from postroom.core.consumer.state.in_flight import Cancelled, InFlightEvents, InFlightState
 
 
-class Answers:
+class QuestionResponder:
     """``report`` returns the reports of the named queues. ``executors`` is None if handlers run in this process."""
 
     def __init__(
         self,
         *,
         queues: Mapping[str, QueueState],
-        in_flight: InFlight,
+        in_flight: InFlightEvents,
         settlement: Settlement,
         executors: Executors | None,
         report: Callable[[Collection[str]], list[ConsumerReport]],
@@ -37,10 +37,10 @@ class Answers:
     def answer(self, question: Question) -> Answer:
         if isinstance(question, StatusQuestion):
             return self._find_status(question.queue, question.event)
-        if isinstance(question, Cancel):
-            if question.how not in tuple(Cancelling):  # a later version's
+        if isinstance(question, CancelQuestion):
+            if question.how not in tuple(CancelMode):  # a later version's
                 return False
-            return self._cancel(question.queue, question.event, Cancelling(question.how))
+            return self._cancel(question.queue, question.event, CancelMode(question.how))
         queues = [name for name in question if name not in (ACCEPTS_MERGED, WANTS_IDS)]
         reports = self._report(queues or self._queues)
         if WANTS_IDS in question:
@@ -60,12 +60,12 @@ class Answers:
             return InHand(running, attempt, error, event.progress)
         return None
 
-    def _cancel(self, queue: str, event_id: str, how: Cancelling) -> bool | None:
+    def _cancel(self, queue: str, event_id: str, how: CancelMode) -> bool | None:
         found: bool | None = None
-        cancel = Cancelled(time.monotonic(), how is Cancelling.BURY)
+        cancel = Cancelled(time.monotonic(), how is CancelMode.BURY)
         for event in self._in_flight.find(queue, event_id):
             if event in self._queues[queue].recovery.undecided:  # only the consumer that runs it can stop it
-                if how is Cancelling.UNSTARTED:
+                if how is CancelMode.UNSTARTED:
                     found = found or False
             elif event.state is InFlightState.WAITING:
                 self._queues[queue].remove(event)

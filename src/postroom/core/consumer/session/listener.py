@@ -12,9 +12,9 @@ from postroom.core.consumer.cycle.holds import Holds
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recoveries.choice import Recoveries
-from postroom.core.consumer.state.in_flight import InFlight
+from postroom.core.consumer.state.in_flight import InFlightEvents
 
-from .answers import Answers
+from .answers import QuestionResponder
 from .subscriptions import Subscriptions
 
 log = logging.getLogger("postroom")
@@ -39,13 +39,13 @@ class SessionListener:
         *,
         session: Session,
         queues: Mapping[str, QueueState],
-        in_flight: InFlight,
+        in_flight: InFlightEvents,
         cycle: Cycle,
         settlement: Settlement,
         holds: Holds,
         subscriptions: Subscriptions,
         recoveries: Recoveries,
-        answers: Answers,
+        answers: QuestionResponder,
     ) -> None:
         self._session = session
         self._queues = queues

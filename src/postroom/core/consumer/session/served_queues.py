@@ -18,7 +18,7 @@ from postroom.core.consumer.gates.keyed import gate_for
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recoveries.choice import Recoveries
 from postroom.core.consumer.state.active_queues import ActiveQueues
-from postroom.core.consumer.state.in_flight import InFlight
+from postroom.core.consumer.state.in_flight import InFlightEvents
 from postroom.core.executor.protocol import QueueDeclaration
 
 from .subscriptions import Subscriptions
@@ -42,7 +42,7 @@ class ServedQueues:
         session: Session,
         queues: dict[str, QueueState],
         active: ActiveQueues[QueueState],
-        in_flight: InFlight,
+        in_flight: InFlightEvents,
         cycle: Cycle,
         subscriptions: Subscriptions,
         recoveries: Recoveries,

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.budgets import SlotPurpose
 from postroom.base.wire import headers as h
-from postroom.core.consumer.planning.plan import Bounds, PoolPlan
+from postroom.core.consumer.planning.plan import ConcurrencyBounds, PoolPlan
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
@@ -79,12 +79,12 @@ class AdaptiveSize(PoolSize):
         if booked_account is not None and booked_account.held:
             self._reserve.cancel_booking()
 
-    def bounds(self, queue: QueueState) -> Bounds:
+    def bounds(self, queue: QueueState) -> ConcurrencyBounds:
         profile = self._profiles.activate(queue.name)
         ceiling = profile.ceiling
         per_executor = 1 if profile.workload_class >= WorkloadClass.ALONE else ceiling.per_executor
         if not profile.is_elastic:
-            return Bounds(ceiling.executors, per_executor, ceiling.total)
+            return ConcurrencyBounds(ceiling.executors, per_executor, ceiling.total)
         total = min(profile.cap.limit, profile.concurrency.slots(time.monotonic()))
         if queue.declaration.max_concurrency is not None:
             # It also holds through a reload. The first adjustment counts the jobs that still run the old code.
@@ -92,7 +92,7 @@ class AdaptiveSize(PoolSize):
                 total = max(0, min(total, ceiling.total - queue.capacity.with_old_code))
             else:
                 total = 0
-        return Bounds(ceiling.executors, per_executor, total)
+        return ConcurrencyBounds(ceiling.executors, per_executor, total)
 
     def held(self, queue: QueueState) -> int:
         profile = self._profiles.all.get(queue.name)

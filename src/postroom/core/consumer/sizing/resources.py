@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from postroom.base.databases.connections import DatabaseKind
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.policy import budgets
-from postroom.base.policy.budgets import Budget, Limits
+from postroom.base.policy.budgets import Budget, BudgetLimits
 from postroom.base.policy.report import Bottleneck
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.system import container
@@ -92,7 +92,7 @@ class Resources:
         if self._asks(DatabaseKind.POSTGRESQL):
             self._ask(executor)
         elif self._flags.connections is not None:
-            self._log(f"database connections for {counted(self._flags.connections, 'job')}")
+            self._log(f"database connections for {pluralize(self._flags.connections, 'job')}")
         elif self._connections.limits is not budgets.UNLIMITED:
             self._log(f"a database of unknown size, which up to {budgets.ASSUMED_CONNECTIONS} jobs may use")
         else:
@@ -104,7 +104,7 @@ class Resources:
         self._is_logged = True
         memory = "unknown memory" if self._capacity == math.inf else f"{self._capacity / 1e6:,.0f} MB free"
         text = "this worker has %s, %s and %s"
-        log.info(text, counted(self.cores, "core"), memory, connections)
+        log.info(text, pluralize(self.cores, "core"), memory, connections)
 
     # What a job costs
 
@@ -195,7 +195,7 @@ class Resources:
         self._capacity = max(budgets.MIN_MEMORY, min(capacity for _, capacity in self._capacities))
         self._memory.limits = budgets.MEMORY_SHARES.times(self._capacity)
         unproven = max(0.0, self._memory_for_growth - self._memory.used) // budgets.UNPROVEN_MEMORY
-        self._unproven.limits = Limits(unproven, unproven, unproven, unproven)
+        self._unproven.limits = BudgetLimits(unproven, unproven, unproven, unproven)
 
     def check_memory(self, profiles: Iterable[QueueProfile]) -> None:
         """Warns if the running jobs use more than the budget with its reserve, and names the largest queue."""
@@ -217,7 +217,7 @@ class Resources:
             "jobs exceed the memory budget: they use %.0f MB and leave %.0f MB free, probably due to %s of %s: %s",
             used / 1e6,
             max(0, self.available_memory) / 1e6,
-            counted(largest.account.held, "job"),
+            pluralize(largest.account.held, "job"),
             largest.queue.name,
             advice,
         )

@@ -8,7 +8,7 @@ from msgspec import Struct
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.prefetch import HELD_SECONDS
 from postroom.core.consumer.choice import in_short
-from postroom.core.consumer.planning.plan import Bounds, PoolPlan
+from postroom.core.consumer.planning.plan import ConcurrencyBounds, PoolPlan
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
@@ -40,11 +40,11 @@ class PoolSize:
         self.processes = plan.processes
         self._queues: Sequence[QueueState] = ()
         self._members: Sequence[ExecutorProcess] = ()
-        self._ceilings: dict[str, Bounds] = {}
+        self._ceilings: dict[str, ConcurrencyBounds] = {}
 
     # What follows from the plan
 
-    def ceiling(self, queue: QueueDeclaration) -> Bounds:
+    def ceiling(self, queue: QueueDeclaration) -> ConcurrencyBounds:
         """Returns the most events of the queue that can ever run at a time in this pool."""
         return self.plan.queues[queue.name].bounds
 
@@ -83,7 +83,7 @@ class PoolSize:
     def count_slots(self) -> None:
         """Takes note of the slots that queues have taken or given up. The answers below may be stale without it."""
 
-    def bounds(self, queue: QueueState) -> Bounds:
+    def bounds(self, queue: QueueState) -> ConcurrencyBounds:
         """Returns how many events of the queue may run at present, if other queues leave room for them."""
         return self._ceilings[queue.name]
 

@@ -10,7 +10,7 @@ from postroom.base.system import process_usage
 from postroom.base.system.process_usage import ThreadTimes
 from postroom.core.consumer.processes.blocked_loop import MAX_LATE
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
-from postroom.core.consumer.processes.workload import Busy
+from postroom.core.consumer.processes.workload import BusySlot
 
 MAX_SAMPLES: Final = 8
 """How many threads of a queue are measured at a time. They stand for the others."""
@@ -54,7 +54,7 @@ class Usage(Struct):
     """The bytes that an event has given back at its end, or None if no observed one has ended."""
 
 
-class _Sample(Struct):
+class _ThreadUsage(Struct):
     """The ``times`` of a thread since the previous measurement. It runs so many ``events`` of a queue, whose children
     want ``child_cores``, and it stands for ``weight`` threads."""
 
@@ -103,7 +103,7 @@ class UsageMeter:
         now = time.monotonic()
         interval = max(now - self._measured_at, 1e-3)
         self._measured_at = now
-        running: defaultdict[str, list[Busy]] = defaultdict(list)
+        running: defaultdict[str, list[BusySlot]] = defaultdict(list)
         for busy in self._executor.workload.busy():
             running[busy.queue.name].append(busy)
         for name, events in running.items():
@@ -122,7 +122,9 @@ class UsageMeter:
         self._add_memory(running, child_memory, usages)
         self._add_freed(running, max(0, previous_size - self.size), usages)
 
-    def _sample(self, running: dict[str, list[Busy]], interval: float) -> tuple[list[_Sample], dict[str, float]]:
+    def _sample(
+        self, running: dict[str, list[BusySlot]], interval: float
+    ) -> tuple[list[_ThreadUsage], dict[str, float]]:
         """Returns a sample of each measured thread that ran the same queue at the previous measurement, and the most
         bytes that the children of one event of each queue use."""
         workload = self._executor.workload
@@ -148,9 +150,9 @@ class UsageMeter:
                 since = self._since(previous[thread, name], times, is_async, interval)
                 if is_async:
                     part = len(events) / sharing
-                    samples.append(_Sample(name, len(events), ThreadTimes(since.ran * part), child_cores * part))
+                    samples.append(_ThreadUsage(name, len(events), ThreadTimes(since.ran * part), child_cores * part))
                 else:
-                    samples.append(_Sample(name, 1, since, child_cores, weight=len(events) / len(measured)))
+                    samples.append(_ThreadUsage(name, 1, since, child_cores, weight=len(events) / len(measured)))
         return samples, child_memory
 
     def _since(
@@ -163,7 +165,7 @@ class UsageMeter:
             return ThreadTimes(0.0 if is_loop else ASSUMED_CPU * interval)
         return ThreadTimes(after.ran - before.ran, after.waited - before.waited, after.turns - before.turns)
 
-    def _add_cpu(self, samples: list[_Sample], interval: float, usages: defaultdict[str, Usage]) -> None:
+    def _add_cpu(self, samples: list[_ThreadUsage], interval: float, usages: defaultdict[str, Usage]) -> None:
         """Adds the samples to the usages, without the time for which the threads have waited for a core or the GIL.
 
         The system counts a wait for the GIL as sleep. But such a thread keeps waking up. So in a saturated process,
@@ -188,7 +190,7 @@ class UsageMeter:
             usage.child_cpu_seconds += sample.child_cores / sample.events * seconds
 
     def _add_memory(
-        self, running: dict[str, list[Busy]], child_memory: dict[str, float], usages: defaultdict[str, Usage]
+        self, running: dict[str, list[BusySlot]], child_memory: dict[str, float], usages: defaultdict[str, Usage]
     ) -> None:
         """Charges each queue with what the executor has grown by while that queue has been running."""
         previous_size = self.size
@@ -212,7 +214,7 @@ class UsageMeter:
             usage.growth = max(usage.growth, growth + child_memory[name])
             self.used_memory += child_memory[name] * len(events)
 
-    def _add_freed(self, running: dict[str, list[Busy]], freed: int, usages: defaultdict[str, Usage]) -> None:
+    def _add_freed(self, running: dict[str, list[BusySlot]], freed: int, usages: defaultdict[str, Usage]) -> None:
         """Divides what the executor has shrunk by among the observed events that have ended. Unlike an average over
         the running events, this is not lowered by those that have yet to allocate their memory."""
         observed = set()

@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from postroom.base.policy.blame import Crash
 from postroom.base.policy.key_rules import UniqueKey
-from postroom.base.policy.verdict import Ack, Reschedule, Verdict
+from postroom.base.policy.verdict import AckVerdict, RescheduleVerdict, Verdict
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Headers
@@ -84,7 +84,7 @@ class Detached(Struct, frozen=True):
     returns: int
 
 
-class InFlight:
+class InFlightEvents:
     """The records of all events in flight, and of the latest 10,000 that await redelivery after a lost connection.
     Older ones are forgotten, and may run twice."""
 
@@ -116,7 +116,7 @@ class InFlight:
                 return known
         if delivery.returns and self._in_doubt and (mark := mark_of(delivery)) in self._in_doubt:
             self._in_doubt.discard(mark)
-            return InFlightEvent(delivery, InFlightState.SETTLED, verdict=Ack())
+            return InFlightEvent(delivery, InFlightState.SETTLED, verdict=AckVerdict())
         event = InFlightEvent(delivery)
         self._events[event] = None
         return event
@@ -165,9 +165,9 @@ class InFlight:
 
     def detached(self, queues: Container[str]) -> dict[Mark, Detached]:
         """Returns the events of these queues that another consumer may have received after their start here."""
-        found = {mark: Detached(Reschedule(headers, 0.0), n) for mark, (n, headers) in self._released.items()}
+        found = {mark: Detached(RescheduleVerdict(headers, 0.0), n) for mark, (n, headers) in self._released.items()}
         found |= {mark: Detached(each.verdict, each.delivery.returns) for mark, each in self._taken_back.items()}
-        found |= dict.fromkeys(self._in_doubt, Detached(Ack(), 0))
+        found |= dict.fromkeys(self._in_doubt, Detached(AckVerdict(), 0))
         return {mark: each for mark, each in found.items() if mark[0] in queues}
 
     def running(self) -> list[InFlightEvent]:

@@ -4,7 +4,7 @@ import re
 from pathlib import PurePath
 from typing import Final
 
-from postroom.base.formatting import clipped, first_line
+from postroom.base.formatting import first_line, truncate
 from postroom.base.policy.error_groups import signature
 from postroom.base.url import masked
 
@@ -26,7 +26,7 @@ def summarize_start_error(error: str) -> str:
     message = first_line(error)
     if re.search(_EXCEPTION, message):
         return _without_values(message)
-    return clipped(masked(message), MAX_ERROR_LENGTH)
+    return truncate(masked(message), MAX_ERROR_LENGTH)
 
 
 def _without_values(exception: str) -> str:
@@ -34,4 +34,4 @@ def _without_values(exception: str) -> str:
     exception = kind + separator + masked(message)
     if not re.match(_QUOTES_ONLY_CODE, exception):
         exception = signature(exception)
-    return clipped(exception, MAX_ERROR_LENGTH)
+    return truncate(exception, MAX_ERROR_LENGTH)

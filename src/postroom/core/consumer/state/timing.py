@@ -8,7 +8,7 @@ from postroom.base.policy import prefetch
 class Timing:
     def __init__(self, since: float) -> None:
         self.mean: float | None = None  # the seconds that an event takes, recently
-        self.tally = prefetch.Tally(since)
+        self.tally = prefetch.ThroughputTally(since)
         self.stall = prefetch.HELD_SECONDS  # seconds without progress before waiting events go to other consumers
         self.served_at = since  # when an event last started, or none waited for a thread
         self.had_long_limit = False  # an event has come with a long time limit of its own

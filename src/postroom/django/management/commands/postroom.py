@@ -10,9 +10,9 @@ from postroom.base.text.guesses import command_hint, wrong_flag
 from postroom.cli.main import main
 from postroom.cli.verbs import VERBS, by_manage
 from postroom.django.management.commands import process_queue
-from postroom.django.management.light import become
+from postroom.django.management.light import replace_process
 from postroom.django.management.options import add_skip_checks
-from postroom.django.management.within import within
+from postroom.django.management.within import in_process_verb
 
 PROJECT_OPTIONS = ("settings", "pythonpath", "configuration")  # django-configurations adds the last one.
 
@@ -45,10 +45,10 @@ class Command(BaseCommand):
             call_command(process_queue.Command(), *words)  # by name, it might be the project's own
             return
         if name in ("run", "worker"):
-            become(name, words)
+            replace_process(name, words)
         # These options choose the project, so the commands that `deploy` prints repeat them.
         django_options = {key: late_options.get(key) or options.get(key) for key in PROJECT_OPTIONS}
-        with within(options):
+        with in_process_verb(options):
             status = main(
                 [name, *words] if name == "help" else [name, "--app", DJANGO, *words], django_options=django_options
             )

@@ -6,7 +6,7 @@ from django.core.management.base import BaseCommand, CommandParser
 from postroom.base.text.guesses import wrong_flag
 from postroom.cli import process_queue
 from postroom.cli.main import add_broker_argument
-from postroom.django.management.light import become
+from postroom.django.management.light import replace_process
 from postroom.django.management.options import add_skip_checks
 
 _OF_ZULIP = ("queue_name", "multi_threaded", "worker_num")  # these flags have underscores
@@ -32,7 +32,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         of_django = vars(BaseCommand().create_parser("manage.py", "process_queue").parse_args([]))
         own = {name: value for name, value in options.items() if name not in of_django}
-        become("process_queue", [word for name, value in own.items() for word in _words(name, value)])
+        replace_process("process_queue", [word for name, value in own.items() for word in _words(name, value)])
 
 
 def _words(name: str, value: Any) -> Iterator[str]:

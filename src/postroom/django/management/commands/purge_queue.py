@@ -10,7 +10,7 @@ from postroom.cli.errors import UsageError
 from postroom.cli.main import add_broker_argument
 from postroom.cli.verbs import typed
 from postroom.django.management.options import add_skip_checks
-from postroom.django.management.within import within
+from postroom.django.management.within import in_process_verb
 from postroom.errors import PostroomError
 
 
@@ -26,7 +26,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Runs ``postroom purge_queue`` for this project. Raises its errors as CommandError, and SystemExit if its
         status is not 0."""
-        with within(options):
+        with in_process_verb(options):
             try:
                 status = purge_queue.run(Namespace(app=DJANGO, **options))
             except PostroomError as error:

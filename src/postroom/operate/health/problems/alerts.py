@@ -8,7 +8,7 @@ from msgspec import Struct
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import Stream
+from postroom.brokers.typed_stream import TypedStream
 from postroom.core.runtime.runtime import settings
 
 ALERTS_STREAM: Final = "alerts.stream"
@@ -16,8 +16,8 @@ IN_USE: Final = 300.0
 """Seconds for which a record shows that consumers send alerts, to a process that lacks the setting."""
 
 
-class _Record(Struct):
-    """The part of ``alerts.Record`` that is needed here."""
+class _PartialAlertRecord(Struct):
+    """The part of ``alerts.AlertRecord`` that is needed here."""
 
     at: float
     delivery_error: str = ""
@@ -28,7 +28,7 @@ def undelivered_alerts(broker: Broker) -> list[Problem]:
     is_configured = settings().alerts is not None
     if not is_configured and not broker.polls_cheaply:
         return []
-    record = Stream(broker, ALERTS_STREAM, _Record).latest()
+    record = TypedStream(broker, ALERTS_STREAM, _PartialAlertRecord).latest()
     if record is None or not record.delivery_error or not (is_configured or time.time() - record.at < IN_USE):
         return []
     what = f"the latest alert was not delivered: {record.delivery_error}"

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from postroom.base.formatting import NAMES_SHOWN, counted, some_of
+from postroom.base.formatting import NAMES_SHOWN, format_names, pluralize
 from postroom.base.policy.checks import SEVERITY, CheckState, Level
 from postroom.base.policy.error_groups import without_details
 from postroom.base.problem import BACKLOGS, Problem, with_errors
@@ -37,7 +37,7 @@ _OF_ONE_OR_MANY: Final = frozenset(
 )
 
 
-class _Cause(Struct, frozen=True):
+class _SharedCause(Struct, frozen=True):
     """What problems must share to be combined, if at least ``min_queues`` queues have them."""
 
     kind: str
@@ -46,14 +46,14 @@ class _Cause(Struct, frozen=True):
     min_queues: int = 2
 
 
-_ABSENT_WORKER: Final = _Cause("absent worker")
+_ABSENT_WORKER: Final = _SharedCause("absent worker")
 
 
 def by_cause(problems: Iterable[Problem], min_queues: int = 2) -> list[Problem]:
     """Returns one problem for each cause, the worst first. Problems that fewer than ``min_queues`` queues share stay
     as they are."""
     combined: list[Problem] = []
-    shared: defaultdict[_Cause, list[Problem]] = defaultdict(list)
+    shared: defaultdict[_SharedCause, list[Problem]] = defaultdict(list)
     for problem in worst_first(problems):
         cause = _cause_of(problem)
         if cause is None:
@@ -77,48 +77,48 @@ def worst_first(problems: Iterable[Problem]) -> list[Problem]:
     return sorted(problems, key=lambda problem: (-SEVERITY.index(problem.level), -problem.count, problem.key))
 
 
-def _cause_of(problem: Problem) -> _Cause | None:
+def _cause_of(problem: Problem) -> _SharedCause | None:
     """Returns None for a problem that needs attention by itself, such as a queue's dead letters."""
     state = problem.state
     if problem.subject != problem.queue:
         return None
     if state is CheckState.NO_CONSUMERS and problem.remedy == WITHOUT_WORKER_REMEDY:
-        return _Cause(state, subject="queues of no known worker", min_queues=MANY_QUEUES)
+        return _SharedCause(state, subject="queues of no known worker", min_queues=MANY_QUEUES)
     if state is CheckState.NO_CONSUMERS or (state is CheckState.NO_QUEUE and problem.level is Level.CRITICAL):
         return _ABSENT_WORKER
     if occupant := dict(problem.common).get("occupied_by"):
         kind = "backlog" if state in BACKLOGS else state
-        return _Cause(kind, subject=f"queues behind {occupant}")
+        return _SharedCause(kind, subject=f"queues behind {occupant}")
     if state in _OF_WORKERS:
-        return _Cause(state)
+        return _SharedCause(state)
     if state in _WITH_THE_CAUSE_AS_TEXT:
-        return _Cause(state, problem.what)
+        return _SharedCause(state, problem.what)
     if state in _OF_ERRORS and problem.error:
-        return _Cause(state, subject=f"queues with {without_details(problem.error)}", min_queues=MANY_QUEUES)
+        return _SharedCause(state, subject=f"queues with {without_details(problem.error)}", min_queues=MANY_QUEUES)
     if state in BACKLOGS and not problem.private:  # A key that floods a queue is a cause of its own.
-        return _Cause("backlog", min_queues=MANY_QUEUES)
+        return _SharedCause("backlog", min_queues=MANY_QUEUES)
     if state in _OF_ONE_OR_MANY:
-        return _Cause(state, min_queues=MANY_QUEUES)
+        return _SharedCause(state, min_queues=MANY_QUEUES)
     return None
 
 
-def _combine(cause: _Cause, members: Sequence[Problem]) -> Problem:
+def _combine(cause: _SharedCause, members: Sequence[Problem]) -> Problem:
     """Returns the problem that stands for ``members``, of which the first is the worst."""
     worst = members[0]
     queues = tuple(member.queue for member in members)
-    affected = f"{counted(len(queues), 'queue')} ({some_of(queues)})"
+    affected = f"{pluralize(len(queues), 'queue')} ({format_names(queues)})"
     count = sum(member.count for member in members)
     state = worst.state
     remedy = worst.remedy
     if cause is _ABSENT_WORKER:
-        what = f"no worker serves {affected}, {counted(count, 'job')} waiting"
+        what = f"no worker serves {affected}, {pluralize(count, 'job')} waiting"
         remedy = f"postroom worker {' '.join(queues)}" if len(queues) <= NAMES_SHOWN else "postroom worker"
         if any(member.state is CheckState.NO_CONSUMERS for member in members):
             state = CheckState.NO_CONSUMERS
     elif state is CheckState.NO_ANSWER:
         what = (
             f"a worker of {affected} has not answered within {REPORT_TIMEOUT:g} s, so it hangs or has lost the "
-            f"broker; {counted(count, 'job')} waiting"
+            f"broker; {pluralize(count, 'job')} waiting"
         )
     elif cause.detail:
         what = f"{cause.detail}; this affects {affected}"

@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from postroom.base.formatting import clipped, counted, span
+from postroom.base.formatting import format_duration, pluralize, truncate
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.controls import Control
 from postroom.base.policy.delays import is_old_pause
@@ -45,17 +45,18 @@ def _old_pause(broker: Broker, pauses: Sequence[Control], waiting: int) -> Itera
     queue, age = oldest.queue, time.time() - oldest.changed_at
     if not is_old_pause(age, waiting, oldest=None):
         return
-    what = f"it has {_count(pauses, 'paused key')} with {counted(waiting, 'job')} waiting"
+    what = f"it has {_count(pauses, 'paused key')} with {pluralize(waiting, 'job')} waiting"
     yield Problem(
         Level.WARNING,
         CheckState.OLD_KEY_PAUSE,
         queue,
-        f"{what}: {'it' if len(pauses) == 1 else 'the first'} was paused {span(age)} ago{_author(broker, oldest)}",
+        f"{what}: {'it' if len(pauses) == 1 else 'the first'} was paused {format_duration(age)} "
+        f"ago{_author(broker, oldest)}",
         f"postroom limits {queue}",
         queue,
         count=waiting,
         since=oldest.changed_at,
-        private=f"that key is {safe(clipped(oldest.key, 200))}",
+        private=f"that key is {safe(truncate(oldest.key, 200))}",
     )
 
 
@@ -68,4 +69,4 @@ def _author(broker: Broker, pause: Control) -> str:
 
 
 def _count(controls: Sequence[Control], noun: str) -> str:
-    return f"{'at least ' if len(controls) == PAGE_SIZE else ''}{counted(len(controls), noun)}"
+    return f"{'at least ' if len(controls) == PAGE_SIZE else ''}{pluralize(len(controls), noun)}"

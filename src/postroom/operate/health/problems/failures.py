@@ -7,14 +7,14 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.formatting import counted, span
+from postroom.base.formatting import format_duration, pluralize
 from postroom.base.policy.backlog import Minute
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.culprits import dominant, failing_step, in_common
 from postroom.base.policy.failures import (
     MANY,
-    Failure,
     FailureReport,
+    RecentFailure,
     endless_retries,
     often_failing,
     since_success,
@@ -58,7 +58,7 @@ def with_stored_failures(state: ListedQueue, broker: Broker, past: Past) -> List
     return structs.replace(state, former=[*state.former, FailureReport(latest=unrecorded[-MANY:])])
 
 
-def _unrecorded(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iterator[Failure]:
+def _unrecorded(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iterator[RecentFailure]:
     """Yields the failures that only their waiting retries show, because the consumer was killed before it had stored
     them."""
     now, known = time.time(), {each.event for report in state.failures for each in report.latest}
@@ -67,7 +67,7 @@ def _unrecorded(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iter
         failed = h.moment(event.headers, h.FIRST_FAILED) or 0.0
         exception = ErrorInfo.from_stored(h.text(event.headers, h.LAST_ERROR)).type
         if exception and succeeded_at < failed < started and event.id not in known:
-            yield Failure(event.id, now - failed, h.number(event.headers, h.ATTEMPTS), exception, "retried")
+            yield RecentFailure(event.id, now - failed, h.number(event.headers, h.ATTEMPTS), exception, "retried")
 
 
 def failing_often(state: ListedQueue) -> Iterator[Problem]:
@@ -75,7 +75,7 @@ def failing_often(state: ListedQueue) -> Iterator[Problem]:
     if often_failing(recent):
         attempts, queue = recent.consumed + recent.failed, state.queue
         what = f"{100 * recent.failed / attempts:.0f} % of its attempts fail"
-        what += f": {recent.failed:,} of {attempts:,} in the last {span(recent.seconds)}"
+        what += f": {recent.failed:,} of {attempts:,} in the last {format_duration(recent.seconds)}"
         command = list_failures(queue, state.figures_or_empty.dead, state.figures_or_empty.delayed)
         problem = Problem(Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=recent.failed)
         yield with_errors(structs.replace(problem, quiet=recent.quiet), recent.errors)
@@ -89,7 +89,8 @@ def retrying(state: ListedQueue) -> Iterator[Problem]:
     queue, worst = state.queue, max(jobs, key=lambda retries: retries.count)
     has_own_name = worst.name not in ("", queue)
     who = f"the job {safe(worst.name)}" if has_own_name else "its function"
-    what = f"{who} has raised Retry {worst.count:,} times in {span(worst.seconds)}, and has not succeeded once"
+    duration = format_duration(worst.seconds)
+    what = f"{who} has raised Retry {worst.count:,} times in {duration}, and has not succeeded once"
     command, common = f"postroom peek {queue} --delayed", (("name", worst.name),) if has_own_name else ()
     problem = Problem(
         Level.WARNING, CheckState.RETRYING, queue, what, command, queue, count=worst.count, common=common
@@ -135,7 +136,7 @@ def expiring(state: ListedQueue) -> Iterator[Problem]:
     names: Counter[str] = sum((Counter(each.names) for each in found), Counter())
     queue, name, count = state.queue, dominant(names), names.total()
     quiet = min(expiries.quiet for expiries in found)
-    what = f"{counted(count, 'job')} expired without having run, the latest {span(quiet)} ago"
+    what = f"{pluralize(count, 'job')} expired without having run, the latest {format_duration(quiet)} ago"
     if name and name != queue:
         what += f" ({names[name]:,} of {safe(name)})"
     command, common = f"postroom search --queue {queue} --outcome dropped", (("name", name),) if name else ()

@@ -8,7 +8,7 @@ from typing import Final, Generic, TypeVar
 from msgspec import structs
 
 from postroom.base.formatting import first_line
-from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import BACKLOGS, Problem, headline
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
@@ -64,13 +64,13 @@ class ProblemFinder:
         self._past = Past(broker)
         self._letters = Letters(broker)
         self._overlooked = Overlooked(broker)
-        self._schedules = _Cached[schedules.ScheduleSnapshot](MAX_AGE)
-        self._flows = _Cached[list[Problem]](MAX_AGE)
+        self._schedules = _CachedValue[schedules.ScheduleSnapshot](MAX_AGE)
+        self._flows = _CachedValue[list[Problem]](MAX_AGE)
         age = 0.0 if broker.polls_cheaply else MAX_REMOTE_AGE
-        self._metrics = _Cached[None](age)
-        self._without_queue = _Cached[dict[str, int]](age)
-        self._surroundings = _Cached[list[Problem]](age)
-        self._alerts = _Cached[list[Problem]](age)
+        self._metrics = _CachedValue[None](age)
+        self._without_queue = _CachedValue[dict[str, int]](age)
+        self._surroundings = _CachedValue[list[Problem]](age)
+        self._alerts = _CachedValue[list[Problem]](age)
 
     def find(self, listed: QueueListing | None = None) -> list[Problem]:
         """Returns all problems, one for each cause and the worst first. A source that cannot be read is a problem
@@ -215,7 +215,7 @@ class ProblemFinder:
         return failures.with_culprits(problem, state, self._past.minutes(state.queue))
 
     def _of_queue(
-        self, state: ListedQueue, bounds: Bounds, silenced: bool, pause: AuditEntry | None, is_broken: bool
+        self, state: ListedQueue, bounds: CheckThresholds, silenced: bool, pause: AuditEntry | None, is_broken: bool
     ) -> list[Problem]:
         """Returns a queue's problems with their causes. Its failures are left out if its schedule ``is_broken``.
         ``silenced`` says that no consumer can be asked, and ``pause`` is the audit entry of the queue's pause."""
@@ -246,7 +246,7 @@ def _is_paused(state: ListedQueue) -> bool:
     return state.figures is not None and state.figures.paused
 
 
-class _Cached(Generic[T]):
+class _CachedValue(Generic[T]):
     def __init__(self, max_age: float) -> None:
         self._max_age = max_age
         self._known: tuple[float, T] | None = None

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from postroom.base.formatting import counted, span
+from postroom.base.formatting import format_duration, pluralize
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import overdue_waits, usual_wait
 from postroom.base.problem import Problem
@@ -47,8 +47,8 @@ def _of_queue(queue: str, stored: FlowRows) -> Iterator[Problem]:
         return
     awaited = f"the notification {kind.removeprefix(NOTIFIED)}" if kind.startswith(NOTIFIED) else f"the step {kind}"
     what = (
-        f"{'at least ' if len(rows) == MAX_READ else ''}{counted(len(found), 'flow')} waiting for {safe(awaited)} "
-        f"for up to {span(max(found))}, although that usually takes at most {span(usual[kind])}"
+        f"{'at least ' if len(rows) == MAX_READ else ''}{pluralize(len(found), 'flow')} waiting for {safe(awaited)} "
+        f"for up to {format_duration(max(found))}, although that usually takes at most {format_duration(usual[kind])}"
     )
     if younger := len(ages[kind]) - len(found):
         what += f"; {younger:,} more began to wait for it later"

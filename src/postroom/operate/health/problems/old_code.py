@@ -4,7 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from postroom.base.formatting import counted, some_of
+from postroom.base.formatting import format_names, pluralize
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.report import OldCode
 from postroom.base.problem import Problem, with_errors
@@ -20,7 +20,9 @@ def on_old_code(states: Sequence[ListedQueue]) -> Iterator[Problem]:
                 consumers[report.consumer] = report.old_code
     if not consumers:
         return
-    what = f"a reload has left {counted(len(consumers), 'worker')} on the old code: {some_of(sorted(consumers))}"
+    what = (
+        f"a reload has left {pluralize(len(consumers), 'worker')} on the old code: {format_names(sorted(consumers))}"
+    )
     since = time.time() - max(old_code.seconds for old_code in consumers.values())
     remedy = "postroom help old-code"
     problem = Problem(

@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-from postroom.base.formatting import counted
+from postroom.base.formatting import pluralize
 from postroom.base.policy.checks import CheckState, is_overlooked
 from postroom.base.policy.report import backlog
 from postroom.base.problem import Problem
@@ -45,6 +45,6 @@ def _suspects(states: Iterable[ListedQueue], bounds_of: BoundsOf) -> list[Listed
 
 def _problem(state: ListedQueue) -> Problem:
     count = backlog(state.figures_or_empty.ready, state.reports)
-    what = f"the broker has {counted(count, 'job')} ready, but its workers find it empty: restart them"
+    what = f"the broker has {pluralize(count, 'job')} ready, but its workers find it empty: restart them"
     level = level_without_worker(state)
     return Problem(level, CheckState.STUCK, state.queue, what, "postroom help stuck", state.queue, count=count)

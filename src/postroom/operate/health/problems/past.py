@@ -13,9 +13,9 @@ from postroom.base.policy.backlog import RECENT, Minute
 from postroom.base.policy.cut_offs import CutOff
 from postroom.base.policy.failures import MIN_FAILURES, EndedFlows, FailureReport, Origin, last_success, remainder
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import Record, Stream
+from postroom.brokers.typed_stream import DecodedEntry, TypedStream
 from postroom.core.consumer.recording.metrics import APPEND_INTERVAL
-from postroom.core.consumer.recording.metrics_records import METRICS, Backlog, Outcomes
+from postroom.core.consumer.recording.metrics_records import METRICS, BacklogSample, Outcomes
 
 PERIOD: Final = 8 * 3600.0
 
@@ -31,7 +31,7 @@ class _StoredMetrics(Struct):
     queues: dict[str, Outcomes]
     release: str = ""
     failures: dict[str, FailureReport] = {}
-    backlog: dict[str, Backlog] = {}
+    backlog: dict[str, BacklogSample] = {}
     flows: dict[str, EndedFlows] = {}
     cut_off: tuple[CutOff, ...] = ()
 
@@ -40,7 +40,7 @@ class Past:
     """The last ``PERIOD`` of ``metrics.stream``. Each ``update`` reads only the new entries."""
 
     def __init__(self, broker: Broker) -> None:
-        self._stream = Stream(broker, METRICS, _StoredMetrics)
+        self._stream = TypedStream(broker, METRICS, _StoredMetrics)
         self._minutes: defaultdict[str, list[Minute]] = defaultdict(list)  # oldest first
         self._cut_offs: set[CutOff] = set()
         self._failures: defaultdict[str, dict[Origin, tuple[float, FailureReport]]] = defaultdict(dict)
@@ -101,7 +101,7 @@ class Past:
         for minutes in self._minutes.values():
             del minutes[: bisect_left(minutes, begin, key=_BEGAN)]
 
-    def _add(self, entry: Record[_StoredMetrics]) -> None:
+    def _add(self, entry: DecodedEntry[_StoredMetrics]) -> None:
         record = entry.value
         self._recorded.update(dict.fromkeys([*record.queues, *record.backlog], record.at))
         self._cut_offs.update(record.cut_off)

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.bottlenecks import held_back
-from postroom.base.formatting import clipped, counted, per_second, span, with_name
+from postroom.base.formatting import format_duration, format_rate, pluralize, truncate, with_name
 from postroom.base.policy import cut_offs
 from postroom.base.policy.backlog import (
     FLOOD,
@@ -23,7 +23,7 @@ from postroom.base.policy.backlog import (
     much_slower,
     slowdown,
 )
-from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.policy.delays import is_old_pause
 from postroom.base.policy.report import (
     ConsumerReport,
@@ -41,7 +41,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Browsed
+from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.core.history.attempt import values_of
 from postroom.core.runtime.runtime import current
 from postroom.operate.events.audit import AuditEntry
@@ -62,7 +62,7 @@ def without_worker(state: ListedQueue) -> Iterator[Problem]:
     queue concerns the application that consumes it."""
     if not is_abandoned(state.figures):
         return
-    for problem in judge(state, Bounds()):
+    for problem in judge(state, CheckThresholds()):
         if problem.state is CheckState.NO_CONSUMERS:
             what = f"{problem.what}, and this application has no function for it in a module that workers import"
             yield structs.replace(problem, level=level_without_worker(state), what=what, remedy=WITHOUT_WORKER_REMEDY)
@@ -75,11 +75,11 @@ def with_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None) -
     age = None if pause is None else time.time() - pause.at
     if pause is not None:
         reason = f' ("{pause.reason}")' if pause.reason else ", without giving a reason"
-        what = f"{problem.what}: {pause.who} paused it {span(age)} ago{reason}"
+        what = f"{problem.what}: {pause.who} paused it {format_duration(age)} ago{reason}"
         problem = structs.replace(problem, what=what, since=pause.at)
     if not is_old_pause(age, problem.count, state.figures.oldest):
         return problem
-    unknown = "" if pause else f", the oldest for {span(state.figures.oldest)}; who paused it is not known"
+    unknown = "" if pause else f", the oldest for {format_duration(state.figures.oldest)}; who paused it is not known"
     return structs.replace(problem, state=CheckState.OLD_PAUSE, what=problem.what + unknown)
 
 
@@ -104,7 +104,7 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
         because.append(
             f"one key floods it, with {100 * found.flood.events / found.flood.total:.0f} % of the next jobs"
         )
-        private = f"that key is {safe(clipped(found.flood.key, 200))}"
+        private = f"that key is {safe(truncate(found.flood.key, 200))}"
     if found.slowdown:
         because.append(_slower(found.slowdown))
     if found.usual_consumers:
@@ -138,7 +138,7 @@ def _limits(limited: Limited) -> str:
     if limited.at_once:
         limits.append(f"{limited.at_once:,} at a time")
     if limited.interval:
-        limits.append(f"a start every {span(limited.interval)}")
+        limits.append(f"a start every {format_duration(limited.interval)}")
     return " and ".join(limits) + ("" if limited.most is None else " for the key that takes longest")
 
 
@@ -149,7 +149,7 @@ def _past_burst(broker: Broker, state: ListedQueue) -> str:
         return ""
     now, ages = time.time(), list[float]()
 
-    def is_new(event: Browsed) -> bool:
+    def is_new(event: InspectedEvent) -> bool:
         ages.append(now - event.message.published)
         return ages[-1] < BURST_OVER
 
@@ -159,11 +159,12 @@ def _past_burst(broker: Broker, state: ListedQueue) -> str:
     quiet, lasted = min(ages), max(ages) - min(ages)
     if quiet < max(BURST_OVER, 10 * lasted / len(ages)):  # a pause of a few usual intervals means nothing
         return ""
-    return f"they were enqueued in a burst of {span(max(lasted, 1.0))}, which ended {span(quiet)} ago"
+    duration = format_duration(max(lasted, 1.0))
+    return f"they were enqueued in a burst of {duration}, which ended {format_duration(quiet)} ago"
 
 
 def _arrivals(found: Causes, reports: Sequence[ConsumerReport]) -> str:
-    period = f"in the last {span(time.time() - found.since)}"
+    period = f"in the last {format_duration(time.time() - found.since)}"
     if found.usual_rate is not None:
         arriving, usual = _rates(found.arriving, found.usual_rate)
         return f"more jobs than usual have arrived {period}, an estimated {arriving} on average instead of {usual}"
@@ -187,7 +188,7 @@ def _busiest(events: Sequence[Message], fields: Sequence[str]) -> Iterator[KeySh
 def _rates(*rates: float) -> list[str]:
     """Formats rates in the same unit, so that they can be compared."""
     if min(rates) >= 1:
-        return [per_second(rate) for rate in rates]
+        return [format_rate(rate) for rate in rates]
     return [f"{60 * rate:,.0f}/min" if 60 * rate >= 10 else f"{60 * rate:.2g}/min" for rate in rates]
 
 
@@ -220,7 +221,7 @@ def with_slowdown(problem: Problem, minutes: Sequence[Minute]) -> Problem:
 
 
 def _slower(found: Slowdown) -> str:
-    mean = f"{found.mean:,.1f} s" if found.mean >= 1 else span(found.mean)
+    mean = f"{found.mean:,.1f} s" if found.mean >= 1 else format_duration(found.mean)
     since = f"since release {safe(found.release)}" if found.release else "than before"
     times = f"{found.mean / found.usual:,.0f} times as long as usual"
     return f"it is slower {since}: its jobs take {mean} each, {times}"
@@ -235,7 +236,8 @@ def cut_off(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator
     which = f"the job {event}" if found[0].event == latest.event else f"its jobs, most recently {event},"
     needed = f"{math.ceil(latest.limit)}, its time limit" if latest.limit else "the seconds that it needs"
     what = (
-        f"deploys have cut off {which} {len(found)} times, after up to {span(longest)} of run time, because the "
+        f"deploys have cut off {which} {len(found)} times, after up to {format_duration(longest)} "
+        "of run time, because the "
         f"grace period is only {latest.grace:g} s: set --grace to {needed}"
     )
     command = f"postroom running {queue}"
@@ -253,7 +255,7 @@ def growing_memory(states: Sequence[ListedQueue]) -> Iterator[Problem]:
     by_growth = sorted(served.values(), key=lambda each: each[1].growth)
     for queues, (report, process, _) in {tuple(sorted(each[2])): each for each in by_growth}.items():
         subject = (
-            queues[0] if len(queues) == 1 else f"executor of {queues[0]} and {counted(len(queues) - 1, 'other')}"
+            queues[0] if len(queues) == 1 else f"executor of {queues[0]} and {pluralize(len(queues) - 1, 'other')}"
         )
         suspects = process.suspects or queues
         work = f"while it runs jobs of {' or '.join(suspects)}" if process.suspects else "although it is idle"

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from msgspec import Struct
 
-from postroom.base.formatting import first_line, span
+from postroom.base.formatting import first_line, format_duration
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import SCHEDULE_LATE
 from postroom.base.policy.error_groups import signature
@@ -14,8 +14,8 @@ from postroom.base.policy.failures import MANY, since_success, together
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import Stream
-from postroom.core.consumer.schedules.schedule_publisher import Record, stream_of
+from postroom.brokers.typed_stream import TypedStream
+from postroom.core.consumer.schedules.schedule_publisher import ScheduleRecord, stream_of
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
@@ -41,7 +41,7 @@ def read(broker: Broker) -> ScheduleSnapshot:
     at, due = datetime.now(UTC), {}
     for queue, assignment in registry.assignments().items():
         if assignment.schedule is not None:
-            record = Stream(broker, stream_of(queue), Record).latest()
+            record = TypedStream(broker, stream_of(queue), ScheduleRecord).latest()
             if record is not None and record.schedule == str(assignment.schedule):  # or else it has not begun
                 due[queue] = assignment.schedule.after(record.due)
     extensions = current().extensions.select(Extension.schedules)
@@ -102,5 +102,5 @@ def _late(subject: str, queue: str, schedule: str, overdue: float, state: Listed
     else:
         because, command = "no worker enqueues it; they may have older code", "postroom schedule"
     what = f"its schedule ({schedule})" if subject == queue else f"it ({schedule})"
-    what += f" is {span(overdue)} late, because {because}"
+    what += f" is {format_duration(overdue)} late, because {because}"
     yield Problem(Level.WARNING, CheckState.SCHEDULE_LATE, subject, what, command, queue, since=time.time() - overdue)

@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
-from postroom.base.formatting import span
+from postroom.base.formatting import format_duration
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.problem import Problem
@@ -18,7 +18,7 @@ from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import low_disk
 from postroom.brokers.postgresql import open_transactions
-from postroom.core.relay.sources import Source, sources
+from postroom.core.relay.sources import OutboxSource, sources
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, OutboxError
 from postroom.live import heartbeat
@@ -69,7 +69,7 @@ def _of_databases() -> Iterator[Problem]:
             yield from answer.result(max(0.0, deadline - time.monotonic()))
 
 
-def _open_transactions(source: Source) -> list[Problem]:
+def _open_transactions(source: OutboxSource) -> list[Problem]:
     if source.file is not None:
         return []
     with closing(source.open()) as database:
@@ -88,7 +88,8 @@ def _of_live_servers(broker: Broker) -> Iterator[Problem]:
         if current.live_url.startswith(":") or _sends_live_events(broker):
             yield down(Level.WARNING, what=f"none has reported that it runs, {effect}")
     elif latest.port is not None and time.time() - since > LIVE_SILENCE:
-        what = f"none has run for {span(time.time() - since)}, {effect}; the last was {latest.host}:{latest.port}"
+        duration = format_duration(time.time() - since)
+        what = f"none has run for {duration}, {effect}; the last was {latest.host}:{latest.port}"
         yield down(Level.CRITICAL, what=what, since=since)
 
 

@@ -41,7 +41,7 @@ class Command(BaseCommand):
             loop.add_signal_handler(number, stop.set)
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # A deploy sends it, and nohup ignores it.
             loop.add_signal_handler(signal.SIGHUP, stop.set)
-        server = await loop.create_server(lambda: Server(loop), "" if host == "*" else host, port)
+        server = await loop.create_server(lambda: MailServer(loop), "" if host == "*" else host, port)
         name, port = server.sockets[0].getsockname()[:2]
         self.stdout.write(f"receiving mails on {name}:{port}")
         self.stdout.flush()
@@ -53,7 +53,7 @@ class Handler:
     """The aiosmtpd handler that validates recipients and accepts mails."""
 
     async def handle_RCPT(  # noqa: N802
-        self, server: "Server", session: Session, envelope: Envelope, address: str, options: list[str]
+        self, server: "MailServer", session: Session, envelope: Envelope, address: str, options: list[str]
     ) -> str:
         """Refuses unknown addresses before the mail is sent."""
         reply = recipient_rejection(address)
@@ -61,14 +61,14 @@ class Handler:
             envelope.rcpt_tos.append(address)
         return reply or "250 2.1.5 OK"
 
-    async def handle_DATA(self, server: "Server", session: Session, envelope: Envelope) -> str:  # noqa: N802
+    async def handle_DATA(self, server: "MailServer", session: Session, envelope: Envelope) -> str:  # noqa: N802
         """Publishes the mail, and returns one reply line for each recipient."""
         sender = (envelope.mail_from or "").strip("<>")
         content = envelope.original_content or b""
         return "\r\n".join(await asyncio.to_thread(accept, sender, envelope.rcpt_tos, content))
 
 
-class Server(LMTP):
+class MailServer(LMTP):
     """An LMTP server that always replies to a mail once for each recipient, as the protocol requires. aiosmtpd alone
     sends a single reply if it refuses the mail itself."""
 
