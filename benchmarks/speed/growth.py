@@ -72,8 +72,8 @@ BATCH_SECONDS = 0.15
 """A batch begins no further call after this time."""
 ENQUEUE_BATCH_SIZE = 30
 ENQUEUE_INTERVAL = 0.6
-"""Enqueues stay below a flood (see ``postroom.brokers.postgresql.flood``). After one, 20 workers would poll for five
-seconds, and their statements would count for this operation and the next ones."""
+"""Enqueues stay below a flood (see ``postroom.brokers.postgresql.notification_rate``). After one, 20 workers would
+poll for five seconds, and their statements would count for this operation and the next ones."""
 OPERATION_SECONDS = 3.0
 """An installation begins no further batch of an operation after this time."""
 TIME_LIMIT = 30.0

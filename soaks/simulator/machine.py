@@ -35,7 +35,7 @@ REAL_SECONDS = 240.0
 SHOWN_LINES = 40
 PRELOADED = (
     *("postroom.cli.main", "postroom.cli.process_queue", "postroom.cli.log", "postroom.cli.input"),
-    *("postroom.cli.worker", "postroom.cli.consuming"),
+    *("postroom.cli.worker", "postroom.cli.consumer_options"),
     *(
         "postroom.core.consumer.consumer",
         "postroom.core.executor.async_handlers",

@@ -32,7 +32,7 @@ from postroom.base.system import (
     threads,
 )
 from postroom.core.consumer.unimported_search import UnimportedSearch
-from postroom.core.executor import executor, fork, freeing, report, thread_safety
+from postroom.core.executor import executor, fork, memory_release, report, thread_safety
 
 from . import blocking, programs, sockets
 from .kernel import BOOT, Kernel, current, exit_process
@@ -109,7 +109,7 @@ def install(kernel: Kernel, seed: int) -> None:
             process_usage.ChildrenMeter: {"measure": lambda *_: (0.0, 0)},
             thread_safety: {"add_audit_hook": _nothing},
             idle_threads: {"free_thread_locals_soon": _nothing},
-            freeing: {"share_one_heap": _nothing},
+            memory_release: {"share_one_heap": _nothing},
             disks: {"of_this_process": list},
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},
             UnimportedSearch: {"start": _nothing},  # It reads real files, and decides nothing about events.

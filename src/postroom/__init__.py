@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from postroom.extensions.event_status import EventStatus, aevent_status, event_status
     from postroom.extensions.event_status import EventStatus as JobStatus
     from postroom.extensions.flow import flow
-    from postroom.extensions.flows.calling import idempotency_key
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
     from postroom.extensions.jobs.decorator import Job, job
@@ -55,6 +54,8 @@ if TYPE_CHECKING:
     from postroom.operate.events.find import FoundJob, FoundJobs, afind_jobs, find_jobs
     from postroom.operate.events.flows import Flow, list_flows, rewind_flow
     from postroom.operate.health.figures import QueueFigures, queue_figures
+
+    from .extensions.flows.step_context import idempotency_key
 
 __all__ = [
     "AsyncRun",
@@ -154,7 +155,7 @@ _Route.limit_sender = _LimitPublisher()
 _LATE = {
     "extensions.event_status": ("EventStatus", "JobStatus", "aevent_status", "event_status"),
     "extensions.flow": ("flow",),
-    "extensions.flows.calling": ("idempotency_key",),
+    "extensions.flows.step_context": ("idempotency_key",),
     "extensions.flows.run": ("AsyncRun", "Run"),
     "extensions.flows.signals": ("anotify_flow", "notify_flow"),
     "extensions.jobs.decorator": ("Job", "job"),

@@ -197,7 +197,6 @@ if TYPE_CHECKING:
     from postroom.core.outbox.connection import join_transaction
     from postroom.core.outbox.database import OutboxDatabase
     from postroom.core.outbox.rows import Transaction
-    from postroom.core.publish.at_call import in_callers_transaction, joins_at_call
     from postroom.core.publish.cancel import acancel_event, cancel_event
     from postroom.core.publish.messages import (
         PublishOptions,
@@ -261,6 +260,8 @@ if TYPE_CHECKING:
     from postroom.core.runtime.handler_loop import await_on_loop
     from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings
     from postroom.core.runtime.statements import StatementScope, StatementWatch
+
+    from .core.publish.caller_transaction import in_callers_transaction, joins_at_call
 else:
     __getattr__ = lazy_names(
         __name__,
@@ -289,7 +290,7 @@ else:
             ".core.outbox.connection": ("join_transaction",),
             ".core.outbox.database": ("OutboxDatabase",),
             ".core.outbox.rows": ("Transaction",),
-            ".core.publish.at_call": ("in_callers_transaction", "joins_at_call"),
+            ".core.publish.caller_transaction": ("in_callers_transaction", "joins_at_call"),
             ".core.publish.cancel": ("acancel_event", "cancel_event"),
             ".core.publish.messages": (
                 "PublishOptions",

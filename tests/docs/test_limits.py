@@ -54,7 +54,7 @@ def expected() -> dict[str, list[float]]:
         "a cron expression": of("base.schedules.schedule_times", "MAX_CRON_LENGTH"),
         "a time zone's name": of("base.schedules.schedule_times", "MAX_ZONE_LENGTH"),
         "a reply": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
-        "pending requests": of("brokers.pending", "MAX_PENDING"),
+        "pending requests": of("brokers.pending_requests", "MAX_PENDING"),
         "a step's result": [],
         "parallel steps": of("extensions.flows.steps", "MAX_ITEMS"),
         "a step's name": of("extensions.flows.definition", "MAX_NAME_LENGTH"),

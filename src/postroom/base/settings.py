@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from postroom.errors import SettingsError
 
-from .pasted import bare_url, unquoted, with_escaped_login
+from .pasted_settings import bare_url, unquoted, with_escaped_login
 from .url import masked, masked_url
 
 DEFAULT_BROKER = "sqlite:///postroom.db"

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from postroom.base.wire.states import EventState
 
 from .interface.administration import Administration
-from .interface.asking import ConsumerQuestions
+from .interface.consumer_questions import ConsumerQuestions
 from .interface.diagnosis import Diagnosis
 from .interface.inspection import Inspection
 from .interface.publishing import Publishing

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from postroom.base.pasted import trimmed
+from postroom.base.pasted_settings import trimmed
 from postroom.errors import SettingsError
 
 _OTHER_NAMES: Final = {

@@ -20,7 +20,7 @@ from postroom.operate.events.abbreviations import abbreviates, names_another_eve
 from postroom.operate.events.cancel import cancel_waiting_event
 
 from .app_and_broker import broker_with_queue
-from .recording import add_reason, record
+from .audit_entries import add_reason, record
 
 MAX_DELAYED = 10_000  # if more events are delayed, ids must be given in full
 

@@ -46,10 +46,10 @@ from postroom.operate.events.dead import (
 )
 
 from .app_and_broker import broker_for, broker_with_queue
+from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import confirmed, positive
 from .output import ProgressCounter, table
-from .recording import add_reason, record
 
 
 def add_arguments(parser: Any) -> None:

@@ -18,9 +18,9 @@ from postroom.core.runtime.erasure import Erasure
 from postroom.operate.events.erase import NEVER_ERASED, erase_value
 
 from .app_and_broker import broker_for
+from .audit_entries import add_reason, record
 from .input import confirmed
 from .output import table
-from .recording import add_reason, record
 
 
 def add_arguments(parser: Any) -> None:

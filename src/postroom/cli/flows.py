@@ -26,9 +26,9 @@ from postroom.operate.events.flows import (
 from postroom.operate.queue_names import known_queues
 
 from .app_and_broker import broker_for, broker_with_queue
+from .audit_entries import add_reason, record
 from .input import positive
 from .output import table
-from .recording import add_reason, record
 
 LABELS = {"dead": "reason", "waiting": "waits for", "running": "now", "sleeping": "sleeps"}
 

@@ -12,7 +12,7 @@ from postroom.brokers.base import Broker
 from postroom.core.queues import registry
 from postroom.operate import limits
 
-from .recording import record
+from .audit_entries import record
 from .verbs import typed
 
 MAX_NAMED: Final = 5

@@ -13,11 +13,11 @@ from postroom.operate import limits
 from postroom.operate.limits import KeyLimits, LimitValues, QueueLimits, describe_limit
 
 from .app_and_broker import broker_with_queue
+from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import positive
 from .keys import change_and_record, show_steps_apart
 from .output import table
-from .recording import add_reason, record
 from .verbs import typed
 
 DEFAULT_COUNT = 50

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from postroom.base.formatting import pluralize
-from postroom.base.pasted import broker_url
+from postroom.base.pasted_settings import broker_url
 from postroom.base.settings import names_database
 from postroom.base.text.printable import safe, show
 from postroom.base.url import masked
@@ -24,8 +24,8 @@ from postroom.errors import PostroomError
 from postroom.operate.events.move import move_events
 
 from .app_and_broker import broker_for
+from .audit_entries import add_reason, record
 from .output import ProgressCounter
-from .recording import add_reason, record
 
 
 def add_arguments(parser: Any) -> None:

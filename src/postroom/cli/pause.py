@@ -10,7 +10,7 @@ from postroom.base.policy.controls import Setting
 from postroom.base.text.printable import show
 
 from .app_and_broker import broker_for, broker_with_queue
-from .recording import add_reason, record
+from .audit_entries import add_reason, record
 from .verbs import typed
 
 

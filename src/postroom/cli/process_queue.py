@@ -15,7 +15,7 @@ code.
 import os
 from typing import Any
 
-from .consuming import add_consumer_options, celery_queues, run_consumer
+from .consumer_options import add_consumer_options, celery_queues, run_consumer
 
 
 def add_arguments(parser: Any) -> None:

@@ -22,8 +22,8 @@ from postroom.errors import PostroomError, PublishError, WrongPayload
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
+from .audit_entries import add_reason, record
 from .errors import UsageError
-from .recording import add_reason, record
 
 MAX_LINE_LENGTH = 1 << 24
 EACH_LINE = "each line is one job (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each value of a list)"

@@ -21,9 +21,9 @@ from postroom.operate.events.cancel import purge_dead_letters, purge_queue
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import application_for, broker_for, broker_with_queue
+from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import confirmed
-from .recording import add_reason, record
 
 
 def add_arguments(parser: Any) -> None:

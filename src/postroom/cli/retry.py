@@ -10,9 +10,9 @@ from postroom.base.text.printable import show
 from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
 
 from .app_and_broker import broker_with_queue
+from .audit_entries import add_reason, record
 from .cancel import for_each_id
 from .errors import UsageError
-from .recording import add_reason, record
 
 
 def add_arguments(parser: Any) -> None:

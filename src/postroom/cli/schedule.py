@@ -12,9 +12,9 @@ from postroom.base.text.printable import json_line, safe, show
 from postroom.operate.health.schedule_list import list_schedules, run_schedule_now
 
 from .app_and_broker import broker_for
+from .audit_entries import add_reason, record
 from .errors import UsageError
 from .output import table
-from .recording import add_reason, record
 
 
 def add_arguments(parser: Any) -> None:

@@ -39,10 +39,10 @@ from postroom.operate.events.words import state_of
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
+from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import add_seconds, confirmed, positive
 from .output import table
-from .recording import add_reason, record
 
 MAX_SELECTED = 1_000_000
 MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows the full error

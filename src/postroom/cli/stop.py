@@ -12,7 +12,7 @@ from postroom.base.text.printable import safe, show
 from postroom.operate.events.interventions import stop_running_event
 
 from .app_and_broker import broker_with_queue
-from .recording import add_reason, record
+from .audit_entries import add_reason, record
 
 
 def add_arguments(parser: Any) -> None:

@@ -9,7 +9,7 @@ the worker.
 
 from typing import Any
 
-from .consuming import add_consumer_options, celery_queues, run_consumer
+from .consumer_options import add_consumer_options, celery_queues, run_consumer
 from .errors import UsageError
 from .input import memory, positive, up_to
 

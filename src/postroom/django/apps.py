@@ -27,7 +27,7 @@ from . import database_broker, manage, migrating
 from .connection_pools import connection_pools
 from .doctor import Migrations, Receivers
 from .inbox import DjangoInbox
-from .management.light import become_consumer_early
+from .management.reexec import become_consumer_early
 from .outbox import (
     cancel_in_transaction,
     databases,

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from django.conf import settings
 
-from postroom.base.pasted import trimmed
+from postroom.base.pasted_settings import trimmed
 from postroom.base.settings import SETTINGS
 from postroom.errors import SettingsError, did_you_mean
 from postroom.extend import ApplicationDatabase, current

@@ -38,11 +38,11 @@ from .calls.arguments import FlowArguments, NamedArguments, SingleArgument, payl
 from .calls.definition import JobDefinition, function_to_declare
 from .calls.function import DeclaredFunction
 from .flows import signals, step_handler
-from .flows.calling import call_in_thread
 from .flows.definition import Definition
 from .flows.handler import run_async_flow, run_flow
 from .flows.messages import FlowCancellation, FlowNotification, ParallelCall, Signal
 from .flows.run import AsyncRun, Run
+from .flows.step_context import call_in_thread
 from .jobs.enqueuer import EnqueueOptions, Enqueuer, add_methods
 from .jobs.observer import ObserverMethods
 from .results.results import DEFAULT_RETENTION

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from postroom.base.pasted import trimmed
+from postroom.base.pasted_settings import trimmed
 from postroom.base.wire.message import check_id
 from postroom.errors import PostroomError
 

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from postroom.alembic import ignore_tables
 from postroom.base.databases.connections import ConnectionPool
-from postroom.base.pasted import OWN_FILE
+from postroom.base.pasted_settings import OWN_FILE
 from postroom.base.settings import Settings
 from postroom.base.system.libraries import imported
 from postroom.base.system.windows import register_at_fork
@@ -35,8 +35,9 @@ from postroom.extend import (
 )
 from postroom.live.send import EVENTS
 
-from . import blocking, event_sessions, held, internals, on_flask, on_starlette, scopes, sessions
+from . import blocking, event_sessions, held_operations, internals, on_flask, on_starlette, scopes, sessions
 from .binding import Binding
+from .connection_owners import watch_connections
 from .connection_pools import connection_pools
 from .inbox import SQLAlchemyInbox
 from .outbox import EngineOutbox
@@ -44,7 +45,6 @@ from .results import SQLAlchemyResults
 from .sessions import SessionScope, SessionUse
 from .tracking import track_sessions
 from .version import refuse_old_version
-from .watching import watch_connections
 from .writes import Evidence, writes_of
 
 T = TypeVar("T")
@@ -184,10 +184,10 @@ class SQLAlchemyDatabase:
         return CancelOutcome.DEFERRED
 
     def _hold(self, uses: list[SessionUse], operation: QueueOperation) -> None:
-        its = held.HeldOperation(
+        its = held_operations.HeldOperation(
             operation.describe(), operation.write, operation.release, self.binding, operation.uncommitted()
         )
-        operation.join(partial(held.hold, uses, its))
+        operation.join(partial(held_operations.hold, uses, its))
 
     def _candidates(self, what: str) -> list[SessionUse]:
         uses = sessions.candidates(self.binding)
@@ -199,13 +199,13 @@ class SQLAlchemyDatabase:
         return bool(sessions.candidates(self.binding))
 
     def uncommitted(self, event_id: str) -> UncommittedPublish | None:
-        return held.uncommitted(event_id, self.binding)
+        return held_operations.uncommitted(event_id, self.binding)
 
     def prepare(self, transaction: Transaction) -> None:
         self._outbox.serve(transaction)
         session = transaction.connection
         if isinstance(session, Session) and (use := sessions.known_use(session)) is not None:
-            held.write_into(transaction, use)
+            held_operations.write_into(transaction, use)
 
     def bind_in(self, session: Any) -> Any:
         return self.binding.bind_in(session)

@@ -16,7 +16,7 @@ from postroom.extend import Transaction, current
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
 
-from . import held
+from . import held_operations
 from .binding import Binding
 from .internals import in_greenlet
 from .sessions import candidates, joining, known_use, use_of
@@ -94,7 +94,10 @@ class SQLAlchemyInbox(SQLInbox):
             if current().test_relay is not None:  # ``start`` has not created the tables
                 connected(source_of(self._binding), bool)
             name = f"the record that cancels job {event_id} of queue {self._named!r}"
-            held.hold(uses, held.HeldOperation(name, write, partial(self.recording, [event_id], bool), self._binding))
+            held_operations.hold(
+                uses,
+                held_operations.HeldOperation(name, write, partial(self.recording, [event_id], bool), self._binding),
+            )
         return bool(uses)
 
     def _in_transaction(self, act: Callable[[Execute], T]) -> T:
@@ -137,7 +140,7 @@ class SQLAlchemyInbox(SQLInbox):
         if not session.is_active:
             raise self._rolled_back()
         if not shared.failure and not shared.connection.invalidated:
-            held.collect_in(use_of(session))
+            held_operations.collect_in(use_of(session))
             if not session.in_transaction():  # its factory may have turned autobegin off
                 session.begin()
             shared.is_ending = True
@@ -158,7 +161,7 @@ def _blocking(session: Any) -> Session:
 def _discard(session: Session) -> None:
     """Rolls back what is not committed, including the events that the session holds outside a transaction."""
     if (use := known_use(session)) is not None:
-        held.rolled_back(use)
+        held_operations.rolled_back(use)
     session.rollback()
 
 

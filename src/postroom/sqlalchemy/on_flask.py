@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from postroom.errors import PostroomError
 
-from . import held, scopes, sessions
+from . import held_operations, scopes, sessions
 from .sessions import SessionScope
 from .writes import moments
 
@@ -38,7 +38,7 @@ def _finished(app: Any, response: Any, **_: Any) -> None:
         return
     scope.failed = response.status_code >= 400  # Flask has already turned the view's exception into a response
     if not scope.failed:
-        scopes.settle(scope, held.before_response)
+        scopes.settle(scope, held_operations.before_response)
         if response.is_streamed and not response.direct_passthrough:
             response.response = _StreamedBody(response.response)
 
@@ -48,7 +48,7 @@ def _tearing_down(app: Any, exc: BaseException | None = None, **_: Any) -> None:
         sessions.scope.set(scope.outer)
         scope.failed |= exc is not None
         with suppress(PostroomError):  # it is logged, and Flask must go on to close the session
-            scopes.settle(scope, held.scope_ended)
+            scopes.settle(scope, held_operations.scope_ended)
 
 
 class _StreamedBody:
@@ -65,7 +65,7 @@ class _StreamedBody:
     def __next__(self) -> Any:
         with scopes.blocking_scope(scope := SessionScope()):
             chunk = next(self._chunks, _END)
-            scopes.settle(scope, partial(held.before_chunk, self._started))
+            scopes.settle(scope, partial(held_operations.before_chunk, self._started))
             scope.holding.clear()  # the others wait for their transaction
         if chunk is _END:
             raise StopIteration

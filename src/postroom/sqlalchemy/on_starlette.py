@@ -6,7 +6,7 @@ from weakref import WeakSet
 
 from postroom.errors import SettingsError
 
-from . import held, scopes, sessions
+from . import held_operations, scopes, sessions
 from .sessions import SessionScope, SessionUse
 
 _followed: Final[WeakSet[Any]] = WeakSet()
@@ -56,12 +56,12 @@ class _Middleware:
                 if message["status"] >= 400:  # middleware may decide by the status whether it rolls back
                     _leave_to_middleware(scope)
                 if scope.holding:
-                    await scopes.asettle(scope, held.before_response)
+                    await scopes.asettle(scope, held_operations.before_response)
                 scope.note_response()
             elif scope.responded is not None:
                 if scope.holding:
                     _leave_to_middleware(scope)
-                    await scopes.asettle(scope, partial(held.before_chunk, scope.responded))
+                    await scopes.asettle(scope, partial(held_operations.before_chunk, scope.responded))
                 if not message.get("more_body"):
                     scope.note_answer()
             await send(message)

@@ -11,13 +11,13 @@ from typing import Any
 
 from postroom.extend import Attempt, Handler, current
 
-from . import event_sessions, held, sessions
+from . import event_sessions, held_operations, sessions
 from .blocking import call_on_session, in_thread
 from .event_sessions import EventSessions
 from .sessions import SessionScope, SessionUse
 
-Settle = Callable[[SessionUse], held.Publish]
-"""``held.before_response``, ``held.before_chunk`` or ``held.scope_ended``."""
+Settle = Callable[[SessionUse], held_operations.Publish]
+"""``held_operations.before_response``, ``held_operations.before_chunk`` or ``held_operations.scope_ended``."""
 
 
 def around_handler(handler: Handler) -> Handler:
@@ -81,7 +81,7 @@ def blocking_scope(scope: SessionScope) -> Iterator[None]:
         with _entered(scope):
             yield
     finally:
-        settle(scope, held.scope_ended)
+        settle(scope, held_operations.scope_ended)
 
 
 @asynccontextmanager
@@ -91,7 +91,7 @@ async def async_scope(scope: SessionScope) -> AsyncIterator[None]:
         with _entered(scope):
             yield
     finally:
-        await asettle(scope, held.scope_ended)
+        await asettle(scope, held_operations.scope_ended)
 
 
 @contextmanager
@@ -123,7 +123,7 @@ async def asettle(scope: SessionScope, how: Settle) -> None:
         await current().workers.after_enqueue_async()
 
 
-def _settle(how: Settle, use: SessionUse) -> held.Publish:
+def _settle(how: Settle, use: SessionUse) -> held_operations.Publish:
     publish = how(use)
     if publish is None or sessions.caller().task is not None:
         return publish
@@ -137,7 +137,7 @@ def _holders(scope: SessionScope) -> Iterator[SessionUse]:
     event, seen = event_sessions.running.get(), set[SessionUse]()
     while waiting := scope.holding.keys() - seen:
         seen.add(use := max(waiting, key=lambda each: each.number))
-        if not held.is_holding(use):
+        if not held_operations.is_holding(use):
             scope.holding.pop(use, None)
         elif scope.may_settle(use) and not (event is not None and event.is_on_busy_thread(use.session())):
             yield use

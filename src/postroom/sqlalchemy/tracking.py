@@ -10,7 +10,7 @@ from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 from postroom.base.system.libraries import imported
 from postroom.extend import current, wake_after_session
 
-from . import event_sessions, held, internals
+from . import event_sessions, held_operations, internals
 from .blocking import call_blocking
 from .sessions import known_use, note, scope
 from .shared_transaction import GuestConnection
@@ -57,7 +57,7 @@ def _roll_back(session: Session, roll_back: Callable[[], None]) -> None:
             use.discards += (writes := writes_of(session)).evidence > Evidence.ONLY_READS
             writes.is_rolled_back = True
         else:
-            held.rolled_back(use)
+            held_operations.rolled_back(use)
             use.rollbacks += 1
     roll_back()
 
@@ -71,9 +71,9 @@ def _close(session: Session, close: Callable[[], None]) -> None:
     try:
         try:
             use.discards += session.in_transaction() and writes_of(session).evidence > Evidence.ONLY_READS
-            publish = held.closed(use, error)
+            publish = held_operations.closed(use, error)
         except BaseException:  # the task was cancelled while it asked the database
-            publish = held.closed(use, error, may_ask=False)
+            publish = held_operations.closed(use, error, may_ask=False)
             raise
         finally:
             close()
@@ -117,7 +117,7 @@ def _before_commit(session: Session) -> None:
     if not session.in_nested_transaction():
         use = note(session)  # ``async_sessionmaker.begin`` commits, and so calls listeners, in a task of its own
         use.committer = use.user
-        held.before_commit(session, use)
+        held_operations.before_commit(session, use)
 
 
 def _after_commit(session: Session) -> None:
@@ -133,7 +133,7 @@ def _after_rollback(session: Session) -> None:
 
 def _after_soft_rollback(session: Session, transaction: SessionTransaction) -> None:
     if transaction.nested and (use := known_use(session)) is not None:
-        held.rolled_back(use, transaction)
+        held_operations.rolled_back(use, transaction)
         writes_of(session).undo_savepoint(transaction)
 
 
@@ -154,7 +154,7 @@ def _after_transaction(session: Session, transaction: SessionTransaction) -> Non
     if is_committed:
         use.committed, use.committed_in = True, scope.get()
         wake_after_session(session)  # so that the remaining events do not overtake those in the outbox
-        if (publish := held.committed(use)) is not None:
+        if (publish := held_operations.committed(use)) is not None:
             call_blocking(publish)
     elif not closing:
-        held.rolled_back(use)
+        held_operations.rolled_back(use)

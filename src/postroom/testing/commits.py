@@ -21,8 +21,8 @@ from postroom.core.queues.deleted_events import cancel_now
 from postroom.core.runtime.runtime import broker
 
 from .commits_driver import PostgreSQLWatcher, SQLiteWatcher
-from .handed_over import HandedOver
-from .write import OutboxWrite
+from .mysql_outbox import HandedOver
+from .outbox_write import OutboxWrite
 
 if TYPE_CHECKING:
     from .commits_sqlalchemy import SQLAlchemyWatcher
@@ -73,7 +73,7 @@ class Commits:
     def publish(self) -> None:
         """Publishes what has been committed, and what sessions hold since their commit. Raises OutboxError."""
         self.publish_committed()
-        if (held := imported("postroom.sqlalchemy.held")) is not None:
+        if (held := imported("postroom.sqlalchemy.held_operations")) is not None:
             held.release_unchanged()
 
     def publish_committed(self) -> None:
@@ -97,7 +97,7 @@ class Commits:
 
     def warn_of_held(self) -> None:
         """Logs the events that wait for the commit of a session, which the test may not know that they joined."""
-        if (held := imported("postroom.sqlalchemy.held")) is not None:
+        if (held := imported("postroom.sqlalchemy.held_operations")) is not None:
             for name in held.names():
                 log.warning("drain() leaves out %s, because the session that it has joined has not committed", name)
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from postroom.core.outbox.rows import Transaction
 
-from .write import OutboxWrite
+from .outbox_write import OutboxWrite
 
 ATTACHED: Final = "postroom_test"
 

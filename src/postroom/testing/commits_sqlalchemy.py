@@ -22,7 +22,7 @@ from postroom.sqlalchemy.binding import Binding
 from postroom.sqlalchemy.internals import all_sessions, connections_of, in_greenlet, is_autocommit
 
 from .async_connection import call_with
-from .write import OutboxWrite, next_number
+from .outbox_write import OutboxWrite, next_number
 
 T = TypeVar("T")
 

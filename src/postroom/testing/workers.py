@@ -56,7 +56,7 @@ class InlineWorkers(Workers):
         if not self._may_run():
             return
         commit_hooks.install()
-        if imported("postroom.sqlalchemy.held") and imported("greenlet"):
+        if imported("postroom.sqlalchemy.held_operations") and imported("greenlet"):
             from postroom.sqlalchemy.internals import run_in_greenlet
 
             await run_in_greenlet(_release_held)  # It may query an async session.
@@ -111,5 +111,5 @@ class InlineWorkers(Workers):
 def _release_held() -> None:
     """Publishes a job that was enqueued after a session's commit. In production it waits until the session closes,
     but a test's session stays open."""
-    if (held := imported("postroom.sqlalchemy.held")) is not None:
+    if (held := imported("postroom.sqlalchemy.held_operations")) is not None:
         held.release_after_commit()

@@ -115,7 +115,7 @@ def test_many_wait_at_once_without_a_thread_each(site: Site, broker: Broker, que
 def test_there_is_a_limit_to_those_that_wait(
     site: Site, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("postroom.brokers.pending.MAX_PENDING", 2)
+    monkeypatch.setattr("postroom.brokers.pending_requests.MAX_PENDING", 2)
     waiting = [ask(broker, queue), ask(broker, queue)]
     with pytest.raises(NotPublished, match="2 requests of this process are already waiting for replies"):
         ask(broker, queue).result(PATIENCE)

@@ -11,7 +11,7 @@ from sqlalchemy import create_engine, exc, text
 from postroom.base.databases.sqlite_locks import blocks_writers
 from postroom.core.executor.report import _has_used_database
 from postroom.core.runtime.statements import StatementScope
-from postroom.sqlalchemy.watching import watch_connections
+from postroom.sqlalchemy.connection_owners import watch_connections
 from testbed.database import sqlite_database
 from testbed.waiting import STARTING, eventually
 from tests.django.test_idle_connections import project

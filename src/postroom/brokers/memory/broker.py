@@ -25,15 +25,15 @@ from postroom.base.wire.reserved_names import CONTROLS
 from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.base.wire.stream import Entry, StreamReader, is_stream
 from postroom.brokers.base import Broker
-from postroom.brokers.finding import risk
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, found_ready
 from postroom.brokers.lines.backlog import with_debounce
-from postroom.brokers.pending import PendingRequests
+from postroom.brokers.pending_requests import PendingRequests
 from postroom.brokers.polling import PollingReader
 from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, AnswerCallback, Question
 from postroom.brokers.session import Delivery, Listener
+from postroom.brokers.shared_findings import risk
 from postroom.brokers.tables.results import InMemory
 from postroom.errors import BrokerError, Unsupported
 

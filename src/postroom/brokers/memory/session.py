@@ -21,7 +21,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
 from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.lines.subscription import KeyedSubscription
-from postroom.brokers.pending import PendingRequests
+from postroom.brokers.pending_requests import PendingRequests
 from postroom.brokers.questions import Answer, Question
 from postroom.brokers.session import Delivery, HoldingSession, KeyDemand, Listener
 

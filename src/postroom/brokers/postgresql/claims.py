@@ -6,7 +6,7 @@ from functools import cache
 from typing import Final
 
 from .lanes import URGENT, beside
-from .late import late_rows
+from .late_commits import late_rows
 from .liveness import IS_REGISTERED
 from .namespace import lock_number
 from .pauses import is_open

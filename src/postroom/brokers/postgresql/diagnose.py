@@ -12,7 +12,7 @@ from postroom.base.finding import Finding
 from postroom.base.problem import Problem
 from postroom.base.system.disks import nearly_full
 from postroom.base.url import is_loopback
-from postroom.brokers.finding import low_disk, no_writes, risk
+from postroom.brokers.shared_findings import low_disk, no_writes, risk
 from postroom.errors import PostroomError
 
 from . import faults, indexes, open_transactions, sequences, sweep

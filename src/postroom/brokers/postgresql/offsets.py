@@ -13,7 +13,7 @@ from postroom.base.wire.stream import Entry
 from postroom.brokers.tables.columns import message
 
 from .connection import PostgreSQLConnection
-from .late import late_rows
+from .late_commits import late_rows
 from .namespace import lock_number
 from .schema import NOW
 
@@ -53,7 +53,8 @@ WITH position AS MATERIALIZED (
 ), new AS MATERIALIZED (
     SELECT seq, published, row_number() OVER in_order AS number, sum(size) OVER in_order AS bytes
     FROM (
-        SELECT e.* FROM position, LATERAL {late_rows(f"SELECT {_SIZED} AND seq > restored", "position", until="until")} e
+        SELECT e.* FROM position,
+            LATERAL {late_rows(f"SELECT {_SIZED} AND seq > restored", "position", until="until")} e
         UNION ALL
         SELECT e.* FROM position, LATERAL (SELECT {_SIZED} AND seq > position.seq ORDER BY seq LIMIT $2) e
     ) committed WINDOW in_order AS (ORDER BY seq)

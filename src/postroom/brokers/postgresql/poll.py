@@ -5,7 +5,7 @@ Their cost follows the events that have arrived since the previous poll, and not
 from typing import Final
 
 from .claims import late_events
-from .late import late_rows
+from .late_commits import late_rows
 from .liveness import IS_REGISTERED
 from .schema import NOW
 

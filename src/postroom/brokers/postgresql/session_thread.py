@@ -28,11 +28,11 @@ from .connection import PostgreSQLConnection, Server
 from .epoch import RECONNECT_GRACE
 from .expired import delete_expired
 from .faults import explain, is_permanent
-from .flood import NotificationRate
 from .lanes import LINES, QUESTION, SUBSCRIBERS, is_called, lanes, notification, queue_of
 from .lines import PostgreSQLLines
 from .link import ListeningLink
 from .namespace import lock_number
+from .notification_rate import NotificationRate
 from .pauses import PAUSES
 from .round_trip import PendingResult
 from .schema import ARRIVAL_INDEX, DECLARE
@@ -43,7 +43,8 @@ log = logging.getLogger("postroom.postgresql")
 
 POLL_INTERVAL: Final = 1.0
 FAST_POLL_INTERVAL: Final = 0.1
-"""The poll interval without notifications: during a flood (see ``flood``), and while busy behind a pooler."""
+"""The poll interval without notifications: during a flood (see ``notification_rate``), and while busy behind a
+pooler."""
 POLL_SHARE: Final = 0.1
 """Behind a pooler, the poll interval is this share of the time for which the session has held no event, within the
 two limits above."""

@@ -71,7 +71,7 @@ _AHEAD: Final = (
 
 def _ready(each: str, most: str = _FEW) -> str:
     """Returns SQL for the ready events of all positions. ``each`` is appended to each subquery, and ``most`` is
-    passed to ``late``."""
+    passed to ``late_rows``."""
     return f"""(
     SELECT e.* FROM positions, LATERAL (SELECT * FROM {_AHEAD} {each}) e
     UNION ALL

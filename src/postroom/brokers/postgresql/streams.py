@@ -11,7 +11,7 @@ import psycopg
 from msgspec import Struct
 
 from postroom.base.wire.stream import Entry, StreamChanged
-from postroom.brokers.tables.trouble import ErrorBackoff
+from postroom.brokers.tables.error_backoff import ErrorBackoff
 from postroom.brokers.tables.watch import DatabaseWatcher
 from postroom.errors import BrokerError
 

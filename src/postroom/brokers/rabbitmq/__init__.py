@@ -6,7 +6,7 @@
 - Consuming: a ``session`` has one ``subscription`` per queue. ``republish`` publishes its retries and dead letters.
 - ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.
 - ``absences`` remembers which optional queues do not exist, so that RabbitMQ's log stays quiet.
-- ``adopted`` has what is different on a queue that another program has declared.
+- ``adoption`` has what is different on a queue that another program has declared.
 - ``delays`` has the delay queues, and ``unroutable`` recovers delayed events whose queue was missing.
 - ``due_times`` keeps delayed events from running early.
 - ``ready_events``, ``dead_letters`` and ``delayed_events`` read waiting events with ``browse`` or ``rotation``.

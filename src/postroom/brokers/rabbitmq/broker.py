@@ -27,7 +27,7 @@ from postroom.errors import BrokerError, PublishError
 from . import (
     absences,
     address,
-    cancelled,
+    cancelled_events,
     control,
     dead_letters,
     delayed_events,
@@ -236,7 +236,7 @@ class RabbitMQBroker(Broker):
             return CancelOutcome.TOO_LATE
         if outcome is not CancelOutcome.UNCONFIRMED:
             return outcome
-        message = cancelled.entry(cancelled.CancelledEvent(queue, event_id))
+        message = cancelled_events.entry(cancelled_events.CancelledEvent(queue, event_id))
         try:
             self.publish(CANCELLED, [message], 0, CANCEL_TIMEOUT)
         except PublishError as error:

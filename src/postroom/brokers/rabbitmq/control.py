@@ -19,7 +19,7 @@ from postroom.errors import BrokerError
 from . import absences, dead_letters, delays, notices, readers, starts, suspects, topology
 from .amqp.connection import AMQPConnection, NotPermitted
 from .browse import BrowsedEvent, visit
-from .cancelled import CancelledEvents
+from .cancelled_events import CancelledEvents
 from .connecting import ConnectionFactory, log
 from .delayed_events import due_in, visit_unroutable
 from .rotation import CarefulReader

@@ -14,10 +14,10 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.base.system.threads import on_new_loop
 from postroom.base.url import is_loopback
-from postroom.brokers.finding import no_writes, risk
+from postroom.brokers.shared_findings import no_writes, risk
 from postroom.errors import BrokerError, SettingsError
 
-from . import address, adopted, delays, expiry, policies, probes, topology
+from . import address, adoption, delays, expiry, policies, probes, topology
 from .amqp.connection import AMQPConnection
 from .browse import QueueBrowser
 from .connecting import CannotConnect, reach
@@ -76,7 +76,7 @@ def adopted_queues(
 
 
 def weaker_promises(queue: str, form: str) -> Finding:
-    if form == adopted.CLASSIC:
+    if form == adoption.CLASSIC:
         weaker = (
             "it is a classic queue: its waiting jobs are on one node only and may be lost in a power cut, and"
             " jobs that a worker returns, as at a restart, move to the end of the queue"
@@ -84,10 +84,10 @@ def weaker_promises(queue: str, form: str) -> Finding:
     else:
         weaker = (
             "it is a quorum queue without Postroom's arguments: RabbitMQ 4 deletes a job that is returned more"
-            f" than 20 times, so a worker moves a job that was returned {adopted.MAX_RETURNS} times to the end"
+            f" than 20 times, so a worker moves a job that was returned {adoption.MAX_RETURNS} times to the end"
             " of the queue; other programs that read the queue do not"
         )
-    if_empty = "--if-empty " if form == adopted.CLASSIC else ""  # quorum queues do not support it
+    if_empty = "--if-empty " if form == adoption.CLASSIC else ""  # quorum queues do not support it
     return Finding.warning(
         f"queue {queue}",
         weaker,

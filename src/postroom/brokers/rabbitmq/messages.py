@@ -14,7 +14,7 @@ from .amqp import tables
 PUBLISHED: Final = "postroom-published"  # the property `timestamp` has whole seconds only
 DUE: Final = "postroom-due"  # seconds since the epoch: see ``due_times``
 RETURNS: Final = "x-delivery-count"
-RETURNED: Final = "postroom-returned"  # this is the copy of a redelivered event: see ``adopted``
+RETURNED: Final = "postroom-returned"  # this is the copy of a redelivered event: see ``adoption``
 
 # In bytes. Properties must fit into one frame, which has 131,072 bytes unless frame_max is lower.
 MAX_PROPERTIES: Final = 120_000

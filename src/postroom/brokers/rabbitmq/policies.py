@@ -13,7 +13,7 @@ from postroom.base.finding import Finding
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 
-from . import adopted, delays, topology
+from . import adoption, delays, topology
 from .subscription import DEFAULT_TIMEOUT
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
         **_CONSUMED,
         "delivery-limit": Rule(
             "RabbitMQ deletes a job that is returned more often, as at restarts",
-            lambda value, row: value <= adopted.MAX_RETURNS,
+            lambda value, row: value <= adoption.MAX_RETURNS,
             lambda value, row: _is_limited(value, row) and row.get("type") == "quorum",
         ),
     },

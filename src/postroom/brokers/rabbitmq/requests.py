@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers.pending import PendingRequests, too_many_requests
+from postroom.brokers.pending_requests import PendingRequests, too_many_requests
 from postroom.errors import NoReply, NotPublished, PublishUnknown
 
 from . import messages

@@ -25,7 +25,7 @@ from postroom.errors import BrokerError, SettingsError
 from . import absences, expiry, messages, notices, topology, unroutable
 from .amqp.connection import AMQPConnection, Channel, NotFound, NotPermitted, RequestTimeout
 from .browse import QueueBrowser
-from .cancelled import CancelledEvent, CancelledEvents
+from .cancelled_events import CancelledEvent, CancelledEvents
 from .connecting import ConnectionFactory, backoffs, log
 from .declaring import DeclarationConflict
 from .dropped_letters import DroppedLetters
@@ -277,7 +277,7 @@ class RabbitMQSession(Session):
             self._republisher.reject(delivery, error)
 
     def count_return(self, delivery: Delivery) -> None:
-        """Replaces an event that an adopted queue has redelivered by a copy that records this: see ``adopted``."""
+        """Replaces an event that an adopted queue has redelivered by a copy that records this: see ``adoption``."""
         if not self._closing:
             self._withhold(self._copying.start(self._count_return(delivery)))
 

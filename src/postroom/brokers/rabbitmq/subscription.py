@@ -12,7 +12,7 @@ from postroom.base.wire import headers as h
 from postroom.brokers.session import Delivery, InHandLimit, Listener
 from postroom.errors import BrokerError
 
-from . import adopted, delays, due_times, messages, topology
+from . import adoption, delays, due_times, messages, topology
 from .amqp import frames
 from .amqp.connection import AMQPConnection, Channel, NotPermitted, RequestTimeout
 from .amqp.frames import Delivered
@@ -183,7 +183,7 @@ class RabbitMQSubscription:
 
     async def _declare(self, connection: AMQPConnection) -> None:
         form = await topology.declare_queue(connection, self.queue)
-        self.form = form or (adopted.CLASSIC if self._has_refused_timeout else None)
+        self.form = form or (adoption.CLASSIC if self._has_refused_timeout else None)
 
     def _on_lost(self, channel: Channel, why: str) -> None:
         if channel is self._channel:
@@ -214,7 +214,7 @@ class RabbitMQSubscription:
         if channel is None:
             raise BrokerError("its channel was closed while the worker subscribed")
         # RabbitMQ 4.3 refuses this argument for a classic queue.
-        is_classic = self.form == adopted.CLASSIC and queue == self.queue
+        is_classic = self.form == adoption.CLASSIC and queue == self.queue
         arguments = {} if is_classic else {"x-consumer-timeout": CONSUMER_TIMEOUT}
         try:
             await channel.call("basic_consume", queue=queue, consumer_tag=tag, arguments=arguments)
@@ -330,7 +330,7 @@ class RabbitMQSubscription:
             if self.is_near_limit(delivery):
                 self._session.count_return(delivery)
                 continue
-            if redelivered and (self.form == adopted.CLASSIC or adopted.is_uncounted(properties)):
+            if redelivered and (self.form == adoption.CLASSIC or adoption.is_uncounted(properties)):
                 delivery.returns += 1
                 if not returns and not h.marked(message.headers) and self.wanted is not None and self.paused is False:
                     self._session.count_return(delivery)
@@ -342,7 +342,7 @@ class RabbitMQSubscription:
 
     def is_near_limit(self, delivery: Delivery) -> bool:
         """Returns whether an adopted queue has redelivered this event so often that it may soon delete it."""
-        return self.form is not None and delivery.returns >= adopted.MAX_RETURNS
+        return self.form is not None and delivery.returns >= adoption.MAX_RETURNS
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
         if self.wanted is None or self.paused is not False:

@@ -19,7 +19,7 @@ from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
 from postroom.brokers.interface.inspection import MissingQueue
 from postroom.errors import BrokerError
 
-from . import adopted, delays
+from . import adoption, delays
 from .amqp.connection import AMQPConnection, ChannelClosed, NotFound, NotPermitted
 from .amqp.names import SEPARATOR
 from .declaring import QUORUM, Declaration, DeclarationConflict, declare_all, exchange, probably_exists
@@ -167,7 +167,7 @@ async def declare_queue(connection: AMQPConnection, queue: str) -> str | None:
     key = delays.due_binding(queue)
     main = main_queue(queue, (delays.KNOWN, key))
     form = connection.adopted.get(queue)
-    expected = main if form is None else declared(queue, adopted.arguments(form), main.bindings)
+    expected = main if form is None else declared(queue, adoption.arguments(form), main.bindings)
     try:
         await _make_known(connection, key, [expected, dead_queue(queue)])
     except DeclarationConflict as conflict:
@@ -184,7 +184,7 @@ async def check_queue(connection: AMQPConnection, queue: str) -> str | None:
     try:
         await main_queue(queue).check(connection)
     except DeclarationConflict as conflict:
-        return await adopted.form_of(connection, conflict)
+        return await adoption.form_of(connection, conflict)
     return None
 
 

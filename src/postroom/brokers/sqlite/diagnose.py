@@ -13,7 +13,7 @@ from postroom.base.finding import Finding
 from postroom.base.problem import Problem
 from postroom.base.system.disks import nearly_full
 from postroom.brokers import mounts
-from postroom.brokers.finding import low_disk, no_writes
+from postroom.brokers.shared_findings import low_disk, no_writes
 
 from . import faults
 from .connection import Handle

@@ -24,7 +24,7 @@ from postroom.brokers.segments import (
 )
 from postroom.errors import BrokerError
 
-from . import beside, faults
+from . import faults, sidecar_files
 
 FOLDER_SUFFIX: Final = "-history"
 LOCK_TIMEOUT: Final = 5.0
@@ -190,11 +190,11 @@ class SQLiteSegments:
 
     def _create_file(self) -> None:
         if self._broker is not None:
-            beside.folder(self._broker, FOLDER_SUFFIX)
+            sidecar_files.folder(self._broker, FOLDER_SUFFIX)
         with suppress(FileExistsError):
             os.close(os.open(self._file, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
             if self._broker is not None:
-                beside.share(self._file, self._broker)
+                sidecar_files.share(self._file, self._broker)
 
 
 def _insert(connection: sqlite3.Connection, segments: Sequence[Segment]) -> None:

@@ -26,8 +26,8 @@ from msgspec import Struct
 
 from postroom.brokers.tables.claims import LEASE
 
-from . import beside, wake
 from . import connection as connections
+from . import sidecar_files, wake
 from .schema import IN_HAND, RETURNED_STATE
 
 CONSUMERS = "-consumers"
@@ -188,9 +188,9 @@ class Lock:
 
     def __init__(self, path: str) -> None:
         self.name = secrets.token_hex(8)
-        self.path = beside.folder(path, CONSUMERS) / self.name
+        self.path = sidecar_files.folder(path, CONSUMERS) / self.name
         self._file = os.open(self.path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
-        beside.share(self.path, path)  # all who may write the database must be able to probe the lock
+        sidecar_files.share(self.path, path)  # all who may write the database must be able to probe the lock
         if connections.locks_supported():
             connections.lock_whole(self._file)
         else:

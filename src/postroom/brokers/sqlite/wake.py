@@ -23,7 +23,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from . import beside
+from . import sidecar_files
 
 SOCKETS = "-sockets"
 """The suffix that turns the database's path into that of the sockets' folder."""
@@ -65,11 +65,11 @@ class WakeSocket:
         name = address.rpartition("/")[2]
         try:
             try:
-                self._bind(beside.folder(database, SOCKETS), name)
+                self._bind(sidecar_files.folder(database, SOCKETS), name)
             except OSError:
                 self._bind(_private_folder(), name)
             else:
-                beside.share(self._file, database)
+                sidecar_files.share(self._file, database)
                 _link(self._file)
             self.address = address
         except OSError as error:

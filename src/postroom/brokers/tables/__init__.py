@@ -8,5 +8,5 @@
 - ``publish``: batches the publishes of all threads. A broker subclasses ``TablePublisher``.
 - ``requests``: requests and their replies. A broker implements ``Replies``, which reads the table.
 - ``watch``, ``sleeper``: a thread that waits for rows from other processes, and its interruptible sleep.
-- ``trouble``: backoff and logging after errors.
+- ``error_backoff``: backoff and logging after errors.
 - ``columns``, ``answers``: the encodings of messages, and of consumers' answers to questions."""

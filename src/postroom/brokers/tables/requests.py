@@ -9,10 +9,10 @@ from postroom.base.system import process_hooks
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers.pending import PendingRequests
+from postroom.brokers.pending_requests import PendingRequests
 from postroom.errors import BrokerError
 
-from .trouble import ErrorBackoff
+from .error_backoff import ErrorBackoff
 from .watch import DatabaseWatcher, NotificationSource
 
 if TYPE_CHECKING:

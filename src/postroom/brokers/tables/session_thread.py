@@ -17,9 +17,9 @@ from postroom.errors import BrokerError
 
 from .claims import Pause, TableSubscription
 from .commands import CommandQueue, SessionCommand
+from .error_backoff import ErrorBackoff
 from .session import TableSession
 from .subscriptions import S, TableSubscriptions
-from .trouble import ErrorBackoff
 
 
 class SessionThread(ABC, Generic[S]):

@@ -12,7 +12,7 @@ from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
 
 from .failure import asks_for_hold
-from .freeing import drop_tracebacks
+from .memory_release import drop_tracebacks
 from .protocol import Item
 from .report import OutcomeReport
 from .runner import QueueRunner

@@ -35,10 +35,10 @@ from postroom.errors import DeclarationError, PostroomError
 
 from . import burial, fork, handler_log
 from .database_server import database_kind
-from .freeing import share_one_heap
 from .handlers import Handlers, Started
 from .lifespans import Lifespans
 from .main_thread import suggests_main_thread
+from .memory_release import share_one_heap
 from .own_thread import OwnThread
 from .protocol import (
     PROTOCOL,

@@ -10,7 +10,7 @@ import threading
 from types import TracebackType
 from typing import Final
 
-from .freeing import linked_errors
+from .memory_release import linked_errors
 from .thread_safety import ProcessIsShared
 
 _RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])  # the instruction of a raise statement

@@ -19,7 +19,7 @@ from postroom.core.runtime.attempt import running
 
 from . import kept_log
 from .failure import Recalled
-from .freeing import drop_tracebacks
+from .memory_release import drop_tracebacks
 from .protocol import Done, GaveBack, Item, Logged, Up, UsedDatabase
 from .runner import QueueRunner
 from .scoreboard import CUT_OFF, FINISHED, Scoreboard

@@ -75,7 +75,7 @@ def join_transaction(connection: Any, act: Callable[[Transaction], T]) -> T:
     transaction = _of_sqlalchemy(connection)
     if transaction is not None and transaction.is_async:
         # This is inside ``run_sync`` or an event of SQLAlchemy, on the thread of the event loop.
-        from .lending import lend_from_greenlet  # it imports asyncio
+        from .async_adapter import lend_from_greenlet  # it imports asyncio
 
         run_async = transaction.core.connection.dbapi_connection.run_async
         with _writing(transaction):
@@ -119,7 +119,7 @@ def is_async(connection: Any) -> bool:
 
 
 async def _lend(transaction: Transaction, execute: _AsyncExecute, act: Callable[[Transaction], T]) -> T:
-    from .lending import lend  # it imports asyncio
+    from .async_adapter import lend  # it imports asyncio
 
     with _writing(transaction):
         return await lend(execute, partial(_with_loan, act, transaction))

@@ -20,7 +20,7 @@ from postroom.base.databases.tables import OUTBOX, RELAY, MissingTables
 from postroom.base.system.threads import sleep
 from postroom.base.system.windows import register_at_fork
 from postroom.brokers.mounts import find_location_problem
-from postroom.brokers.sqlite.beside import share
+from postroom.brokers.sqlite.sidecar_files import share
 from postroom.brokers.transactions import Transactions
 from postroom.errors import OutboxError
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from postroom.brokers.sqlite import beside
+from postroom.brokers.sqlite import sidecar_files
 from postroom.errors import OutboxError
 
 FOLDER_SUFFIX: Final = "-postroom-relays"
@@ -29,7 +29,7 @@ class HeartbeatFiles:
     def beat(self, relay: str) -> None:
         """Records a relay's heartbeat, and deletes the files of dead relays."""
         with self._translating_errors():
-            beside.folder(self._database, FOLDER_SUFFIX)
+            sidecar_files.folder(self._database, FOLDER_SUFFIX)
             self._file(relay).touch()
             for file in self._folder.iterdir():
                 if not self._is_recent(file):

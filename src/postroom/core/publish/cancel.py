@@ -20,7 +20,7 @@ from postroom.core.queues.queue import QueueLike
 from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import broker, current
 
-from .at_call import joins_at_call
+from .caller_transaction import joins_at_call
 from .publish import in_thread, refuse_async
 
 

@@ -16,7 +16,7 @@ from postroom.core.queues.queue import LimitOptions, Route
 from postroom.core.runtime.runtime import settings
 from postroom.errors import PostroomError, did_you_mean
 
-from .at_call import in_callers_transaction
+from .caller_transaction import in_callers_transaction
 from .publish import asend_messages, refuse_async, send_messages
 
 

@@ -19,7 +19,7 @@ from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError, PublishUnknown
 
-from .at_call import joins_at_call
+from .caller_transaction import joins_at_call
 from .messages import PublishOptions, content_of_json, delay_in_seconds, message_of, messages_of
 
 P = TypeVar("P")

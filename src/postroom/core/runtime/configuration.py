@@ -15,7 +15,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
 
-from postroom.base.pasted import as_text, bare_url, broker_url, trimmed, unquoted
+from postroom.base.pasted_settings import as_text, bare_url, broker_url, trimmed, unquoted
 from postroom.base.settings import (
     DEFAULT_BROKER,
     DJANGO,

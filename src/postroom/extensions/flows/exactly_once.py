@@ -13,9 +13,9 @@ from postroom.extend import ApplicationDatabase, AsyncBridge, InboxStore, curren
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
 
-from .calling import POLL_INTERVAL, call_in_thread
 from .functions import check, is_async, name_of
 from .history import ONCE
+from .step_context import POLL_INTERVAL, call_in_thread
 
 Encoded = tuple[bytes, str]
 """A result as JSON, and its shape."""

@@ -32,7 +32,6 @@ from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import StepState
 
 from . import corrections, lost_result
-from .calling import RESERVE_TIMEOUT, is_inside_step
 from .definition import Definition, StepOptions
 from .exactly_once import Encoded, check_step, has_committed, in_transaction, result_despite_failure
 from .failure import FinalFailure, failure_of, is_last
@@ -44,6 +43,7 @@ from .record import WAIT, Suspension, TakenNotification, taken_in
 from .running_steps import wait_for_items
 from .signals import check_name
 from .step_call import CheckpointMatch, StepCall
+from .step_context import RESERVE_TIMEOUT, is_inside_step
 from .steps import ParallelItems, call_of_job, drop_dead_letters, job_in, publish
 from .store import PRECISION, timer_id
 

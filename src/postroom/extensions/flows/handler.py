@@ -12,12 +12,12 @@ from postroom.errors import DeclarationError, StepFailed
 from postroom.extend import Attempt, current_attempt
 from postroom.extensions.output.writer import destination_in_flow
 
-from .calling import call_in_thread
 from .definition import Definition
 from .execution import Execution
 from .journal import FlowAlreadyEnded, Journal, LeaveFunction
 from .lookahead import lookaheads
 from .run import AsyncRun, Run
+from .step_context import call_in_thread
 
 _execution: ContextVar[Execution | None] = ContextVar("postroom_flow", default=None)
 

@@ -12,7 +12,12 @@ from postroom.errors import StepFailed
 from postroom.extend import Queue, current_attempt
 
 from . import steps
-from .calling import (
+from .definition import StepOptions
+from .exactly_once import in_async_transaction
+from .execution import Execution, Pause, Step
+from .failure import FAILURES, check_attempts
+from .functions import check, is_async
+from .step_context import (
     call_in_thread,
     call_step,
     call_step_in_thread,
@@ -21,11 +26,6 @@ from .calling import (
     idempotent_async,
     unless_cut_short,
 )
-from .definition import StepOptions
-from .exactly_once import in_async_transaction
-from .execution import Execution, Pause, Step
-from .failure import FAILURES, check_attempts
-from .functions import check, is_async
 from .timeouts import is_under_timeout
 
 P = ParamSpec("P")

@@ -27,7 +27,6 @@ from postroom.extensions.results.item_rows import ItemRows
 from postroom.extensions.results.states import StepState
 
 from . import lost_result
-from .calling import call_in_thread, call_step, call_step_in_thread, idempotent, idempotent_async, unless_cut_short
 from .corrections import note_used_key
 from .definition import Definition
 from .exactly_once import Encoded, in_async_transaction, in_transaction, result_despite_failure
@@ -43,6 +42,14 @@ from .functions import (
 )
 from .messages import JobCall, ParallelCall
 from .renamed_jobs import present_location
+from .step_context import (
+    call_in_thread,
+    call_step,
+    call_step_in_thread,
+    idempotent,
+    idempotent_async,
+    unless_cut_short,
+)
 from .store import FlowStore
 
 Prepared = tuple[Callable[..., Any], "partial[Any]"]

@@ -16,7 +16,7 @@ from postroom.base.system.child_processes import PYTHONPATH_BEFORE, restore_pyth
 from postroom.cli import process_queue
 from postroom.cli.main import add_common_arguments
 from postroom.core.runtime.runtime import settings
-from postroom.django.management.light import project_path
+from postroom.django.management.reexec import project_path
 from postroom.testing.room import Room
 
 
@@ -32,7 +32,7 @@ def becoming(monkeypatch: pytest.MonkeyPatch) -> Callable[..., argparse.Namespac
         raise Became(program, command)
 
     monkeypatch.setattr(os, "execv", execv)
-    monkeypatch.setattr("postroom.django.management.light.is_running_tests", lambda: False)
+    monkeypatch.setattr("postroom.django.management.reexec.is_running_tests", lambda: False)
     monkeypatch.setenv("PYTHONPATH", "")
     monkeypatch.setenv(PYTHONPATH_BEFORE, "")  # so that it is restored
     monkeypatch.delenv(PYTHONPATH_BEFORE)

@@ -10,9 +10,9 @@ from postroom.base.text.guesses import command_hint, wrong_flag
 from postroom.cli.main import main
 from postroom.cli.verbs import VERBS, by_manage
 from postroom.django.management.commands import process_queue
-from postroom.django.management.light import replace_process
+from postroom.django.management.in_process import in_process_verb
 from postroom.django.management.options import add_skip_checks
-from postroom.django.management.within import in_process_verb
+from postroom.django.management.reexec import replace_process
 
 PROJECT_OPTIONS = ("settings", "pythonpath", "configuration")  # django-configurations adds the last one.
 

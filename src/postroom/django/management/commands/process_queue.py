@@ -6,8 +6,8 @@ from django.core.management.base import BaseCommand, CommandParser
 from postroom.base.text.guesses import wrong_flag
 from postroom.cli import process_queue
 from postroom.cli.main import add_broker_argument
-from postroom.django.management.light import replace_process
 from postroom.django.management.options import add_skip_checks
+from postroom.django.management.reexec import replace_process
 
 _OF_ZULIP = ("queue_name", "multi_threaded", "worker_num")  # these flags have underscores
 

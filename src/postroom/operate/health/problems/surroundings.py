@@ -16,8 +16,8 @@ from postroom.base.policy.report import ConsumerReport
 from postroom.base.problem import Problem
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
-from postroom.brokers.finding import low_disk
 from postroom.brokers.postgresql import open_transactions
+from postroom.brokers.shared_findings import low_disk
 from postroom.core.relay.sources import OutboxSource, sources
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, OutboxError

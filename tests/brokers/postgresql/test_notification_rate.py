@@ -5,7 +5,7 @@ from collections import defaultdict
 
 import pytest
 
-from postroom.brokers.postgresql import flood, session_thread
+from postroom.brokers.postgresql import notification_rate, session_thread
 from postroom.brokers.postgresql.connection import PostgreSQLConnection
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import ids, message, new_queue
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.postgres
 def crowd(site, broker, queue, monkeypatch):
     """Enough consumers of ``queue`` for polling. They poll only when they are notified or do not listen."""
     monkeypatch.setattr(session_thread, "POLL_INTERVAL", 3600.0)
-    consumers = [site.consumer() for _ in range(flood.MIN_SESSIONS)]
+    consumers = [site.consumer() for _ in range(notification_rate.MIN_SESSIONS)]
     for consumer in consumers:
         consumer.subscribe(queue, 100)
     eventually(lambda: broker.figures(queue).consumers == len(consumers))
@@ -52,7 +52,7 @@ def assert_delivered(broker, queue, consumers):
 
 @pytest.mark.medium
 def test_events_and_pauses_arrive_while_nobody_listens(site, broker, queue, crowd, switches, monkeypatch):
-    monkeypatch.setattr(flood, "POLLING_PERIOD", 3600.0)
+    monkeypatch.setattr(notification_rate, "POLLING_PERIOD", 3600.0)
     send_flood(site)
     eventually(lambda: switches == ["UNLISTEN"] * len(crowd), lambda: switches)
     assert_delivered(broker, queue, crowd)
@@ -63,7 +63,7 @@ def test_events_and_pauses_arrive_while_nobody_listens(site, broker, queue, crow
 
 @pytest.mark.slow
 def test_consumers_listen_again_after_the_flood(site, broker, queue, crowd, switches, monkeypatch):
-    monkeypatch.setattr(flood, "POLLING_PERIOD", 1.0)
+    monkeypatch.setattr(notification_rate, "POLLING_PERIOD", 1.0)
     eventually(lambda: switches or send_flood(site))
     eventually(lambda: switches.count("LISTEN") == switches.count("UNLISTEN"), lambda: switches)
     assert_delivered(broker, queue, crowd)
@@ -71,7 +71,7 @@ def test_consumers_listen_again_after_the_flood(site, broker, queue, crowd, swit
 
 @pytest.mark.medium
 def test_a_consumer_listens_if_one_of_its_queues_has_few_consumers(site, broker, queue, crowd, switches, monkeypatch):
-    monkeypatch.setattr(flood, "POLLING_PERIOD", 3600.0)
+    monkeypatch.setattr(notification_rate, "POLLING_PERIOD", 3600.0)
     send_flood(site)
     eventually(lambda: switches == ["UNLISTEN"] * len(crowd), lambda: switches)
     crowd[0].subscribe(own := new_queue(), 1)
@@ -93,7 +93,7 @@ def test_each_consumer_polls_at_its_own_phase(site, crowd, switches, monkeypatch
     def are_in_phase(first, second):
         return abs(math.remainder(first - second, interval)) < 1e-6
 
-    monkeypatch.setattr(flood, "POLLING_PERIOD", 3600.0)
+    monkeypatch.setattr(notification_rate, "POLLING_PERIOD", 3600.0)
     send_flood(site)
     eventually(lambda: switches == ["UNLISTEN"] * len(crowd), lambda: switches)
     monkeypatch.setattr(session_thread.PostgreSQLThread, "_poll", recording)
