@@ -65,7 +65,8 @@ def test_mistakes(local: Project) -> None:
     workers.rename(workers.with_name("background.py"))  # no consumer looks there
     idle = local.command("process_queue", "--all")
     assert idle.status == 1
-    assert "with @job or @assign_queue, in the jobs.py or queue_processors.py of an installed Django app" in idle.err
+    places = "in the jobs.py or queue_processors.py of an installed Django app, or in the module"
+    assert f"with @job or @assign_queue, {places}" in idle.err
     for refused in (idle, local.command("run"), local.command("deploy", "systemd")):
         assert "--app shop:create_app" in refused.err
     del local.environment["POSTROOM_APP"]
