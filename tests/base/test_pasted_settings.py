@@ -19,7 +19,7 @@ from postroom.live import token
 from postroom.operate.health.alert_delivery import send
 from postroom.operate.health.alert_incidents import Incident
 from postroom.operate.health.alert_messages import AlertMessage
-from tests.base.test_url import own_settings  # noqa: F401
+from tests.base.isolated_settings import own_settings  # noqa: F401
 
 VALUES = {
     "broker": "sqlite:///jobs.db",

@@ -1,6 +1,5 @@
 """The application's database URL as the broker's, and the masking of passwords."""
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -14,14 +13,9 @@ from postroom.base.url import masked, split
 from postroom.brokers.connect import connect
 from postroom.core.runtime import runtime
 from postroom.errors import SettingsError
+from tests.base.isolated_settings import own_settings
 
-
-@pytest.fixture(autouse=True)
-def own_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.delenv("POSTROOM_BROKER", raising=False)
-    previous = runtime.swap(runtime.current().copy())
-    yield
-    runtime.swap(previous)
+__all__ = ["own_settings"]
 
 
 @pytest.mark.parametrize("kind", [str, make_url, PostgresDsn])

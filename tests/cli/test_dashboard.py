@@ -18,7 +18,7 @@ from postroom.core.consumer.recording.metrics_records import METRICS, Counts, Me
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage
-from tests.operate.events.test_flows import write_flows
+from tests.operate.events.sample_flows import write_flows
 
 Axe = pytest.importorskip(
     "axe_playwright_python.sync_playwright", reason="ACCESSIBILITY IS NOT TESTED: axe-playwright-python is missing"

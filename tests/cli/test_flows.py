@@ -11,7 +11,7 @@ from postroom.cli.main import main
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.testing.room import Room
-from tests.operate.events.test_flows import write_flows
+from tests.operate.events.sample_flows import write_flows
 
 
 @pytest.fixture(autouse=True)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.django.test_project import Site
+from tests.django.sites import Site
 
 
 @pytest.fixture(scope="session")

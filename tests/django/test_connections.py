@@ -14,8 +14,8 @@ from testbed.database import Database
 from testbed.drivers import named
 from testbed.waiting import PATIENCE, eventually
 from tests import long_runs
-from tests.django.test_idle_connections import project
-from tests.django.test_project import PROJECT
+from tests.django.database_project import project
+from tests.django.sites import PROJECT
 
 pytestmark = [
     pytest.mark.postgres,

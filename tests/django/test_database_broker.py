@@ -3,77 +3,22 @@
 import json
 import sys
 import threading
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from testbed.database import Database
-from testbed.drivers import named
 from testbed.pgbouncer import PgBouncer
 from testbed.postgres import Postgres
 from testbed.waiting import eventually
-from tests.django.test_outbox import AWAY, HEAD
-from tests.django.test_project import PROJECT, Site
+from tests.django.broker_project import Shop, migrated_database, pytestmark, shop
+from tests.django.outbox_scripts import AWAY, HEAD
+from tests.django.sites import PROJECT
 
-pytestmark = [
-    pytest.mark.skipif(named("postgres") != "psycopg", reason="Django would use psycopg, which the broker needs"),
-    pytest.mark.postgres,
-    pytest.mark.parametrize("database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True),
-]
-
-
-class Shop(Site):
-    """The project with one setting."""
-
-    def __init__(self, data: Path, database: Database, server: Postgres) -> None:
-        super().__init__(data)
-        self.databases({"default": database.django})
-        self.env |= {"PROJECT_BROKER": "database", "DJANGO_SETTINGS_MODULE": "conf.settings"}
-        self.broker: Broker = connect(server.address(str(database.django["NAME"])))
-        self.connect = database.connect
-
-    def databases(self, databases: dict[str, Any]) -> None:
-        self.env["PROJECT_DATABASES"] = json.dumps(databases)
-
-    def runs(self, script: str, **env: str) -> str:
-        """A process of the project's, to its end."""
-        ended = self.python("-c", HEAD + script, env=env)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout
-
-    def invited(self) -> list[str]:
-        """Those whose invites wait, in order."""
-        return [json.loads(message.body)["email"] for message in self.broker.peek("invites", 10_000)]
-
-    def in_outbox(self) -> int:
-        with closing(self.connect()) as connection, connection.cursor() as cursor:
-            cursor.execute("SELECT count(*) FROM postroom_outbox")
-            return int(cursor.fetchone()[0])
-
-
-@pytest.fixture(scope="module")
-def migrated_database(tmp_path_factory: pytest.TempPathFactory, postgres_server: Postgres) -> Iterator[str]:
-    """Its name. To copy it takes less time than ``manage.py migrate``."""
-    its = Shop(tmp_path_factory.mktemp("migrated"), postgres_server.create("migrated"), postgres_server)
-    its.manage("migrate", "-v0")
-    its.broker.close()
-    yield "migrated"
-    postgres_server.drop("migrated")
-
-
-@pytest.fixture
-def shop(tmp_path: Path, database: Database, postgres_server: Postgres, migrated_database: str) -> Iterator[Shop]:
-    name = str(database.django["NAME"])
-    postgres_server.drop(name)
-    its = Shop(tmp_path, postgres_server.create(name, migrated_database), postgres_server)
-    yield its
-    its.broker.close()
+__all__ = ["migrated_database", "pytestmark", "shop"]
 
 
 def test_migrate_makes_the_tables(shop: Shop) -> None:

@@ -13,8 +13,8 @@ from postroom.errors import BrokerError
 from testbed.drivers import named
 from testbed.postgres import OWNER, Postgres
 from testbed.waiting import eventually
-from tests.django.test_database_broker import Shop
-from tests.django.test_project import PROJECT
+from tests.django.broker_project import Shop
+from tests.django.sites import PROJECT
 
 pytestmark = [
     pytest.mark.skipif(named("postgres") != "psycopg", reason="Django would use psycopg, which the broker needs"),

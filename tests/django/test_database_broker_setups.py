@@ -9,8 +9,8 @@ import pytest
 from testbed.database import Database
 from testbed.pgbouncer import PgBouncer
 from testbed.postgres import OWNER, Postgres
-from tests.django.test_database_broker import Shop, migrated_database, pytestmark, shop
-from tests.django.test_project import PROJECT
+from tests.django.broker_project import Shop, migrated_database, pytestmark, shop
+from tests.django.sites import PROJECT
 
 __all__ = ["migrated_database", "pytestmark", "shop"]
 

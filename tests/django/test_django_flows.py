@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.django.test_inbox import Shop, migrated_ledger, on, shop, unmigrated
+from tests.django.inbox_project import Shop, migrated_ledger, on, shop, unmigrated
 
 __all__ = ["migrated_ledger", "shop", "unmigrated"]
 

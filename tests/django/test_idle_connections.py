@@ -11,7 +11,8 @@ from testbed.drivers import named
 from testbed.pgbouncer import PgBouncer
 from testbed.postgres import Postgres
 from testbed.waiting import eventually
-from tests.django.test_project import Site
+from tests.django.database_project import project
+from tests.django.sites import Site
 
 pytestmark = [
     pytest.mark.postgres,
@@ -39,16 +40,6 @@ def ask(sql):
         cursor.execute(sql)
         return cursor.fetchone()[0] if cursor.description else None
 """
-
-
-def project(folder: Path, database: dict[str, object], settings: str = "") -> Site:
-    (folder / "its_settings.py").write_text(
-        f"from conf.settings import *\nDATABASES = {{'default': {database!r}}}\n{settings}"
-    )
-    site = Site(folder)
-    site.env |= {"PYTHONPATH": str(folder), "DJANGO_SETTINGS_MODULE": "its_settings"}
-    site.env["PROJECT_BROKER"] = f"sqlite:///{folder}/postroom.db"
-    return site
 
 
 def run(site: Site, script: str) -> list[str]:

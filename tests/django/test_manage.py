@@ -12,8 +12,8 @@ import pytest
 
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
-from tests.cli.supervise.test_supervisor import all_gone
-from tests.django.test_project import PROJECT, Site
+from tests.cli.supervise.supervised_processes import all_gone
+from tests.django.sites import PROJECT, Site
 
 SETTINGS = """
 SECRET_KEY = "for tests"

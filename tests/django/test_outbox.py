@@ -18,18 +18,9 @@ from testbed.database import Database
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.containers import in_container
-from tests.django.test_project import PROJECT, Site
+from tests.django.outbox_scripts import AWAY, HEAD
+from tests.django.sites import PROJECT, Site
 
-HEAD = """
-import django, os, signal, sys, threading
-django.setup()
-from django.db import connection, transaction
-from guests.models import Guest
-from postroom import queue_json_publish, queue_json_publish_many
-def invite(email, **options):
-    return queue_json_publish("invites", {"email": email}, **options)
-"""
-AWAY = {"POSTROOM_BROKER": "amqp://127.0.0.1:1/", "POSTROOM_PUBLISH_TIMEOUT": "0.3"}
 on_postgres = pytest.mark.parametrize(
     "database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True
 )

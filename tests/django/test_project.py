@@ -1,18 +1,14 @@
 """A Django project as its developers and its operators use it: each test runs its commands."""
 
 import configparser
-import contextlib
 import json
-import os
 import shlex
 import shutil
 import signal
-import sqlite3
 import subprocess
 import sys
 import urllib.error
 import urllib.request
-from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
@@ -22,61 +18,8 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
-from tests import forked
+from tests.django.sites import NOTHING, PROJECT, Site
 from tests.django_projects.projects import GUESTS, pytest_options
-
-PROJECT = Path(__file__).parent / "project"
-NOTHING: Mapping[str, str] = {}
-Ended = subprocess.CompletedProcess[str]
-
-
-class Site:
-    """The project, with data of its own."""
-
-    def __init__(self, data: Path) -> None:
-        self.data = data
-        self.env = {
-            name: value
-            for name, value in os.environ.items()
-            if not name.startswith(("DJANGO_", "POSTROOM_")) or name == "POSTROOM_TEST_DRIVERS"
-        }
-        self.env |= {"PROJECT_DATA": str(data), "HOME": str(data), "PYTHONDONTWRITEBYTECODE": "1"}
-
-    def python(self, *words: str, cwd: Path = PROJECT, env: Mapping[str, str] = NOTHING, lines: str = "") -> Ended:
-        """Runs Python to its end, with ``lines`` to read."""
-        return forked.run(words, cwd, self.env | dict(env), lines, 2 * PATIENCE)
-
-    def manage(self, *words: str, lines: str = "") -> str:
-        """Runs ``manage.py``, which must succeed, from a folder that is not the project's."""
-        ended = self.python(str(PROJECT / "manage.py"), *words, cwd=self.data, lines=lines)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout
-
-    @contextlib.contextmanager
-    def running(self, *command: str, cwd: Path) -> "Iterator[subprocess.Popen[str]]":
-        """A process that is told to stop at the end, and must with status 0."""
-        with (self.data / "log").open("a+") as log:
-            process = subprocess.Popen(command, cwd=cwd, env=self.env, stdout=log, stderr=log, text=True)
-            try:
-                yield process
-                process.send_signal(signal.SIGTERM)
-                assert process.wait(PATIENCE) == 0, (self.data / "log").read_text()
-            except BaseException:
-                sys.stderr.write((self.data / "log").read_text())
-                raise
-            finally:
-                process.kill()
-                process.wait()
-
-    def guests(self) -> list[tuple[str, bool]]:
-        """Who is in the database: address, greeted."""
-        with contextlib.closing(sqlite3.connect(self.data / "default.db", timeout=20)) as database:
-            rows = database.execute("SELECT email, greeted FROM guests_guest ORDER BY email").fetchall()
-        return [(email, bool(greeted)) for email, greeted in rows]
-
-    def ready(self, queue: str) -> int:
-        """How many events wait."""
-        return connect(f"sqlite:///{self.data}/postroom.db").figures(queue).ready
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ from playwright.sync_api import Browser, Page
 from postroom.django.scripts import FOLDER, on_this_site
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
+from tests.live.browser_waits import until
 from tests.live.conftest import SECRET, Server
-from tests.live.test_grant import CONNECTED, RECORD, receives, serving
-from tests.live.test_live_browser import until
+from tests.live.served_pages import CONNECTED, RECORD, receives, serving
 
 SITE = """
 import sys

@@ -1,12 +1,8 @@
 """Each page has a grant of its own, which ends with its login. A Django site, live servers and Chromium."""
 
 import json
-import os
-import socket
 import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,29 +14,9 @@ from postroom.base.wire.message import new_id
 from postroom.live.grant import LEASE, MEDIA_TYPE, with_scope
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
+from tests.live.browser_waits import BLOCKED, until
 from tests.live.conftest import ELSEWHERE, SECRET, Server
-from tests.live.test_live_browser import BLOCKED, until
-
-ROOT = Path(__file__).parents[2]
-RECORD = """Object.assign(window, { got: [], states: [] });
-document.addEventListener("live:event", ({ detail }) => got.push(detail));
-document.addEventListener("live:state", ({ detail }) => states.push(detail));"""
-CONNECTED = "states.at(-1) === 'connected'"
-
-
-@contextmanager
-def serving(port: int, *arguments: str, cwd: Path = ROOT, **environment: str) -> Iterator[None]:
-    def listens() -> bool:
-        with socket.socket() as probe:
-            return process.poll() is not None or probe.connect_ex(("127.0.0.1", port)) == 0
-
-    with subprocess.Popen([sys.executable, *arguments], cwd=cwd, env=os.environ | environment) as process:
-        try:
-            eventually(listens)
-            assert process.poll() is None
-            yield
-        finally:
-            process.kill()
+from tests.live.served_pages import CONNECTED, RECORD, ROOT, receives, serving
 
 
 @dataclass
@@ -65,11 +41,6 @@ class Visitor:
         page.goto(f"{self.site.url}?room={room}")
         until(page, state)
         return page
-
-
-def receives(page: Page, *events: str) -> None:
-    until(page, "last => got.includes(last)", events[-1])
-    assert page.evaluate("got") == list(events)
 
 
 @pytest.fixture(scope="module")

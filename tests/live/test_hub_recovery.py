@@ -17,8 +17,8 @@ from postroom.live import revoke
 from postroom.live.send import EVENTS, REVOKED
 from testbed.waiting import PATIENCE, eventually
 from tests.live.conftest import Server, delete_database, token
-from tests.live.test_connections import listen, read_until
-from tests.live.test_revocations import status
+from tests.live.http_status import status
+from tests.live.raw_sockets import listen, read_until
 
 on_sqlite = pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
 

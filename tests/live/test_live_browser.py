@@ -16,6 +16,7 @@ from postroom.live.send import EVENTS
 from postroom.live.token import own_audience
 from postroom.live.window import position_of
 from testbed.waiting import PATIENCE
+from tests.live.browser_waits import BLOCKED, until
 from tests.live.conftest import Server, on_sqlite, token
 
 PAGE = """
@@ -88,11 +89,6 @@ def context(browser: Browser) -> Iterator[BrowserContext]:
     context.close()
 
 
-def until(page: Page, condition: str, arg: object = None) -> None:
-    """``page.wait_for_function``, which would ask at each frame, and so have the browser draw all the time."""
-    page.wait_for_function(condition, arg=arg, polling=50)
-
-
 def show(site: Site, context: BrowserContext, server: Server, since: str = "") -> Page:
     """A page of another port than the server's, once it is connected."""
     site.page = PAGE % (server.url, server.url, since, site.rights)
@@ -124,13 +120,6 @@ def end(event_id: str, state: str, reason: str = "") -> None:
 def expect(page: Page, events: list[int]) -> None:
     until(page, "count => got.length >= count", arg=len(events))
     assert page.evaluate("got") == events
-
-
-BLOCKED = {
-    "websocket": "",
-    "stream": "window.WebSocket = undefined;",
-    "poll": "window.WebSocket = undefined; TextDecoder.prototype.decode = () => { throw new Error('no stream') };",
-}
 
 
 SILENT = "window.WebSocket = class { close() {} };"

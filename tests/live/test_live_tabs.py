@@ -20,10 +20,10 @@ from postroom.live.token import Claims
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
 from tests import long_runs
+from tests.live.browser_waits import BLOCKED, until
 from tests.live.club import LEASE
 from tests.live.conftest import SECRET, Server, token
-from tests.live.test_grant import serving
-from tests.live.test_live_browser import BLOCKED, until
+from tests.live.served_pages import serving
 
 ROOMS = ["lobby", "red", "blue", "locked"]
 STEPS = ["open", "open", "load", "swap", "swap", "back", "close", "restart"]

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import httpx
 import psycopg
 import pytest
 
@@ -11,9 +10,10 @@ from postroom import configure
 from postroom.core.runtime import runtime
 from postroom.live import revoke
 from testbed.postgres import Postgres
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import eventually
 from tests.brokers.conformance.site import new_queue
 from tests.live.conftest import Server, token
+from tests.live.http_status import status
 
 pytestmark = pytest.mark.postgres
 
@@ -25,11 +25,6 @@ def broker_url(postgres_server: Postgres, tmp_path: Path) -> Iterator[str]:
     yield runtime.settings().broker
     runtime.current().configuration.use({}, tmp_path, "test")
     postgres_server.drop(database)
-
-
-def status(server: Server, its_token: str) -> int:
-    headers = {"Postroom-Token": its_token}
-    return httpx.get(f"{server.url}?now=1", headers=headers, timeout=PATIENCE, trust_env=False).status_code
 
 
 @pytest.mark.slow

@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Any
 from uuid import UUID
 
 import aiohttp
@@ -20,11 +19,11 @@ from postroom.live.send import REVOKED, revoke_session
 from postroom.live.token import issue
 from testbed.live_client import LiveClient, Reload, Transport, Unauthorized
 from testbed.waiting import PATIENCE, eventually
+from tests.live.client_reads import TRANSPORTS, position, take
 from tests.live.conftest import ELSEWHERE, SECRET, Server, on_sqlite, token
-from tests.live.test_revocations import status
+from tests.live.http_status import status
 
 Start = Callable[..., Server]
-TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")
 each_transport_and_rabbitmq = pytest.mark.parametrize(
     ("broker_url", "transport"),
     [
@@ -33,23 +32,6 @@ each_transport_and_rabbitmq = pytest.mark.parametrize(
     ],
     indirect=["broker_url"],
 )
-
-
-async def take(client: LiveClient, count: int) -> list[Any]:
-    """The next events."""
-    found: list[Any] = []
-    async with asyncio.timeout(PATIENCE):
-        async for event in client:
-            found.append(event)
-            if len(found) == count:
-                break
-    return found
-
-
-async def position(server: Server) -> str:
-    """That of the latest event."""
-    async with aiohttp.ClientSession() as session, session.get(f"{server.url}health") as answer:
-        return str((await answer.json())["position"])
 
 
 @pytest.mark.medium

@@ -18,8 +18,8 @@ from testbed.live_client import LiveClient
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
 from tests.docs.pages import ROOT, blocks
+from tests.live.client_reads import TRANSPORTS, position, take
 from tests.live.conftest import Server, token
-from tests.live.test_server import TRANSPORTS, position, take
 
 
 @pytest.fixture

@@ -2,18 +2,13 @@
 
 import re
 
-import httpx
 import pytest
 from playwright.sync_api import Browser
 
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage
 from tests.mount.conftest import Site
-
-
-def form_of(page: httpx.Response, **fields: str) -> dict[str, str]:
-    (token,) = set(re.findall(r'name="csrfmiddlewaretoken" value="(.+?)"', page.text))
-    return {"csrfmiddlewaretoken": token, **fields}
+from tests.mount.forms import form_of
 
 
 @pytest.fixture(scope="module", autouse=True)

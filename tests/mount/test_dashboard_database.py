@@ -9,7 +9,7 @@ from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage
 from tests.mount.conftest import Site
-from tests.mount.test_dashboard import form_of
+from tests.mount.forms import form_of
 
 APP = "tests.mount.shop"
 

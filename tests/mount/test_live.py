@@ -16,7 +16,7 @@ from postroom.mount.live_server import STREAM_LIFETIME
 from testbed.live_client import LiveClient
 from testbed.waiting import PATIENCE, eventually
 from tests.core.consumer.stage import Stage
-from tests.live.test_server import take
+from tests.live.client_reads import take
 from tests.mount.conftest import Site
 
 STREAM = {"Accept": "text/event-stream"}

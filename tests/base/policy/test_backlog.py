@@ -4,7 +4,7 @@ import pytest
 
 from postroom.base.policy.backlog import Causes, Minute, causes, much_slower
 from postroom.base.policy.report import KeyShare
-from tests.base.policy.test_checks import told
+from tests.base.policy.sample_reports import make_report
 
 NOW = 60_000.0
 
@@ -22,7 +22,7 @@ HEALTHY = (3, 300, 0.1, 1, "v1")
 
 
 def explained(ready: int, past: list[Minute], *keys: KeyShare, **report: Any) -> Causes:
-    return causes(ready, None, [told(**{"emptied": 120.0, "release": "v1", **report})], keys, past, NOW)
+    return causes(ready, None, [make_report(**{"emptied": 120.0, "release": "v1", **report})], keys, past, NOW)
 
 
 def named(found: Causes) -> set[str]:

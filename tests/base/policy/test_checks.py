@@ -7,101 +7,132 @@ import pytest
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level, QueueObservation
 from postroom.base.policy.failures import FailureReport, RecentFailure
-from postroom.base.policy.report import ConsumerReport, KeyBacklog, KeyShare, Limited, Running
+from postroom.base.policy.report import KeyBacklog, KeyShare, Limited
+from tests.base.policy.sample_reports import NEW_CONSUMER, make_observation, make_report, make_running
 
-
-def told(**other: Any) -> ConsumerReport:
-    """A consumer that has worked for an hour, an event in 0.1 s, the last a second ago, on what came 10 s ago."""
-    usual: dict[str, Any] = {
-        "consumer": "c",
-        "queue": "q",
-        "up": 3600.0,
-        "slots": 1,
-        "mean": 0.1,
-        "rate": 10.0,
-        "done": 1000,
-        "in_hand": 1,
-        "quiet": 1.0,
-        "emptied": 10.0,
-    }
-    return ConsumerReport(**{**usual, **other})
-
-
-def seen(ready: int = 0, *reports: ConsumerReport, **other: Any) -> QueueObservation:
-    usual: dict[str, Any] = {"consumers": len(reports), "dead": 0, "paused": False}
-    return QueueObservation(ready=ready, reports=reports, **{**usual, **other})
-
-
-def runs(seconds: float, limit: float | None) -> Running:
-    return Running("01J", seconds, limit, 4711)
-
-
-STOPPING = (told(stopping=True),)
+STOPPING = (make_report(stopping=True),)
 LONG_AGO = {"emptied": 301.0}
 FAILING = {"failures": FailureReport(9.0, [RecentFailure(event, 5.0, 1, "ValueError") for event in "abc"])}
-NEW: dict[str, Any] = {"up": 2.0, "mean": None, "quiet": None, "emptied": None, "done": 0}
 
 
 @pytest.mark.parametrize(
     ("figures", "level", "state"),
     [
-        pytest.param(seen(0, told()), Level.OK, CheckState.FINE, id="empty"),
-        pytest.param(seen(0), Level.OK, CheckState.FINE, id="empty and nobody there: the other check tells"),
-        pytest.param(seen(1200, told()), Level.OK, CheckState.FINE, id="a burst, just bearable"),
-        pytest.param(seen(1210, told()), Level.WARNING, CheckState.BACKLOG_BURST, id="a burst"),
-        pytest.param(seen(2410, told()), Level.CRITICAL, CheckState.BACKLOG_BURST, id="a large burst"),
-        pytest.param(seen(290, told(**LONG_AGO)), Level.OK, CheckState.FINE, id="steady, bearable"),
-        pytest.param(seen(310, told(**LONG_AGO)), Level.WARNING, CheckState.BACKLOG_STEADY, id="steady"),
+        pytest.param(make_observation(0, make_report()), Level.OK, CheckState.FINE, id="empty"),
         pytest.param(
-            seen(610, told(**LONG_AGO)), Level.CRITICAL, CheckState.BACKLOG_STEADY, id="steady, and too long"
+            make_observation(0), Level.OK, CheckState.FINE, id="empty and nobody there: the other check tells"
         ),
-        pytest.param(seen(310, told(emptied=None)), Level.WARNING, CheckState.BACKLOG_STEADY, id="never empty"),
+        pytest.param(make_observation(1200, make_report()), Level.OK, CheckState.FINE, id="a burst, just bearable"),
+        pytest.param(make_observation(1210, make_report()), Level.WARNING, CheckState.BACKLOG_BURST, id="a burst"),
         pytest.param(
-            seen(310, told(emptied=None, up=60.0)), Level.OK, CheckState.FINE, id="not empty since its start"
-        ),
-        pytest.param(seen(310, told(**LONG_AGO), told()), Level.OK, CheckState.FINE, id="one of two saw it empty"),
-        pytest.param(seen(610, told(slots=4, **LONG_AGO)), Level.OK, CheckState.FINE, id="four side by side"),
-        pytest.param(
-            seen(0, told(in_hand=611, **LONG_AGO)), Level.CRITICAL, CheckState.BACKLOG_STEADY, id="all in hand"
+            make_observation(2410, make_report()), Level.CRITICAL, CheckState.BACKLOG_BURST, id="a large burst"
         ),
         pytest.param(
-            seen(0, told(in_hand=1, quiet=900.0)), Level.OK, CheckState.FINE, id="a long job, nothing behind"
+            make_observation(290, make_report(**LONG_AGO)), Level.OK, CheckState.FINE, id="steady, bearable"
         ),
-        pytest.param(seen(1, told(quiet=181.0, **LONG_AGO)), Level.CRITICAL, CheckState.STUCK, id="stuck"),
-        pytest.param(seen(1, told(quiet=179.0, **LONG_AGO)), Level.OK, CheckState.FINE, id="not yet stuck"),
-        pytest.param(seen(1, told(quiet=3500.0, emptied=3.0)), Level.OK, CheckState.FINE, id="idle until now"),
         pytest.param(
-            seen(1, told(quiet=181.0, **LONG_AGO), told(quiet=2.0, **LONG_AGO)),
+            make_observation(310, make_report(**LONG_AGO)), Level.WARNING, CheckState.BACKLOG_STEADY, id="steady"
+        ),
+        pytest.param(
+            make_observation(610, make_report(**LONG_AGO)),
+            Level.CRITICAL,
+            CheckState.BACKLOG_STEADY,
+            id="steady, and too long",
+        ),
+        pytest.param(
+            make_observation(310, make_report(emptied=None)),
+            Level.WARNING,
+            CheckState.BACKLOG_STEADY,
+            id="never empty",
+        ),
+        pytest.param(
+            make_observation(310, make_report(emptied=None, up=60.0)),
+            Level.OK,
+            CheckState.FINE,
+            id="not empty since its start",
+        ),
+        pytest.param(
+            make_observation(310, make_report(**LONG_AGO), make_report()),
+            Level.OK,
+            CheckState.FINE,
+            id="one of two saw it empty",
+        ),
+        pytest.param(
+            make_observation(610, make_report(slots=4, **LONG_AGO)), Level.OK, CheckState.FINE, id="four side by side"
+        ),
+        pytest.param(
+            make_observation(0, make_report(in_hand=611, **LONG_AGO)),
+            Level.CRITICAL,
+            CheckState.BACKLOG_STEADY,
+            id="all in hand",
+        ),
+        pytest.param(
+            make_observation(0, make_report(in_hand=1, quiet=900.0)),
+            Level.OK,
+            CheckState.FINE,
+            id="a long job, nothing behind",
+        ),
+        pytest.param(
+            make_observation(1, make_report(quiet=181.0, **LONG_AGO)), Level.CRITICAL, CheckState.STUCK, id="stuck"
+        ),
+        pytest.param(
+            make_observation(1, make_report(quiet=179.0, **LONG_AGO)), Level.OK, CheckState.FINE, id="not yet stuck"
+        ),
+        pytest.param(
+            make_observation(1, make_report(quiet=3500.0, emptied=3.0)),
+            Level.OK,
+            CheckState.FINE,
+            id="idle until now",
+        ),
+        pytest.param(
+            make_observation(1, make_report(quiet=181.0, **LONG_AGO), make_report(quiet=2.0, **LONG_AGO)),
             Level.OK,
             CheckState.FINE,
             id="one moves",
         ),
         pytest.param(
-            seen(1, told(quiet=400.0, mean=200.0, **LONG_AGO)),
+            make_observation(1, make_report(quiet=400.0, mean=200.0, **LONG_AGO)),
             Level.CRITICAL,
             CheckState.BACKLOG_STEADY,
             id="events of minutes: slow, not stuck",
         ),
         pytest.param(
-            seen(9, told(up=181.0, mean=None, quiet=None, emptied=None)),
+            make_observation(9, make_report(up=181.0, mean=None, quiet=None, emptied=None)),
             Level.CRITICAL,
             CheckState.STUCK,
             id="never moved",
         ),
-        pytest.param(seen(0, told(**FAILING)), Level.CRITICAL, CheckState.FAILING, id="every event fails"),
-        pytest.param(seen(100_000, told(**NEW)), Level.OK, CheckState.STARTING, id="just started"),
-        pytest.param(seen(1210, told(**NEW), told()), Level.OK, CheckState.FINE, id="one just started, to help"),
-        pytest.param(seen(1, consumers=1), Level.UNKNOWN, CheckState.NO_ANSWER, id="no answer"),
-        pytest.param(seen(1, told(), consumers=2), Level.UNKNOWN, CheckState.NO_ANSWER, id="half an answer"),
         pytest.param(
-            seen(1, told(**NEW), consumers=2), Level.UNKNOWN, CheckState.NO_ANSWER, id="only the new one answers"
+            make_observation(0, make_report(**FAILING)), Level.CRITICAL, CheckState.FAILING, id="every event fails"
         ),
         pytest.param(
-            seen(9999, told(), consumers=2), Level.CRITICAL, CheckState.BACKLOG_BURST, id="half an answer, bad enough"
+            make_observation(100_000, make_report(**NEW_CONSUMER)), Level.OK, CheckState.STARTING, id="just started"
         ),
-        pytest.param(seen(1), Level.CRITICAL, CheckState.NO_CONSUMERS, id="nobody there"),
-        pytest.param(seen(1, paused=True), Level.WARNING, CheckState.PAUSED, id="paused"),
-        pytest.param(seen(0, paused=True), Level.OK, CheckState.PAUSED, id="paused, and nothing waits"),
+        pytest.param(
+            make_observation(1210, make_report(**NEW_CONSUMER), make_report()),
+            Level.OK,
+            CheckState.FINE,
+            id="one just started, to help",
+        ),
+        pytest.param(make_observation(1, consumers=1), Level.UNKNOWN, CheckState.NO_ANSWER, id="no answer"),
+        pytest.param(
+            make_observation(1, make_report(), consumers=2), Level.UNKNOWN, CheckState.NO_ANSWER, id="half an answer"
+        ),
+        pytest.param(
+            make_observation(1, make_report(**NEW_CONSUMER), consumers=2),
+            Level.UNKNOWN,
+            CheckState.NO_ANSWER,
+            id="only the new one answers",
+        ),
+        pytest.param(
+            make_observation(9999, make_report(), consumers=2),
+            Level.CRITICAL,
+            CheckState.BACKLOG_BURST,
+            id="half an answer, bad enough",
+        ),
+        pytest.param(make_observation(1), Level.CRITICAL, CheckState.NO_CONSUMERS, id="nobody there"),
+        pytest.param(make_observation(1, paused=True), Level.WARNING, CheckState.PAUSED, id="paused"),
+        pytest.param(make_observation(0, paused=True), Level.OK, CheckState.PAUSED, id="paused, and nothing waits"),
     ],
 )
 def test_waiting(figures: QueueObservation, level: Level, state: CheckState) -> None:
@@ -112,45 +143,96 @@ def test_waiting(figures: QueueObservation, level: Level, state: CheckState) -> 
 @pytest.mark.parametrize(
     ("figures", "level", "state"),
     [
-        pytest.param(seen(0, told(quiet=9000.0, emptied=0.5)), Level.OK, CheckState.FINE, id="idle, nothing waits"),
-        pytest.param(seen(500, told()), Level.OK, CheckState.FINE, id="at work"),
-        pytest.param(seen(5, told(problem="deaf")), Level.CRITICAL, CheckState.NOT_CONSUMING, id="deaf"),
-        pytest.param(seen(0, consumers=1), Level.CRITICAL, CheckState.NO_ANSWER, id="connected, and does not answer"),
-        pytest.param(seen(0), Level.CRITICAL, CheckState.NO_CONSUMERS, id="nobody there"),
-        pytest.param(seen(1, told(quiet=181.0, **LONG_AGO)), Level.CRITICAL, CheckState.STUCK, id="stuck"),
-        pytest.param(seen(0, told(**FAILING)), Level.CRITICAL, CheckState.FAILING, id="every event fails"),
         pytest.param(
-            seen(0, told(failures=FailureReport(None, [RecentFailure("a", 5.0, 3, "ValueError")]))),
+            make_observation(0, make_report(quiet=9000.0, emptied=0.5)),
+            Level.OK,
+            CheckState.FINE,
+            id="idle, nothing waits",
+        ),
+        pytest.param(make_observation(500, make_report()), Level.OK, CheckState.FINE, id="at work"),
+        pytest.param(
+            make_observation(5, make_report(problem="deaf")), Level.CRITICAL, CheckState.NOT_CONSUMING, id="deaf"
+        ),
+        pytest.param(
+            make_observation(0, consumers=1),
+            Level.CRITICAL,
+            CheckState.NO_ANSWER,
+            id="connected, and does not answer",
+        ),
+        pytest.param(make_observation(0), Level.CRITICAL, CheckState.NO_CONSUMERS, id="nobody there"),
+        pytest.param(
+            make_observation(1, make_report(quiet=181.0, **LONG_AGO)), Level.CRITICAL, CheckState.STUCK, id="stuck"
+        ),
+        pytest.param(
+            make_observation(0, make_report(**FAILING)), Level.CRITICAL, CheckState.FAILING, id="every event fails"
+        ),
+        pytest.param(
+            make_observation(
+                0, make_report(failures=FailureReport(None, [RecentFailure("a", 5.0, 3, "ValueError")]))
+            ),
             Level.WARNING,
             CheckState.FAILING,
             id="its first event fails again and again",
         ),
-        pytest.param(seen(5, told(quiet=999.0), paused=True), Level.WARNING, CheckState.PAUSED, id="paused"),
-        pytest.param(seen(0, told(), consumers=0), Level.OK, CheckState.STARTING, id="its executor is starting"),
         pytest.param(
-            seen(5, stopping=STOPPING, consumers=0), Level.WARNING, CheckState.STOPPING, id="the only one stops"
+            make_observation(5, make_report(quiet=999.0), paused=True), Level.WARNING, CheckState.PAUSED, id="paused"
         ),
         pytest.param(
-            seen(5, stopping=STOPPING, consumers=1), Level.WARNING, CheckState.STOPPING, id="and is still counted"
+            make_observation(0, make_report(), consumers=0),
+            Level.OK,
+            CheckState.STARTING,
+            id="its executor is starting",
         ),
         pytest.param(
-            seen(5, told(), stopping=STOPPING, consumers=1), Level.OK, CheckState.FINE, id="one of two stops"
+            make_observation(5, stopping=STOPPING, consumers=0),
+            Level.WARNING,
+            CheckState.STOPPING,
+            id="the only one stops",
         ),
         pytest.param(
-            seen(0, stopping=STOPPING, consumers=2), Level.CRITICAL, CheckState.NO_ANSWER, id="and one is silent"
+            make_observation(5, stopping=STOPPING, consumers=1),
+            Level.WARNING,
+            CheckState.STOPPING,
+            id="and is still counted",
         ),
         pytest.param(
-            seen(0, told(running=[runs(149, 300)])), Level.OK, CheckState.FINE, id="not yet half of its limit"
+            make_observation(5, make_report(), stopping=STOPPING, consumers=1),
+            Level.OK,
+            CheckState.FINE,
+            id="one of two stops",
         ),
         pytest.param(
-            seen(0, told(running=[runs(151, 300)])), Level.WARNING, CheckState.LONG_RUNNING, id="half of its limit"
+            make_observation(0, stopping=STOPPING, consumers=2),
+            Level.CRITICAL,
+            CheckState.NO_ANSWER,
+            id="and one is silent",
         ),
-        pytest.param(seen(0, told(running=[runs(3599, None)])), Level.OK, CheckState.FINE, id="no limit: an hour"),
         pytest.param(
-            seen(0, told(running=[runs(3601, None)])), Level.WARNING, CheckState.LONG_RUNNING, id="over an hour"
+            make_observation(0, make_report(running=[make_running(149, 300)])),
+            Level.OK,
+            CheckState.FINE,
+            id="not yet half of its limit",
         ),
         pytest.param(
-            seen(0, told(running=[runs(3601, None)], mean=1800.0)),
+            make_observation(0, make_report(running=[make_running(151, 300)])),
+            Level.WARNING,
+            CheckState.LONG_RUNNING,
+            id="half of its limit",
+        ),
+        pytest.param(
+            make_observation(0, make_report(running=[make_running(3599, None)])),
+            Level.OK,
+            CheckState.FINE,
+            id="no limit: an hour",
+        ),
+        pytest.param(
+            make_observation(0, make_report(running=[make_running(3601, None)])),
+            Level.WARNING,
+            CheckState.LONG_RUNNING,
+            id="over an hour",
+        ),
+        pytest.param(
+            make_observation(0, make_report(running=[make_running(3601, None)], mean=1800.0)),
             Level.OK,
             CheckState.FINE,
             id="all of them take long",
@@ -165,10 +247,14 @@ def test_working(figures: QueueObservation, level: Level, state: CheckState) -> 
 @pytest.mark.parametrize(
     ("figures", "level", "state"),
     [
-        (seen(0, consumers=0), Level.CRITICAL, CheckState.NO_CONSUMERS),
-        (seen(0, told(problem="its server is away"), consumers=0), Level.CRITICAL, CheckState.NOT_CONSUMING),
-        (seen(0, consumers=1, paused=True), Level.WARNING, CheckState.PAUSED),
-        (seen(0, consumers=0, paused=True), Level.WARNING, CheckState.PAUSED),
+        (make_observation(0, consumers=0), Level.CRITICAL, CheckState.NO_CONSUMERS),
+        (
+            make_observation(0, make_report(problem="its server is away"), consumers=0),
+            Level.CRITICAL,
+            CheckState.NOT_CONSUMING,
+        ),
+        (make_observation(0, consumers=1, paused=True), Level.WARNING, CheckState.PAUSED),
+        (make_observation(0, consumers=0, paused=True), Level.WARNING, CheckState.PAUSED),
     ],
 )
 def test_consumers(figures: QueueObservation, level: Level, state: CheckState) -> None:
@@ -178,7 +264,9 @@ def test_consumers(figures: QueueObservation, level: Level, state: CheckState) -
 
 def test_dead_letters() -> None:
     def has_problem(dead, bounds):
-        return CheckState.DEAD_LETTERS in [judgement.state for judgement in checks.judge(seen(dead=dead), bounds)]
+        return CheckState.DEAD_LETTERS in [
+            judgement.state for judgement in checks.judge(make_observation(dead=dead), bounds)
+        ]
 
     assert has_problem(1, CheckThresholds())
     assert not has_problem(1, CheckThresholds(dead=1))
@@ -217,7 +305,7 @@ def test_an_outbox_that_nobody_empties() -> None:
 
 @pytest.mark.parametrize("consumers", [0, 1])
 def test_a_restart_does_not_make_an_old_backlog_fine(consumers: int) -> None:
-    new = told(up=1.0, mean=None, quiet=None, emptied=None)
+    new = make_report(up=1.0, mean=None, quiet=None, emptied=None)
     found = checks.waiting(QueueObservation(40, consumers, 0, False, [new], oldest=600.0), CheckThresholds())
     assert (found.level, found.state) == (Level.WARNING, CheckState.STARTING)
 
@@ -228,18 +316,28 @@ IDLE: dict[str, Any] = {"in_hand": 0, "emptied": 0.5}
 @pytest.mark.parametrize(
     ("figures", "expected"),
     [
-        pytest.param(seen(5, told(**IDLE)), True, id="of unknown age"),
-        pytest.param(seen(5, told(**IDLE), oldest=181.0), True, id="old"),
-        pytest.param(seen(5, told(emptied=0.5, slots=8)), True, id="others overtake them"),
-        pytest.param(seen(5, told(**IDLE), oldest=1.0), False, id="new"),
-        pytest.param(seen(5, told(**IDLE), paused=True), False, id="paused"),
-        pytest.param(seen(5, told(emptied=0.5)), False, id="busy"),
-        pytest.param(seen(5, told(**IDLE), told()), False, id="another worker has their key"),
-        pytest.param(seen(5, told(**IDLE), stopping=STOPPING), False, id="a stopping worker has their key"),
-        pytest.param(seen(5, told(**IDLE, held_for=9.0)), False, id="held"),
-        pytest.param(seen(5, told(**IDLE, keys=KeyBacklog(5, paused=5))), False, id="their key is paused"),
-        pytest.param(seen(5, told(**IDLE, busiest=KeyShare("a", 1, 1))), False, id="behind their key"),
-        pytest.param(seen(5, told(**IDLE, limited=Limited(0, 60.0, 1, None))), False, id="limited"),
+        pytest.param(make_observation(5, make_report(**IDLE)), True, id="of unknown age"),
+        pytest.param(make_observation(5, make_report(**IDLE), oldest=181.0), True, id="old"),
+        pytest.param(make_observation(5, make_report(emptied=0.5, slots=8)), True, id="others overtake them"),
+        pytest.param(make_observation(5, make_report(**IDLE), oldest=1.0), False, id="new"),
+        pytest.param(make_observation(5, make_report(**IDLE), paused=True), False, id="paused"),
+        pytest.param(make_observation(5, make_report(emptied=0.5)), False, id="busy"),
+        pytest.param(
+            make_observation(5, make_report(**IDLE), make_report()), False, id="another worker has their key"
+        ),
+        pytest.param(
+            make_observation(5, make_report(**IDLE), stopping=STOPPING), False, id="a stopping worker has their key"
+        ),
+        pytest.param(make_observation(5, make_report(**IDLE, held_for=9.0)), False, id="held"),
+        pytest.param(
+            make_observation(5, make_report(**IDLE, keys=KeyBacklog(5, paused=5))), False, id="their key is paused"
+        ),
+        pytest.param(
+            make_observation(5, make_report(**IDLE, busiest=KeyShare("a", 1, 1))), False, id="behind their key"
+        ),
+        pytest.param(
+            make_observation(5, make_report(**IDLE, limited=Limited(0, 60.0, 1, None))), False, id="limited"
+        ),
     ],
 )
 def test_events_are_overlooked_only_if_nothing_explains_their_wait(figures: QueueObservation, expected: bool) -> None:

@@ -2,7 +2,7 @@ import pytest
 
 from postroom.base.policy.cut_offs import CutOff, repeated
 from postroom.base.policy.report import Running
-from tests.base.policy.test_checks import told
+from tests.base.policy.sample_reports import make_report
 
 
 def cut(*events: tuple[str, float]) -> list[CutOff]:
@@ -19,11 +19,11 @@ def cut(*events: tuple[str, float]) -> list[CutOff]:
     ],
 )
 def test_how_often(recorded: list[CutOff], times: int) -> None:
-    assert len(repeated(recorded, [told(grace=8.0)], 1000)) == times
+    assert len(repeated(recorded, [make_report(grace=8.0)], 1000)) == times
 
 
 def test_it_ends_with_the_event_or_with_a_longer_grace() -> None:
     recorded, running = cut(("a", 900), ("a", 990)), [Running("a", 500, None, 1)]
-    assert repeated(recorded, [told(grace=8.0, running=running)], 1500)
-    assert not repeated(recorded, [told(grace=8.0)], 1500)
-    assert not repeated(recorded, [told(grace=300.0, running=running)], 1000)
+    assert repeated(recorded, [make_report(grace=8.0, running=running)], 1500)
+    assert not repeated(recorded, [make_report(grace=8.0)], 1500)
+    assert not repeated(recorded, [make_report(grace=300.0, running=running)], 1000)

@@ -4,7 +4,7 @@ import pytest
 
 from postroom.base.policy import checks
 from postroom.base.policy.failures import FailureReport, Failures, RecentFailure, often_failing, together
-from tests.base.policy.test_checks import seen, told
+from tests.base.policy.sample_reports import make_observation, make_report
 
 
 def attempts(
@@ -53,4 +53,6 @@ def test_rare_retries_and_one_bad_event_are_fine() -> None:
 )
 def test_a_worker_fails_only_while_its_events_are_left(fate: str, left: dict[str, int], is_failing: bool) -> None:
     failures = FailureReport(9.0, [RecentFailure(event, 5.0, 1, "ValueError", fate) for event in "abc"])
-    assert (checks.failing(seen(0, told(failures=failures, in_hand=0), **left)) is not None) is is_failing
+    assert (
+        checks.failing(make_observation(0, make_report(failures=failures, in_hand=0), **left)) is not None
+    ) is is_failing

@@ -3,17 +3,17 @@
 import pytest
 
 from postroom.base.policy.report import ConsumerReport, KeyShare, Limited, backlog, pooled, time_to_clear
-from tests.base.policy.test_checks import NEW, runs, told
+from tests.base.policy.sample_reports import NEW_CONSUMER, make_report, make_running
 
 
 @pytest.mark.parametrize(
     ("ready", "reports", "seconds"),
     [
         (0, [], 0.0),
-        (10, [told(**NEW)], None),
+        (10, [make_report(**NEW_CONSUMER)], None),
         (10, [], None),
-        (10, [told(mean=2.0)], 20.0),
-        (10, [told(mean=2.0)] * 4, 5.0),
+        (10, [make_report(mean=2.0)], 20.0),
+        (10, [make_report(mean=2.0)] * 4, 5.0),
     ],
 )
 def test_time_to_clear(ready: int, reports: list[ConsumerReport], seconds: float | None) -> None:
@@ -31,22 +31,26 @@ def test_time_to_clear(ready: int, reports: list[ConsumerReport], seconds: float
 )
 def test_limits_decide_how_long_a_queue_takes(limited: Limited, seconds: float) -> None:
     """Two consumers with one slot each. Events take 0.1 s."""
-    assert time_to_clear(10, [told(limited=limited), told(**NEW)]) == seconds
+    assert time_to_clear(10, [make_report(limited=limited), make_report(**NEW_CONSUMER)]) == seconds
 
 
 def test_consumers_of_different_speed() -> None:
-    quick, slow, new = told(mean=0.1), told(mean=1.0), told(**NEW)
+    quick, slow, new = make_report(mean=0.1), make_report(mean=1.0), make_report(**NEW_CONSUMER)
     mean, slots = pooled([quick, slow])
     assert mean is not None
     assert slots / mean == pytest.approx(11)  # events a second
     mean, slots = pooled([quick, new])
     assert (mean, slots) == (0.1, 2)
     assert pooled([new]) == (None, 1)
-    assert backlog(5, [told(in_hand=3), told(in_hand=0)]) == 7
+    assert backlog(5, [make_report(in_hand=3), make_report(in_hand=0)]) == 7
 
 
 def test_the_events_of_one_ordering_key_cannot_use_several_slots() -> None:
     ordered = {"slots": 4, "busiest": KeyShare("acme", 1, 1)}
-    assert time_to_clear(400, [told(rate=40.0, **ordered)]) == pytest.approx(10)
-    assert time_to_clear(400, [told(rate=0.0, running=[runs(0.1, None)] * 4, **ordered)]) == pytest.approx(10)
-    assert time_to_clear(400, [told(rate=10.0, running=[runs(0.1, None)], **ordered)]) == pytest.approx(40)
+    assert time_to_clear(400, [make_report(rate=40.0, **ordered)]) == pytest.approx(10)
+    assert time_to_clear(
+        400, [make_report(rate=0.0, running=[make_running(0.1, None)] * 4, **ordered)]
+    ) == pytest.approx(10)
+    assert time_to_clear(
+        400, [make_report(rate=10.0, running=[make_running(0.1, None)], **ordered)]
+    ) == pytest.approx(40)

@@ -13,7 +13,7 @@ from postroom.base.system.windows import NEEDS_WSL
 from testbed.database import Database
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
-from tests.live.test_grant import ROOT, serving
+from tests.live.served_pages import ROOT, serving
 
 pytestmark = pytest.mark.slow
 

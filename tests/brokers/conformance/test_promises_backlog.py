@@ -8,7 +8,7 @@ from postroom.base.policy.key_rules import KeyRules
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from testbed.waiting import eventually
-from tests.brokers.conformance.test_promises_unique import await_backlog, retry_in_an_hour, subscribed, unique
+from tests.brokers.conformance.unique_events import await_backlog, retry_in_an_hour, subscribed, unique
 
 DAY = 86400
 

@@ -6,15 +6,13 @@ import time
 import pytest
 
 from postroom.base.policy.controls import Setting, new_controls
-from postroom.base.policy.key_rules import KeyRules, StartLimits, Throttle
+from postroom.base.policy.key_rules import KeyRules, StartLimits
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.lines import closures
 from postroom.brokers.lines.controls import MAX_CHANGES
 from testbed.waiting import eventually
-
-BY_TENANT = {h.LIMIT_KEY: "tenant"}
-TWO_EACH = KeyRules(Throttle(at_once=2, by_key=True), fields=BY_TENANT)
+from tests.brokers.conformance.sample_rules import TWO_EACH
 
 
 class Tenants:

@@ -1,38 +1,15 @@
 """Streams: what is published to one stays for many readers, in one order."""
 
 import asyncio
-import time
 from pathlib import Path
 
 import pytest
 
-from postroom.base.wire.message import Message, new_id
-from postroom.base.wire.stream import Entry, StreamReader
+from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
 from testbed.waiting import eventually
-from tests.brokers.conformance.site import Site, new_queue
-
-
-def messages(count: int) -> list[Message]:
-    """Published now: a stream deletes what is old."""
-    return [Message(new_id(), b"%d" % number, {"number": number}, time.time()) for number in range(count)]
-
-
-async def read(reader: StreamReader, count: int) -> list[Entry]:
-    """At least so many entries."""
-    found: list[Entry] = []
-    async with asyncio.timeout(30):
-        while len(found) < count:
-            found += await reader.read()
-    return found
-
-
-def ids(entries: list[Entry]) -> list[str]:
-    return [entry.message.id for entry in entries]
-
-
-def stream() -> str:
-    return f"{new_queue()}.stream"
+from tests.brokers.conformance.site import Site
+from tests.brokers.conformance.stream_entries import ids, messages, read, stream
 
 
 def test_every_reader_gets_every_entry_in_the_order_of_publish(broker: Broker) -> None:

@@ -4,12 +4,13 @@ import time
 
 import pytest
 
-from postroom.base.policy.key_rules import KeyRules, Throttle, Uniqueness
+from postroom.base.policy.key_rules import KeyRules, Throttle
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import CancelOutcome, EventState
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import ids
+from tests.brokers.conformance.unique_events import await_backlog, retry_in_an_hour, subscribed, unique
 
 HOURLY = KeyRules(Throttle(interval=3600, by_key=True))
 
@@ -27,16 +28,6 @@ def publish(broker, queue, keys, headers=None):
     return ids(messages)
 
 
-def unique(**options):
-    return KeyRules(Throttle(at_once=1, by_key=True, unique=True), unique={"": Uniqueness(**options)})
-
-
-def subscribed(site, queue, rules, prefetch=5):
-    consumer = site.consumer()
-    consumer.subscribe_keyed(queue, prefetch, rules)
-    return consumer
-
-
 def outcomes(consumer, queue, count):
     """Acknowledges so many events, and returns for each id the one that has replaced it, or "ran"."""
     found = {}
@@ -45,15 +36,6 @@ def outcomes(consumer, queue, count):
         consumer.ack([delivery])
         found[delivery.message.id] = delivery.replaced_by if delivery.is_duplicate else "ran"
     return found
-
-
-def await_backlog(consumer, queue, waiting):
-    eventually(lambda: consumer.key_backlog(queue).waiting == waiting, f"{waiting} events wait in lines")
-
-
-def retry_in_an_hour(consumer, delivery):
-    headers = h.rescheduled(delivery.message.headers, attempts=1, not_before=time.time() + 3600)
-    assert consumer.reschedule(delivery, headers, 3600)
 
 
 def test_a_newer_event_replaces_one_that_awaits_its_retry(site, broker, queue):

@@ -1,41 +1,30 @@
 """A database that moves to another server keeps its queues."""
 
-import subprocess
-
 import psycopg
 import pytest
 
 from postroom.brokers.base import Broker
 from postroom.errors import NotPublished
-from testbed.postgres import Postgres, Replica, programs
+from testbed.postgres import Postgres, Replica
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import PostgreSQL, Site, ids, message, messages, new_queue
-from tests.brokers.conformance.test_promises_restart import Estate
+from tests.brokers.conformance.stored_data import StoredData
+from tests.brokers.postgresql.server_programs import TRANSACTIONS, run_program
 
 pytestmark = pytest.mark.postgres
-
-TRANSACTIONS = """
-CREATE TEMP TABLE numbers (number int);
-DO $$ BEGIN
-    FOR number IN 1..20000 LOOP
-        BEGIN INSERT INTO numbers VALUES (number); EXCEPTION WHEN division_by_zero THEN NULL; END;
-    END LOOP;
-END $$
-"""
-"""Each is a subtransaction with a number of its own."""
 
 
 @pytest.mark.slow
 def test_a_dump_has_events_in_every_state(site: PostgreSQL, broker: Broker, queue: str) -> None:
     """The other server has lower transaction numbers than those in the tables."""
     site.server.execute(TRANSACTIONS)
-    estate = Estate(site, broker, queue)
+    estate = StoredData(site, broker, queue)
     broker.publish(waiting := new_queue(), messages(3), 0, 30)
-    dump = _run("pg_dump", site.server.address(site.database))
+    dump = run_program("pg_dump", site.server.address(site.database))
     with Postgres() as other:
         other.create_role(site.database)
         other.create(site.database)
-        _run("psql", "--quiet", "--set=ON_ERROR_STOP=1", other.address(site.database), stdin=dump)
+        run_program("psql", "--quiet", "--set=ON_ERROR_STOP=1", other.address(site.database), stdin=dump)
         restored = Site()
         restored.url = other.address(site.database, site.database)
         estate.site = restored
@@ -135,7 +124,7 @@ def test_a_move_by_logical_replication(site: PostgreSQL, queue: str, sequences: 
         broker.publish(waiting := new_queue(), kept := messages(2), 0, 30)
         broker.publish(waiting, messages(1), 3600, 30)
         old.end()
-        site.server.restore(moved := new_queue(), _run("pg_dump", "--schema-only", old.url).encode())
+        site.server.restore(moved := new_queue(), run_program("pg_dump", "--schema-only", old.url).encode())
         server.execute("CREATE PUBLICATION everything FOR ALL TABLES", "shop")
         site.server.execute(f"CREATE SUBSCRIPTION moving CONNECTION '{old.url}' PUBLICATION everything", moved)
         copied = "SELECT bool_and(srsubstate IN ('s', 'r')) FROM pg_subscription_rel"
@@ -168,7 +157,9 @@ def test_the_documented_copy_to_staging_has_none_of_productions_events(postgres_
     postgres_server.execute(
         "CREATE TABLE public.orders AS SELECT 7 AS id; CREATE TABLE public.postroom_outbox AS SELECT 1", original
     )
-    dump = _run("pg_dump", "--exclude-schema=postroom*", "--exclude-table-data=postroom_outbox", production.url)
+    dump = run_program(
+        "pg_dump", "--exclude-schema=postroom*", "--exclude-table-data=postroom_outbox", production.url
+    )
     postgres_server.restore(copy := new_queue(), dump.encode())
     staging.url = postgres_server.address(copy)
     assert postgres_server.value("SELECT id FROM orders", copy) == 7
@@ -185,12 +176,3 @@ def _events(server: Postgres, site: PostgreSQL) -> int:
     with psycopg.connect(server.address(site.database)) as connection:
         ((count,),) = connection.execute("SELECT count(*) FROM postroom.events").fetchall()
     return int(count)
-
-
-def _run(program: str, *arguments: str, stdin: str = "") -> str:
-    """One of the server's own programs; its output."""
-    folder = programs()
-    assert folder is not None
-    done = subprocess.run([folder / program, *arguments], input=stdin, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout

@@ -18,8 +18,8 @@ from postroom.errors import BrokerError
 from testbed.postgres import Postgres, Replica
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import PostgreSQL, Site
-from tests.brokers.conformance.test_promises_streams import ids, messages, read, stream
-from tests.brokers.postgresql.test_postgresql_moving import TRANSACTIONS, _run
+from tests.brokers.conformance.stream_entries import ids, messages, read, stream
+from tests.brokers.postgresql.server_programs import TRANSACTIONS, run_program
 
 pytestmark = pytest.mark.postgres
 
@@ -227,11 +227,11 @@ def test_a_restored_dump_repeats_and_misses_nothing(site: PostgreSQL, broker: Br
         read_now(broker.reader(name, start), 3)
         slow.commit()
     expected = [*(each.id for each in sent), "late"]
-    dump = _run("pg_dump", site.server.address(site.database))
+    dump = run_program("pg_dump", site.server.address(site.database))
     with Postgres() as other:
         other.create_role(site.database)
         other.create(site.database)
-        _run("psql", "--quiet", "--set=ON_ERROR_STOP=1", other.address(site.database), stdin=dump)
+        run_program("psql", "--quiet", "--set=ON_ERROR_STOP=1", other.address(site.database), stdin=dump)
         restored = Site()
         restored.url = other.address(site.database, site.database)
         there = restored.broker()

@@ -18,7 +18,7 @@ from postroom.errors import BrokerError
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming, message
+from tests.brokers.rabbitmq.sessions import Recorder, consuming, message
 
 pytestmark = pytest.mark.rabbitmq
 

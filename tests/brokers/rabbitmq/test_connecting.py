@@ -16,7 +16,7 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError, NotPublished
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode, free_ports
-from tests.brokers.rabbitmq.test_rabbitmq import Recorder
+from tests.brokers.rabbitmq.sessions import Recorder
 
 
 class Door:

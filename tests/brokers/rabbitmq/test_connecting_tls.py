@@ -22,7 +22,7 @@ from postroom.errors import BrokerError, SettingsError
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE, STARTING, eventually
-from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
+from tests.brokers.rabbitmq.sessions import Recorder, consuming
 
 pytestmark = [
     pytest.mark.rabbitmq,

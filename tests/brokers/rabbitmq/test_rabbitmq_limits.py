@@ -17,7 +17,7 @@ from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.errors import NotPublished
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
-from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
+from tests.brokers.rabbitmq.sessions import Recorder, consuming
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -33,8 +33,8 @@ from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
 from tests import forked
 from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
-from tests.brokers.rabbitmq.test_shards import ready_in_shards
+from tests.brokers.rabbitmq.sessions import Recorder, consuming
+from tests.brokers.rabbitmq.shard_counts import ready_in_shards
 from tests.core.consumer.stage import ROOT, Stage
 
 pytestmark = pytest.mark.rabbitmq

@@ -16,7 +16,7 @@ from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, letters, message, messages, new_queue
-from tests.brokers.rabbitmq.test_topology import declare
+from tests.brokers.rabbitmq.declarations import declare
 
 pytestmark = pytest.mark.rabbitmq
 

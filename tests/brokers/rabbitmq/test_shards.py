@@ -10,7 +10,7 @@ import pytest
 from postroom.base.wire.headers import KEY, LIMIT_KEY, URGENT
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.rabbitmq import control, topology
+from postroom.brokers.rabbitmq import topology
 from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import QUORUM
@@ -21,6 +21,7 @@ from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, messages, new_queue
+from tests.brokers.rabbitmq.shard_counts import ready_in_shards
 
 pytestmark = pytest.mark.rabbitmq
 
@@ -188,12 +189,6 @@ def test_what_is_on_its_way_when_a_shard_is_given_up_keeps_its_place(broker: Rab
     assert seen == sorted(seen, key=lambda event_id: places[event_id])
     first.close()
     second.close()
-
-
-def ready_in_shards(broker: RabbitMQBroker, queue: str) -> int:
-    """How many ready events wait where only workers of a queue with ``order_by`` or limits take them."""
-    places = broker._request(control.targets, queue)
-    return sum(ready for name, (ready, _) in places.items() if name not in (queue, topology.urgent(queue)))
 
 
 @pytest.mark.slow

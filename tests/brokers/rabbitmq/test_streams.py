@@ -17,8 +17,8 @@ from testbed.proxy import Proxy
 from testbed.rabbit import RabbitCluster, RabbitNode
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import new_queue
-from tests.brokers.conformance.test_promises_streams import messages, read
-from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
+from tests.brokers.conformance.stream_entries import messages, read
+from tests.brokers.rabbitmq.sessions import Recorder, consuming
 
 
 async def replaced(broker: Broker, name: str, replace: Callable[[], Awaitable[None]], then: int = 3) -> None:

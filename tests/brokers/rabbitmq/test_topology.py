@@ -19,6 +19,7 @@ from testbed import rabbit
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests import forked
+from tests.brokers.rabbitmq.declarations import declare
 from tests.core.consumer.stage import Stage
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -40,13 +41,6 @@ def broker(rabbit_node: RabbitNode) -> Iterator[RabbitMQBroker]:
 
 def message(body: bytes = b"{}") -> Message:
     return Message(new_id(), body, {}, time.time())
-
-
-def declare(node: RabbitNode, name: str, arguments: dict[str, Any] | None = None) -> None:
-    """A durable queue, as somebody else declares it, instead of one that may be there."""
-    with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
-        connection.channel().queue_delete(name)
-        connection.channel().queue_declare(name, durable=True, arguments=arguments)
 
 
 def postroom(node: RabbitNode, folder: Path, *words: str) -> "subprocess.CompletedProcess[str]":

@@ -8,8 +8,8 @@ import pytest
 
 from postroom.base.policy.controls import Setting, new_controls
 from postroom.brokers.connect import connect
+from tests.brokers.conformance.sample_rules import TWO_EACH
 from tests.brokers.conformance.site import messages
-from tests.brokers.conformance.test_promises_run_time_limits import TWO_EACH
 
 
 @pytest.mark.parametrize("keeps_rows", [True, False])

@@ -14,7 +14,7 @@ from testbed.waiting import PATIENCE, eventually
 from testbed.written import whole_lines
 from tests.project import Project
 
-from .test_supervisor import Running, descendants
+from .supervised_processes import Running, descendants
 
 WORKER = """
 import os, time

@@ -2,68 +2,25 @@
 
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from testbed.waiting import PATIENCE, eventually
+from tests.cli.supervise.supervised_processes import SETTINGS, Running, all_gone, descendants
 from tests.core.consumer.stage import children
 from tests.project import Project
-
-SETTINGS = """
-from postroom import configure
-configure(programs={programs!r}, base_dir={folder!r})
-"""
 
 # Says who it is and whom it started, in the same process group, and waits.
 PARENT = (
     "import os, subprocess\nchild = subprocess.Popen(['sleep', '600'])\nprint('family', os.getpid(), child.pid)\n"
     "child.wait()"
 )
-
-
-class Running:
-    """A ``postroom run`` and what it has printed."""
-
-    launcher: tuple[str, ...] = ()
-
-    def __init__(self, project: Project, *flags: str, **programs: list[str]) -> None:
-        settings = SETTINGS.format(programs=programs, folder=str(project.folder))
-        (project.folder / "shop" / "__init__.py").write_text(settings)
-        self._output = project.folder / "output"
-        with self._output.open("wb") as output:
-            self.process = subprocess.Popen(
-                [*self.launcher, sys.executable, "-m", "postroom", "run", *flags],
-                cwd=project.folder,
-                env=project.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
-
-    def printed(self) -> str:
-        return self._output.read_text(errors="replace")
-
-    def until(self, pattern: str, seconds: float = PATIENCE) -> "re.Match[str]":
-        """Waits until it has printed this."""
-        deadline = time.monotonic() + seconds
-        while (found := re.search(pattern, self.printed(), re.MULTILINE)) is None:
-            assert time.monotonic() < deadline, f"no {pattern!r} in\n{self.printed()}"
-            time.sleep(0.02)
-        return found
-
-    def end(self) -> int:
-        """SIGTERM; the exit status."""
-        self.process.terminate()
-        return self.process.wait(PATIENCE)
 
 
 @pytest.fixture
@@ -79,32 +36,6 @@ def run(local: Project) -> Iterator[Callable[..., Running]]:
         if each.process.poll() is None:
             each.process.kill()
             each.process.wait()
-
-
-def gone(pid: int) -> bool:
-    """The process has ended; one that nobody has waited for yet has too."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except OSError:
-        return True
-
-
-def all_gone(pids: list[int]) -> bool:
-    """All have ended, or do soon."""
-    deadline = time.monotonic() + PATIENCE
-    while not all(gone(pid) for pid in pids):
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.05)
-    return True
-
-
-def descendants(pid: int) -> list[int]:
-    try:
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    except OSError:
-        return []
-    return [int(child) for child in children] + [each for child in children for each in descendants(int(child))]
 
 
 @pytest.mark.medium

@@ -5,7 +5,6 @@ import json
 import signal
 import time
 from itertools import combinations
-from typing import Any
 
 import pytest
 
@@ -15,6 +14,7 @@ from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.queue_checks import check_queues
 from testbed.waiting import PATIENCE
+from tests.core.consumer.limited_events import publish_pages
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, kill
 
@@ -48,11 +48,6 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, keys: 
     assert f"{100 - keys} jobs waiting need about {minutes * 60:,} s to clear" in problem.what
     (status, *_) = check_queues(stage.broker, "queues", [queue], lambda _: CheckThresholds()).statuses
     assert (status.level, status.state) == (problem.level, problem.state)
-
-
-def publish_pages(stage: Stage, *events: dict[str, Any]) -> None:
-    for event in events:
-        stage.publish("pages", event, headers={h.LIMIT_KEY: event["page"], h.UNIQUE_BY: "page"})
 
 
 @pytest.mark.slow

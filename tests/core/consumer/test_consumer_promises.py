@@ -13,7 +13,7 @@ from postroom import event_status
 from postroom.base.wire import headers as h
 from postroom.brokers.interface.dead_letters import SweepAction
 from soaks.simulator.kernel import Process
-from tests.core.consumer.gates.test_key_order import publish
+from tests.core.consumer.gates.ordered_events import publish
 from tests.core.consumer.simulated import SimulatedStage
 
 APP = "tests.apps.promised"

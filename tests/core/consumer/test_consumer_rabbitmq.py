@@ -14,8 +14,8 @@ from postroom.base.wire.message import Header
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
+from tests.core.consumer.limited_events import publish_pages
 from tests.core.consumer.stage import Stage, alive, children, kill
-from tests.core.consumer.test_consumer_limits import publish_pages
 
 pytestmark = pytest.mark.rabbitmq
 

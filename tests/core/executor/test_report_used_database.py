@@ -14,8 +14,8 @@ from postroom.core.runtime.statements import StatementScope
 from postroom.sqlalchemy.connection_owners import watch_connections
 from testbed.database import sqlite_database
 from testbed.waiting import STARTING, eventually
-from tests.django.test_idle_connections import project
-from tests.django.test_project import PROJECT
+from tests.django.database_project import project
+from tests.django.sites import PROJECT
 
 
 @pytest.mark.parametrize(

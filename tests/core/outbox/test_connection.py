@@ -23,6 +23,7 @@ from postroom.core.runtime import runtime
 from postroom.errors import OutboxError, PostroomError
 from postroom.testing.room import Room
 from testbed.database import Database
+from tests.core.outbox.connection_kinds import connection_kinds
 
 from .shop import Shop
 
@@ -53,22 +54,9 @@ connect: Callable[[], Any]
 """What the setting ``outbox`` names."""
 
 
-@contextlib.contextmanager
-def doors(database: Database) -> Iterator[list[Any]]:
-    """What may be handed over."""
-    engine = create_engine(database.url)
-    sessions = scoped_session(sessionmaker(engine))
-    found = [database.connect(), engine.raw_connection(), engine.connect(), Session(engine), sessions]
-    yield found
-    for door in found:
-        door.close()
-    sessions.remove()
-    engine.dispose()
-
-
 @pytest.mark.slow
 def test_a_commit_publishes_and_a_rollback_does_not(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
-    with doors(database) as handed_over, shop.relaying():
+    with connection_kinds(database) as handed_over, shop.relaying():
         expected: list[Any] = []
         for number, connection in enumerate(handed_over):
             queue_json_publish(jobs, "no", connection=connection)
@@ -212,7 +200,7 @@ def test_a_connection_that_is_instrumented(database: Database, shop: Shop, jobs:
 
 
 def test_without_the_tables_nothing_is_published(database: Database, jobs: Queue[Any]) -> None:
-    with doors(database) as handed_over:
+    with connection_kinds(database) as handed_over:
         for connection in handed_over:
             with pytest.raises(OutboxError) as caught:
                 queue_json_publish(jobs, "does not exist", connection=connection)
@@ -225,7 +213,7 @@ def test_without_the_tables_nothing_is_published(database: Database, jobs: Queue
 
 @on_sqlite
 def test_other_errors_of_the_driver_pass_through(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
-    with doors(database) as handed_over:
+    with connection_kinds(database) as handed_over:
         errors = []
         for connection in handed_over:
             close(connection)

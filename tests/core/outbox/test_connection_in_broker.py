@@ -1,7 +1,6 @@
 """Publishing on a connection that is handed over, where it leads to the broker's own database: no relay runs."""
 
 import asyncio
-import json
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -24,37 +23,16 @@ from postroom.errors import BrokerError, OutboxError
 from testbed.database import Database
 from testbed.postgres import Postgres
 from testbed.waiting import PATIENCE
+from tests.core.outbox.database_broker import broker, jobs, pytestmark, waiting
 
-from .test_connection import doors
+from .connection_kinds import connection_kinds
 
-pytestmark = [
-    pytest.mark.postgres,
-    pytest.mark.parametrize("database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True),
-]
-
-
-@pytest.fixture
-def jobs() -> Iterator[Queue[Any]]:
-    known = runtime.swap(runtime.current().copy())
-    yield Queue("jobs")
-    runtime.swap(known)
-
-
-@pytest.fixture
-def broker(jobs: Queue[Any], database: Database, postgres_server: Postgres) -> Iterator[Broker]:
-    configure(broker=postgres_server.address(str(database.django["NAME"])))
-    yield runtime.broker()
-    runtime.current().disconnect()
-    configure()
-
-
-def waiting(broker: Broker) -> list[Any]:
-    return [json.loads(message.body) for message in broker.peek("jobs", 10_000)]
+__all__ = ["broker", "jobs", "pytestmark"]
 
 
 def test_a_commit_publishes_and_a_rollback_does_not(database: Database, broker: Broker, jobs: Queue[Any]) -> None:
     expected: list[Any] = []
-    with doors(database) as handed_over:
+    with connection_kinds(database) as handed_over:
         for number, connection in enumerate(handed_over):
             queue_json_publish(jobs, "no", connection=connection)
             connection.rollback()

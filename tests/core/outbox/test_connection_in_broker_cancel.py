@@ -17,9 +17,9 @@ from postroom.core.runtime import runtime
 from testbed.database import Database
 from testbed.waiting import PATIENCE, eventually
 
-from .test_connection import doors
-from .test_connection_in_broker import broker, jobs, pytestmark, waiting
-from .test_connection_in_broker_modes import address, create_outbox, in_outbox
+from .connection_kinds import connection_kinds
+from .database_broker import broker, jobs, pytestmark, waiting
+from .outbox_table import address, create_outbox, in_outbox
 
 __all__ = ["address", "broker", "jobs", "pytestmark"]
 
@@ -94,7 +94,7 @@ def app(tmp_path: Path, address: str) -> App:
 def test_a_commit_cancels_and_a_rollback_does_not(
     database: Database, broker: Broker, jobs: Queue[Any], options: dict[str, Any]
 ) -> None:
-    with doors(database) as handed_over:
+    with connection_kinds(database) as handed_over:
         for connection in handed_over:
             event = queue_json_publish(jobs, 1, **options)
             assert cancel_event(jobs, event, connection=connection) is None

@@ -11,32 +11,15 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from postroom import Queue, cancel_event, configure, queue_json_publish
-from postroom.base.databases.dialect import Dialect
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.errors import OutboxError
-from testbed.database import Database
 from testbed.postgres import Postgres
+from tests.core.outbox.outbox_table import address, create_outbox, in_outbox
 
-from .test_connection_in_broker import broker, jobs, pytestmark, waiting
+from .database_broker import broker, jobs, pytestmark, waiting
 
-__all__ = ["broker", "jobs", "pytestmark"]
-
-
-@pytest.fixture
-def address(database: Database, postgres_server: Postgres) -> str:
-    return postgres_server.address(str(database.django["NAME"]))
-
-
-def create_outbox(address: str) -> None:
-    with psycopg.connect(address) as connection:
-        for statement in Dialect("postgresql").create_statements():
-            connection.execute(statement)
-
-
-def in_outbox(address: str) -> int:
-    with psycopg.connect(address) as connection:
-        return len(connection.execute("SELECT FROM postroom_outbox").fetchall())
+__all__ = ["address", "broker", "jobs", "pytestmark"]
 
 
 @pytest.mark.parametrize("autocommit", [False, True])

@@ -19,7 +19,7 @@ from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError, PostroomError
 from tests import forked
-from tests.core.outbox.test_connection import doors
+from tests.core.outbox.connection_kinds import connection_kinds
 
 on_postgres = pytest.mark.parametrize(
     "database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True
@@ -67,7 +67,7 @@ def limits():
 @on_postgres
 def test_only_a_commit_changes_a_limit(partner, database, url):
     expected = {}
-    with doors(database) as connections:
+    with connection_kinds(database) as connections:
         for limit, connection in enumerate(connections, 1):
             partner.set_limits(key="rolled back", limit=limit, connection=connection)
             connection.rollback()

@@ -17,8 +17,8 @@ from testbed.database import Database
 from testbed.drivers import named
 from testbed.pgbouncer import PgBouncer
 from testbed.waiting import STARTING, eventually
-from tests.django.test_idle_connections import project
-from tests.django.test_project import PROJECT
+from tests.django.database_project import project
+from tests.django.sites import PROJECT
 
 SLOW = {
     "postgres": "SELECT pg_sleep(600)",

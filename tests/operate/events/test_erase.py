@@ -35,7 +35,7 @@ from postroom.testing.room import Room
 from testbed.waiting import PATIENCE
 from tests.project import PATIENT_FLUSH, Project
 
-from .test_outbox import Shop
+from .outbox_application import Shop
 
 PEOPLE = ("ada@example.com", "nada@example.com", "ada@example.com.au")
 

@@ -28,16 +28,13 @@ from postroom.brokers.connect import connect
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.errors import PostroomError, UnknownQueue
-from postroom.extensions.flows.machine import BuryInput, DeliveryInput, SuspendInput
-from postroom.extensions.flows.record import Suspension
-from postroom.extensions.flows.store import FlowStore
-from postroom.extensions.results.states import StepState
 from postroom.operate.events import flows
 from postroom.operate.events.flow_details import FlowStep, inspect_flow
 from postroom.operate.events.flows import Flow
 from postroom.operate.health.listing import ListedQueue, QueueListing, with_flows
 from postroom.testing.room import Room
 from testbed.waiting import eventually
+from tests.operate.events.sample_flows import write_flows
 
 
 @pytest.fixture(autouse=True)
@@ -328,20 +325,3 @@ def test_flows_are_listed_counted_and_found(stored: Broker) -> None:
     assert one.flow.step == "parse"
     (step,) = one.steps
     assert (step.state, step.done, step.items) == ("begun", 17, 1000)
-
-
-def write_flows(to: Broker) -> None:
-    """Stores three flows that wait, one that sleeps, and a dead one. A drain would not leave them in these states."""
-    to.declare("shop")
-    store, parsing = FlowStore("shop", to), SuspendInput("lease", Suspension("parse", 1000))
-    inputs = {
-        **dict.fromkeys(("order-1", "order-2", "order-3"), parsing),
-        "order-s": SuspendInput("lease", Suspension("sleep", until=5e9)),
-        "order-d": BuryInput(Message("order-d", b"1", {}, 1.0), "no \x1b money"),
-    }
-    for name, arrived in inputs.items():
-        running, _ = store.apply(name, None, DeliveryInput("shop", Message(name, b"1", {}, 1.0), "lease"))
-        store.apply(name, running, arrived)
-    store.results.add("order-1", "parse", 0, StepState.STARTED, "shop:parse 1", b"1000")
-    for item in range(1, 18):
-        store.results.add("order-1", "parse", item, StepState.DONE, "", b"1")

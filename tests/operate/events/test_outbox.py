@@ -12,42 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from postroom.base.wire.message import Message, new_id
-from postroom.core.outbox.connection import write
 from testbed.nagios import nagios_folder
 from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE
 from testbed.waiting import eventually as awaited
-from tests.operate.health.test_queue_checks import check
+from tests.operate.events.outbox_application import Shop
+from tests.operate.health.monitored_queues import check
 from tests.project import Project, Result, eventually
-
-APPLICATION = """
-import socket
-import sqlite3
-from postroom import configure
-configure(outbox="shop:connect", base_dir={folder!r})
-
-def connect():
-    return sqlite3.connect({file!r})
-"""
-
-
-class Shop(Project):
-    """The application with an outbox in an SQLite file."""
-
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, f"sqlite:///{folder}/postroom.db")
-        self.file = folder / "shop.db"
-        text = APPLICATION.format(folder=str(folder), file=str(self.file))
-        (folder / "shop" / "__init__.py").write_text(text)
-
-    def commit(self, queue: str, ages: list[float]) -> None:
-        """Events in a transaction that has committed, so many seconds ago each."""
-        connection = sqlite3.connect(self.file)
-        body = b'{"email": "ada@example.com", "team": 1}'
-        write(connection, queue, [Message(new_id(), body, {}, time.time() - age) for age in ages], 0)
-        connection.commit()
-        connection.close()
 
 
 @pytest.fixture

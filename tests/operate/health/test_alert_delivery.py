@@ -15,7 +15,7 @@ from postroom.operate.health.alert_delivery import send
 from postroom.operate.health.alert_incidents import Alert
 from postroom.operate.health.alert_messages import AlertMessage
 from testbed.smtp import MailServer
-from tests.operate.health.test_alerts import DEAD, MESSAGE
+from tests.operate.health.alert_receivers import DEAD, MESSAGE
 
 DISCORD = f"/api/webhooks/{'1' * 19}/{'t' * 68}"
 

@@ -1,6 +1,5 @@
 """People are told of a problem once, and of its end, however many consumers run and whatever the broker does."""
 
-import json
 import socket
 import sqlite3
 import ssl
@@ -9,7 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from email import message_from_bytes
 from email.policy import default
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -34,15 +32,9 @@ from postroom.operate.health.problems import ProblemFinder
 from testbed.smtp import MailServer
 from testbed.waiting import PATIENCE, eventually
 from tests.core.consumer.stage import ROOT, Stage
+from tests.operate.health.alert_receivers import DEAD, HASTY, MESSAGE, STILL, Webhook, webhook
 
-HASTY = """
-import os, sys
-from postroom.cli.main import main
-from postroom.operate.health import alerts
-alerts.EVERY, alerts.ELECTION = 0.2, 1.0
-alerts.LEASE = float(os.environ.get("LEASE", 60))
-sys.exit(main())
-"""
+__all__ = ["webhook"]
 
 
 SHOP = """
@@ -54,49 +46,6 @@ configure(dashboard_url="https://example.com/queues")
 def mail(reason: str) -> None:
     raise Bury(reason)
 """
-
-
-class Webhook:
-    """Keeps the problems that it is told. ``away``: it answers with an error, and only when ``answers`` is set."""
-
-    def __init__(self) -> None:
-        self.told: list[tuple[str, str]] = []
-        self.bodies: list[dict[str, Any]] = []
-        self.refused = 0
-        self.away = False
-        self.answers = threading.Event()
-        self.answers.set()
-        its = self
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                said: dict[str, Any] = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                if away := its.away:  # a test may change it as soon as ``refused`` has grown
-                    its.refused += 1
-                    its.answers.wait(PATIENCE)
-                else:
-                    its.bodies.append(said)
-                    its.told += [(each["queue"], each["state"]) for each in said["problems"]]
-                self.send_response(500 if away else 200)
-                self.end_headers()
-
-            def log_message(self, *_: object) -> None:
-                """Not to stderr."""
-
-        self.server = HTTPServer(("127.0.0.1", 0), Handler)
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
-        self.address = f"http://127.0.0.1:{self.server.server_port}/secret"
-
-    def resolved(self) -> list[tuple[str, str]]:
-        return [(each["queue"], each["state"]) for body in self.bodies for each in body["resolved"]]
-
-
-@pytest.fixture
-def webhook() -> Iterator[Webhook]:
-    its = Webhook()
-    yield its
-    its.server.shutdown()
-    its.server.server_close()
 
 
 @pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
@@ -312,11 +261,6 @@ def test_the_bounds_of_each_queue_count(stage: Stage, webhook: Webhook) -> None:
     consumer(stage, webhook, "backlog")
     stage.until(lambda: webhook.told)
     assert webhook.told == [("urgent", "backlog-burst")]
-
-
-STILL = Problem(Level.CRITICAL, CheckState.STUCK, "q", "nothing finishes", queue="q")
-DEAD = Problem(Level.WARNING, CheckState.DEAD_LETTERS, "q", "dead letters", queue="q", error="KeyError", count=1)
-MESSAGE = AlertMessage([Alert(STILL), Alert(DEAD)])
 
 
 def told(*checks: list[Problem]) -> list[str]:

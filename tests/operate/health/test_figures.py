@@ -9,7 +9,7 @@ from postroom.core.runtime import runtime
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.testing.room import Room
 
-from .test_listing import Patchy
+from .patchy_broker import PatchyBroker
 
 
 @pytest.fixture(autouse=True)
@@ -54,7 +54,7 @@ def test_the_workers_name_the_queues_that_the_broker_cannot_list(
 
 
 def test_no_number_is_made_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postroom.operate.health.figures.broker", lambda: Patchy("memory://patchy"))
+    monkeypatch.setattr("postroom.operate.health.figures.broker", lambda: PatchyBroker("memory://patchy"))
     assert queue_figures("there", "missing")["missing"].ready == 0
     with pytest.raises(BrokerError, match="no answer within 10 seconds"):
         queue_figures()

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from postroom.base.policy.checks import CheckThresholds, Level
 from postroom.base.policy.report import ConsumerReport
-from postroom.brokers.interface.inspection import Figures, MissingQueue
+from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.memory import MemoryBroker
 from postroom.cli.queues import _row
 from postroom.core.outbox.database import OutboxBacklog
@@ -17,21 +17,11 @@ from postroom.operate.events.outbox import OutboxState
 from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.queue_state import ALL_CONSUMERS
-
-
-class Patchy(MemoryBroker):
-    """Knows three queues: one is there, one not yet, and one does not answer."""
-
-    def queues(self) -> list[str]:
-        return ["there", "missing", "silent"]
-
-    def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
-        errors = {"missing": MissingQueue("not there"), "silent": BrokerError("no answer within 10 seconds")}
-        return {queue: errors.get(queue) or figures for queue, figures in super().all_figures(queues).items()}
+from tests.operate.health.patchy_broker import PatchyBroker
 
 
 def test_one_silent_queue_does_not_hide_the_others() -> None:
-    found = {state.queue: state for state in list_queues(Patchy("memory://patchy"), [], []).queues}
+    found = {state.queue: state for state in list_queues(PatchyBroker("memory://patchy"), [], []).queues}
     missing, silent, there = found["missing"], found["silent"], found["there"]
     assert there.figures is not None
     assert _row(missing, None, CheckThresholds())[-1] == "not created yet"
@@ -41,13 +31,13 @@ def test_one_silent_queue_does_not_hide_the_others() -> None:
 
 def test_a_wrong_name_is_an_error() -> None:
     with pytest.raises(UnknownQueue, match="did you mean 'there'"):
-        list_queues(Patchy("memory://patchy"), ["their"], [])
+        list_queues(PatchyBroker("memory://patchy"), ["their"], [])
 
 
 def test_events_for_a_stream_wait_in_the_outbox() -> None:
     """The broker must not be asked for a queue of that name: RabbitMQ's answer would be that it has to be deleted."""
 
-    class Strict(Patchy):
+    class Strict(PatchyBroker):
         def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
             assert "live.stream" not in queues
             return super().all_figures(queues, age)

@@ -1,6 +1,5 @@
 """``postroom check``, as Nagios calls it."""
 
-import json
 import os
 import re
 import shutil
@@ -9,8 +8,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -21,41 +18,8 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.cli.explain import paragraph
 from testbed.waiting import PATIENCE
-from tests.forked import Process
-from tests.project import Project, Result, eventually
-
-PLUGIN = re.compile(
-    r"^POSTROOM (PROBLEMS|CONSUMERS|QUEUES|WORKER|OUTBOX) (OK|WARNING|CRITICAL|UNKNOWN) - [^|\n]+"
-    r"( \| ('[^'=]+'=[0-9.e+-]+[a-z%]*(;[0-9.]+;[0-9.]+)? ?)+)?$"
-)
-
-
-def check(project: Project, *words: str) -> Result:
-    result = project.command("check", *words)
-    assert result.err == ""
-    head, *details = result.out.splitlines()
-    found = PLUGIN.match(head)
-    assert found is not None, head
-    assert ("OK", "WARNING", "CRITICAL", "UNKNOWN").index(found[2]) == result.status
-    assert not any("|" in line for line in details)
-    return result
-
-
-@contextmanager
-def consuming(project: Project) -> Iterator[Process]:
-    process = project.start("process_queue", "--queue", project.invites)
-    try:
-        eventually(lambda: project.look(project.invites).consumers == 1, process)
-        yield process
-    finally:
-        process.send_signal(signal.SIGCONT)
-        process.terminate()
-        process.communicate(timeout=PATIENCE)
-
-
-def publish(project: Project, *teams: int) -> None:
-    lines = "".join(json.dumps({"email": "a@example.com", "team": team}) + "\n" for team in teams)
-    project.ok("publish", project.invites, stdin=lines)
+from tests.operate.health.monitored_queues import check, consuming, publish
+from tests.project import Project, eventually
 
 
 @pytest.mark.slow

@@ -34,7 +34,7 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from testbed.rabbit import RabbitNode
 from tests import long_runs
-from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
+from tests.brokers.rabbitmq.sessions import Recorder, consuming
 
 CLOSE_CONNECTIONS = '[rabbit_networking:close_connection(Pid, "") || Pid <- rabbit_networking:connections()]'
 CHANNELS = (1, 2, 3, 700)

@@ -2,12 +2,11 @@
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from postroom.base.wire import headers as h
 from testbed.waiting import PATIENCE
+from tests.core.consumer.gates.ordered_events import publish
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, children, kill
 
@@ -32,10 +31,6 @@ def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
         its.broker.purge_dead(queue)
     yield its
     its.end()
-
-
-def publish(stage: Stage, queue: str, key: str, *acts: dict[str, Any]) -> list[str]:
-    return stage.publish(queue, *({**act, "key": key} for act in acts), headers={h.KEY: key})
 
 
 def ends(stage: Stage, key: str) -> list[int]:

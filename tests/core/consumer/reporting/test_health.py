@@ -9,7 +9,7 @@ import pytest
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests import forked
-from tests.core.consumer.reporting.test_watchdog import status
+from tests.core.consumer.reporting.health_client import status
 from tests.core.consumer.stage import ROOT, Stage
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import http.client
 import os
 import socket
 import subprocess
@@ -16,6 +15,7 @@ from soaks.simulator.broker import SimulatedSession
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.swallow import Swallower
 from testbed.waiting import PATIENCE
+from tests.core.consumer.reporting.health_client import status
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
 
@@ -96,17 +96,6 @@ def test_idle_connections_keep_no_probe_out(stage: Stage) -> None:
             idle.enter_context(socket.create_connection(("127.0.0.1", port), timeout=PATIENCE))
         assert [status(port) for _ in range(5)] == [200] * 5
     assert stage.stop(consumer) == 0
-
-
-def status(port: int, path: str = "/healthz") -> int:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
-    try:
-        connection.request("GET", path)
-        return connection.getresponse().status
-    except ConnectionRefusedError:
-        return 0
-    finally:
-        connection.close()
 
 
 def test_where_that_does_not_help_it_ends(simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,8 +3,7 @@
 import asyncio
 import sys
 import threading
-from collections.abc import Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from importlib import import_module
 from types import FrameType
@@ -19,6 +18,8 @@ from django.test import override_settings
 from postroom.base.signals import TimeLimitReached
 from postroom.django import connections as module
 from postroom.django.connections import with_fresh_connections
+
+from .executor_runs import run_as_executor
 
 around = contextmanager(with_fresh_connections)
 Guest = import_module("guests.models").Guest
@@ -114,13 +115,6 @@ async def consume(seen: Seen, barrier: asyncio.Barrier) -> None:
 async def consume_at_once(seen: Seen, events: int) -> None:
     barrier = asyncio.Barrier(events)
     await asyncio.gather(*(asyncio.create_task(consume(seen, barrier)) for _ in range(events)))
-
-
-def run_as_executor(main: Coroutine[Any, Any, None]) -> None:
-    """Runs it on a thread of its own, where an executor's loop is."""
-    module._idle.clear()
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(asyncio.run, main).result()
 
 
 def test_tasks_have_a_thread_and_a_connection_each(max_age: float | None) -> None:

@@ -5,7 +5,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from types import FrameType
 from typing import Any
 
@@ -19,26 +19,17 @@ from hypothesis import strategies as st
 
 from postroom.base.signals import TimeLimitReached
 from postroom.django import idle_connections
-from postroom.django.connections import close_all, with_fresh_connections
+from postroom.django.connections import close_all
 from testbed.proxy import Proxy
 from testbed.waiting import eventually
 
-from .check_connections import run_as_executor
+from .event_queries import ask, event
+from .executor_runs import run_as_executor
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.databases("postgres"),
 ]
-
-
-def event() -> Any:
-    return contextmanager(with_fresh_connections)("q", ())
-
-
-def ask(sql: str, alias: str = "default") -> Any:
-    with connections[alias].cursor() as cursor:
-        cursor.execute(sql)
-        return cursor.fetchone()[0] if cursor.description else None
 
 
 def backend(alias: str = "default") -> int:

@@ -14,7 +14,7 @@ from postroom.core.runtime.statements import StatementScope
 from postroom.django import idle_connections
 from postroom.django.connections import FreshConnections, close_all
 
-from .check_idle_connections import ask, event
+from .event_queries import ask, event
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),

@@ -17,7 +17,7 @@ from postroom.operate.health.problems import MANY_QUEUES, ProblemFinder, by_caus
 from postroom.operate.health.prometheus import prometheus_text
 from postroom.operate.health.queue_checks import check_queues
 from testbed.waiting import PATIENCE
-from tests.base.policy.test_checks import told
+from tests.base.policy.sample_reports import make_report
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -60,7 +60,7 @@ def test_an_absent_worker_is_one_line(broker, check):
 def test_a_worker_in_trouble_is_one_problem(broker, state, report):
     figures = Figures(0, 0, 0, 0, 1, None, paused=False)
     queues = [
-        ListedQueue(name, figures, reports=[told(queue=name, **report)] if report else [], asked=True)
+        ListedQueue(name, figures, reports=[make_report(queue=name, **report)] if report else [], asked=True)
         for name in NAMES
     ]
     (problem,) = [

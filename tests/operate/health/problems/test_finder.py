@@ -27,7 +27,7 @@ from postroom.operate.health.listing import ListedQueue, QueueListing
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.problems.failures import failing_often
 from testbed.waiting import PATIENCE
-from tests.base.policy.test_checks import told
+from tests.base.policy.sample_reports import make_report
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -42,7 +42,9 @@ def broker(tmp_path: Path) -> Iterator[Broker]:
 def found(broker: Broker, *queues: str, **report: Any) -> list[Problem]:
     """Returns the problems of queues whose consumer reports this."""
     figures = msgspec.structs.replace(broker.figures("q"), consumers=1)
-    states = [ListedQueue(it, figures, reports=[told(queue=it, **report)], asked=True) for it in queues or ["q"]]
+    states = [
+        ListedQueue(it, figures, reports=[make_report(queue=it, **report)], asked=True) for it in queues or ["q"]
+    ]
     return ProblemFinder(broker).of_queues(QueueListing(states, 0))
 
 
@@ -104,7 +106,7 @@ def test_a_backlog_compares_rates_in_one_unit(broker: Broker) -> None:
 def test_frequent_failures_name_the_command_that_lists_them(delayed: int, command: str) -> None:
     failures = FailureReport(90.0, [], recent=RecentAttempts(100.0, 60, 40, 40, quiet=1.0))
     figures = Figures(ready=0, in_hand=0, delayed=delayed, dead=40, consumers=1, oldest=None, paused=False)
-    (problem,) = failing_often(ListedQueue("q", figures, reports=[told(failures=failures)]))
+    (problem,) = failing_often(ListedQueue("q", figures, reports=[make_report(failures=failures)]))
     assert problem.remedy == command
 
 

@@ -15,8 +15,8 @@ from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE
 from tests import forked
 from tests.forked import Process
-from tests.operate.health.test_alerts import HASTY, Webhook, webhook  # noqa: F401
-from tests.operate.health.test_queue_checks import check, consuming, publish
+from tests.operate.health.alert_receivers import HASTY, Webhook, webhook  # noqa: F401
+from tests.operate.health.monitored_queues import check, consuming, publish
 from tests.project import Project, eventually
 
 

@@ -1,0 +1,30 @@
+"""Writes and reads the entries of a stream."""
+
+import asyncio
+import time
+
+from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.stream import Entry, StreamReader
+from tests.brokers.conformance.site import new_queue
+
+
+def messages(count: int) -> list[Message]:
+    """Published now: a stream deletes what is old."""
+    return [Message(new_id(), b"%d" % number, {"number": number}, time.time()) for number in range(count)]
+
+
+async def read(reader: StreamReader, count: int) -> list[Entry]:
+    """At least so many entries."""
+    found: list[Entry] = []
+    async with asyncio.timeout(30):
+        while len(found) < count:
+            found += await reader.read()
+    return found
+
+
+def ids(entries: list[Entry]) -> list[str]:
+    return [entry.message.id for entry in entries]
+
+
+def stream() -> str:
+    return f"{new_queue()}.stream"

@@ -1,0 +1,14 @@
+"""Declares queues as another program would."""
+
+from typing import Any
+
+import pika
+
+from testbed.rabbit import RabbitNode
+
+
+def declare(node: RabbitNode, name: str, arguments: dict[str, Any] | None = None) -> None:
+    """A durable queue, as somebody else declares it, instead of one that may be there."""
+    with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
+        connection.channel().queue_delete(name)
+        connection.channel().queue_declare(name, durable=True, arguments=arguments)

@@ -1,0 +1,10 @@
+"""Counts the events in a queue's shards."""
+
+from postroom.brokers.rabbitmq import control, topology
+from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+
+
+def ready_in_shards(broker: RabbitMQBroker, queue: str) -> int:
+    """How many ready events wait where only workers of a queue with ``order_by`` or limits take them."""
+    places = broker._request(control.targets, queue)
+    return sum(ready for name, (ready, _) in places.items() if name not in (queue, topology.urgent(queue)))

@@ -1,0 +1,78 @@
+"""Starts a supervisor, and watches its processes."""
+
+import re
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from testbed.waiting import PATIENCE
+from tests.project import Project
+
+SETTINGS = """
+from postroom import configure
+configure(programs={programs!r}, base_dir={folder!r})
+"""
+
+
+class Running:
+    """A ``postroom run`` and what it has printed."""
+
+    launcher: tuple[str, ...] = ()
+
+    def __init__(self, project: Project, *flags: str, **programs: list[str]) -> None:
+        settings = SETTINGS.format(programs=programs, folder=str(project.folder))
+        (project.folder / "shop" / "__init__.py").write_text(settings)
+        self._output = project.folder / "output"
+        with self._output.open("wb") as output:
+            self.process = subprocess.Popen(
+                [*self.launcher, sys.executable, "-m", "postroom", "run", *flags],
+                cwd=project.folder,
+                env=project.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+
+    def printed(self) -> str:
+        return self._output.read_text(errors="replace")
+
+    def until(self, pattern: str, seconds: float = PATIENCE) -> "re.Match[str]":
+        """Waits until it has printed this."""
+        deadline = time.monotonic() + seconds
+        while (found := re.search(pattern, self.printed(), re.MULTILINE)) is None:
+            assert time.monotonic() < deadline, f"no {pattern!r} in\n{self.printed()}"
+            time.sleep(0.02)
+        return found
+
+    def end(self) -> int:
+        """SIGTERM; the exit status."""
+        self.process.terminate()
+        return self.process.wait(PATIENCE)
+
+
+def gone(pid: int) -> bool:
+    """The process has ended; one that nobody has waited for yet has too."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    except OSError:
+        return True
+
+
+def all_gone(pids: list[int]) -> bool:
+    """All have ended, or do soon."""
+    deadline = time.monotonic() + PATIENCE
+    while not all(gone(pid) for pid in pids):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.05)
+    return True
+
+
+def descendants(pid: int) -> list[int]:
+    try:
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except OSError:
+        return []
+    return [int(child) for child in children] + [each for child in children for each in descendants(int(child))]

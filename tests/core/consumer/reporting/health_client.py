@@ -1,0 +1,16 @@
+"""Asks a consumer's health endpoint."""
+
+import http.client
+
+from testbed.waiting import PATIENCE
+
+
+def status(port: int, path: str = "/healthz") -> int:
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+    try:
+        connection.request("GET", path)
+        return connection.getresponse().status
+    except ConnectionRefusedError:
+        return 0
+    finally:
+        connection.close()

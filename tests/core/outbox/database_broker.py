@@ -1,0 +1,37 @@
+"""A broker in the application's own PostgreSQL database."""
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from postroom import Queue, configure
+from postroom.brokers.base import Broker
+from postroom.core.runtime import runtime
+from testbed.database import Database
+from testbed.postgres import Postgres
+
+pytestmark = [
+    pytest.mark.postgres,
+    pytest.mark.parametrize("database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True),
+]
+
+
+@pytest.fixture
+def jobs() -> Iterator[Queue[Any]]:
+    known = runtime.swap(runtime.current().copy())
+    yield Queue("jobs")
+    runtime.swap(known)
+
+
+@pytest.fixture
+def broker(jobs: Queue[Any], database: Database, postgres_server: Postgres) -> Iterator[Broker]:
+    configure(broker=postgres_server.address(str(database.django["NAME"])))
+    yield runtime.broker()
+    runtime.current().disconnect()
+    configure()
+
+
+def waiting(broker: Broker) -> list[Any]:
+    return [json.loads(message.body) for message in broker.peek("jobs", 10_000)]

@@ -1,0 +1,15 @@
+"""Runs a handler as an executor would."""
+
+import asyncio
+from collections.abc import Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from postroom.django import connections as module
+
+
+def run_as_executor(main: Coroutine[Any, Any, None]) -> None:
+    """Runs it on a thread of its own, where an executor's loop is."""
+    module._idle.clear()
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(asyncio.run, main).result()

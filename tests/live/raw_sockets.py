@@ -1,0 +1,28 @@
+"""Listens to a live server on a plain socket."""
+
+import socket
+
+from testbed.waiting import PATIENCE
+from tests.live.conftest import token
+
+HEADERS = {
+    "stream": "Accept: text/event-stream",
+    "websocket": "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
+    "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==",
+}
+
+
+def read_until(connection, *markers):
+    received = b""
+    while not any(marker in received for marker in markers):
+        piece = connection.recv(65536)
+        assert piece, "the server has closed the connection"
+        received += piece
+
+
+def listen(server, transport):
+    connection = socket.create_connection(("127.0.0.1", server.port), PATIENCE)
+    request = f"GET /live/ HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token()}\r\n{HEADERS[transport]}"
+    connection.sendall(f"{request}\r\n\r\n".encode())
+    read_until(connection, b"id: ", b'{"id":')
+    return connection

@@ -1,0 +1,44 @@
+"""Runs checks against queues with events and consumers."""
+
+import json
+import re
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from testbed.waiting import PATIENCE
+from tests.forked import Process
+from tests.project import Project, Result, eventually
+
+PLUGIN = re.compile(
+    r"^POSTROOM (PROBLEMS|CONSUMERS|QUEUES|WORKER|OUTBOX) (OK|WARNING|CRITICAL|UNKNOWN) - [^|\n]+"
+    r"( \| ('[^'=]+'=[0-9.e+-]+[a-z%]*(;[0-9.]+;[0-9.]+)? ?)+)?$"
+)
+
+
+def check(project: Project, *words: str) -> Result:
+    result = project.command("check", *words)
+    assert result.err == ""
+    head, *details = result.out.splitlines()
+    found = PLUGIN.match(head)
+    assert found is not None, head
+    assert ("OK", "WARNING", "CRITICAL", "UNKNOWN").index(found[2]) == result.status
+    assert not any("|" in line for line in details)
+    return result
+
+
+@contextmanager
+def consuming(project: Project) -> Iterator[Process]:
+    process = project.start("process_queue", "--queue", project.invites)
+    try:
+        eventually(lambda: project.look(project.invites).consumers == 1, process)
+        yield process
+    finally:
+        process.send_signal(signal.SIGCONT)
+        process.terminate()
+        process.communicate(timeout=PATIENCE)
+
+
+def publish(project: Project, *teams: int) -> None:
+    lines = "".join(json.dumps({"email": "a@example.com", "team": team}) + "\n" for team in teams)
+    project.ok("publish", project.invites, stdin=lines)
