@@ -12,7 +12,7 @@ from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.base import Broker
 from postroom.core.consumer.recording.metrics_records import METRICS
 from postroom.core.consumer.recoveries.orphans import STREAM as ORPHANS
-from postroom.core.consumer.schedules.schedule_publisher import stream_of
+from postroom.core.consumer.schedules.schedule_publisher import schedule_stream_name
 from postroom.core.history.store import UNRECORDED
 from postroom.core.history.stream import STREAM as HISTORY
 from postroom.core.queues import registry
@@ -64,4 +64,4 @@ def _streams(queues: list[str], broker: Broker) -> Iterator[str]:
         yield ORPHANS
     for name, assignment in registry.assignments().items():
         if assignment.schedule is not None and (not queues or name in queues):
-            yield stream_of(name)
+            yield schedule_stream_name(name)

@@ -42,7 +42,7 @@ class FaultyDrain(Drain):
                 taken.append(event)
         # Half of all duplicates of a batch handler are in one batch. The others come later.
         doubles = [
-            self._in_flight.arrived(self.broker.double(each.delivery))
+            self._in_flight.register(self.broker.double(each.delivery))
             for each in taken
             if queue.is_batch and self.faults.dice.random() < 0.5 and self._deals("twice", each)
         ]

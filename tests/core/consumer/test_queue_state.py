@@ -43,7 +43,7 @@ def delivery(tag: int, returns: int = 0) -> Delivery:
 
 
 def running(in_flight: InFlightEvents) -> InFlightEvent:
-    event = in_flight.arrived(delivery(1))
+    event = in_flight.register(delivery(1))
     event.state = InFlightState.RUNNING
     return event
 
@@ -63,8 +63,8 @@ def test_the_outcome_settles_the_new_delivery() -> None:
         event = running(in_flight)
         in_flight.take_back()
         again = delivery(2, returns=1)
-        assert in_flight.arrived(again) is event
-        assert in_flight.arrived(delivery(3, returns=2)) is not event
+        assert in_flight.register(again) is event
+        assert in_flight.register(delivery(3, returns=2)) is not event
         settlement.consumed([event], None)
         assert session.acked == [again]
 
@@ -76,7 +76,7 @@ def test_an_executor_that_died_meanwhile_leaves_the_event_to_be_run() -> None:
         event = running(in_flight)
         in_flight.take_back()
         in_flight.forget(event)
-        assert in_flight.arrived(delivery(2, returns=1)) is not event
+        assert in_flight.register(delivery(2, returns=1)) is not event
 
     settling(act)
 
@@ -88,7 +88,7 @@ def test_done_while_the_connection_was_gone_is_not_run_again() -> None:
         settlement.consumed([event], None)
         assert session.acked == []
         again = delivery(2, returns=1)
-        assert in_flight.arrived(again) is event
+        assert in_flight.register(again) is event
         assert event.state is InFlightState.SETTLED
         settlement.resume(event)
         assert session.acked == [again]
@@ -103,13 +103,13 @@ def test_an_acknowledgement_that_was_on_its_way_is_sent_again() -> None:
         in_flight.take_back()
         session.acked.clear()
         again = delivery(2, returns=1)
-        event = in_flight.arrived(again)
+        event = in_flight.register(again)
         assert event.state is InFlightState.SETTLED
         settlement.resume(event)
         assert session.acked == [again]
         # Another event that was published with the same id runs.
         other = Delivery("q", Message("id", b"{}", {}, 1.0), 1, 3)
-        assert in_flight.arrived(other).state is InFlightState.WAITING
+        assert in_flight.register(other).state is InFlightState.WAITING
 
     settling(act)
 
@@ -118,11 +118,11 @@ def test_a_retry_that_waits_when_the_connection_is_lost_runs() -> None:
     """It has the id of the attempt before, which was acknowledged."""
 
     def act(in_flight: InFlightEvents, settlement: Settlement, session: Session) -> None:
-        in_flight.acknowledged([delivery(1)])
+        in_flight.note_acknowledged([delivery(1)])
         retry = Message("id", b"{}", {h.GENERATION: 1}, 0.0)
-        in_flight.arrived(Delivery("q", retry, 0, 2))
+        in_flight.register(Delivery("q", retry, 0, 2))
         in_flight.take_back()
-        assert in_flight.arrived(Delivery("q", retry, 1, 3)).state is InFlightState.WAITING
+        assert in_flight.register(Delivery("q", retry, 1, 3)).state is InFlightState.WAITING
 
     settling(act)
 
@@ -137,7 +137,7 @@ def test_an_event_that_was_buried_is_not_buried_again() -> None:
         settlement.too_large(running(in_flight), 1)
         await settlement.finish(10)
         in_flight.take_back()
-        event = in_flight.arrived(delivery(2, returns=1))
+        event = in_flight.register(delivery(2, returns=1))
         assert (event.state, event.verdict) == (InFlightState.SETTLED, AckVerdict())
 
     asyncio.run(run())
@@ -227,19 +227,19 @@ def test_an_event_that_wakes_a_flow_is_not_the_acknowledged_one_before_it() -> N
         before.message.headers[h.GENERATION] = after.message.headers[h.GENERATION] = 3
         if runner:
             after.message.headers[h.RUNNER] = runner
-        in_flight.acknowledged([before])
+        in_flight.note_acknowledged([before])
         in_flight.take_back()
-        assert in_flight.arrived(after).state is (InFlightState.WAITING if runner else InFlightState.SETTLED)
+        assert in_flight.register(after).state is (InFlightState.WAITING if runner else InFlightState.SETTLED)
 
 
 def test_a_remembered_outcome_does_not_settle_a_later_event_with_the_same_id() -> None:
     """Another consumer has finished the first one, so its record is never asked for."""
     in_flight = InFlightEvents()
-    finished = in_flight.arrived(delivery(1))
+    finished = in_flight.register(delivery(1))
     finished.state, finished.verdict = InFlightState.SETTLED, AckVerdict()
     in_flight.take_back()
     later = delivery(2, returns=1)
     later.message.published += 1
     assert later.message.id == finished.delivery.message.id
-    assert in_flight.arrived(later).state is InFlightState.WAITING
-    assert in_flight.arrived(delivery(3, returns=1)) is finished
+    assert in_flight.register(later).state is InFlightState.WAITING
+    assert in_flight.register(delivery(3, returns=1)) is finished

@@ -35,7 +35,7 @@ from .first_import import guess_source_folders, start_first_executor
 from .planning.presets import Preset
 from .pool.executor_pool import ExecutorPool
 from .pool.placement import Placement
-from .pool.time_limits import compare_with_broker
+from .pool.time_limits import check_broker_time_limit
 from .processes.announcer import Announcer
 from .processes.executor_process import ExecutorProcess
 from .processes.executors import Executors
@@ -366,7 +366,7 @@ class Consumer:
     def _serves(self, queues: list[QueueDeclaration]) -> None:
         """Updates the schedules, the history and the burial hooks when new executors have taken over these queues.
         Warns about time limits that exceed the broker's."""
-        compare_with_broker(queues, self._options.kill_after, self._session.in_hand_limit)
+        check_broker_time_limit(queues, self._options.kill_after, self._session.in_hand_limit)
         self._compare_with_grace(queues)
         self._schedules.serve(queues)
         self._keep_history(queues)

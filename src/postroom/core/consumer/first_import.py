@@ -39,7 +39,7 @@ async def start_first_executor(
     failures = 0
     while True:
         try:
-            return await executors.first()
+            return await executors.import_application()
         except DeclarationError as error:
             if not reload:
                 raise DeclarationError(f"{app_name} cannot be started:\n{error}") from None

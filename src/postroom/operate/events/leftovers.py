@@ -9,7 +9,7 @@ from postroom.base.formatting import pluralize
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
-from postroom.core.consumer.schedules.schedule_publisher import stream_of
+from postroom.core.consumer.schedules.schedule_publisher import schedule_stream_name
 from postroom.core.queues import registry
 from postroom.core.queues.deleted_events import DeletedEvents
 from postroom.errors import PostroomError, UnknownQueue
@@ -72,7 +72,9 @@ def _count(broker: Broker, queue: str, leftovers: Leftovers) -> None:
 def remove_leftovers(broker: Broker, leftovers: Leftovers) -> None:
     """Deletes the queues with all that they hold. The history and the results stay until they expire. It can be
     repeated after an interruption. Raises PostroomError if a queue is used meanwhile."""
-    broker.delete_stream(stream_of(leftovers.queues[0]))  # An account that may not delete fails before any job goes.
+    broker.delete_stream(
+        schedule_stream_name(leftovers.queues[0])
+    )  # An account that may not delete fails before any job goes.
     for queue in leftovers.queues:
         _empty(broker, queue)
     for queue in reversed(leftovers.queues):

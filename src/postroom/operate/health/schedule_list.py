@@ -9,7 +9,11 @@ from postroom.base.schedules.schedule_times import Tick
 from postroom.base.wire.reserved_names import BEAT_PREFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import TypedStream
-from postroom.core.consumer.schedules.schedule_publisher import ScheduleRecord, ScheduleRecordKind, stream_of
+from postroom.core.consumer.schedules.schedule_publisher import (
+    ScheduleRecord,
+    ScheduleRecordKind,
+    schedule_stream_name,
+)
 from postroom.core.publish.messages import PublishOptions
 from postroom.core.publish.publish import publish_json
 from postroom.core.queues import registry
@@ -63,7 +67,7 @@ def _in_code(broker: Broker) -> list[PlannedSchedule]:
     plans = []
     for name, assignment in registry.assignments().items():
         if assignment.schedule is not None:
-            record = TypedStream(broker, stream_of(name), ScheduleRecord).latest()
+            record = TypedStream(broker, schedule_stream_name(name), ScheduleRecord).latest()
             latest = None if record is None or record.kind is ScheduleRecordKind.BEGIN else record.due
             plans.append(PlannedSchedule(name, str(assignment.schedule), latest, assignment.schedule.after(now)))
     return plans

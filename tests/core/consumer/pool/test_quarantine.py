@@ -10,7 +10,7 @@ from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.pool.quarantine import Quarantine
 from postroom.core.consumer.recording.log import Log
 from postroom.core.consumer.state.active_queues import ActiveQueues
-from postroom.core.consumer.state.in_flight import Cancelled, InFlightEvents
+from postroom.core.consumer.state.in_flight import InFlightEvents, PendingCancellation
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
 from tests.core.consumer.queue_states import queue_state
@@ -36,7 +36,7 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
                 SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
             ]
             message = Message(name, b"{}", {h.SUSPECT: True}, 0.0)
-            quarantine.arrived(in_flight.arrived(Delivery(name, message, 0, 1)))
+            quarantine.arrived(in_flight.register(Delivery(name, message, 0, 1)))
 
         await arrive("one")
         await arrive("two")  # while the first waits for others to go back
@@ -61,9 +61,9 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
         quarantine.executors = [
             SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
         ]
-        event = in_flight.arrived(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
+        event = in_flight.register(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
         quarantine.arrived(event)
-        settlement.cancelled(event, Cancelled(0.0, bury=False))
+        settlement.cancelled(event, PendingCancellation(0.0, bury=False))
         assert await soon(lambda: not queue.suspects.is_expected)
         assert not queue.suspects.groups
 

@@ -16,7 +16,7 @@ from postroom.core.consumer.schedules.schedule_publisher import (
     ScheduledQueue,
     ScheduleRecord,
     ScheduleRecordKind,
-    stream_of,
+    schedule_stream_name,
 )
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import messages
@@ -133,7 +133,7 @@ def test_a_schedule_that_is_not_due_does_not_read_its_stream(monkeypatch):
     broker = Counting("memory://not-due")
     schedule = ScheduleTimes(seconds=3650 * 86400)
     # Another consumer has published the latest event, so this one stands by.
-    stream = TypedStream(broker, stream_of("rare"), ScheduleRecord)
+    stream = TypedStream(broker, schedule_stream_name("rare"), ScheduleRecord)
     now = datetime.now(UTC)
     stream.append(ScheduleRecord(ScheduleRecordKind.BEGIN, str(schedule), now - timedelta(days=365)), PATIENCE)
     claim = stream.append(ScheduleRecord(ScheduleRecordKind.CLAIM, str(schedule), now), PATIENCE)

@@ -20,7 +20,11 @@ from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.inspection import Figures
-from postroom.core.consumer.schedules.schedule_publisher import ScheduleRecord, ScheduleRecordKind, stream_of
+from postroom.core.consumer.schedules.schedule_publisher import (
+    ScheduleRecord,
+    ScheduleRecordKind,
+    schedule_stream_name,
+)
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
 from postroom.operate.health.listing import ListedQueue, QueueListing
@@ -68,7 +72,7 @@ def test_a_schedule_that_is_late_or_whose_runs_fail(broker: Broker) -> None:
     assign_queue("q", every="1m")(lambda _: None)
     append(
         broker,
-        stream_of("q"),
+        schedule_stream_name("q"),
         ScheduleRecord(ScheduleRecordKind.DONE, "every 1m", datetime.now(UTC) - timedelta(minutes=5)),
     )
     (late,) = found(broker)
@@ -77,7 +81,7 @@ def test_a_schedule_that_is_late_or_whose_runs_fail(broker: Broker) -> None:
     broker.pause("q")
     assert [each.state for each in found(broker)] == [CheckState.PAUSED]
     broker.resume("q")
-    append(broker, stream_of("q"), ScheduleRecord(ScheduleRecordKind.DONE, "every 1m", datetime.now(UTC)))
+    append(broker, schedule_stream_name("q"), ScheduleRecord(ScheduleRecordKind.DONE, "every 1m", datetime.now(UTC)))
     assert found(broker) == []
     (broken,) = found(broker, failures=FailureReport(90.0, [RecentFailure("q@now", 5.0, 3, "OSError")]))
     assert broken.what == "its schedule (every 1m) is broken: the last 3 attempts failed, the latest with OSError"

@@ -21,7 +21,7 @@ from postroom.core.consumer.schedules.schedule_publisher import (
     ScheduledQueue,
     ScheduleRecord,
     ScheduleRecordKind,
-    stream_of,
+    schedule_stream_name,
 )
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
@@ -43,7 +43,7 @@ class InCode:
         self.queue = queue
         self.is_flow = is_flow
         self.previous_id = tick_id(queue, latest)
-        stream = TypedStream(broker(), stream_of(queue), ScheduleRecord)
+        stream = TypedStream(broker(), schedule_stream_name(queue), ScheduleRecord)
         claim = stream.append(ScheduleRecord(ScheduleRecordKind.CLAIM, str(TIMES), latest, [latest]), PATIENCE)
         stream.append(ScheduleRecord(ScheduleRecordKind.DONE, str(TIMES), latest, of=claim), PATIENCE)
         self.due = TIMES.after(latest)

@@ -133,7 +133,7 @@ class _HookExecutor:
     async def start(self) -> None:
         """Starts the executor unless it is running. Raises what ``Executors.first`` raises."""
         if self._process is None or self._process.stopping or self._process.status is not None:
-            self._process, _ = await self._executors.first(self._executors.template, serves=False)
+            self._process, _ = await self._executors.import_application(self._executors.template, serves=False)
 
     async def call(self, message: CallHooks | RecordBurial) -> HooksDone | None:
         """Sends the message to the executor, and returns its answer, or None if it has ended. After ``HOOK_TIMEOUT``,

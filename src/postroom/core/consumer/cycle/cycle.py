@@ -65,7 +65,7 @@ class Cycle:
                 queue = self._queues[delivery.queue]
                 self._active.add(queue)
                 self.arrivals.add(queue.name)
-            event = self._in_flight.arrived(delivery)
+            event = self._in_flight.register(delivery)
             # An event in any other state has run here before a connection was lost.
             is_new = event.state is InFlightState.WAITING
             delivery.is_unstarted = is_new and queue.gate.has_rate
@@ -128,7 +128,7 @@ class Cycle:
             return
         duplicate = queue.gate.add(event)
         if duplicate is not None:
-            self._settlement.replaced(duplicate, queue.waiting.kept_for(duplicate))
+            self._settlement.replaced(duplicate, queue.waiting.find_replacement_id(duplicate))
         if not self._admitted:
             asyncio.get_running_loop().call_soon(self._feed)
         self._admitted[queue.name] = queue

@@ -34,7 +34,7 @@ from postroom.brokers.session import Delivery, Session
 from postroom.core.consumer.gates.gate import Gate
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import Log, duration, name
-from postroom.core.consumer.state.in_flight import Cancelled, InFlightEvent, InFlightEvents, InFlightState
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents, InFlightState, PendingCancellation
 from postroom.core.executor.protocol import Done, Failed
 from postroom.core.history.attempt import CUT_OFF
 from postroom.errors import PostroomError
@@ -138,8 +138,8 @@ class Settlement:
         valid_deliveries = [event.delivery for event in events if event.is_delivery_valid]
         if valid_deliveries:
             self._session.ack(valid_deliveries)
-            self._in_flight.acknowledged(valid_deliveries)
-        self._in_flight.left(events)
+            self._in_flight.note_acknowledged(valid_deliveries)
+        self._in_flight.remove(events)
         if len(valid_deliveries) < len(events):
             for event in events:
                 if not event.is_delivery_valid:
@@ -181,7 +181,7 @@ class Settlement:
     def cancelled(
         self,
         event: InFlightEvent,
-        cancelled: Cancelled,
+        cancelled: PendingCancellation,
         stage: CancelStage = CancelStage.TAKEN_BACK,
         failed: Failed | None = None,
     ) -> None:
@@ -353,8 +353,8 @@ class Settlement:
                 unchanged.append(event)
         if unchanged:
             for event in unchanged:
-                self._in_flight.returned(event.delivery)
-            self._in_flight.left(unchanged)
+                self._in_flight.count_return(event.delivery)
+            self._in_flight.remove(unchanged)
             self._session.give_back([event.delivery for event in unchanged])
 
     def _carry_out(self, event: InFlightEvent, verdict: Verdict, reply: Reply | None = None) -> None:
@@ -440,7 +440,7 @@ class Settlement:
         if not is_stored:
             self._keep(event, verdict)
             return
-        self._in_flight.acknowledged([event.delivery])
+        self._in_flight.note_acknowledged([event.delivery])
         self._in_flight.forget(event)
         gate = self._gate_of(event)
         if isinstance(

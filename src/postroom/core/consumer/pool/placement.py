@@ -12,7 +12,7 @@ from postroom.core.consumer.planning.plan import Move, MoveReason, PoolPlan, Siz
 from postroom.core.consumer.planning.planner import plan_move, plan_queues
 from postroom.core.consumer.planning.presets import Preset
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
-from postroom.core.consumer.processes.executors import Executors, Template, Updated
+from postroom.core.consumer.processes.executors import Executors, PostroomUpdatedError, Template
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.session.served_queues import ServedQueues
 from postroom.core.consumer.sizing.adaptive import AdaptiveSize
@@ -172,7 +172,7 @@ class Placement:
         template = Template()
         try:
             self._executors.release.follow()
-            first, declared = await self._executors.first()
+            first, declared = await self._executors.import_application()
             try:
                 fresh = self._form(self._choose(declared), first, declared, template)
             except Exception:
@@ -188,7 +188,7 @@ class Placement:
                 raise
             self._executors.release.go_back()
             self.reload_state.fail(error)
-            if not isinstance(error, Updated):
+            if not isinstance(error, PostroomUpdatedError):
                 text = "the new code cannot start, and the old code keeps running until the next reload:\n%s"
                 log.error(text, error, exc_info=not isinstance(error, PostroomError | OSError))
             return

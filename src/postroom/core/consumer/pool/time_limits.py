@@ -25,7 +25,7 @@ from postroom.core.executor.protocol import QueueDeclaration
 _log = logging.getLogger("postroom")
 
 
-def compare_with_broker(queues: Sequence[QueueDeclaration], kill_after: float, limit: InHandLimit | None) -> None:
+def check_broker_time_limit(queues: Sequence[QueueDeclaration], kill_after: float, limit: InHandLimit | None) -> None:
     """Warns about queues whose events may run for longer than the broker allows."""
     if limit is None:
         return

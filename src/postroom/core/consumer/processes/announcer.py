@@ -49,7 +49,7 @@ class Announcer:
             if self._executor is None or self._executor.status is not None:
                 self._executor = self._executors.main
             if self._executor is None:
-                self._executor, _ = await self._executors.first(self._executors.template, serves=False)
+                self._executor, _ = await self._executors.import_application(self._executors.template, serves=False)
         except (DeclarationError, ChildProcessError) as error:
             log.error("the application cannot be told that its worker is %s:\n%s", moment, error)
             return

@@ -48,7 +48,7 @@ FORK_TIMEOUT: Final = 20.0  # seconds after which a template that has not forked
 MAX_UNLOGGED: Final = 1000  # failures that wait for an executor to pass them to the application's log
 
 
-class Updated(DeclarationError):
+class PostroomUpdatedError(DeclarationError):
     """No executor can start, because Postroom itself was updated while this consumer ran."""
 
 
@@ -179,7 +179,9 @@ class Executors:
             self._loop.call_later(FORK_TIMEOUT, check)
         return True
 
-    async def first(self, template: Template | None = None, serves: bool = True) -> tuple[ExecutorProcess, Declared]:
+    async def import_application(
+        self, template: Template | None = None, serves: bool = True
+    ) -> tuple[ExecutorProcess, Declared]:
         """Starts an executor, waits until it has imported the application, and returns it with the declarations.
         Raises DeclarationError if the import fails, and ChildProcessError if the executor dies without reporting an
         error."""
@@ -198,7 +200,7 @@ class Executors:
         if answer.outdated:
             if self._first_broker is not None:
                 self.on_update()
-            raise Updated(answer.reason)
+            raise PostroomUpdatedError(answer.reason)
         raise DeclarationError(answer.reason)
 
     def _start_search(self, declared: Declared) -> None:

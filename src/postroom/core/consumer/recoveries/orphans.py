@@ -35,11 +35,11 @@ from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import name
 from postroom.core.consumer.state.in_flight import (
     MAX_REMEMBERED,
-    Detached,
+    DetachedEvent,
+    EventIdentity,
     InFlightEvent,
     InFlightEvents,
-    Mark,
-    mark_of,
+    identify_event,
 )
 from postroom.errors import PostroomError
 
@@ -92,7 +92,7 @@ class OrphanReporter:
         self._queues = queues
         self._is_connected = is_connected
         self._tasks = BackgroundTasks()
-        self._reported: dict[Mark, Detached] = {}
+        self._reported: dict[EventIdentity, DetachedEvent] = {}
         self._reported_at = -math.inf
         self._orphaned: list[str] = []  # the digests of orphans that are not reported yet
         self._failing = False
@@ -100,7 +100,9 @@ class OrphanReporter:
     def received(self, orphans: list[InFlightEvent]) -> None:
         """Reports that these deliveries are orphans, in case this consumer loses them before it has their verdict."""
         if len(self._orphaned) < MAX_REMEMBERED:
-            self._orphaned += [_digest(mark_of(orphan.delivery), orphan.delivery.returns) for orphan in orphans]
+            self._orphaned += [
+                _digest(identify_event(orphan.delivery), orphan.delivery.returns) for orphan in orphans
+            ]
         self.start()
 
     def start(self) -> None:
@@ -123,14 +125,14 @@ class OrphanReporter:
             await self._report(events)
             await asyncio.sleep(REPORT_INTERVAL)
 
-    def _has_news(self, events: dict[Mark, Detached]) -> bool:
+    def _has_news(self, events: dict[EventIdentity, DetachedEvent]) -> bool:
         return bool(self._orphaned) or events != self._reported
 
-    def _events(self) -> dict[Mark, Detached]:
+    def _events(self) -> dict[EventIdentity, DetachedEvent]:
         queues = {queue.name for queue in self._queues.values() if queue.declaration.policy.records_starts}
-        return self._in_flight.detached(queues) if queues else {}
+        return self._in_flight.find_detached(queues) if queues else {}
 
-    async def _report(self, events: dict[Mark, Detached]) -> None:
+    async def _report(self, events: dict[EventIdentity, DetachedEvent]) -> None:
         """Reports the running events and the new verdicts, if anything has changed or a heartbeat is due."""
         if not self._is_connected():  # Only the reconnection tells whether the outcomes are stale.
             return
@@ -209,7 +211,7 @@ class Orphans:
         self._verdicts.clear()
         self._orphaned.clear()
 
-    def _verdict(self, mark: Mark, returns: int) -> Verdict | None:
+    def _verdict(self, mark: EventIdentity, returns: int) -> Verdict | None:
         """Returns the reported verdict for a delivery. That for an earlier delivery holds too if that one was an
         orphan, because then no consumer can have started the event since."""
         earlier_keys = [_digest(mark, number) for number in range(returns)]
@@ -220,7 +222,7 @@ class Orphans:
         return None
 
     def _check(self, event: InFlightEvent, queue: QueueState) -> None:
-        mark = mark_of(event.delivery)
+        mark = identify_event(event.delivery)
         now = time.monotonic()
         verdict = self._verdict(mark, event.delivery.returns)
         if verdict is not None:
@@ -255,7 +257,7 @@ class Orphans:
                 known.popitem(last=False)
 
 
-def _digest(mark: Mark, returns: int | None = None) -> str:
+def _digest(mark: EventIdentity, returns: int | None = None) -> str:
     """Returns a short name for an event, or with ``returns`` for one of its deliveries. The verdict to run an event
     again holds only for the next delivery: if the record of its start was lost, that consumer may have started it."""
     return hashlib.blake2b(ascii((*mark, returns)).encode(), digest_size=8).hexdigest()

@@ -164,7 +164,7 @@ class ScheduledQueue:
         self._queue = queue
         self._schedule = schedule
         self._name = str(schedule)
-        self._log = SharedLog(broker, stream_of(queue), ScheduleRecord)
+        self._log = SharedLog(broker, schedule_stream_name(queue), ScheduleRecord)
         self._agreement = Agreement(self._name, True)
         self._began = _now()
         self._has_begun = False
@@ -399,7 +399,7 @@ async def _finish(claim: Coroutine[Any, Any, None]) -> None:
         raise
 
 
-def stream_of(queue: str) -> str:
+def schedule_stream_name(queue: str) -> str:
     """Returns the name of the stream that holds the queue's claims."""
     return f"{queue}{SUFFIX}"
 

@@ -13,7 +13,7 @@ from postroom.core.consumer.cycle.outcome_log import CancelStage
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.state.in_flight import Cancelled, InFlightEvents, InFlightState
+from postroom.core.consumer.state.in_flight import InFlightEvents, InFlightState, PendingCancellation
 
 
 class QuestionResponder:
@@ -62,7 +62,7 @@ class QuestionResponder:
 
     def _cancel(self, queue: str, event_id: str, how: CancelMode) -> bool | None:
         found: bool | None = None
-        cancel = Cancelled(time.monotonic(), how is CancelMode.BURY)
+        cancel = PendingCancellation(time.monotonic(), how is CancelMode.BURY)
         for event in self._in_flight.find(queue, event_id):
             if event in self._queues[queue].recovery.undecided:  # only the consumer that runs it can stop it
                 if how is CancelMode.UNSTARTED:

@@ -31,7 +31,7 @@ from postroom.brokers.session import Delivery
 MAX_REMEMBERED: Final = 10_000
 
 Key = tuple[str, str, int, str]
-Mark = tuple[str, str, int, str, float]
+EventIdentity = tuple[str, str, int, str, float]
 
 
 class InFlightState(enum.Enum):
@@ -53,7 +53,7 @@ class InFlightState(enum.Enum):
     SETTLED = "settled"  # its verdict is being carried out, or will be when the event is redelivered
 
 
-class Cancelled(Struct, frozen=True, gc=False):
+class PendingCancellation(Struct, frozen=True, gc=False):
     """A request to cancel an event, made ``at`` this monotonic time. With ``bury``, it becomes a dead letter."""
 
     at: float
@@ -67,7 +67,7 @@ class InFlightEvent(Struct, eq=False, gc=False):
     state: InFlightState = InFlightState.WAITING
     is_delivery_valid: bool = True  # ``delivery`` is still valid
     verdict: Verdict | None = None
-    cancelled: Cancelled | None = None  # set if it was cancelled while an executor held it
+    cancelled: PendingCancellation | None = None  # set if it was cancelled while an executor held it
     unique: UniqueKey | None = None  # its key in a queue with ``unique_by``
     progress: Progress | None = None
     is_start_recorded: bool = False  # the broker may have recorded its start
@@ -77,7 +77,7 @@ class InFlightEvent(Struct, eq=False, gc=False):
     stop_at: float = math.inf  # unless it is redelivered, its executor is killed then, before its key moves on
 
 
-class Detached(Struct, frozen=True):
+class DetachedEvent(Struct, frozen=True):
     """An event whose delivery is invalid. ``verdict`` is None while it runs. ``returns`` is that of the delivery."""
 
     verdict: Verdict | None
@@ -90,23 +90,25 @@ class InFlightEvents:
 
     def __init__(self) -> None:
         self._events: dict[InFlightEvent, None] = {}  # a set in the order of delivery
-        self._taken_back: OrderedDict[Mark, InFlightEvent] = OrderedDict()
-        self._acknowledged: deque[Mark] = deque(maxlen=MAX_REMEMBERED)  # the broker may not know it yet
-        self._in_doubt: set[Mark] = set()  # acknowledged before a connection was lost; the broker may not know it
+        self._taken_back: OrderedDict[EventIdentity, InFlightEvent] = OrderedDict()
+        self._acknowledged: deque[EventIdentity] = deque(maxlen=MAX_REMEMBERED)  # the broker may not know it yet
+        self._in_doubt: set[EventIdentity] = (
+            set()
+        )  # acknowledged before a connection was lost; the broker may not know it
         self._returns: OrderedDict[Key, int] = OrderedDict()
-        self._released: OrderedDict[Mark, tuple[int, Headers]] = OrderedDict()
+        self._released: OrderedDict[EventIdentity, tuple[int, Headers]] = OrderedDict()
         self.rewound = False
         """Whether any event has ever been void."""
 
-    def arrived(self, delivery: Delivery) -> InFlightEvent:
+    def register(self, delivery: Delivery) -> InFlightEvent:
         """Returns the record for a delivery: the existing one of a redelivered event, a settled one if the event's
         acknowledgement was lost, or else a new one."""
         if (delivery.returns or self.rewound) and self._taken_back:
-            known = self._taken_back.get(mark_of(delivery))
+            known = self._taken_back.get(identify_event(delivery))
             if known is not None and (
                 delivery.returns or known.is_outcome_stale
             ):  # a rewound database has counted no return
-                del self._taken_back[mark_of(delivery)]
+                del self._taken_back[identify_event(delivery)]
                 if (
                     not known.is_outcome_stale
                 ):  # the broker may not have stored the latest changes, such as a counted crash
@@ -114,7 +116,7 @@ class InFlightEvents:
                 known.delivery, known.is_delivery_valid, known.stop_at = delivery, True, math.inf
                 self._events[known] = None
                 return known
-        if delivery.returns and self._in_doubt and (mark := mark_of(delivery)) in self._in_doubt:
+        if delivery.returns and self._in_doubt and (mark := identify_event(delivery)) in self._in_doubt:
             self._in_doubt.discard(mark)
             return InFlightEvent(delivery, InFlightState.SETTLED, verdict=AckVerdict())
         event = InFlightEvent(delivery)
@@ -129,14 +131,14 @@ class InFlightEvents:
     def ids_in(self, queue: str) -> list[str]:
         return [event.delivery.message.id for event in self._events if event.delivery.queue == queue]
 
-    def left(self, events: Iterable[InFlightEvent]) -> None:
+    def remove(self, events: Iterable[InFlightEvent]) -> None:
         """Forgets events that were settled or returned to the broker."""
         for event in events:
             self._events.pop(event, None)
 
-    def acknowledged(self, deliveries: list[Delivery]) -> None:
+    def note_acknowledged(self, deliveries: list[Delivery]) -> None:
         """Remembers that these deliveries were acknowledged, in case the acknowledgement is lost."""
-        self._acknowledged.extend(map(mark_of, deliveries))
+        self._acknowledged.extend(map(identify_event, deliveries))
 
     def take_back(self, queue: str | None = None) -> None:
         """Invalidates the deliveries of one queue, or of all, after its channel or the connection was lost. Forgets
@@ -148,7 +150,7 @@ class InFlightEvents:
             each for each in self._events if each.is_delivery_valid and queue in (None, each.delivery.queue)
         ]:
             event.is_delivery_valid = False
-            self.returned(event.delivery)
+            self.count_return(event.delivery)
             if event.state is InFlightState.WAITING:
                 self.release(event)
             else:
@@ -159,15 +161,17 @@ class InFlightEvents:
         as ``detached`` with the verdict to deliver it again."""
         self.forget(event)
         if event.is_start_recorded:
-            self._released[mark_of(event.delivery)] = event.delivery.returns, event.delivery.message.headers
+            self._released[identify_event(event.delivery)] = event.delivery.returns, event.delivery.message.headers
             if len(self._released) > MAX_REMEMBERED:
                 self._released.popitem(last=False)
 
-    def detached(self, queues: Container[str]) -> dict[Mark, Detached]:
+    def find_detached(self, queues: Container[str]) -> dict[EventIdentity, DetachedEvent]:
         """Returns the events of these queues that another consumer may have received after their start here."""
-        found = {mark: Detached(RescheduleVerdict(headers, 0.0), n) for mark, (n, headers) in self._released.items()}
-        found |= {mark: Detached(each.verdict, each.delivery.returns) for mark, each in self._taken_back.items()}
-        found |= dict.fromkeys(self._in_doubt, Detached(AckVerdict(), 0))
+        found = {
+            mark: DetachedEvent(RescheduleVerdict(headers, 0.0), n) for mark, (n, headers) in self._released.items()
+        }
+        found |= {mark: DetachedEvent(each.verdict, each.delivery.returns) for mark, each in self._taken_back.items()}
+        found |= dict.fromkeys(self._in_doubt, DetachedEvent(AckVerdict(), 0))
         return {mark: each for mark, each in found.items() if mark[0] in queues}
 
     def running(self) -> list[InFlightEvent]:
@@ -191,7 +195,7 @@ class InFlightEvents:
                 self.forget(event)
                 return
             self._events.pop(event, None)
-        self._taken_back[mark_of(event.delivery)] = event
+        self._taken_back[identify_event(event.delivery)] = event
         if len(self._taken_back) > MAX_REMEMBERED:
             self._taken_back.popitem(last=False)
 
@@ -199,9 +203,9 @@ class InFlightEvents:
         """Deletes the event's record. If the broker redelivers the event, it counts as new."""
         self._events.pop(event, None)
         if not event.is_delivery_valid:
-            self._taken_back.pop(mark_of(event.delivery), None)
+            self._taken_back.pop(identify_event(event.delivery), None)
 
-    def returned(self, delivery: Delivery) -> None:
+    def count_return(self, delivery: Delivery) -> None:
         """Counts a redelivery that this consumer caused, by returning the event or by losing its connection."""
         key = _key(delivery)
         self._returns[key] = self._returns.pop(key, 0) + 1
@@ -215,7 +219,7 @@ class InFlightEvents:
         return max(0, delivery.returns - self._returns.get(_key(delivery), 0))
 
 
-def mark_of(delivery: Delivery) -> Mark:
+def identify_event(delivery: Delivery) -> EventIdentity:
     """Returns ``_key`` plus the publish time, which tells apart two events that were published with the same id."""
     message = delivery.message
     if h.are_usual(message.headers):

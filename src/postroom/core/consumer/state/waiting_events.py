@@ -59,7 +59,7 @@ class WaitingEvents(deque[InFlightEvent]):
             self[place] = event
         return other
 
-    def kept_for(self, duplicate: InFlightEvent) -> str:
+    def find_replacement_id(self, duplicate: InFlightEvent) -> str:
         """Returns the id of the event that ``add_unique`` has kept instead of this one."""
         return next(event.delivery.message.id for event in self if event.unique == duplicate.unique)
 

@@ -15,7 +15,7 @@ from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import TypedStream
-from postroom.core.consumer.schedules.schedule_publisher import ScheduleRecord, stream_of
+from postroom.core.consumer.schedules.schedule_publisher import ScheduleRecord, schedule_stream_name
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
@@ -41,7 +41,7 @@ def read(broker: Broker) -> ScheduleSnapshot:
     at, due = datetime.now(UTC), {}
     for queue, assignment in registry.assignments().items():
         if assignment.schedule is not None:
-            record = TypedStream(broker, stream_of(queue), ScheduleRecord).latest()
+            record = TypedStream(broker, schedule_stream_name(queue), ScheduleRecord).latest()
             if record is not None and record.schedule == str(assignment.schedule):  # or else it has not begun
                 due[queue] = assignment.schedule.after(record.due)
     extensions = current().extensions.select(Extension.schedules)
