@@ -4,4 +4,4 @@ from postroom.base.system import system_calls
 
 from . import blocked  # noqa: F401
 
-system_calls._kinds = dict
+system_calls._kinds_by_number = dict

@@ -123,11 +123,11 @@ def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
     if args.loglevel is not None:
         os.environ["CELERY_LOG_LEVEL"] = args.loglevel  # Celery passes it to its own processes in this way
     flags = {} if args.broker is None else {"broker": args.broker}
-    from postroom.base.system.child_processes import hear_signals, restore_python_path
+    from postroom.base.system.child_processes import reset_inherited_signals, restore_python_path
 
     from .log import log_to_stderr
 
-    hear_signals()
+    reset_inherited_signals()
     style = log_to_stderr(args.json, args.verbose)
     each = args.each or sys.stdout.isatty()
     if args.in_process:

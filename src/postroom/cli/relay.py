@@ -29,13 +29,13 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     app = application_for(args)
-    from postroom.base.system.child_processes import hear_signals
+    from postroom.base.system.child_processes import reset_inherited_signals
     from postroom.core.relay.sources import sources
     from postroom.operate.import_application import load_application
 
     from .log import log_to_stderr
 
-    hear_signals()
+    reset_inherited_signals()
     log_to_stderr(args.json)
     load_application(app)
     outboxes = sources()

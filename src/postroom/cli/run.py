@@ -32,9 +32,9 @@ def run(args: Any) -> None:
         os.environ["POSTROOM_BROKER"] = args.broker  # an argument would be visible to every user
     import asyncio
 
-    from postroom.base.system.child_processes import hear_signals
+    from postroom.base.system.child_processes import reset_inherited_signals
 
     from .supervise import run as supervise
 
-    hear_signals()
+    reset_inherited_signals()
     asyncio.run(supervise.run(app, asks_for_worker(args), args.grace, size_flags, args.reload, args.json))

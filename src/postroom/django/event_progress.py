@@ -15,7 +15,7 @@ from django.utils.safestring import SafeString
 from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, format_progress
-from postroom.base.wire.message import created
+from postroom.base.wire.message import time_in_id
 from postroom.errors import PostroomError
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def answer(request: HttpRequest, user: str) -> HttpResponse:
 
 def _may_come(signed: str, event_id: str) -> bool:
     """Returns whether an unknown event may still be published. ``signed`` dates from the rendering of the page."""
-    made = created(event_id)
+    made = time_in_id(event_id)
     old = made is not None and time.time() - made > PUBLISHED_WITHIN
     try:
         signing.loads(signed, salt=_SALT, max_age=OLD_PUBLISHED_WITHIN if old else PUBLISHED_WITHIN)

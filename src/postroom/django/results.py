@@ -40,5 +40,5 @@ class DjangoResults:
             database.close()  # it may be lost
             raise BrokerError(f"database {self._alias!r}: {error}") from error
         finally:
-            if threads.serving():  # no event cleans up on a thread of Postroom's own
+            if threads.is_service_thread():  # no event cleans up on a thread of Postroom's own
                 close_or_warn(self._alias, database.close)

@@ -11,7 +11,7 @@ from functools import cache, partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from postroom.base.system.threads import into
+from postroom.base.system.threads import call_into_future
 from postroom.core.executor.callers_loop import CallersLoop, cancel_other_tasks
 from postroom.core.runtime.handler_loop import HandlerLoop, awaiting, current_loop
 from postroom.core.runtime.runtime import current
@@ -93,7 +93,7 @@ class DjangoLoop(HandlerLoop):
 
         def call() -> None:
             if future.set_running_or_notify_cancel():
-                into(future, partial(function, *arguments))
+                call_into_future(future, partial(function, *arguments))
 
         self._calls.put(call)
         return future

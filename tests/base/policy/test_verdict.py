@@ -25,7 +25,7 @@ from postroom.base.policy.verdict import (
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.message import Headers, Message
-from postroom.base.wire.reply import of_error
+from postroom.base.wire.reply import error_reply
 from postroom.base.wire.steps import StepReport
 
 OVERDUE = ExitCause(ExitKind.TIME_LIMIT)
@@ -220,7 +220,7 @@ def test_a_suspect_is_marked_and_nothing_counted() -> None:
 def test_a_revived_letter_starts_anew() -> None:
     dead = after(FailureKind.FAILED, message(attempts=2, crashes=1))
     assert isinstance(dead, BuryVerdict)
-    assert h.revived(dead.headers) == {"tenant": "ada", h.GENERATION: 3}
+    assert h.for_requeue(dead.headers) == {"tenant": "ada", h.GENERATION: 3}
 
 
 def test_in_place_until_the_last_attempt() -> None:
@@ -244,7 +244,7 @@ def test_in_place_until_the_last_attempt() -> None:
     assert isinstance(after(FailureKind.FAILED, message(held=10.0), limits=limits), RescheduleVerdict)
     buried = after(FailureKind.FAILED, message(held=10.0, attempts=limits.max_attempts - 1), limits=limits)
     assert isinstance(buried, BuryVerdict)
-    assert h.HELD not in h.revived(buried.headers)
+    assert h.HELD not in h.for_requeue(buried.headers)
 
 
 ASKED: dict[str, str | float] = {"reply_to": "here", "deadline": 1010.0}
@@ -286,7 +286,7 @@ def test_a_buried_request_is_none_any_more() -> None:
     ],
 )
 def test_an_error_by_name(kind: FailureKind, error: str, name: str, text: str) -> None:
-    assert reply_to_failure(kind, ErrorInfo.from_stored(error), AckVerdict()) == of_error(name, text)
+    assert reply_to_failure(kind, ErrorInfo.from_stored(error), AckVerdict()) == error_reply(name, text)
 
 
 def test_nothing_while_it_is_retried_or_nobody_waits() -> None:
@@ -295,7 +295,7 @@ def test_nothing_while_it_is_retried_or_nobody_waits() -> None:
 
 
 def test_a_burial() -> None:
-    assert reply_to_burial("Crashed", BuryVerdict({h.REASON: "it killed 3 executors"})) == of_error(
+    assert reply_to_burial("Crashed", BuryVerdict({h.REASON: "it killed 3 executors"})) == error_reply(
         "Crashed", "it killed 3 executors"
     )
     assert reply_to_burial("Crashed", RescheduleVerdict({}, 1.0)) is None

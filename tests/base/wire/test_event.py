@@ -7,7 +7,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress, event_of
-from postroom.base.wire.message import Message, created, new_id
+from postroom.base.wire.message import Message, new_id, time_in_id
 from postroom.core.runtime.attempt import current_event, current_events
 
 
@@ -57,7 +57,7 @@ def test_ids_sort_by_time_and_differ() -> None:
 
 
 def test_an_id_says_when_it_was_made() -> None:
-    made = created(new_id())
+    made = time_in_id(new_id())
     assert made is not None
     assert abs(time.time() - made) < 60
-    assert [created(own) for own in ("", "order-7", "O" * 26)] == [None] * 3
+    assert [time_in_id(own) for own in ("", "order-7", "O" * 26)] == [None] * 3

@@ -137,7 +137,7 @@ class Model:
         if fate is SweepAction.DROP:
             del self._events[letter.id]
         else:
-            self.published([Message(letter.id, b"", past.revived(letter.headers), 0)], 0, 0)
+            self.published([Message(letter.id, b"", past.for_requeue(letter.headers), 0)], 0, 0)
 
     def waiting(self) -> int:
         return len(self._of(WAITING))

@@ -11,7 +11,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
-from postroom.base.wire.reply import Reply, of_error
+from postroom.base.wire.reply import Reply, error_reply
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.errors import NotPublished
@@ -83,7 +83,7 @@ def test_headers_fit_into_small_frames(rabbit_node: RabbitNode) -> None:
 
 @pytest.mark.medium
 def test_an_error_with_a_long_name_fits_into_a_reply() -> None:
-    assert len(str(of_error("X" * 5000, "text").headers[h.ERROR])) == 255
+    assert len(str(error_reply("X" * 5000, "text").headers[h.ERROR])) == 255
 
 
 @pytest.mark.slow

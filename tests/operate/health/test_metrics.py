@@ -100,7 +100,7 @@ def test_the_wait_of_an_event_that_limits_have_put_off_counts() -> None:
     consume(h.rescheduled(h.rescheduled({}, put_off=1), put_off=2))
     assert its.counts["q"].waited == pytest.approx(50, abs=1)
     consume(h.rescheduled({}, attempts=1))
-    consume(h.revived(h.rescheduled({}, put_off=1)))
+    consume(h.for_requeue(h.rescheduled({}, put_off=1)))
     assert sum(its.counts["q"].waits) == 1
 
 

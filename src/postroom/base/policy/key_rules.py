@@ -193,7 +193,7 @@ class KeyRules(Struct, frozen=True, dict=True):
 
     def fields_of(self, level: str) -> str:
         """Returns the payload's fields that name a level's keys, or an empty string if they are not known."""
-        return stored_keys.description(self.fields.get(self.key_headers.get(level, "")))
+        return stored_keys.describe_source(self.fields.get(self.key_headers.get(level, "")))
 
 
 def unique_key(headers: Headers) -> UniqueKey | None:

@@ -8,7 +8,7 @@ from msgspec import Struct
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.message import Headers, Message
-from postroom.base.wire.reply import Reply, of_error
+from postroom.base.wire.reply import Reply, error_reply
 from postroom.base.wire.steps import StepReport
 
 from .blame import ExitCause, ExitKind
@@ -299,7 +299,7 @@ def suspected(message: Message, delay: float = 0.0) -> RescheduleVerdict:
 
 def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> BuryVerdict:
     """Returns the verdict that buries an event, with the reason, traceback, time and host in its headers."""
-    kept = h.unasked(headers)
+    kept = h.without_request(headers)
     return BuryVerdict(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
 
 
@@ -343,14 +343,14 @@ def reply_to_failure(kind: FailureKind, error: ErrorInfo, verdict: Verdict) -> R
     if isinstance(verdict, RescheduleVerdict) or kind is FailureKind.EXPIRED:
         return None
     if kind is FailureKind.FAILED:
-        return of_error(error.type, error.message)
+        return error_reply(error.type, error.message)
     if kind in (FailureKind.UNDECODABLE, FailureKind.NEWER):
-        return of_error("BadBody", str(error))
-    return of_error(kind.capitalize(), str(error))
+        return error_reply("BadBody", str(error))
+    return error_reply(kind.capitalize(), str(error))
 
 
 def reply_to_burial(name: str, verdict: Verdict) -> Reply | None:
     """Returns an error reply with this ``name`` and the burial's reason, or None if the verdict is no burial."""
     if not isinstance(verdict, BuryVerdict):
         return None
-    return of_error(name, h.text(verdict.headers, h.REASON))
+    return error_reply(name, h.text(verdict.headers, h.REASON))

@@ -42,10 +42,10 @@ def type_hint(function: Callable[..., Any], name: str, default: Any = Any, *, in
         if name == "return":
             return default
         return get_type_hints(function, include_extras=include_extras).get(name, default)
-    written = _written(function)
+    written = _raw_annotations(function)
     if name not in written or getattr(function, "__no_type_check__", False):
         return default
-    hint = _evaluated(written[name], function)
+    hint = _evaluate(written[name], function)
     return hint if include_extras else without_metadata(hint)
 
 
@@ -87,7 +87,7 @@ def name_after(handler: Any, function: Callable[..., Any]) -> None:
         setattr(handler, attribute, getattr(function, attribute))
 
 
-def coroutine_function(function: F) -> F:
+def mark_coroutine_function(function: F) -> F:
     """Makes ``inspect.iscoroutinefunction`` true for a function that returns a coroutine. Starlette's background
     tasks and ``unittest.mock`` would otherwise never await its result."""
     if sys.version_info >= (3, 12):
@@ -99,7 +99,7 @@ def coroutine_function(function: F) -> F:
     return function
 
 
-def _evaluated(annotation: Any, function: Callable[..., Any]) -> Any:
+def _evaluate(annotation: Any, function: Callable[..., Any]) -> Any:
     """Evaluates an annotation with the names that the function sees. Raises NameError."""
     type_params = getattr(function, "__type_params__", ())
     only = SimpleNamespace(__annotations__={"hint": annotation}, __wrapped__=function, __type_params__=type_params)
@@ -111,19 +111,19 @@ def _evaluated(annotation: Any, function: Callable[..., Any]) -> Any:
         pending += get_args(part)
         for metadata in getattr(part, "__metadata__", ()):
             if isinstance(metadata, ForwardRef):
-                _evaluated(metadata, function)
+                _evaluate(metadata, function)
     return hint
 
 
-def alternatives(annotation: Any) -> list[Any]:
+def union_members(annotation: Any) -> list[Any]:
     """Returns the members of a union, or else the annotation alone. Aliases and ``Annotated`` are resolved."""
     for attribute in ("__value__", "__supertype__"):
         if hasattr(annotation, attribute):
-            return alternatives(getattr(annotation, attribute))
+            return union_members(getattr(annotation, attribute))
     if get_origin(annotation) is Annotated:
-        return alternatives(get_args(annotation)[0])
+        return union_members(get_args(annotation)[0])
     if get_origin(annotation) in (Union, UnionType):
-        return [member for part in get_args(annotation) for member in alternatives(part)]
+        return [member for part in get_args(annotation) for member in union_members(part)]
     return [annotation]
 
 

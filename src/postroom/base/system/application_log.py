@@ -14,18 +14,18 @@ def log_to_application(name: str, level: int, text: str, traceback: str, fields:
     # The exception was raised elsewhere. Formatters append ``stack_info``, and Django's mail to ADMINS keeps it.
     record = logger.makeRecord(name, level, __file__, 0, "%s", (text,), None, extra=fields, sinfo=traceback or None)
     if logger.filter(record):
-        for handler in _handlers(logger):
-            if level >= handler.level and not _repeats(handler):
+        for handler in _effective_handlers(logger):
+            if level >= handler.level and not _would_duplicate(handler):
                 handler.handle(record)
 
 
-def _handlers(logger: logging.Logger | None) -> Iterator[logging.Handler]:
+def _effective_handlers(logger: logging.Logger | None) -> Iterator[logging.Handler]:
     while logger is not None:
         yield from logger.handlers
         logger = logger.parent if logger.propagate else None
 
 
-def _repeats(handler: logging.Handler) -> bool:
+def _would_duplicate(handler: logging.Handler) -> bool:
     if type(handler).__module__.startswith("sentry_sdk."):
         return True
     terminal = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)

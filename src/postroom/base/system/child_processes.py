@@ -20,7 +20,7 @@ _handlers: Final[dict[int, tuple[Callable[..., object], Any]]] = {}  # ours, and
 _masks: Final[dict[int, Any]] = {}  # the signals that were blocked before a fork, by the thread that forks
 
 
-def python(*words: str) -> list[str]:
+def python_command(*words: str) -> list[str]:
     """Returns a command line that runs this Python with ``words``, and with the interpreter options of this process,
     such as ``-O``, ``-X dev`` and ``-W error``."""
     import subprocess  # executors need only the rest of this module
@@ -38,7 +38,7 @@ def prctl(option: int, value: int | bytes) -> bool:
     return sys.platform == "linux" and not ctypes.CDLL(None).prctl(option, argument)
 
 
-def hear_signals() -> None:
+def reset_inherited_signals() -> None:
     """Unblocks all signals and stops ignoring SIGCHLD, in case the parent process has passed on either setting.
     Without SIGCHLD, a consumer never learns that an executor has died."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())

@@ -42,13 +42,13 @@ def cores(root: Path = Path("/")) -> int:
 def _cores_of_platform(folder: Path) -> int | None:
     """Heroku and Fargate show no CPU quota, but they sell cores and memory together. Returns the most cores that
     come with the memory limit in this folder, or None if it tells nothing."""
-    limit = _number(folder / "memory.limit_in_bytes")
+    limit = _read_number(folder / "memory.limit_in_bytes")
     if limit is None:
         return None
     if "DYNO" in os.environ and not (folder / "memory.usage_in_bytes").exists():  # Dokku sets the variable too
         return HEROKU_SHARED_CORES.get(limit)
     if os.environ.get("AWS_EXECUTION_ENV") == "AWS_ECS_FARGATE":
-        of_task = _fields(folder / "memory.stat").get("hierarchical_memory_limit", limit)
+        of_task = _read_fields(folder / "memory.stat").get("hierarchical_memory_limit", limit)
         if of_task < limit:  # otherwise it is the container's limit, and the task may be larger
             return max(1, of_task // FARGATE_MEMORY_PER_CORE)
     return None
@@ -59,7 +59,7 @@ def max_threads(root: Path = Path("/")) -> int | None:
     dyno on Heroku allows 256."""
     import resource  # Windows has no such module
 
-    limits = [_number(folder / "pids.max") for folder, _ in _control_groups(root, "pids")]
+    limits = [_read_number(folder / "pids.max") for folder, _ in _control_groups(root, "pids")]
     of_user, _ = resource.getrlimit(resource.RLIMIT_NPROC)
     if of_user != resource.RLIM_INFINITY:
         limits.append(of_user)
@@ -87,7 +87,7 @@ def available_memory(root: Path = Path("/"), *, limit: int | None = None) -> int
     Cached files count as available, because the kernel frees them when it needs to.
 
     ``limit`` is what these processes may use in all. It overrides the limits of the machine and the container."""
-    available = _fields(root / "proc/meminfo").get("MemAvailable:")
+    available = _read_fields(root / "proc/meminfo").get("MemAvailable:")
     if available is None:
         return None
     if limit is not None:
@@ -106,10 +106,10 @@ def _memory_limits(root: Path, period: float) -> dict[int, tuple[Path, int]]:
     for folder, version in _control_groups(root, "memory"):
         if version == 1:
             # On Fargate the limit belongs to a group above, which the container cannot see.
-            inherited = _fields(folder / "memory.stat").get("hierarchical_memory_limit")
-            limits = [_number(folder / "memory.limit_in_bytes"), inherited]
+            inherited = _read_fields(folder / "memory.stat").get("hierarchical_memory_limit")
+            limits = [_read_number(folder / "memory.limit_in_bytes"), inherited]
         else:
-            limits = [_number(folder / "memory.max"), _number(folder / "memory.high")]
+            limits = [_read_number(folder / "memory.max"), _read_number(folder / "memory.high")]
         limit = min((each for each in limits if each is not None), default=_UNLIMITED)
         if limit < _UNLIMITED:
             groups[limit] = folder, version
@@ -118,10 +118,10 @@ def _memory_limits(root: Path, period: float) -> dict[int, tuple[Path, int]]:
 
 def _used(folder: Path, version: int) -> int:
     """Returns the bytes that a control group uses, without cached files."""
-    usage = _number(folder / ("memory.usage_in_bytes" if version == 1 else "memory.current"))
+    usage = _read_number(folder / ("memory.usage_in_bytes" if version == 1 else "memory.current"))
     if usage is None:  # Heroku shows only the limit
         return _own_processes.measure(os.getpid())
-    stat = _fields(folder / "memory.stat")
+    stat = _read_fields(folder / "memory.stat")
     # Unlike the fields "cache" and "file", these exclude shared memory, which the kernel cannot free.
     names = ("total_active_file", "total_inactive_file") if version == 1 else ("active_file", "inactive_file")
     return max(0, usage - sum(stat.get(name, 0) for name in names))
@@ -143,7 +143,7 @@ def _control_groups(root: Path, controller: str) -> Iterator[tuple[Path, int]]:
             yield top / folder, version
 
 
-def _number(file: Path) -> int | None:
+def _read_number(file: Path) -> int | None:
     """Returns the number in a file, or None if there is no such file or it says "max"."""
     try:
         return int(file.read_bytes())
@@ -151,7 +151,7 @@ def _number(file: Path) -> int | None:
         return None
 
 
-def _fields(file: Path) -> dict[str, int]:
+def _read_fields(file: Path) -> dict[str, int]:
     """Returns the numbers of a file that has a name and a number on each line, or nothing if it cannot be read."""
     try:
         return {words[0]: int(words[1]) for words in map(str.split, file.read_text().splitlines()) if len(words) > 1}

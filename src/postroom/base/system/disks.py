@@ -33,7 +33,7 @@ class Disk(Struct, frozen=True):
         return f"only {self.free >> 20:,} MiB ({share:.0%}) are free on the disk of {self.path} on {self.host}"
 
 
-def nearly_full(paths: Iterable[str]) -> list[Disk]:
+def find_nearly_full(paths: Iterable[str]) -> list[Disk]:
     """Returns the nearly full file systems that hold these paths, each once. Skips those that are read-only or cannot
     be reached. A network file system can block this call."""
     found: dict[int, Disk] = {}
@@ -47,6 +47,6 @@ def nearly_full(paths: Iterable[str]) -> list[Disk]:
     return list(found.values())
 
 
-def of_this_process() -> list[Disk]:
+def find_nearly_full_local_disks() -> list[Disk]:
     """Returns those disks of the working directory, the temporary files and the logs that are nearly full."""
-    return nearly_full((".", os.environ.get("TMPDIR") or "/tmp", "/var/log"))  # noqa: S108 - nothing is written
+    return find_nearly_full((".", os.environ.get("TMPDIR") or "/tmp", "/var/log"))  # noqa: S108 - nothing is written

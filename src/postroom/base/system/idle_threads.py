@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
 from . import process_tree
-from .threads import ServiceThread, into
+from .threads import ServiceThread, call_into_future
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -157,7 +157,7 @@ class ShrinkingThreadPool(Executor):
                     has_expired = not self.is_reserved and not has_children()
             future, call, stays_reserved = self._calls.popleft()
         if future.set_running_or_notify_cancel():
-            into(future, call)
+            call_into_future(future, call)
         if _this_thread.was_interrupted and not stays_reserved and not has_children():
             return not self._leave()
         return True

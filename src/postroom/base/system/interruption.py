@@ -40,7 +40,7 @@ def raising_when_freed(thread: int, error: type[BaseException]) -> object:
     return type("Raising", (), {"__del__": staticmethod(finalizer)})()
 
 
-def announcing(error: BaseException, on_raise: Callable[[], None]) -> type[BaseException]:
+def make_interruption_class(error: BaseException, on_raise: Callable[[], None]) -> type[BaseException]:
     """Returns a class for ``raise_in_thread``, which cannot take an instance. The thread gets a copy of ``error``
     instead, and calls ``on_raise`` before any of its ``except`` and ``finally`` blocks run."""
     kind, arguments = type(error), error.args

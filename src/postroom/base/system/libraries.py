@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-_LIBRARY: Final = str(Path(os.__file__).parent)
+_STANDARD_LIBRARY: Final = str(Path(os.__file__).parent)
 
 
 def imported(name: str) -> Any:
@@ -22,4 +22,4 @@ def imported(name: str) -> Any:
 
 def is_library(path: str) -> bool:
     """Returns whether this file or folder belongs to Python or to an installed library."""
-    return path.startswith(_LIBRARY) or "-packages" in path  # site-packages, dist-packages
+    return path.startswith(_STANDARD_LIBRARY) or "-packages" in path  # site-packages, dist-packages

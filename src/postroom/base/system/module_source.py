@@ -130,13 +130,13 @@ class Module:
         functions named in ``kinds``. The name is empty for a call that is not written as a decorator, and may only
         prepare one."""
         search = _DecoratorSearch(kinds, self)
-        for node in _at_import(self._tree.body if self._tree else ()):
+        for node in _walk_at_import(self._tree.body if self._tree else ()):
             if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
-                if any(search.finds(self, _dotted(each), True) for each in node.decorator_list):
+                if any(search.finds(self, _dotted_name(each), True) for each in node.decorator_list):
                     yield node.name, node.decorator_list[0].lineno
             elif isinstance(node, ast.Call):
                 decorates = isinstance(node.func, ast.Call) and len(node.args) == 1  # as in task("low")(function)
-                if search.finds(self, _dotted(node), decorates):
+                if search.finds(self, _dotted_name(node), decorates):
                     yield "", node.lineno
 
     def factory_calls(self) -> Iterator[tuple[str, int]]:
@@ -144,16 +144,16 @@ class Module:
         function may as well be an application's factory, which is why ``declares`` does not count them all."""
         if self.may_declare() and self._tree is not None:
             search = _DecoratorSearch(HANDLERS, self)
-            for node in _at_import(self._tree.body):
-                if isinstance(node, ast.Call) and search.finds(self, _dotted(node), True):
-                    yield _dotted(node), node.lineno
+            for node in _walk_at_import(self._tree.body):
+                if isinstance(node, ast.Call) and search.finds(self, _dotted_name(node), True):
+                    yield _dotted_name(node), node.lineno
 
     def imports(self, in_functions: bool = False) -> Iterator[str]:
         """Yields the dotted names that this module imports when it is loaded, or with ``in_functions`` anywhere. They
         include attributes, strings passed to functions such as ``import_module``, and ``ANY_MODULE``."""
         if self._tree is None:
             return
-        yield from self._imported_by(ast.walk(self._tree) if in_functions else _at_import(self._tree.body))
+        yield from self._imported_by(ast.walk(self._tree) if in_functions else _walk_at_import(self._tree.body))
 
     def _imported_by(self, nodes: Iterable[ast.AST]) -> Iterator[str]:
         for node in nodes:
@@ -162,7 +162,7 @@ class Module:
             elif isinstance(node, ast.ImportFrom):
                 yield (origin := self.origin(node))
                 yield from (f"{origin}.{alias.name}" for alias in node.names if alias.name != "*")
-            elif isinstance(node, ast.Call) and (called := _dotted(node).rpartition(".")[2]) in _TAKE_MODULES:
+            elif isinstance(node, ast.Call) and (called := _dotted_name(node).rpartition(".")[2]) in _TAKE_MODULES:
                 texts = [each.value for each in ast.walk(node) if isinstance(each, ast.Constant)]
                 yield from (each for each in texts if isinstance(each, str))
                 is_literal = node.args and isinstance(node.args[0], ast.Constant) and str(texts[0])[:1] != "."
@@ -171,7 +171,7 @@ class Module:
 
     @cached_property
     def statements(self) -> list[ast.AST]:
-        return [node for node in _at_import(self._tree.body if self._tree else ()) if isinstance(node, ast.stmt)]
+        return [node for node in _walk_at_import(self._tree.body if self._tree else ()) if isinstance(node, ast.stmt)]
 
     def origin(self, node: ast.ImportFrom) -> str:
         """Returns the full name of the module that this statement imports from."""
@@ -254,13 +254,13 @@ def users_of_handlers(modules: list[Module]) -> list[Module]:
                 continue
             if use.search(module.text):
                 users.add(module)
-            wrappers = _wrappers_of(name, module.text) - names
+            wrappers = _find_wrappers(name, module.text) - names
             names |= wrappers
             unsearched |= wrappers
     return [module for module in modules if module in users]
 
 
-def _wrappers_of(name: str, text: str) -> set[str]:
+def _find_wrappers(name: str, text: str) -> set[str]:
     """Returns the aliases of a function in this source, and the global variables and functions that use it."""
     imports = "\n".join(_IMPORT.findall("\n" + text))
     if name in HANDLERS and not re.search(rf"\b(?:postroom|{name})\b", imports):
@@ -309,10 +309,12 @@ class _DecoratorSearch:
             names = [f"{module.origin(node)}.{each}" for each in ([name] if node.names[0].name == "*" else names)]
         elif isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            return name in map(_dotted, targets) and self._is_used(module, [node.value], decorates)
+            return name in map(_dotted_name, targets) and self._is_used(module, [node.value], decorates)
         elif isinstance(node, _FUNCTIONS):
             may_wrap = decorates or module is self._start
-            return node.name == name and self._is_used(module, node.body if may_wrap else _returned(node), decorates)
+            return node.name == name and self._is_used(
+                module, node.body if may_wrap else _walk_return_values(node), decorates
+            )
         else:
             return False
         return any(self._is_imported(module, each, decorates) for each in names)
@@ -320,7 +322,7 @@ class _DecoratorSearch:
     def _is_used(self, module: Module, code: Iterable[ast.AST], decorates: bool) -> bool:
         nodes = [node for each in code for node in ast.walk(each)]
         local = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
-        names = {_dotted(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)}
+        names = {_dotted_name(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)}
         return any(
             self.finds_in(module, local, name, decorates) or self.finds(module, name, decorates) for name in names
         )
@@ -341,21 +343,21 @@ def _parse(text: str) -> ast.Module | None:
     return None
 
 
-def _at_import(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
+def _walk_at_import(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
     """Yields the nodes that run when a module is imported. Decorators are left to the caller."""
     for node in nodes:
         yield node
         if isinstance(node, ast.ClassDef):
-            yield from _at_import(node.body)
+            yield from _walk_at_import(node.body)
         elif isinstance(node, ast.If) and re.fullmatch(_NOT_AT_IMPORT, ast.unparse(node.test)):
-            yield from _at_import(node.orelse)
+            yield from _walk_at_import(node.orelse)
         elif not isinstance(node, (*_FUNCTIONS, ast.Lambda)):
-            yield from _at_import(ast.iter_child_nodes(node))
+            yield from _walk_at_import(ast.iter_child_nodes(node))
 
 
-def _returned(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[ast.AST]:
+def _walk_return_values(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[ast.AST]:
     """Yields a function's imports, and the expressions and decorators that make the values which it returns."""
-    nodes = list(_at_import(function.body))
+    nodes = list(_walk_at_import(function.body))
     values = [node.value for node in nodes if isinstance(node, ast.Return) and node.value is not None]
     names = {each.id for value in values for each in ast.walk(value) if isinstance(each, ast.Name)}
     yield from values
@@ -364,14 +366,14 @@ def _returned(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[ast.
             yield node
         elif isinstance(node, _FUNCTIONS) and node.name in names:
             yield from node.decorator_list
-        elif isinstance(node, ast.Assign) and not names.isdisjoint(map(_dotted, node.targets)):
+        elif isinstance(node, ast.Assign) and not names.isdisjoint(map(_dotted_name, node.targets)):
             yield node.value
 
 
-def _dotted(node: ast.AST) -> str:
+def _dotted_name(node: ast.AST) -> str:
     """Returns ``a.b`` for the expressions ``a.b`` and ``a.b(…)``, and an empty string for other kinds."""
     if isinstance(node, ast.Call):
-        return _dotted(node.func)
+        return _dotted_name(node.func)
     if isinstance(node, ast.Attribute):
-        return f"{owner}.{node.attr}" if (owner := _dotted(node.value)) else ""
+        return f"{owner}.{node.attr}" if (owner := _dotted_name(node.value)) else ""
     return node.id if isinstance(node, ast.Name) else ""

@@ -21,18 +21,18 @@ class Process(NamedTuple):
     started: int
 
     def is_running(self) -> bool:
-        fields = _stat(self.pid)
+        fields = _read_stat(self.pid)
         return bool(fields) and int(fields[_STARTED]) == self.started and fields[_STATE] != b"Z"
 
     def is_in_our_group(self) -> bool:
-        fields = _stat(self.pid)
+        fields = _read_stat(self.pid)
         return bool(fields) and int(fields[_GROUP]) == os.getpgrp()
 
     def open_files(self) -> set[str]:
         """Returns the targets of its descriptors, such as ``pipe:[4711]``."""
         folder = f"/proc/{self.pid}/fd"
         files = set()
-        for name in _listed(folder):
+        for name in _list_folder(folder):
             with suppress(OSError):
                 files.add(os.readlink(f"{folder}/{name}"))  # noqa: PTH115
         return files
@@ -40,7 +40,7 @@ class Process(NamedTuple):
 
 def is_visible() -> bool:
     """Returns whether the system shows the threads of this process."""
-    return bool(_listed("/proc/self/task"))
+    return bool(_list_folder("/proc/self/task"))
 
 
 def tick_at(moment: float) -> int:
@@ -63,7 +63,7 @@ def with_descendants(processes: Iterable[Process]) -> set[Process]:
         if process not in found and process.is_running():
             found.add(process)
             tasks = f"/proc/{process.pid}/task"
-            waiting += [child for task in _listed(tasks) for child in _children(f"{tasks}/{task}")]
+            waiting += [child for task in _list_folder(tasks) for child in _children(f"{tasks}/{task}")]
     return found
 
 
@@ -72,13 +72,13 @@ def terminate(processes: Collection[Process], grace: float) -> None:
     seconds. It does not reap them, so that whoever waits for them gets their status."""
     deadline = time.monotonic() + grace
     left = with_descendants(processes)
-    _send(signal.SIGTERM, left)
+    _send_signal(signal.SIGTERM, left)
     while (left := with_descendants(left)) and time.monotonic() < deadline:
         sleep(POLL_INTERVAL)
-    _send(signal.SIGKILL, left)
+    _send_signal(signal.SIGKILL, left)
 
 
-def _send(number: int, processes: Iterable[Process]) -> None:
+def _send_signal(number: int, processes: Iterable[Process]) -> None:
     for process in sorted(processes, key=lambda each: (each.started, each.pid)):  # a parent could restart its child
         with suppress(ProcessLookupError, PermissionError):
             os.kill(process.pid, number)
@@ -86,10 +86,10 @@ def _send(number: int, processes: Iterable[Process]) -> None:
 
 def _children(task: str) -> list[Process]:
     pids = map(int, _read(f"{task}/children").split())
-    return [Process(pid, int(fields[_STARTED])) for pid in pids if (fields := _stat(pid))]
+    return [Process(pid, int(fields[_STARTED])) for pid in pids if (fields := _read_stat(pid))]
 
 
-def _stat(pid: int) -> list[bytes]:
+def _read_stat(pid: int) -> list[bytes]:
     return _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
 
 
@@ -101,7 +101,7 @@ def _read(path: str) -> bytes:
         return b""
 
 
-def _listed(folder: str) -> list[str]:
+def _list_folder(folder: str) -> list[str]:
     try:
         return os.listdir(folder)  # noqa: PTH208
     except OSError:

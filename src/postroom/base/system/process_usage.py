@@ -49,7 +49,7 @@ def thread_times(pid: int, thread: int) -> ThreadTimes | None:
     fields = _read(f"/proc/{pid}/task/{thread}/schedstat").split()
     if fields and int(fields[0]):
         return ThreadTimes(int(fields[0]) / 1e9, int(fields[1]) / 1e9, int(fields[2]))
-    if fields := _stat(pid, thread):  # some sandboxes have only this file
+    if fields := _read_stat(pid, thread):  # some sandboxes have only this file
         return ThreadTimes((int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])) / os.sysconf("SC_CLK_TCK"))
     return None
 
@@ -69,7 +69,7 @@ class _MemorySample(Struct, frozen=True):
 
     def estimate(self, pid: int) -> int:
         """Returns the size, corrected by what the process has allocated or freed since."""
-        anonymous = _anonymous(pid)
+        anonymous = _anonymous_memory(pid)
         return 0 if anonymous is None else max(0, self.size + anonymous - self.anonymous)
 
 
@@ -119,11 +119,11 @@ class ChildrenMeter:
 
     def _memory(self, pid: int, previous: _Descendants, current: _Descendants) -> int:
         """Returns the bytes that a process uses. For a fork, these are the pages that it no longer shares."""
-        fields = _stat(pid, pid)
+        fields = _read_stat(pid, pid)
         if not fields or _has_only_parents_memory(fields):
             return 0
         if not int(fields[_FLAGS]) & _FORKED_WITHOUT_EXEC:
-            return _anonymous(pid) or 0
+            return _anonymous_memory(pid) or 0
         sample = previous.forks.get(pid)
         if sample is None or sample.expires_at <= current.measured_at:
             sample = _sample_private_memory(pid)
@@ -167,7 +167,7 @@ class TreeMeter:
         started = time.thread_time()
         members = [pid]
         for member, _ in _walk([pid]):
-            if member != pid and (fields := _stat(member, member)) and not _has_only_parents_memory(fields):
+            if member != pid and (fields := _read_stat(member, member)) and not _has_only_parents_memory(fields):
                 members.append(member)
         self._list_at = _next_reading(started)
         return members
@@ -192,7 +192,7 @@ def _children(pid: int, thread: int) -> list[int]:
 
 
 def _sample_thread(pid: int, thread: int) -> _ThreadSample | None:
-    times, fields = thread_times(pid, thread), _stat(pid, thread)
+    times, fields = thread_times(pid, thread), _read_stat(pid, thread)
     if times is None or not fields:
         return None
     return _ThreadSample(times.ran, times.waited, is_runnable=fields[_STATE] == b"R")
@@ -222,12 +222,12 @@ def _has_only_parents_memory(stat: list[bytes]) -> bool:
 
 def _sample_private_memory(pid: int) -> _MemorySample:
     started = time.thread_time()
-    sizes, anonymous = _page_totals(pid), _anonymous(pid) or 0
+    sizes, anonymous = _page_totals(pid), _anonymous_memory(pid) or 0
     return _MemorySample(sizes.get(b"Private_Dirty:", anonymous), anonymous, _next_reading(started))
 
 
 def _sample_proportional_memory(pid: int) -> _MemorySample:
-    sizes, anonymous = _page_totals(pid), _anonymous(pid) or 0
+    sizes, anonymous = _page_totals(pid), _anonymous_memory(pid) or 0
     in_memory = sizes.get(b"Pss:", anonymous) - sizes.get(b"Pss_File:", 0)
     return _MemorySample(in_memory + sizes.get(b"SwapPss:", 0), anonymous)
 
@@ -243,7 +243,7 @@ def _page_totals(pid: int) -> dict[bytes, int]:
     return {words[0]: 1024 * int(words[1]) for words in map(bytes.split, lines)}
 
 
-def _anonymous(pid: int) -> int | None:
+def _anonymous_memory(pid: int) -> int | None:
     """Returns the resident bytes of a process that belong to no file, or None if it has ended."""
     fields = _read(f"/proc/{pid}/statm").split()
     if not fields or not int(fields[0]):  # a zombie has no size
@@ -251,7 +251,7 @@ def _anonymous(pid: int) -> int | None:
     return (int(fields[1]) - int(fields[2])) * mmap.PAGESIZE
 
 
-def _stat(pid: int, thread: int) -> list[bytes]:
+def _read_stat(pid: int, thread: int) -> list[bytes]:
     return _read(f"/proc/{pid}/task/{thread}/stat").rpartition(b")")[2].split()
 
 

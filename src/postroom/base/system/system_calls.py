@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 MAX_POLLED: Final = 8
 """A thread that polls more descriptors is an event loop, which does not wait for any one of them."""
 
-_POLLED: Final = struct.Struct("ihh")  # struct pollfd
+_POLLFD: Final = struct.Struct("ihh")  # struct pollfd
 
 
 class Wait(NamedTuple):
@@ -43,17 +43,17 @@ _NUMBERS: Final = {
 }
 
 
-def wait_of(thread: int) -> Wait:
+def read_wait(thread: int) -> Wait:
     """Returns what the thread with this native id waits for. That is nothing if it runs, sleeps or waits for a lock,
     and on systems other than 64-bit Linux on x86 or ARM."""
     try:
         with open(f"/proc/self/task/{thread}/syscall", "rb") as file:  # noqa: PTH123
             fields = file.read().split()
-        kind = _kinds().get(fields[0])
+        kind = _kinds_by_number().get(fields[0])
         if kind is None:
             return Wait()
         if kind is _SystemCallKind.POLL:
-            return Wait(descriptors=_polled(int(fields[1], 16), int(fields[2], 16)))
+            return Wait(descriptors=_read_polled_descriptors(int(fields[1], 16), int(fields[2], 16)))
     except OSError:
         return Wait()
     argument = int(fields[1], 16) & 0xFFFF_FFFF  # it is a C int
@@ -61,23 +61,23 @@ def wait_of(thread: int) -> Wait:
 
 
 def are_waits_visible() -> bool:
-    """Returns whether ``wait_of`` works on this system."""
-    return bool(_kinds()) and os.access(f"/proc/self/task/{os.getpid()}/syscall", os.R_OK)
+    """Returns whether ``read_wait`` works on this system."""
+    return bool(_kinds_by_number()) and os.access(f"/proc/self/task/{os.getpid()}/syscall", os.R_OK)
 
 
 @cache
-def _kinds() -> dict[bytes, _SystemCallKind]:
+def _kinds_by_number() -> dict[bytes, _SystemCallKind]:
     numbers = _NUMBERS.get(os.uname().machine, {}) if sys.maxsize > 2**32 else {}
     return {b"%d" % number: kind for kind, each in numbers.items() for number in each}
 
 
-def _polled(address: int, count: int) -> tuple[int, ...]:
+def _read_polled_descriptors(address: int, count: int) -> tuple[int, ...]:
     """Returns the descriptors in the array that was passed to ``poll``. It is read through the kernel, which is safe
     even if the call has returned and the array is freed."""
     if count > MAX_POLLED:
         return ()
     with open("/proc/self/mem", "rb", buffering=0) as memory:  # noqa: PTH123
-        array = os.pread(memory.fileno(), count * _POLLED.size, address)
-    if len(array) < count * _POLLED.size:
+        array = os.pread(memory.fileno(), count * _POLLFD.size, address)
+    if len(array) < count * _POLLFD.size:
         return ()
-    return tuple(descriptor for descriptor, _, _ in _POLLED.iter_unpack(array))
+    return tuple(descriptor for descriptor, _, _ in _POLLFD.iter_unpack(array))

@@ -28,17 +28,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def _original(module: ModuleType, name: str) -> Any:
+def _get_unpatched(module: ModuleType, name: str) -> Any:
     monkey = imported("gevent.monkey")
     return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
 
 
 Lock = _thread.LockType
-new_lock: Final[Callable[[], Lock]] = _original(_thread, "allocate_lock")
+new_lock: Final[Callable[[], Lock]] = _get_unpatched(_thread, "allocate_lock")
 """Creates a native lock, even under gevent. A greenlet must not yield while it holds one."""
-sleep: Final[Callable[[float], None]] = _original(time, "sleep")
+sleep: Final[Callable[[float], None]] = _get_unpatched(time, "sleep")
 """The native ``time.sleep``, which does not yield to other greenlets."""
-_start_new_thread: Final = _original(_thread, "start_new_thread")
+_start_new_thread: Final = _get_unpatched(_thread, "start_new_thread")
 
 
 def start(run: Callable[[], object], name: str) -> None:
@@ -78,12 +78,12 @@ def serve(run: Callable[[], object], name: str) -> None:
     start(marked, name)
 
 
-def serving() -> bool:
+def is_service_thread() -> bool:
     """Returns whether this is a service thread. A destructor that publishes on one must not wait, or it deadlocks."""
     return hasattr(_thread_local, "serves")
 
 
-_thread_local: Final = _original(_thread, "_local")()
+_thread_local: Final = _get_unpatched(_thread, "_local")()
 """Marks service threads. Their ids would not do, because a forked child reuses the ids of its parent's threads."""
 
 
@@ -92,7 +92,7 @@ def refuse_on_a_loop(name: str, twin: str) -> None:
     blocking function ``name``, and recommends its async variant ``twin``."""
     # This avoids importing asyncio.
     running_loop = getattr(imported("asyncio"), "_get_running_loop", None)
-    if running_loop is not None and running_loop() is not None and not serving():
+    if running_loop is not None and running_loop() is not None and not is_service_thread():
         raise PostroomError(f"{name} would block the running event loop: await {twin} instead")
 
 
@@ -183,7 +183,7 @@ def in_background(work: Callable[[], T], name: str = "postroom-background") -> "
     from concurrent.futures import Future  # a process that only publishes does not need it
 
     future: Future[T] = Future()
-    threading.Thread(target=into, args=(future, work), name=name, daemon=True).start()
+    threading.Thread(target=call_into_future, args=(future, work), name=name, daemon=True).start()
     return future
 
 
@@ -203,7 +203,7 @@ def on_new_loop(work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
     ended = gate()
 
     def run_and_tell() -> None:
-        into(outcome, run_here)
+        call_into_future(outcome, run_here)
         ended.open()
 
     start(run_and_tell, name)
@@ -212,7 +212,7 @@ def on_new_loop(work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
     return outcome.result()
 
 
-def into(future: "Future[T]", work: Callable[[], T]) -> None:
+def call_into_future(future: "Future[T]", work: Callable[[], T]) -> None:
     """Calls ``work``, and stores its result or exception in ``future``."""
     try:
         future.set_result(work())
@@ -255,7 +255,7 @@ class ServiceThread(Generic[T]):
         state = self._states.get(os.getpid())
         if state is not None and (state.runs or not state.waiting.empty()):
             ended = gate()
-            state.waiting.put(_End(ended))
+            state.waiting.put(_StopRequest(ended))
             if not state.runs:
                 self._start(state)
             ended.wait(seconds)
@@ -265,7 +265,7 @@ class ServiceThread(Generic[T]):
         try:
             serve(lambda: self._run(state, begun), self._name)
         except RuntimeError:
-            state.waiting.put(_End(_ThreadGate()))
+            state.waiting.put(_StopRequest(_ThreadGate()))
             self._run(state, begun)
         with suppress(Empty):  # until it runs, every further item would start one more thread
             begun.get(timeout=1.0)
@@ -290,7 +290,7 @@ class ServiceThread(Generic[T]):
             self._end()
             item = state.waiting.get()
         items: list[T] = []
-        while not isinstance(item, _End):
+        while not isinstance(item, _StopRequest):
             items.append(item)
             if state.waiting.empty():
                 self._work(items)
@@ -307,11 +307,11 @@ class _ProcessState(Generic[T]):
     """The state of a ``ServiceThread`` in one process. Only the thread that holds ``role`` writes ``runs``."""
 
     def __init__(self) -> None:
-        self.waiting: SimpleQueue[T | _End] = SimpleQueue()
+        self.waiting: SimpleQueue[T | _StopRequest] = SimpleQueue()
         self.role = new_lock()
         self.runs = False
 
 
-class _End:
+class _StopRequest:
     def __init__(self, ended: Gate) -> None:
         self.ended = ended

@@ -23,7 +23,7 @@ from . import encryption, mismatch
 from .round_trip.changes import ChangeKind, ValueChange, first_error, warn_of_changes
 from .round_trip.comparison import compare
 from .round_trip.compounding import mark_compounding
-from .round_trip.expected import Expected
+from .round_trip.expected import ExpectedType
 from .sdk_models import construct_sdk_models, mentions_sdk_model
 from .secret import MASK, Secret, class_mentions_secret, guard_masked, is_secret_type, mentions_secret, secrets_in
 
@@ -40,7 +40,7 @@ MAX_ERROR_DEPTH: Final = 20
 """How many levels of a payload are searched for the cause of an error. A payload may contain itself."""
 
 
-def _plain(value: Any) -> Any:
+def _to_plain_value(value: Any) -> Any:
     """Converts an instance of a subclass, such as Django's SafeString or numpy's float64, to a type that msgspec
     accepts."""
     if isinstance(value, str):
@@ -54,7 +54,7 @@ def _plain(value: Any) -> Any:
     if _is_path(type(value)):
         return os.fspath(value)
     if _is_lazy_text(value):
-        return _plain(str(value))
+        return _to_plain_value(str(value))
     raise _NotJson(f"there is no JSON for {type(value).__qualname__}")
 
 
@@ -108,13 +108,13 @@ def _build_secret(cls: Any, data: Any) -> Any:
     if isinstance(cls, type) and issubclass(cls, Secret):
         return cls(data)
     try:
-        return _adapter_of(cls).validate_python(data)
+        return _get_adapter(cls).validate_python(data)
     except ValueError:
         raise ValueError(f"Expected `{name_of(cls)}`") from None  # pydantic's message has the value
 
 
 @lru_cache(100)
-def _adapter_of(cls: Any) -> Any:
+def _get_adapter(cls: Any) -> Any:
     return import_module("pydantic").TypeAdapter(cls)
 
 
@@ -127,34 +127,34 @@ def _adapter_for_json(annotation: Any) -> Any:
         return pydantic.TypeAdapter(annotation)
 
 
-def with_models(value: Any) -> Any:
+def _encode_custom_value(value: Any) -> Any:
     """Converts a pydantic model to raw JSON for msgspec's encoder, encrypts a secret, and converts any other value as
-    ``_plain`` does."""
+    ``_to_plain_value`` does."""
     if is_pydantic(type(value)):
         body, _ = codec_of_class(value.__class__)._dump(value)
         return msgspec.Raw(body)
-    return encryption.encrypted(value, to_json) if is_secret_type(type(value)) else _plain(value)
+    return encryption.encrypt_secret(value, to_json) if is_secret_type(type(value)) else _to_plain_value(value)
 
 
-def _with_pydantic_types(value: Any) -> Any:
-    """Converts a value as ``with_models`` does, or else as pydantic does, which knows URLs and paths. Raises
+def _encode_pydantic_value(value: Any) -> Any:
+    """Converts a value as ``_encode_custom_value`` does, or else as pydantic does, which knows URLs and paths. Raises
     TypeError for iterators and unknown types."""
     try:
-        return with_models(value)
+        return _encode_custom_value(value)
     except _NotJson:
         if isinstance(value, Iterator):
             raise  # it may never end
-    return import_module("pydantic_core").to_jsonable_python(value, fallback=_plain)
+    return import_module("pydantic_core").to_jsonable_python(value, fallback=_to_plain_value)
 
 
 class _NotJson(TypeError):
     """The object has no JSON representation."""
 
 
-to_json = msgspec.json.Encoder(enc_hook=with_models).encode
+to_json = msgspec.json.Encoder(enc_hook=_encode_custom_value).encode
 """Returns any value that can be JSON as JSON. Raises TypeError, ValueError, OverflowError, RecursionError and
 BadBody."""
-_encode_with_models = msgspec.json.Encoder(enc_hook=_with_pydantic_types).encode
+_encode_with_models = msgspec.json.Encoder(enc_hook=_encode_pydantic_value).encode
 
 
 class BadBody(Exception):
@@ -214,7 +214,7 @@ class Codec(Generic[P]):
                 body, arriving = self._dump(payload)
             else:
                 body, arriving = self.round_trip(payload)
-                if self._contains_models and (declared := _as_declared(payload, arriving)) != payload:
+                if self._contains_models and (declared := _drop_subclass_fields(payload, arriving)) != payload:
                     body, _ = self.round_trip(declared)
             # JSON has no NaN: msgspec writes null, which would arrive as something else than was sent.
             loses_nan = b"null" in body and has_nan(payload)
@@ -252,8 +252,8 @@ class Codec(Generic[P]):
         return codec.decode(codec._to_json({"part": part}))["part"]
 
     @cached_property
-    def _expected(self) -> Expected:
-        return Expected(self.type)
+    def _expected(self) -> ExpectedType:
+        return ExpectedType(self.type)
 
     @cached_property
     def has_secrets(self) -> bool:
@@ -340,9 +340,9 @@ class Codec(Generic[P]):
         if isinstance(error, RecursionError):
             return BadBody(f"it {TOO_DEEP}")
         if not hasattr(error, "error_count"):
-            return BadBody(mismatch.of_msgspec(error))
+            return BadBody(mismatch.describe_msgspec_error(error))
         schema = self.type.__pydantic_core_schema__ if self._pydantic else self._adapter.core_schema
-        return BadBody(mismatch.of_pydantic(error, schema))
+        return BadBody(mismatch.describe_pydantic_error(error, schema))
 
     @encryption.clears_frames
     def _dump(self, payload: Any) -> tuple[bytes, P]:
@@ -441,24 +441,25 @@ def check_argument(subject: str, changes: list[ValueChange]) -> None:
     warn_of_changes(subject, changes)
 
 
-def _as_declared(sent: Any, arriving: Any) -> Any:
+def _drop_subclass_fields(sent: Any, arriving: Any) -> Any:
     """Returns the payload ``sent`` without the fields that subclasses add to its models. ``arriving`` is the same
     payload after decoding. The handler would not get those fields, and they may be secret, like the password that a
     ``UserCreate`` adds to a ``UserBase``."""
     if isinstance(sent, dict) and isinstance(arriving, dict):
         return {
-            key: _as_declared(each, arriving.get(key if key in arriving else str(key))) for key, each in sent.items()
+            key: _drop_subclass_fields(each, arriving.get(key if key in arriving else str(key)))
+            for key, each in sent.items()
         }
     if isinstance(sent, list | tuple | set | frozenset):
         if isinstance(arriving, list | tuple) and len(sent) == len(arriving):
-            return list(map(_as_declared, sent, arriving))
+            return list(map(_drop_subclass_fields, sent, arriving))
         if isinstance(arriving, set | frozenset) and len(set(map(type, arriving))) == 1:
             # A set has lost the order, so one item stands for all: one that keeps extra fields, if any does.
             item = max(arriving, key=lambda each: bool(getattr(each, "model_extra", None)))
-            return [_as_declared(each, item) for each in sent] if is_pydantic(type(item)) else sent
+            return [_drop_subclass_fields(each, item) for each in sent] if is_pydantic(type(item)) else sent
     model = type(arriving)
     if isinstance(sent, dict) and is_pydantic(model):
-        return _as_declared(sent, vars(arriving))
+        return _drop_subclass_fields(sent, vars(arriving))
     if is_pydantic(model) and model in type(sent).__mro__[1:] and not arriving.model_extra:
         return model.model_construct(**{name: getattr(sent, name) for name in model.model_fields})
     return sent

@@ -10,8 +10,8 @@ import msgspec.inspect as kinds
 
 from .codec import decoded_by_pydantic, is_built_by_hook, is_pydantic, mentions_pydantic, name_of
 
-_JSON: tuple[Any, ...] = (None, True, 1, 1.5, "", [], {})
-_NO_KEYS = (
+_JSON_SAMPLES: tuple[Any, ...] = (None, True, 1, 1.5, "", [], {})
+_INVALID_KEY_TYPES = (
     kinds.BoolType,
     kinds.NoneType,
     kinds.CollectionType,
@@ -30,7 +30,7 @@ def find_decoding_problem(type: Any) -> str:
     It inspects the type instead of trying sample values, which a validator might rightly refuse.
     """
     if is_pydantic(type):
-        return _of_pydantic(type)
+        return _find_model_problem(type)
     if decoded_by_pydantic(type):  # pydantic decodes all of it
         return next(
             filter(None, (find_decoding_problem(each) for each in get_args(type) if mentions_pydantic(each))), ""
@@ -40,22 +40,22 @@ def find_decoding_problem(type: Any) -> str:
         kind = kinds.type_info(type)
     except NameError as error:
         return f"the annotations in {where} cannot be read: {error}; import that name outside `if TYPE_CHECKING`"
-    return next(_of_kind(kind, where, set()), "")
+    return next(_find_problems(kind, where, set()), "")
 
 
-def _of_kind(kind: kinds.Type, where: str, seen: set[int]) -> Iterator[str]:
+def _find_problems(kind: kinds.Type, where: str, seen: set[int]) -> Iterator[str]:
     if id(kind) in seen:  # it contains itself
         return
     seen.add(id(kind))
     if isinstance(kind, kinds.CustomType) and not _comes_from_json(kind.cls):
         advice = "use a JSON type, such as str, and build the object where it is used"
         yield f"{where} is a {name_of(kind.cls)}, which cannot be decoded from JSON; {advice}"
-    if isinstance(kind, kinds.DictType) and _is_no_key(kind.key_type):
+    if isinstance(kind, kinds.DictType) and _is_invalid_key(kind.key_type):
         yield f"{where} has keys that are not text or numbers, which JSON cannot have"
     if isinstance(kind, kinds.SetType | kinds.FrozenSetType) and _is_unhashable(kind.item_type):
         yield f"{where} is a set of lists, of dicts or of other things that no set can hold"
     for place, part in _parts(kind, where):
-        yield from _of_kind(part, place, seen)
+        yield from _find_problems(part, place, seen)
 
 
 def _parts(kind: Any, where: str) -> Iterator[tuple[str, kinds.Type]]:
@@ -70,15 +70,15 @@ def _comes_from_json(cls: Any) -> bool:
     if isinstance(cls, EnumType):  # msgspec decodes Django's choices, but its inspection misses their metaclass.
         return True
     try:
-        return is_built_by_hook(cls) or any(isinstance(value, cls) for value in _JSON)
+        return is_built_by_hook(cls) or any(isinstance(value, cls) for value in _JSON_SAMPLES)
     except TypeError:  # a protocol that does not support isinstance
         return False
 
 
-def _is_no_key(kind: kinds.Type) -> bool:
+def _is_invalid_key(kind: kinds.Type) -> bool:
     if isinstance(kind, kinds.UnionType):
-        return all(map(_is_no_key, kind.types))
-    return isinstance(kind, _NO_KEYS)
+        return all(map(_is_invalid_key, kind.types))
+    return isinstance(kind, _INVALID_KEY_TYPES)
 
 
 def _is_unhashable(kind: kinds.Type) -> bool:
@@ -87,7 +87,7 @@ def _is_unhashable(kind: kinds.Type) -> bool:
     return isinstance(kind, kinds.ListType | kinds.SetType | kinds.DictType | kinds.TypedDictType)
 
 
-def _of_pydantic(model: Any) -> str:
+def _find_model_problem(model: Any) -> str:
     errors = import_module("pydantic.errors")
     name = name_of(model)
     try:

@@ -28,7 +28,7 @@ MARKER: Final = b'"postroom-secret":'
 _ENCRYPTED: Final = re.compile(rb'\{\s*"postroom-secret":\s*"[\w=-]*(?:"\s*\}?|\Z)')
 _TOKEN: Final = re.compile(rb'\{\s*"postroom-secret":\s*"([^"\\]*)"\s*\}')
 _SCALARS: Final = (str, int, float, bool, type(None))
-_split: Final = msgspec.json.Decoder(tuple[str, msgspec.Raw]).decode
+_decode_kind_and_value: Final = msgspec.json.Decoder(tuple[str, msgspec.Raw]).decode
 
 _key_source: Callable[[], tuple[str, ...]] = tuple
 
@@ -93,7 +93,7 @@ def digest(data: bytes) -> str:
 
 
 @clears_frames
-def encrypted(secret: Any, to_json: Callable[[Any], bytes]) -> dict[str, str]:
+def encrypt_secret(secret: Any, to_json: Callable[[Any], bytes]) -> dict[str, str]:
     """Returns the stored form of a secret. Raises ValueError if there is no key."""
     if not has_key():
         raise ValueError(f"a secret cannot be stored without a key: {SET_A_KEY}")
@@ -110,7 +110,7 @@ def encrypt_fields(value: Any, data: Any, to_json: Callable[[Any], bytes]) -> An
     key, pydantic's own secrets stay as it has dumped them."""
     if is_secret_type(type(value)):
         can_encrypt = isinstance(value, Secret) or (has_key() and not is_masked(value))
-        return encrypted(value, to_json) if can_encrypt else data
+        return encrypt_secret(value, to_json) if can_encrypt else data
     if getattr(value, "__pydantic_root_model__", False):
         return encrypt_fields(value.root, data, to_json)
     if isinstance(value, dict) and isinstance(data, dict) and len(value) == len(data):
@@ -128,12 +128,12 @@ def encrypt_fields(value: Any, data: Any, to_json: Callable[[Any], bytes]) -> An
 
 def with_plain_values(body: bytes) -> bytes:
     """Returns JSON with the value of each secret in the place of its token. Raises UnknownKey."""
-    return _TOKEN.sub(lambda token: bytes(_split(_decrypt(token[1].decode()))[1]), body)
+    return _TOKEN.sub(lambda token: bytes(_decode_kind_and_value(_decrypt(token[1].decode()))[1]), body)
 
 
 def has_secret_bytes(body: bytes) -> bool:
     """Returns whether a secret in this JSON holds bytes, which ``with_plain_values`` can only give as base64."""
-    return any(_split(_decrypt(token.decode()))[0] == "SecretBytes" for token in _TOKEN.findall(body))
+    return any(_decode_kind_and_value(_decrypt(token.decode()))[0] == "SecretBytes" for token in _TOKEN.findall(body))
 
 
 @clears_frames

@@ -16,17 +16,17 @@ from postroom.errors import DeclarationError
 from .class_names import find_class, stored_name
 from .codec import BadBody, codec_of_class, is_pydantic, parse_exactly, to_json
 from .round_trip.changes import Path, ValueChange, warn_once
-from .round_trip.expected import ANYTHING, Expected, expected_fields
+from .round_trip.expected import ANYTHING, ExpectedType, expected_fields
 from .round_trip.records import field_names, is_record, without_parameters
 
 _KEY: Final = "exact"
 """The key that is added to a shape. It lists places with their classes. Release 0.6 ignores it."""
 
 _ERRORS: Final = (LookupError, TypeError, ValueError, AttributeError, ImportError, DeclarationError)
-_expected_of_class: Final = lru_cache(1000)(Expected)
+_expected_of_class: Final = lru_cache(1000)(ExpectedType)
 
 
-def recorded_in(shape: str) -> list[Any]:
+def read_records(shape: str) -> list[Any]:
     return msgspec.json.decode(shape).get(_KEY, []) if f'"{_KEY}"' in shape else []
 
 
@@ -35,11 +35,11 @@ def with_records(shape: str, records: list[Any]) -> str:
     parsed = msgspec.json.decode(shape or "{}")
     if not records or not isinstance(parsed, dict):
         return shape
-    return msgspec.json.encode(parsed | {_KEY: recorded_in(shape) + records}).decode()
+    return msgspec.json.encode(parsed | {_KEY: read_records(shape) + records}).decode()
 
 
 def record(
-    value: Any, body: bytes, shape: str, expected: Expected, changes: Sequence[ValueChange]
+    value: Any, body: bytes, shape: str, expected: ExpectedType, changes: Sequence[ValueChange]
 ) -> tuple[bytes, str]:
     """Returns a value's JSON and shape with the classes of the changed parts, and with the fields that pydantic
     leaves out for a subclass. It skips a part that its own class cannot read, or that has no place, as in a set."""
@@ -60,7 +60,7 @@ def record(
     return to_json(root[0]), with_records(shape, records)
 
 
-def restore(value: Any, body: bytes, shape: str, expected: Expected, subject: str) -> Any:
+def restore(value: Any, body: bytes, shape: str, expected: ExpectedType, subject: str) -> Any:
     """Returns a decoded value with the classes that its shape records. Raises BadBody. If a subclass no longer
     exists, the annotated class stays, and a warning calls the value ``subject``."""
     root = [parse_exactly(body)]
@@ -68,7 +68,7 @@ def restore(value: Any, body: bytes, shape: str, expected: Expected, subject: st
     classes: dict[str, Any] = {}
     missing_paths: set[Path] = set()
     restored_path = None
-    for path, name in recorded_in(shape):
+    for path, name in read_records(shape):
         try:
             if name not in classes:
                 classes[name] = find_class(name, allowed)
@@ -91,14 +91,14 @@ def restore(value: Any, body: bytes, shape: str, expected: Expected, subject: st
 class _AnnotatedPart(msgspec.Struct):
     field: str
     part: Any
-    expected: Expected
+    expected: ExpectedType
 
     @property
     def is_union_of_records(self) -> bool:
         return sum(field_names(cls) is not None for cls in self.expected.classes) > 1
 
 
-def _find_place(value: Any, path: Path, expected: Expected) -> _AnnotatedPart:
+def _find_place(value: Any, path: Path, expected: ExpectedType) -> _AnnotatedPart:
     field = "$"
     for step in path:
         if is_record(value):
@@ -107,7 +107,7 @@ def _find_place(value: Any, path: Path, expected: Expected) -> _AnnotatedPart:
         else:
             expected = expected.child(step)
             field += "[*]"
-        value = _part(value, step)
+        value = _get_part(value, step)
     return _AnnotatedPart(field, value, expected)
 
 
@@ -125,7 +125,7 @@ def _find_json(value: Any, data: Any, path: Path) -> tuple[Any, Any]:
         if not getattr(value, "__pydantic_root_model__", False):
             container, key = data, _json_key(value, data, step)
             data = container[key]
-        value = _part(value, step)
+        value = _get_part(value, step)
     return container, key
 
 
@@ -134,30 +134,30 @@ def _json_key(value: Any, data: Any, step: str | int) -> Any:
         return {field.name: field.encode_name for field in msgspec.structs.fields(value)}[str(step)]
     if is_pydantic(type(value)) and step not in data:
         return type(value).model_fields[step].serialization_alias
-    return _key(value if isinstance(value, tuple) else data, step)
+    return _container_key(value if isinstance(value, tuple) else data, step)
 
 
-def _key(container: Any, step: str | int) -> Any:
+def _container_key(container: Any, step: str | int) -> Any:
     if isinstance(step, int):
         return list(container)[step] if isinstance(container, dict) else step
     return container._fields.index(step) if hasattr(container, "_fields") else step
 
 
-def _part(value: Any, step: str | int) -> Any:
-    return value[_key(value, step)] if isinstance(value, dict | list | tuple) else getattr(value, str(step))
+def _get_part(value: Any, step: str | int) -> Any:
+    return value[_container_key(value, step)] if isinstance(value, dict | list | tuple) else getattr(value, str(step))
 
 
 def _replace(value: Any, path: Path, new: Any) -> Any:
     if not path:
         return new
     step = path[0]
-    part = _replace(_part(value, step), path[1:], new)
+    part = _replace(_get_part(value, step), path[1:], new)
     if isinstance(value, tuple):
         items = list(value)
-        items[_key(value, step)] = part
+        items[_container_key(value, step)] = part
         return getattr(value, "_make", tuple)(items)
     if isinstance(value, dict | list):
-        value[_key(value, step)] = part
+        value[_container_key(value, step)] = part
     elif isinstance(value, msgspec.Struct):
         msgspec.structs.force_setattr(value, str(step), part)
     else:

@@ -66,9 +66,9 @@ DIED: Final = "postroom-died"  # seconds since the epoch; on dead letters only, 
 REASON: Final = "postroom-reason"  # a sentence: why it was buried
 HOST: Final = "postroom-host"  # where it was buried
 
-_OF_A_BURIAL: Final = (BURYING, UNRECORDED, DIED, REASON, HOST)
-_OF_A_REQUEST: Final = (REPLY_TO, CORRELATION, DEADLINE, LIFETIME)
-_OF_FAILURES: Final = (
+_BURIAL_HEADERS: Final = (BURYING, UNRECORDED, DIED, REASON, HOST)
+_REQUEST_HEADERS: Final = (REPLY_TO, CORRELATION, DEADLINE, LIFETIME)
+_FAILURE_HEADERS: Final = (
     ATTEMPTS,
     RETRIES,
     CRASHES,
@@ -85,7 +85,7 @@ _OF_FAILURES: Final = (
     FAILED_STEP,
     TRACEBACK,
 )
-OURS: Final = frozenset(
+ALL_NAMES: Final = frozenset(
     value for value in list(globals().values()) if isinstance(value, str) and value.startswith(PREFIX)
 )
 
@@ -237,22 +237,22 @@ def was_rescheduled(headers: Mapping[str, Header]) -> bool:
     return number(headers, ATTEMPTS) > 0 or number(headers, PUT_OFF) > 0 or NEWER_SINCE in headers
 
 
-def unasked(headers: Mapping[str, Header]) -> Headers:
+def without_request(headers: Mapping[str, Header]) -> Headers:
     """Returns the headers without a deadline and a reply address, so that a dead letter can be requeued."""
-    return {name: value for name, value in headers.items() if name not in _OF_A_REQUEST}
+    return {name: value for name, value in headers.items() if name not in _REQUEST_HEADERS}
 
 
 def without_past(headers: Mapping[str, Header]) -> Headers:
     """Returns the headers without the history of failed attempts."""
-    return {name: value for name, value in headers.items() if name not in _OF_FAILURES}
+    return {name: value for name, value in headers.items() if name not in _FAILURE_HEADERS}
 
 
-def revived(headers: Mapping[str, Header]) -> Headers:
+def for_requeue(headers: Mapping[str, Header]) -> Headers:
     """Returns the headers for a requeued dead letter: the history of its failures and its burial is removed."""
-    return rescheduled({name: value for name, value in without_past(headers).items() if name not in _OF_A_BURIAL})
+    return rescheduled({name: value for name, value in without_past(headers).items() if name not in _BURIAL_HEADERS})
 
 
-def marked(headers: Headers) -> bool:
+def is_suspect(headers: Headers) -> bool:
     """Returns whether the event is suspected of killing executors: it was redelivered twice without an outcome, or
     has killed one. If it starts and is redelivered again, that counts as a crash. Release 0.2 and earlier
     count every redelivery, so a consumer that has only prefetched it returns it as a new copy."""

@@ -6,14 +6,14 @@ from . import headers as h
 from .message import Headers, Message
 
 
-class _Named(Struct, frozen=True, kw_only=True):
+class _LetterNames(Struct, frozen=True, kw_only=True):
     """Keeps ``name`` and ``step`` optional, and out of the positional arguments of the subclasses."""
 
     name: str = ""
     step: str = ""
 
 
-class Letter(_Named, frozen=True):
+class Letter(_LetterNames, frozen=True):
     """Why and when an event became a dead letter. Times are in seconds since the epoch. Unknown values are 0, None or
     empty, because the broker and other programs can create dead letters too."""
 

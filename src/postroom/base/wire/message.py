@@ -105,7 +105,7 @@ def job_in_id(event_id: str) -> str:
     return event_id.rpartition("@")[2] if "@" in event_id else ""
 
 
-def created(event_id: str) -> float | None:
+def time_in_id(event_id: str) -> float | None:
     """Returns the time in a ULID, which a job's name may follow, in seconds since the epoch. None for other ids."""
     event_id = event_id.partition("@")[0]
     if len(event_id) != 26 or not set(event_id) <= set(_CROCKFORD):
@@ -119,7 +119,7 @@ def created(event_id: str) -> float | None:
 def check_id(queue: str, event_id: str) -> None:
     """Raises PostroomError if the value is not a valid id for an event."""
     text = isinstance(event_id, str)
-    if not text or not 0 < len(event_id) <= 128 or not event_id.isprintable() or _length(event_id) > 255:
+    if not text or not 0 < len(event_id) <= 128 or not event_id.isprintable() or _utf8_length(event_id) > 255:
         raise PostroomError(
             f"the id {event_id!r:.130} for queue {queue!r} is invalid: give a str of 1 to 128 printable characters, "
             "255 bytes at most"
@@ -131,26 +131,26 @@ def may_be_id(queue: str, event_id: str) -> bool:
     their own ids. PostgreSQL refuses NUL in a text. Raises PostroomError if the id is not a string."""
     if not isinstance(event_id, str):
         check_id(queue, event_id)
-    return _length(event_id) >= 0 and "\0" not in event_id
+    return _utf8_length(event_id) >= 0 and "\0" not in event_id
 
 
 def check_headers(queue: str, headers: Mapping[str, object]) -> None:
     """Raises PostroomError for headers that a broker would refuse."""
     size = 0
     for name, value in headers.items():
-        if not isinstance(name, str) or not 0 < _length(name) <= MAX_HEADER_NAME_BYTES or name in RESERVED:
+        if not isinstance(name, str) or not 0 < _utf8_length(name) <= MAX_HEADER_NAME_BYTES or name in RESERVED:
             raise PostroomError(
                 f"header {str(name)[:130]!r} for queue {queue!r}: names are text of {MAX_HEADER_NAME_BYTES} bytes "
                 "at most, and none is CC or BCC"
             )
-        if isinstance(value, str) and not 0 <= _length(value) <= MAX_HEADER_TEXT_BYTES:
+        if isinstance(value, str) and not 0 <= _utf8_length(value) <= MAX_HEADER_TEXT_BYTES:
             raise PostroomError(f"header {name!r} for queue {queue!r}: text must be UTF-8, of 8 KiB at most")
         if not is_header(value):
             raise PostroomError(
                 f"header {name!r} for queue {queue!r} must be text, a bool or a finite number, a whole one within 64 "
                 f"bits; it is of type {type(value).__name__}"
             )
-        size += 10 + _length(name) + _length(str(value))
+        size += 10 + _utf8_length(name) + _utf8_length(str(value))
     if size > MAX_HEADERS_BYTES:
         raise PostroomError(
             f"the headers for queue {queue!r} take {size} bytes, and the limit is {MAX_HEADERS_BYTES}"
@@ -174,7 +174,7 @@ def bounded_key(text: str) -> str:
     return "blake2b:" + hashlib.blake2b(encoded, digest_size=32).hexdigest()
 
 
-def _length(text: str) -> int:
+def _utf8_length(text: str) -> int:
     """Returns the length in bytes of UTF-8, or -1 if the text cannot be encoded."""
     try:
         return len(text.encode())

@@ -11,25 +11,25 @@ _QUOTED_BY_PYDANTIC: Final = frozenset({"error", "reason", "tag", "tz_actual"})
 """The placeholders of pydantic's messages that can hold a part of the input."""
 
 
-def of_msgspec(error: Exception) -> str:
+def describe_msgspec_error(error: Exception) -> str:
     """Returns the message of a msgspec error without the value that it quotes."""
     return _QUOTED_BY_MSGSPEC.sub(r"\1\2", str(error))
 
 
-def of_pydantic(error: Any, schema: Any) -> str:
+def describe_pydantic_error(error: Any, schema: Any) -> str:
     """Returns one line that names the fields of a pydantic ``ValidationError``, and what is wrong with each.
     ``schema`` is the type's core schema. A key that it does not know belongs to the payload, and is left out."""
-    known = set(_names(schema))
+    known = set(_schema_names(schema))
     problems = []
     for problem in error.errors(include_input=False, include_url=False)[:MAX_PROBLEMS]:
         parts = (str(part) if isinstance(part, int) or part in known else "…" for part in problem["loc"])
-        problems.append(f"{'.'.join(parts) or 'the payload'}: {_message(problem)}")
+        problems.append(f"{'.'.join(parts) or 'the payload'}: {_describe_problem(problem)}")
     if error.error_count() > MAX_PROBLEMS:
         problems.append(f"and {error.error_count() - MAX_PROBLEMS} more")
     return "; ".join(problems)
 
 
-def _message(problem: dict[str, Any]) -> str:
+def _describe_problem(problem: dict[str, Any]) -> str:
     from pydantic_core import PydanticKnownError
 
     kind, context = problem["type"], problem.get("ctx")
@@ -44,14 +44,14 @@ def _message(problem: dict[str, Any]) -> str:
     return f"A validator has refused the value ({kind})"  # the validator's own message may quote it
 
 
-def _names(schema: Any) -> Iterator[str]:
+def _schema_names(schema: Any) -> Iterator[str]:
     """Yields the strings in a core schema, among which are its fields, aliases and tags, and its classes' names."""
     if isinstance(schema, str):
         yield schema
     elif isinstance(schema, type):
         yield schema.__name__
     elif isinstance(schema, dict):
-        yield from _names(list(schema.items()))
+        yield from _schema_names(list(schema.items()))
     elif isinstance(schema, list | tuple):
         for part in schema:
-            yield from _names(part)
+            yield from _schema_names(part)

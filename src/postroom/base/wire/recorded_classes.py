@@ -18,7 +18,7 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 from msgspec import Struct
 
-from postroom.base.system.annotations import alternatives, field_hints, field_types
+from postroom.base.system.annotations import field_hints, field_types, union_members
 from postroom.errors import DeclarationError
 
 from .codec import (
@@ -32,10 +32,10 @@ from .codec import (
     parse,
     to_json,
 )
-from .exact_classes import recorded_in
+from .exact_classes import read_records
 from .reply import WrongReply
 from .round_trip.changes import warn_once
-from .round_trip.expected import Expected
+from .round_trip.expected import ExpectedType
 from .round_trip.fingerprint import fingerprint
 from .secret import is_secret_type
 from .stand_ins import has_stand_in
@@ -113,7 +113,7 @@ class RecordedClasses(ValueType):
         """Returns what ``_build`` needs for a value, or None if it arrives without that. Raises WrongReply."""
         if isinstance(value, dict) and any(isinstance(key, Enum) and key != key.value for key in value):
             raise WrongReply(f"an enum that is a key in the result would arrive as plain JSON: {self.problem}")
-        if container := _container_of(value):
+        if container := _container_name(value):
             parts = value.values() if isinstance(value, dict) else value
             places = (self._place_of(part, max_bytes) for part in parts)
             items = {position: place for position, place in enumerate(places) if place is not None}
@@ -130,7 +130,7 @@ class RecordedClasses(ValueType):
                     name: types[name]._encode(getattr(value, name), max_bytes, "the result")[1] for name in types
                 }
                 return _ClassNode(cls=cls.__qualname__, fields=shapes)
-        if isinstance(value, Enum) and (place := _place_of_member(value)):
+        if isinstance(value, Enum) and (place := _make_enum_node(value)):
             return place
         if isinstance(value, str | int | float):
             return None  # It is equal to its JSON.
@@ -155,7 +155,7 @@ class RecordedClasses(ValueType):
             content = dict(zip(data, items, strict=True)) if isinstance(data, dict) else items
             return _CONTAINERS[place.container](content)
         if place.enum:
-            enum = _enum_at(place.enum)
+            enum = _import_enum(place.enum)
             return enum[place.member] if place.member else enum(data)
         cls = self._classes[place.cls]
         if place.fields is None:
@@ -167,7 +167,7 @@ class RecordedClasses(ValueType):
 
 def records_classes(shape: str) -> bool:
     """Returns whether a shape has classes that the annotation alone would not bring back."""
-    return f'"{_CLASSES}":' in shape or bool(recorded_in(shape))
+    return f'"{_CLASSES}":' in shape or bool(read_records(shape))
 
 
 def recognize(result_type: ValueType, body: bytes, problem: str) -> Any:
@@ -175,7 +175,7 @@ def recognize(result_type: ValueType, body: bytes, problem: str) -> Any:
     its union or a subclass reads the JSON as it was returned. Raises BadBody otherwise."""
     if isinstance(result_type, UncheckedType):
         return with_attributes(result_type.decode(body, ""), recognize(result_type.annotated, body, problem))
-    members = alternatives(result_type.declared)
+    members = union_members(result_type.declared)
     classes = [member for member in members if isinstance(member, type) and member is not object]
     for cls in classes:
         classes.extend(type.__subclasses__(cls))
@@ -191,7 +191,7 @@ def recognize(result_type: ValueType, body: bytes, problem: str) -> Any:
 def _read_refusal_of_0_7(result_type: ValueType, body: bytes, problem: str) -> Any:
     """Returns a result that release 0.7 has refused for a change which is harmless. Raises BadBody for any other."""
     is_of_0_7 = any(words in problem for words in _WORDS_OF_0_7)
-    may_be_other_record = "would be read as" in problem and Expected(result_type.declared).has_union_of_records
+    may_be_other_record = "would be read as" in problem and ExpectedType(result_type.declared).has_union_of_records
     if not is_of_0_7 or may_be_other_record or isinstance(result_type, RecordedClasses):
         raise BadBody(problem)
     value = result_type.decode(body, "")
@@ -210,16 +210,16 @@ def from_plain_json(result_type: ValueType, body: bytes) -> Any:
     if not isinstance(result_type, RecordedClasses) and not _may_confuse_classes(annotation):
         return result_type.decode(body, "")
     data = parse(body)
-    members = alternatives(annotation)
+    members = union_members(annotation)
     if len(members) > 1:
-        return _only_fitting(members, body)
+        return _decode_only_fitting_member(members, body)
     if get_origin(members[0]) is list and isinstance(data, list):
         item_type = value_type(get_args(members[0])[0])
         return [from_plain_json(item_type, to_json(item)) for item in data]
     raise BadBody(result_type.problem if isinstance(result_type, RecordedClasses) else _UNCLEAR)
 
 
-def _only_fitting(members: list[Any], body: bytes) -> Any:
+def _decode_only_fitting_member(members: list[Any], body: bytes) -> Any:
     """Decodes JSON to the only member of a union that it fits, if that keeps all its fields. Raises BadBody."""
     data = parse(body)
     values = []
@@ -240,17 +240,17 @@ def _may_confuse_classes(annotation: Any) -> bool:
     return len(classes) > 1 and decoded_by_pydantic(arguments_type("Result", {"result": annotation}))
 
 
-def _place_of_member(member: Enum) -> _ClassNode | None:
+def _make_enum_node(member: Enum) -> _ClassNode | None:
     """Returns None if other processes cannot import the enum."""
     enum = type(member)
     path = f"{enum.__module__}:{enum.__qualname__}"
     with suppress(LookupError):
-        if _enum_at(path) is enum:
+        if _import_enum(path) is enum:
             return _ClassNode(enum=path, member=member.name if member.name in enum.__members__ else "")
     return None
 
 
-def _enum_at(path: str) -> type[Enum]:
+def _import_enum(path: str) -> type[Enum]:
     with suppress(ImportError, AttributeError, ValueError):
         found = resolve_name(path)
         if isinstance(found, type) and issubclass(found, Enum):
@@ -258,7 +258,7 @@ def _enum_at(path: str) -> type[Enum]:
     raise LookupError(f"there is no enum {path}")
 
 
-def _container_of(value: Any) -> str:
+def _container_name(value: Any) -> str:
     """Returns the key of the value's class in ``_CONTAINERS``, or an empty string if it is no container."""
     if not isinstance(value, list | tuple | dict) or (isinstance(value, tuple) and fields_of(value)):
         return ""

@@ -25,7 +25,7 @@ class Reply(Struct):
     body: bytes
 
 
-def encoded(returned: object, max_bytes: int = MAX_REPLY_BYTES, subject: str = "the result") -> bytes:
+def encode_result(returned: object, max_bytes: int = MAX_REPLY_BYTES, subject: str = "the result") -> bytes:
     """Returns a result as JSON. Raises WrongReply, which calls it ``subject``, if it cannot be encoded or exceeds
     ``max_bytes``."""
     try:
@@ -48,12 +48,12 @@ def check_result(returned: object, body: bytes, max_bytes: int, subject: str = "
         )
 
 
-def of_error(error: str, text: str) -> Reply:
+def error_reply(error: str, text: str) -> Reply:
     """Returns the reply for an error. A header has its name, and the body has its name and message."""
     return Reply({h.ERROR: error[:MAX_ERROR_NAME_LENGTH]}, msgspec.json.encode({"error": error, "text": text}))
 
 
-def returned(queue: str, reply: Reply) -> object:
+def decode_reply(queue: str, reply: Reply) -> object:
     """Returns the value in a reply. Raises RequestFailed if the reply carries an error, or is not JSON."""
     try:
         value = with_secret_objects(parse(reply.body)) if MARKER in reply.body else parse(reply.body)

@@ -8,15 +8,15 @@ from typing import Any, Literal, get_args, get_origin
 
 from postroom.base.system.libraries import imported
 
-from .round_trip.expected import Expected, expected_fields
+from .round_trip.expected import ExpectedType, expected_fields
 from .round_trip.records import field_names
 
 
-def mentions_sdk_model(expected: Expected) -> bool:
+def mentions_sdk_model(expected: ExpectedType) -> bool:
     return any(map(_is_sdk_model, expected.reachable_classes))
 
 
-def construct_sdk_models(data: Any, expected: Expected) -> Any:
+def construct_sdk_models(data: Any, expected: ExpectedType) -> Any:
     """Returns parsed JSON in which the dumps of such models are models again. The rest has yet to be validated."""
     if isinstance(data, list):
         return [construct_sdk_models(item, expected.child(position)) for position, item in enumerate(data)]
@@ -27,7 +27,7 @@ def construct_sdk_models(data: Any, expected: Expected) -> Any:
         model = max(models, key=lambda candidate: _rate_match(data, candidate))
         aliases: dict[Any, str] = {name: field.alias for name, field in model.model_fields.items() if field.alias}
         return model.model_construct(**{aliases.get(key, str(key)): value for key, value in data.items()})
-    fields: dict[str, Expected] = {}
+    fields: dict[str, ExpectedType] = {}
     for member in expected.members:
         if isinstance(member, type) and field_names(member):
             fields |= expected_fields(member)

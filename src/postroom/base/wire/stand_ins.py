@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from itertools import repeat
 from typing import Any, Final, Literal, get_args, get_origin
 
-from postroom.base.system.annotations import alternatives, field_hints
+from postroom.base.system.annotations import field_hints, union_members
 
 _SCALARS: Final = (str, int, float, bool, type(None))
 _CONTAINER_MODULES: Final = ("builtins", "collections", "collections.abc")
@@ -15,7 +15,7 @@ def has_stand_in(value: Any, annotation: Any) -> bool:
     None is never a stand-in, and neither is a plain value of the wrong type, such as an integer for ``str``."""
     if value is None or not (type(value) in _SCALARS or type(value) in (list, tuple, dict)):
         return False
-    members = alternatives(annotation)
+    members = union_members(annotation)
     fitting = [member for member in members if _has_kind_of(value, member)]
     if not fitting:
         return any(map(_is_class, members))

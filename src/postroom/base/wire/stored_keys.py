@@ -34,7 +34,7 @@ PARSED_TYPES: Final[dict[str, type]] = {cls.__name__: cls for cls in (UUID, date
 
 _KEY_HEADERS: Final = (h.KEY, h.FAIR_KEY, h.LIMIT_KEY, h.UNIQUE_BY, h.UNIQUE_KEY)
 _ORIGIN_HEADERS: Final = {h.KEY: h.ORDER_BY, h.FAIR_KEY: h.FAIR_BY, h.LIMIT_KEY: h.LIMIT_BY}
-_split: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_split_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class KeyType(Struct, frozen=True, omit_defaults=True):
@@ -69,7 +69,7 @@ class KeyField(Struct, frozen=True, omit_defaults=True):
         """Returns the field's value. Raises ValueError, RecursionError and SettingsError."""
         stored: bytes | msgspec.Raw = body
         if self.names != (WHOLE_PAYLOAD,):
-            fields = _split(body)
+            fields = _split_fields(body)
             stored = next((fields[name] for name in self.names if name in fields), self.default.encode())
         data = msgspec.json.decode(stored)
         if encryption.MARKER in bytes(stored):
@@ -94,7 +94,7 @@ class KeySource(Struct, frozen=True, omit_defaults=True, dict=True):
     def as_text(self) -> str:
         """Returns the source as JSON, or only the field's name if that says everything."""
         name = self.fields[0].names[0]
-        if name.isidentifier() and self == _parsed(name):
+        if name.isidentifier() and self == _parse_source(name):
             return name
         return msgspec.json.encode(self).decode()
 
@@ -117,11 +117,11 @@ def labelled_key(label: str, key: str) -> str:
     return bounded_key(f"{label}={key}")
 
 
-def description(text: str | None) -> str:
+def describe_source(text: str | None) -> str:
     """Returns the names of a source's fields as the declaration has them, and the prefix of its secret keys."""
     if text is None:
         return ""
-    source = _parsed(text)
+    source = _parse_source(text)
     return f"{source.name} {source.secret_prefix}".rstrip()
 
 
@@ -160,7 +160,7 @@ def _source_to_read(sources: Mapping[str, str], header: str, headers: Headers) -
         text = sources.get(entry_name(header, h.name_of(headers)), text)
     if text is None or (header == h.KEY and h.REPLY_TO in headers):  # A request has no place in an order.
         return None
-    source = _parsed(text)
+    source = _parse_source(text)
     if source.version and source.version != h.number(headers, h.VERSION, 1):
         return None
     key = h.text(headers, header)
@@ -178,7 +178,7 @@ def _source_to_read(sources: Mapping[str, str], header: str, headers: Headers) -
 
 
 @lru_cache(10_000)
-def _parsed(text: str) -> KeySource:
+def _parse_source(text: str) -> KeySource:
     if text.startswith("{"):
         return msgspec.json.decode(text, type=KeySource)
     return KeySource((KeyField((text,)),))

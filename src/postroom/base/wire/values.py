@@ -36,18 +36,18 @@ from .codec import (
     name_of,
     refuse_unknown,
 )
-from .reply import WrongReply, check_result, encoded
+from .reply import WrongReply, check_result, encode_result
 from .round_trip.changes import ChangeKind, ValueChange, first_error, warn_of_changes
 from .round_trip.comparison import compare, is_builtin
 from .round_trip.compounding import mark_compounding
-from .round_trip.expected import Expected
+from .round_trip.expected import ExpectedType
 from .round_trip.fingerprint import fingerprint
 
 FINGERPRINT: Final = "(fingerprint "
 MAX_RECORDING_ROUNDS: Final = 10
 """A recorded class may have fields whose classes must be recorded in another round."""
 
-_with_secrets: Final = Codec[Any](Any).decode
+_decode_untyped: Final = Codec[Any](Any).decode
 _SCALARS: Final[dict[str, type]] = {
     kind.__name__: kind for kind in (datetime, date, time, timedelta, Decimal, UUID, bytes, int, float)
 }
@@ -150,7 +150,7 @@ class ValueType:
         except WrongReply as error:
             problem = str(error)
         with suppress(WrongReply):
-            return StoredValue(encoded(value, max_bytes), problem=problem)
+            return StoredValue(encode_result(value, max_bytes), problem=problem)
         return StoredValue(b"null", problem=problem)
 
     def encode(self, value: Any, max_bytes: int, subject: str = "the result") -> tuple[bytes, str]:
@@ -216,12 +216,12 @@ class ValueType:
         return compare(value, arriving, self._expected, finds_all_classes=finds_all_classes)
 
     @cached_property
-    def _expected(self) -> Expected:
-        return Expected(self.declared)
+    def _expected(self) -> ExpectedType:
+        return ExpectedType(self.declared)
 
     def _encode(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
         try:
-            encode = encoded if self.annotation is Any else self._validated
+            encode = encode_result if self.annotation is Any else self._validated
             body = encode(value, max_bytes, subject)
             shape = shape_of(value) if self._is_vague or isinstance(value, str) else None
         except RecursionError:
@@ -236,7 +236,7 @@ class ValueType:
             check_result(value, body, max_bytes, subject)
             raise Unfaithful(str(error), error.value["result"], body) from None
         except (BadBody, TypeError, ValueError, OverflowError) as error:
-            encoded(value, max_bytes, subject)  # It explains a value that is no JSON at all.
+            encode_result(value, max_bytes, subject)  # It explains a value that is no JSON at all.
             raise WrongReply(f"{subject} does not fit the annotation {name_of(self.annotation)}: {error}") from error
         body = enveloped[len(_ENVELOPE) : -1]
         check_result(value, body, max_bytes, subject)
@@ -246,20 +246,20 @@ class ValueType:
         """Returns the value for the JSON and the shape that ``encode`` has returned. Raises BadBody if they do not
         fit the annotation."""
         value = self._decode_with_classes(body, shape)
-        if self._has_sets or exact_classes.recorded_in(shape):
+        if self._has_sets or exact_classes.read_records(shape):
             return with_sorted_sets(value)
         return value
 
     def _decode_with_classes(self, body: bytes, shape: str) -> Any:
         value = self._decode(body, shape)
-        if shape and exact_classes.recorded_in(shape):
+        if shape and exact_classes.read_records(shape):
             return exact_classes.restore(value, body, shape, self._expected, self.name)
         return value
 
     def _decode(self, body: bytes, shape: str) -> Any:
         if shape:
             try:
-                value = restored(_with_secrets(body), msgspec.json.decode(shape))
+                value = apply_shape(_decode_untyped(body), msgspec.json.decode(shape))
             except (msgspec.DecodeError, ValueError, RecursionError) as error:
                 raise BadBody(str(error)) from error
             if self._is_vague or (isinstance(value, str) and without_metadata(self.annotation) is str):
@@ -285,12 +285,12 @@ class UncheckedType(ValueType):
             raise
         except WrongReply:
             return body, shape
-        records = exact_classes.recorded_in(annotated_shape)
+        records = exact_classes.read_records(annotated_shape)
         return annotated_body if records else body, exact_classes.with_records(shape, records)
 
     def decode(self, body: bytes, shape: str) -> Any:
         data = self._decode(body, shape)
-        if exact_classes.recorded_in(shape):
+        if exact_classes.read_records(shape):
             return with_attributes(data, self.annotated.decode(body, shape))
         try:
             return data if self.annotated is ANY else with_attributes(data, self.annotated.decode(body, ""))
@@ -320,35 +320,35 @@ ANY: Final = ValueType(Any)
 
 
 def shape_of(value: Any) -> Any:
-    """Returns what ``restored`` needs to rebuild a value from its JSON, or None if JSON keeps it as it is. Tuples
+    """Returns what ``apply_shape`` needs to rebuild a value from its JSON, or None if JSON keeps it as it is. Tuples
     become lists, and objects with fields become dicts."""
     kind = type(value)
     if kind in _PLAIN:
         return None
     if isinstance(value, dict):
-        keys = {str(number): _scalar(key) for number, key in enumerate(value) if not isinstance(key, str)}
-        inside = _shapes(iter(value.values()))
+        keys = {str(number): _scalar_name(key) for number, key in enumerate(value) if not isinstance(key, str)}
+        inside = _item_shapes(iter(value.values()))
         return {"keys": keys, "values": inside} if keys or inside else None
     if isinstance(value, set | frozenset):
-        return {"set": _shapes(set.__iter__(value) if isinstance(value, set) else frozenset.__iter__(value))}
+        return {"set": _item_shapes(set.__iter__(value) if isinstance(value, set) else frozenset.__iter__(value))}
     if isinstance(value, list | tuple):
-        return {"list": inside} if (inside := _shapes(iter(value))) else None
+        return {"list": inside} if (inside := _item_shapes(iter(value))) else None
     if f"{kind.__module__}:{kind.__qualname__}" == _SAFE_STRING:
         return "SafeString"
     if isinstance(value, PurePath):
         return "Path"
-    return None if isinstance(value, int | float) else _scalar(value)
+    return None if isinstance(value, int | float) else _scalar_name(value)
 
 
-def _scalar(value: Any) -> str | None:
+def _scalar_name(value: Any) -> str | None:
     return next((name for name, kind in _SCALARS.items() if isinstance(value, kind)), None)
 
 
-def _shapes(values: Iterator[Any]) -> dict[str, Any]:
+def _item_shapes(values: Iterator[Any]) -> dict[str, Any]:
     return {str(number): shape for number, value in enumerate(values) if (shape := shape_of(value)) is not None}
 
 
-def restored(data: Any, shape: Any) -> Any:
+def apply_shape(data: Any, shape: Any) -> Any:
     """Returns parsed JSON with the types that its shape records."""
     match shape:
         case "SafeString":
@@ -359,13 +359,13 @@ def restored(data: Any, shape: Any) -> Any:
             return msgspec.convert(data, _SCALARS[name], strict=False)
         case {"keys": keys, "values": values}:
             return {
-                restored(key, keys.get(str(number))): restored(value, values.get(str(number)))
+                apply_shape(key, keys.get(str(number))): apply_shape(value, values.get(str(number)))
                 for number, (key, value) in enumerate(data.items())
             }
         case {"list": inside}:
-            return [restored(value, inside.get(str(number))) for number, value in enumerate(data)]
+            return [apply_shape(value, inside.get(str(number))) for number, value in enumerate(data)]
         case {"set": inside}:
-            items = restored(data, {"list": inside})
+            items = apply_shape(data, {"list": inside})
             try:
                 return with_sorted_sets({tuple(item) if isinstance(item, list) else item for item in items})
             except TypeError:  # they were objects with fields

@@ -358,7 +358,7 @@ class MemoryBroker(Broker):
                 if action is not SweepAction.KEEP:
                     dead.remove(letter)
                 if action is SweepAction.REQUEUE:
-                    self.put(queue, [copied(letter, h.revived(letter.headers))], 0)
+                    self.put(queue, [copied(letter, h.for_requeue(letter.headers))], 0)
         return counts
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:

@@ -10,7 +10,7 @@ from psycopg.pq import Conninfo
 
 from postroom.base.finding import Finding
 from postroom.base.problem import Problem
-from postroom.base.system.disks import nearly_full
+from postroom.base.system.disks import find_nearly_full
 from postroom.base.url import is_loopback
 from postroom.brokers.shared_findings import low_disk, no_writes, risk
 from postroom.errors import PostroomError
@@ -222,7 +222,7 @@ def _disks(connection: PostgreSQLConnection) -> Iterator[Problem]:
     returns the free space."""
     for data, tablespace, address in connection.execute(_FOLDERS):
         if address is None or is_loopback(address):
-            for disk in nearly_full((data, f"{data}/pg_wal", tablespace)):
+            for disk in find_nearly_full((data, f"{data}/pg_wal", tablespace)):
                 yield low_disk(disk, "PostgreSQL")
 
 

@@ -51,7 +51,7 @@ async def sweep(
             if target not in urgent:
                 urgent[target] = await topology.declare_urgent(connection, target)
             target = topology.urgent(target) if urgent[target] else target
-        await confirms.republish(letter, h.revived(letter.headers), topology.EXCHANGE, target)
+        await confirms.republish(letter, h.for_requeue(letter.headers), topology.EXCHANGE, target)
         actions[SweepAction.REQUEUE] += 1
 
     try:

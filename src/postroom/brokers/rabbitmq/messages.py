@@ -5,7 +5,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from postroom.base.wire.headers import CORRELATION, OURS, REPLY_TO, TEXTS, moment, without_middle
+from postroom.base.wire.headers import ALL_NAMES, CORRELATION, REPLY_TO, TEXTS, moment, without_middle
 from postroom.base.wire.message import RESERVED, Header, Headers, Message, new_id
 from postroom.base.wire.reply import Reply
 
@@ -84,7 +84,9 @@ def encode_shortened(message: Message, headers: Headers, limit: int = MAX_PROPER
             return encode(message, headers, limit)
         except ValueError:
             texts = {name: text for name in TEXTS if len(text := str(headers.get(name, ""))) > MIN_TEXT_LENGTH}
-            foreign = sorted((name for name in headers if name not in OURS), key=lambda name: len(str(headers[name])))
+            foreign = sorted(
+                (name for name in headers if name not in ALL_NAMES), key=lambda name: len(str(headers[name]))
+            )
             if texts:
                 longest = max(texts, key=lambda name: len(texts[name]))
                 headers = {

@@ -102,7 +102,7 @@ async def _replace_some(
         browser.ack(event.tag)
         del others[event.tag]
 
-    if chosen := [event for event in events if is_foreign or h.marked(event.message.headers)]:
+    if chosen := [event for event in events if is_foreign or h.is_suspect(event.message.headers)]:
         confirms = await ConfirmChannel.on(connection)
         with suppress(BrokerError):  # they are then returned
             if not await reader.obstacle(name, topology.EXCHANGE):

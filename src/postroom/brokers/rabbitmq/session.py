@@ -197,7 +197,7 @@ class RabbitMQSession(Session):
                 if not isinstance(delivery.tag.subscription, Shard):
                     self.move_into_shard(delivery)
             deliveries = [each for each in deliveries if isinstance(each.tag.subscription, Shard)]
-        marked = (each for each in deliveries if each.returns and h.marked(each.message.headers))
+        marked = (each for each in deliveries if each.returns and h.is_suspect(each.message.headers))
         if suspects := [each for each in marked if not self._has_order_key(each)]:
             self._withhold(self._background.start(self._deliver_with_notes(suspects)))
             deliveries = [each for each in deliveries if each not in suspects]

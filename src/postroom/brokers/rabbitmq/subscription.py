@@ -332,7 +332,12 @@ class RabbitMQSubscription:
                 continue
             if redelivered and (self.form == adoption.CLASSIC or adoption.is_uncounted(properties)):
                 delivery.returns += 1
-                if not returns and not h.marked(message.headers) and self.wanted is not None and self.paused is False:
+                if (
+                    not returns
+                    and not h.is_suspect(message.headers)
+                    and self.wanted is not None
+                    and self.paused is False
+                ):
                     self._session.count_return(delivery)
                     continue
             deliveries.append(delivery)
@@ -352,9 +357,9 @@ class RabbitMQSubscription:
     def _give_late_back(self, deliveries: list[Delivery]) -> list[Delivery]:
         """Requeues events that arrived after unsubscribing, except for suspects, which it returns. The listener
         replaces those by copies, because release 0.2 and earlier count a redelivery as a crash."""
-        marked = [each for each in deliveries if h.marked(each.message.headers)]
+        marked = [each for each in deliveries if h.is_suspect(each.message.headers)]
         self._late = [tag for tag in self._late if tag in self._acks] + [each.tag.number for each in marked]
-        self._session.give_back([each for each in deliveries if not h.marked(each.message.headers)])
+        self._session.give_back([each for each in deliveries if not h.is_suspect(each.message.headers)])
         return marked
 
     # Settling

@@ -11,7 +11,7 @@ from urllib.parse import quote
 from postroom.base.databases.tables import BROKER_FILE_ID
 from postroom.base.finding import Finding
 from postroom.base.problem import Problem
-from postroom.base.system.disks import nearly_full
+from postroom.base.system.disks import find_nearly_full
 from postroom.brokers import mounts
 from postroom.brokers.shared_findings import low_disk, no_writes
 
@@ -54,7 +54,7 @@ def file(path: Path) -> Generator[Finding, None, bool]:
             "file", f"this user cannot write to {folder}", "give it access: SQLite makes files beside its own"
         )
     if not path.exists():
-        for disk in nearly_full([str(folder)]):  # the list of problems has it once the file exists
+        for disk in find_nearly_full([str(folder)]):  # the list of problems has it once the file exists
             yield (Finding.problem if disk.critical else Finding.warning)("file", disk.describe(), "make room")
         yield Finding.warning(
             "file",
@@ -150,7 +150,7 @@ def _content(path: Path) -> Iterator[Finding]:
 def hazards(handle: Handle) -> list[Problem]:
     """Returns the file's current problems: a nearly full disk, and a failure to insert a test event, as when a
     forgotten transaction keeps the file locked. The insert is rolled back."""
-    found = [low_disk(disk, "the broker's file") for disk in nearly_full([str(Path(handle.path).parent)])]
+    found = [low_disk(disk, "the broker's file") for disk in find_nearly_full([str(Path(handle.path).parent)])]
     deadline = time.monotonic() + handle.timeout
     with handle.lock:
         try:

@@ -14,7 +14,7 @@ from msgspec import Struct
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.policy.controls import decode_controls
 from postroom.base.policy.overlap import UnfinishedEvents
-from postroom.base.wire.headers import KEY, NOT_BEFORE, revived
+from postroom.base.wire.headers import KEY, NOT_BEFORE, for_requeue
 from postroom.base.wire.message import Headers, Message, may_be_id
 from postroom.base.wire.reply import Reply
 from postroom.base.wire.reserved_names import CONTROLS
@@ -382,7 +382,7 @@ class TableBroker(Broker):
             judged = [(number, letter, judge(letter)) for number, letter in page]
             dropped = [(number, letter) for number, letter, action in judged if action is SweepAction.DROP]
             again = [
-                (number, revived(letter.headers))
+                (number, for_requeue(letter.headers))
                 for number, letter, action in judged
                 if action is SweepAction.REQUEUE
             ]

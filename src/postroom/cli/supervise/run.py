@@ -4,7 +4,7 @@ import asyncio
 import sys
 
 from postroom.base.settings import LIVE, RELAY, WORKER_ADVICE, WORKERS, default_grace
-from postroom.base.system.child_processes import python
+from postroom.base.system.child_processes import python_command
 from postroom.base.system.source_watcher import require_watchfiles, watch_sources
 from postroom.base.text.printable import show
 from postroom.errors import DeclarationError
@@ -53,16 +53,16 @@ def _programs(
     json = ["--json"] if as_json else []
     programs = []
     if application.workers:
-        programs.append(Program(WORKERS, python("-m", "postroom", *consumer, *json), reloads=True))
+        programs.append(Program(WORKERS, python_command("-m", "postroom", *consumer, *json), reloads=True))
     # A worker forwards the outbox itself. The relay needs only the settings, so it is not reloaded.
     if application.outbox and not (is_worker and application.workers):
-        programs.append(Program(RELAY, python("-m", "postroom", "relay", "--app", app, *json)))
+        programs.append(Program(RELAY, python_command("-m", "postroom", "relay", "--app", app, *json)))
     if application.live:  # nor is the live server
-        programs.append(Program(LIVE, python("-m", "postroom", "live", "--app", app, *json)))
+        programs.append(Program(LIVE, python_command("-m", "postroom", "live", "--app", app, *json)))
     for name, command in application.programs.items():
         if command[0] == "python":  # use this interpreter, not the first one in PATH
             # -P is only for our own modules. A script must be able to import the modules next to it.
-            command = [*(word for word in python() if word != "-P"), *command[1:]]
+            command = [*(word for word in python_command() if word != "-P"), *command[1:]]
         programs.append(Program(name, command))
     return programs
 

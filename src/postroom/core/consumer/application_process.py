@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from postroom.base.system.child_processes import python, restore_python_path
+from postroom.base.system.child_processes import python_command, restore_python_path
 from postroom.core.executor.protocol import Start
 from postroom.core.queues.search_scope import SearchScope
 from postroom.errors import PostroomError
@@ -62,7 +62,7 @@ class ApplicationProcess(Generic[T]):
         with theirs:
             try:
                 process = subprocess.Popen(
-                    python("-m", self._module, str(theirs.fileno())),
+                    python_command("-m", self._module, str(theirs.fileno())),
                     stdin=subprocess.DEVNULL,
                     stdout=self._output,
                     stderr=self._output,

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from postroom.base.policy.verdict import Moment
-from postroom.base.wire.headers import marked
+from postroom.base.wire.headers import is_suspect
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
@@ -152,7 +152,7 @@ class InlineConsumer:
                             self._loop.call_soon(self._changed.set)
                             continue
                         for event in events:
-                            if marked(event.delivery.message.headers):
+                            if is_suspect(event.delivery.message.headers):
                                 await self.settlement.note_alone(event)
                         return partial(self.consume, queue, events)
             elif self._finishing is None:

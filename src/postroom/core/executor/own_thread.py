@@ -13,7 +13,7 @@ from queue import Empty, SimpleQueue
 from typing import TypeVar
 
 from postroom.base.system import idle_threads
-from postroom.base.system.threads import into
+from postroom.base.system.threads import call_into_future
 from postroom.base.text.printable import safe_record
 
 T = TypeVar("T")
@@ -58,7 +58,7 @@ class OwnThread:
     def call(self, work: Callable[[], T]) -> T:
         """Calls ``work`` on the thread, and returns its result or raises its exception."""
         outcome: Future[T] = Future()
-        self.begin(partial(into, outcome, work))
+        self.begin(partial(call_into_future, outcome, work))
         if (error := outcome.exception()) is not None:
             raise error  # not by result(), whose frames would be in its traceback
         return outcome.result()

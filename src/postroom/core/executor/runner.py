@@ -22,7 +22,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.event import event_of
 from postroom.base.wire.message import Headers
-from postroom.base.wire.reply import encoded
+from postroom.base.wire.reply import encode_result
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.class_attributes import name_instance, warn_about_ignored
 from postroom.core.queues.options import HandlerKind
@@ -147,7 +147,7 @@ class QueueRunner:
         headers = attempt.messages[0].headers
         for extension in self._select(Extension.on_result, headers):
             extension.on_result(attempt, returned)
-        return encoded(returned) if h.REPLY_TO in headers else None
+        return encode_result(returned) if h.REPLY_TO in headers else None
 
     async def deliver_result_async(self, attempt: Attempt, returned: Any) -> bytes | None:
         """Does what ``deliver_result`` does, without blocking the event loop."""
@@ -159,7 +159,7 @@ class QueueRunner:
         for extension in self._select(Extension.on_result, headers):
             await extension.on_result_async(attempt, returned)
         if h.REPLY_TO in headers:
-            return await asyncio.to_thread(encoded, returned)
+            return await asyncio.to_thread(encode_result, returned)
         return None
 
     def failed(self, item: Item, error: BaseException, seconds: float) -> Failed:

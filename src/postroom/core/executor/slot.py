@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from postroom.base.signals import EventCancelled, ShuttingDown, TimeLimitReached
 from postroom.base.system import safe_points
-from postroom.base.system.interruption import announcing, missed_checks, raise_in_thread
+from postroom.base.system.interruption import make_interruption_class, missed_checks, raise_in_thread
 from postroom.core.runtime import statements
 
 from . import stack
@@ -203,7 +203,7 @@ class Slot:
             self._on_raise()
             self.statements.cancel_and_wait()
             raise error
-        if not safe_points.raise_if_safe(self._thread, announcing(error, self._on_raise)):
+        if not safe_points.raise_if_safe(self._thread, make_interruption_class(error, self._on_raise)):
             return False
         self._note_fired(error)
         self._wake()
@@ -220,7 +220,7 @@ class Slot:
             self._note_fired(error)
             self._wake()
         self.statements.cancel_and_wait()
-        return announcing(error, self._on_raise)
+        return make_interruption_class(error, self._on_raise)
 
     def _on_raise(self) -> None:
         with self._lock:  # The exception may arrive before ``enforce`` has started the waker.

@@ -24,7 +24,7 @@ from postroom.base.system import process_tree, threads
 from postroom.base.system.libraries import imported
 from postroom.base.system.process_tree import Process
 from postroom.base.system.safe_points import frames_of, is_multiplexing
-from postroom.base.system.system_calls import Wait, are_waits_visible, wait_of
+from postroom.base.system.system_calls import Wait, are_waits_visible, read_wait
 from postroom.core.runtime.statements import MAX_DELAY, StatementScope
 
 from . import thread_safety
@@ -149,7 +149,7 @@ class Waker:
             is_cleaning_up = not self._is_pending and time.monotonic() < self._changed + CLEANUP_PATIENCE
             if self._is_over or is_cleaning_up:
                 return set()
-            wait = wait_of(self._native_id)
+            wait = read_wait(self._native_id)
             frames = frames_of(self._thread)
             waited_for = {*wait.processes, *_waited_for(frames)}
             if self._is_pending:
@@ -194,7 +194,7 @@ class Waker:
     def _disconnect(self, wait: Wait, frames: list[FrameType], after_unlocking: ExitStack) -> None:
         """Replaces each descriptor by a socket on which every call succeeds: it is connected, it has nothing more to
         read, and what is sent to it is discarded. The signal has Python repeat the call with the replacement."""
-        if wait_of(self._native_id) != wait:
+        if read_wait(self._native_id) != wait:
             return
         self._has_cut_call = True
         _raise_at_end_of_tls(frames)

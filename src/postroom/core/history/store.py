@@ -15,7 +15,7 @@ from msgspec import structs
 
 from postroom.base.settings import HISTORY_OFF, HistoryOptions
 from postroom.base.wire.error_info import ErrorInfo
-from postroom.base.wire.message import Message, created, new_id
+from postroom.base.wire.message import Message, new_id, time_in_id
 from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import RecordedStep
 from postroom.base.wire.stream import RECENT_SUFFIX
@@ -119,7 +119,7 @@ class HistoryStore:
     def last_attempt(self, queue: str, event_id: str) -> RecordedAttempt | None:
         """Returns the attempt that decides how an event stands. It reads only what was recorded since the id was
         made."""
-        since = (created(event_id) or 0.0) - MAX_CLOCK_SKEW
+        since = (time_in_id(event_id) or 0.0) - MAX_CLOCK_SKEW
         return deciding(self.find(id=event_id, queues=[queue], since=since, limit=MAX_DECIDING))
 
     def gaps(self, queues: Collection[str] | None = None, since: float = 0.0) -> list[Gap]:

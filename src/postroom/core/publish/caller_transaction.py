@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar
 
-from postroom.base.system.annotations import coroutine_function
+from postroom.base.system.annotations import mark_coroutine_function
 from postroom.core.runtime.runtime import current
 
 P = ParamSpec("P")
@@ -23,7 +23,7 @@ def joins_at_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, 
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
         return in_callers_transaction(partial(function, *args, **kwargs), kwargs, function.__name__)
 
-    return coroutine_function(call)
+    return mark_coroutine_function(call)
 
 
 def in_callers_transaction(

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeVar
 
-from postroom.base.system.threads import refuse_on_a_loop, serving, start
+from postroom.base.system.threads import is_service_thread, refuse_on_a_loop, start
 from postroom.base.wire.headers import NOT_BEFORE
 from postroom.base.wire.message import Content, Header, Headers, Message, check_headers
 from postroom.base.wire.reserved_names import CONTROLS
@@ -347,7 +347,7 @@ def send_messages(
 def _send_messages(
     queue: str, messages: Sequence[Message], delay: float, outbox: bool, using: str | None, connection: Any
 ) -> None:
-    if serving() and connection is None:
+    if is_service_thread() and connection is None:
         # A destructor calls this, and garbage was collected on the thread that publishes: it cannot wait for itself.
         start(lambda: send_messages(queue, messages, delay, outbox, using, None), "postroom-destructor")
         raise PublishUnknown(

@@ -6,10 +6,10 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from postroom.base.system.durations import in_seconds
-from postroom.base.system.threads import ServiceThread, gate, refuse_on_a_loop, serving
+from postroom.base.system.threads import ServiceThread, gate, is_service_thread, refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Content, Header, Message
-from postroom.base.wire.reply import Reply, returned
+from postroom.base.wire.reply import Reply, decode_reply
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
 from postroom.core.runtime.runtime import current
@@ -76,7 +76,7 @@ def queue_json_request(
         raise _no_reply(declared.name, message, timeout)
     if isinstance(outcome[0], BaseException):
         raise outcome[0]
-    return returned(declared.name, outcome[0])
+    return decode_reply(declared.name, outcome[0])
 
 
 async def aqueue_json_request(
@@ -110,13 +110,13 @@ async def aqueue_json_request(
     finally:
         if outcome is None:
             _abandoned.put(reply)
-    return returned(declared.name, outcome)
+    return decode_reply(declared.name, outcome)
 
 
 def _publish(queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
     """Publishes a request, and has the broker complete the future ``reply``. It joins no transaction, because the
     reply could not be awaited before the commit."""
-    if serving():
+    if is_service_thread():
         raise PostroomError(f"a destructor cannot wait for the reply to a request of queue {queue!r}")
     broker, longest = current().broker_for([message])
     surrounded(queue, [message], lambda: broker.request(queue, message, min(timeout, longest), reply))

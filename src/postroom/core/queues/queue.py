@@ -26,7 +26,7 @@ from typing import (
 
 from postroom.base.policy.controls import interval_of
 from postroom.base.policy.key_rules import UNLIMITED, Keep, StartLimits, Throttle, Uniqueness
-from postroom.base.system.annotations import coroutine_function
+from postroom.base.system.annotations import mark_coroutine_function
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
 from postroom.base.wire.message import Message
@@ -189,7 +189,7 @@ class Route(Generic[P]):
         """
         self.limit_sender.send(self, options)
 
-    @coroutine_function
+    @mark_coroutine_function
     def aset_limits(self, **options: Unpack[LimitOptions]) -> Coroutine[Any, Any, None]:
         """Works like ``set_limits``, from async code."""
         return self.limit_sender.asend(self, options)

@@ -12,7 +12,7 @@ from django.apps import apps
 from django.core.management import CommandError, find_commands, load_command_class
 
 from postroom.base.settings import DJANGO
-from postroom.base.system.child_processes import PYTHONPATH_BEFORE, python
+from postroom.base.system.child_processes import PYTHONPATH_BEFORE, python_command
 from postroom.base.system.windows import IS_WINDOWS, NEEDS_WSL
 from postroom.django import manage
 from postroom.django.running_tests import is_running_tests
@@ -48,7 +48,7 @@ def replace_process(verb: str, words: Sequence[str]) -> NoReturn:
         )
     manage.remember()
     # -P: the current folder is in PYTHONPATH if it belongs there.
-    command = python("-P", "-m", "postroom", verb, "--app", DJANGO, *words)
+    command = python_command("-P", "-m", "postroom", verb, "--app", DJANGO, *words)
     os.environ.setdefault(PYTHONPATH_BEFORE, os.environ.get("PYTHONPATH", ""))
     os.environ["PYTHONPATH"] = os.pathsep.join(project_path())
     print(end="", flush=True)  # also if it is closed

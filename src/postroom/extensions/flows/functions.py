@@ -20,8 +20,8 @@ import msgspec
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import signature, type_hint
 from postroom.base.wire.recorded_classes import RecordedClasses, value_type
-from postroom.base.wire.reply import encoded
-from postroom.base.wire.values import ANY, UncheckedType, ValueType, is_vague, restored, shape_of
+from postroom.base.wire.reply import encode_result
+from postroom.base.wire.values import ANY, UncheckedType, ValueType, apply_shape, is_vague, shape_of
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extend import current, is_own_package
 from postroom.extensions.calls.arguments import SHAPES, fields_in
@@ -228,7 +228,7 @@ def typed(
     TypeError if they do not fit its signature, and BadBody if they do not fit the types."""
     declared = _signature(function)
     if shape is not msgspec.UNSET:
-        args, kwargs = restored([args, kwargs], shape)
+        args, kwargs = apply_shape([args, kwargs], shape)
     bound = declared.bind(*args, **kwargs)
     _convert_arguments(function, bound, _decoded)
     return bound
@@ -271,7 +271,7 @@ def with_shapes_restored(job: Callable[..., Any], payload: Any, body: bytes) -> 
     arguments = dict(payload)
     for name, shape in msgspec.json.decode(fields[SHAPES]).items():
         if name in arguments and _is_vague(job, name) and arguments[name] == ANY.decode(bytes(fields[name]), ""):
-            arguments[name] = restored(arguments[name], shape)
+            arguments[name] = apply_shape(arguments[name], shape)
     return arguments
 
 
@@ -303,4 +303,4 @@ def _portable(declared: ValueType, value: Any) -> Any:
 
 def as_json(value: Any) -> Any:
     """Returns a value in a form that any queue can encode, even if it contains pydantic models."""
-    return msgspec.json.decode(encoded(value, sys.maxsize))
+    return msgspec.json.decode(encode_result(value, sys.maxsize))

@@ -190,7 +190,7 @@ def template(event: Message) -> Message:
     obsolete = (h.RUNNER, h.GENERATION, h.PUT_OFF, h.LIFETIME) + (
         () if h.REPLY_TO in event.headers else (h.DEADLINE,)
     )
-    headers = {name: value for name, value in h.revived(event.headers).items() if name not in obsolete}
+    headers = {name: value for name, value in h.for_requeue(event.headers).items() if name not in obsolete}
     return Message(event.id, event.body, headers, event.published)
 
 

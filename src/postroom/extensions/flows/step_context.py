@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.base.system import safe_points
-from postroom.base.system.interruption import announcing, raise_if_missed, raise_in_thread
+from postroom.base.system.interruption import make_interruption_class, raise_if_missed, raise_in_thread
 from postroom.base.system.libraries import imported
-from postroom.base.system.threads import call_with_timeout, into, new_lock
+from postroom.base.system.threads import call_into_future, call_with_timeout, new_lock
 from postroom.base.wire import headers as h
 from postroom.errors import PostroomError
 from postroom.extend import Attempt, StatementScope, current, current_attempt, running
@@ -205,7 +205,7 @@ class _PlainStep(Generic[T]):
         with self._lock:
             if self._thread is None or self._is_interrupted:
                 return
-            error = announcing(reason, self._on_raise)
+            error = make_interruption_class(reason, self._on_raise)
             if safe_points.raise_if_safe(self._thread, error):
                 prepare()
             else:
@@ -240,7 +240,7 @@ async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:
 
     def call() -> None:
         if begun.acquire(blocking=False):
-            into(outcome, act)
+            call_into_future(outcome, act)
 
     while not outcome.done():
         try:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypedDict, 
 
 from msgspec import structs
 
-from postroom.base.system.annotations import coroutine_function
+from postroom.base.system.annotations import mark_coroutine_function
 from postroom.base.text.guesses import METHODS, no_method, option_hint
 from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
@@ -63,7 +63,7 @@ class Enqueuer(Generic[P]):
         send(self._route, [message], self._options)
         return message.id
 
-    @coroutine_function
+    @mark_coroutine_function
     def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
         """Works like ``enqueue``, from async code."""
 
@@ -87,7 +87,7 @@ class Enqueuer(Generic[P]):
         send(self._route, messages, self._options)
         return [message.id for message in messages]
 
-    @coroutine_function
+    @mark_coroutine_function
     def aenqueue_many(self, calls: Iterable[Any], /) -> Coroutine[Any, Any, list[str]]:
         """Works like ``enqueue_many``, from async code."""
 

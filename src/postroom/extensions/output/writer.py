@@ -21,7 +21,7 @@ from msgspec import Struct, field
 from postroom.base.system.threads import ServiceThread, new_lock, sleep
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import new_id
-from postroom.base.wire.reply import WrongReply, encoded
+from postroom.base.wire.reply import WrongReply, encode_result
 from postroom.base.wire.step_key import StepKey, step_key_in
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import Attempt, current, current_event, running
@@ -82,7 +82,7 @@ def write_output(value: Any) -> None:
         WrongPayload: The value is not JSON, or is too large.
     """
     try:
-        chunk = encoded(value, subject="a chunk of output")
+        chunk = encode_result(value, subject="a chunk of output")
     except WrongReply as error:
         raise WrongPayload(str(error)) from error
     _append(chunk)

@@ -4,7 +4,7 @@ Commands accept the beginning of an id. But users choose ids such as ``user-1``,
 begin with them.
 """
 
-from postroom.base.wire.message import created, id_for_job, job_in_id, may_be_id
+from postroom.base.wire.message import id_for_job, job_in_id, may_be_id, time_in_id
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 
@@ -14,7 +14,7 @@ def abbreviates(text: str, event_id: str) -> bool:
     ``user-1`` does not abbreviate ``user-12``."""
     if not event_id.startswith(text):
         return False
-    if created(event_id) is not None:
+    if time_in_id(event_id) is not None:
         return True
     around_the_cut = event_id[len(text) - 1 :].partition("@")[0]
     return len(around_the_cut) < 2 or not around_the_cut.isdigit()
@@ -23,7 +23,7 @@ def abbreviates(text: str, event_id: str) -> bool:
 def names_another_event(broker: Broker, queue: str, text: str, longer_id: str) -> bool:
     """Returns whether the text, which abbreviates ``longer_id``, is also the whole id of another event of the queue.
     That event may have ended. Raises BrokerError."""
-    if created(longer_id) is not None or not may_be_id(queue, text):
+    if time_in_id(longer_id) is not None or not may_be_id(queue, text):
         return False
     on_shared_queue = id_for_job(job_in_id(longer_id), text)
     return any(_is_known(broker, queue, event_id) for event_id in {text, on_shared_queue} - {longer_id})

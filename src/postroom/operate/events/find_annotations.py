@@ -6,7 +6,7 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from postroom.base.system.annotations import alternatives, field_hints
+from postroom.base.system.annotations import field_hints, union_members
 from postroom.base.wire.codec import BadBody, is_pydantic, name_of, to_json
 from postroom.base.wire.values import ValueType
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
@@ -50,7 +50,7 @@ def annotations_at(what: str, path: str, arguments: Mapping[str, Any]) -> list[A
         raise PostroomError(f"{what}: there is no argument {place!r}{did_you_mean(place, list(arguments))}")
     annotations = [arguments[place]]
     for name in names:
-        members = [member for annotation in annotations for member in alternatives(annotation)]
+        members = [member for annotation in annotations for member in union_members(annotation)]
         known = []
         annotations = []
         for member in members:

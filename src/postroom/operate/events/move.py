@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.base.wire.headers import REPLY_TO, unasked
+from postroom.base.wire.headers import REPLY_TO, without_request
 from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.brokers.base import Broker
@@ -63,7 +63,7 @@ def move_events(
             nonlocal total
             for each in messages:
                 if REPLY_TO in each.headers:  # a reply cannot pass through another broker
-                    each.headers = unasked(each.headers)
+                    each.headers = without_request(each.headers)
             if dead:
                 new.add_dead(moved.queue, messages)
                 moved.letters += len(messages)

@@ -19,7 +19,7 @@ from postroom.base.policy.report import MAX_RUNNING
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import steps_queue
-from postroom.base.wire.message import Headers, Message, created
+from postroom.base.wire.message import Headers, Message, time_in_id
 from postroom.base.wire.retries import awaits_retry
 from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import EventState, Outcome
@@ -398,7 +398,9 @@ class _EventSearch:
             else:
                 found = self._attempts(id=query.event or None)
             queues = self._queues if query.queue else None
-            self.result.gaps += history_gaps(self._broker, queues, created(query.event or query.parent or query.text))
+            self.result.gaps += history_gaps(
+                self._broker, queues, time_in_id(query.event or query.parent or query.text)
+            )
         except PostroomError as error:
             self.result.gaps.append(f"The history was not searched: {error}")
             return
@@ -472,7 +474,7 @@ class _EventSearch:
         )
 
     def _note_what_is_indexed(self, has_older: bool) -> None:
-        if created(self._value.text) is not None:  # it is an id
+        if time_in_id(self._value.text) is not None:  # it is an id
             return
         by = "their whole id" if has_older else "their id, name and error"
         gap = f"In the history, jobs are found only by {by}, and by the fields that their queue names in search_by."

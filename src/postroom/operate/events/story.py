@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from postroom.base.policy.report import Closure
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import created, may_be_id
+from postroom.base.wire.message import may_be_id, time_in_id
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.base.wire.states import EventState, Outcome
 from postroom.base.wire.stream import is_stream
@@ -119,7 +119,7 @@ def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: li
         attempts = store_of(broker).find(id=story.id, queues=[story.queue], limit=MAX_ATTEMPTS)
         published = [attempt.published for attempt in attempts if attempt.published]
         published += [hit.published for hit in hits if hit.published]
-        since = created(story.id) or min(published, default=None)
+        since = time_in_id(story.id) or min(published, default=None)
         story.gaps += history_gaps(broker, [story.queue], since, knows_start=_knows_start(facts, attempts))
     except PostroomError as error:
         story.gaps.append(f"Its attempts could not be read from the history: {error}")
@@ -174,7 +174,7 @@ def find_event_story(broker: Broker, queue: str, beginning: str, seconds: float)
 def _without_queue(broker: Broker, event: str) -> EventStory:
     """Returns the story of an event that ``_resolve`` has not found, which has only gaps."""
     try:
-        return EventStory("", event, gaps=history_gaps(broker, None, created(event)) + outbox_gaps())
+        return EventStory("", event, gaps=history_gaps(broker, None, time_in_id(event)) + outbox_gaps())
     except PostroomError as error:
         return EventStory("", event, gaps=[f"It may have ended, but the history could not be read: {error}"])
 

@@ -155,7 +155,7 @@ def test_a_suspect_whose_worker_cannot_start_goes_back_marked(simulated: Simulat
     away(simulated, "sms")
     simulated.publish("sound", {"n": 1, "do": "segfault"})
     simulated.until(lambda: simulated.broker.peek("sms", 1))
-    assert h.marked(simulated.broker.peek("sms", 1)[0].headers)
+    assert h.is_suspect(simulated.broker.peek("sms", 1)[0].headers)
     simulated.open_gate()
     mended(simulated, "sms")
     simulated.until(lambda: simulated.dead("sound") and simulated.empty("sms"))

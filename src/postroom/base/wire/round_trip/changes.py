@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from .expected import Expected
+from .expected import ExpectedType
 from .records import is_record
 
 Path = tuple[str | int, ...]
@@ -56,7 +56,7 @@ class ValidatedOwner(Struct, frozen=True):
     """The outermost object around a part that has been through its validators before it was sent."""
 
     path: Path
-    expected: Expected
+    expected: ExpectedType
     sent: Any
     arriving: Any
 

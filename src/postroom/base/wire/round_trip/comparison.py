@@ -21,7 +21,7 @@ from msgspec import Struct
 from postroom.base.wire.secret import is_masked, is_only_mask, is_secret_type
 
 from .changes import ChangeKind, Path, ValidatedOwner, ValueChange
-from .expected import ANYTHING, JSON_SCALARS, JSON_TYPES, Expected, expected_fields
+from .expected import ANYTHING, JSON_SCALARS, JSON_TYPES, ExpectedType, expected_fields
 from .fingerprint import outline
 from .records import field_values, is_model, is_record, without_parameters
 
@@ -34,7 +34,7 @@ _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 
 def compare(
-    sent: Any, arriving: Any, expected: Expected, *, is_validated: bool = False, finds_all_classes: bool = False
+    sent: Any, arriving: Any, expected: ExpectedType, *, is_validated: bool = False, finds_all_classes: bool = False
 ) -> list[ValueChange]:
     """Returns the changes of a value. ``is_validated`` says that even its plain parts have been through the
     annotation's validators. ``finds_all_classes`` is for a caller that records them."""
@@ -63,7 +63,7 @@ def is_builtin(value: Any) -> bool:
 class _ComparedPart(Struct, frozen=True):
     path: Path
     field: str
-    expected: Expected
+    expected: ExpectedType
     is_in_record: bool = False
     owner: ValidatedOwner | None = None
 
@@ -78,7 +78,7 @@ class _ComparedPart(Struct, frozen=True):
 
 
 class _ValueComparison:
-    def __init__(self, root: Expected, *, finds_all_classes: bool) -> None:
+    def __init__(self, root: ExpectedType, *, finds_all_classes: bool) -> None:
         self.changes: list[ValueChange] = []
         self._root = root
         self._finds_all_classes = finds_all_classes
@@ -111,7 +111,7 @@ class _ValueComparison:
             return _classify_values(sent, arriving, place)
         expected = place.expected
         if expected.member_for(arriving) is None:  # The field is annotated with a type variable.
-            expected = Expected(*self._root.reachable_classes)
+            expected = ExpectedType(*self._root.reachable_classes)
         return _classify_records(sent, arriving, expected)
 
     def _visit_fields(self, sent: Any, arriving: Any, place: _ComparedPart) -> None:
@@ -129,8 +129,8 @@ class _ValueComparison:
             field_place = _ComparedPart((*place.path, name), f"{place.field}.{name}", expected, is_in_record, owner)
             self.visit(sent_values[name], value, field_place)
             found = self.changes[first:]
-            if any(map(_may_be_serialized_so, found)) and _is_written_alike(sent, arriving, name):
-                self.changes[first:] = [change for change in found if not _may_be_serialized_so(change)]
+            if any(map(_may_come_from_serializer, found)) and _is_written_alike(sent, arriving, name):
+                self.changes[first:] = [change for change in found if not _may_come_from_serializer(change)]
 
     def _visit_mapping(self, sent: Mapping[Any, Any], arriving: Mapping[Any, Any], place: _ComparedPart) -> None:
         if place.expected.named_children and arriving.keys() <= sent.keys():
@@ -209,7 +209,7 @@ class _ValueComparison:
             self._add(ChangeKind.CONTENT, sent, arriving, place)
 
 
-def _classify_records(sent: Any, arriving: Any, expected: Expected) -> ChangeKind | None:
+def _classify_records(sent: Any, arriving: Any, expected: ExpectedType) -> ChangeKind | None:
     is_subclass = _is_instance(sent, type(arriving))
     is_base_class = _is_instance(arriving, type(sent))
     if is_subclass and is_base_class:
@@ -256,7 +256,7 @@ def _is_instance(value: Any, cls: type) -> bool:
     return cls in own_class.__mro__
 
 
-def _may_be_serialized_so(change: ValueChange) -> bool:
+def _may_come_from_serializer(change: ValueChange) -> bool:
     """Returns whether a field's own serializer may explain a change. pydantic writes all secrets alike."""
     if change.kind not in (ChangeKind.CONTENT, ChangeKind.ORDER) or is_secret_type(type(change.sent)):
         return False

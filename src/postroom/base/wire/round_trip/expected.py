@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from functools import cached_property, lru_cache
 from typing import Any, Final, Literal, get_args, get_origin
 
-from postroom.base.system.annotations import alternatives
+from postroom.base.system.annotations import union_members
 
 from .records import field_annotations, field_names, without_parameters
 
@@ -12,11 +12,11 @@ JSON_SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 JSON_TYPES: Final = JSON_SCALARS | {list, dict}
 
 
-class Expected:
+class ExpectedType:
     """The union of the annotations that apply to one place. ``classes`` is empty if they leave the value open."""
 
     def __init__(self, *annotations: Any) -> None:
-        self.members = [member for annotation in annotations for member in alternatives(annotation)]
+        self.members = [member for annotation in annotations for member in union_members(annotation)]
         self.classes = frozenset(filter(None, map(_class_of, self.members)))
 
     def member_for(self, value: Any) -> type | None:
@@ -26,21 +26,21 @@ class Expected:
                 return cls
         return None
 
-    def child(self, step: str | int) -> "Expected":
+    def child(self, step: str | int) -> "ExpectedType":
         """Returns what is expected at a key of a mapping, or at a position of a collection."""
         return self.named_children.get(step) or self.items
 
     @cached_property
-    def named_children(self) -> "dict[str | int, Expected]":
+    def named_children(self) -> "dict[str | int, ExpectedType]":
         """The fields of a TypedDict, and the positions of a tuple of fixed length."""
         annotations: dict[str | int, list[Any]] = {}
         for member in self.members:
             for step, annotation in _named_annotations(member).items():
                 annotations.setdefault(step, []).append(annotation)
-        return {step: Expected(*found) for step, found in annotations.items()}
+        return {step: ExpectedType(*found) for step, found in annotations.items()}
 
     @cached_property
-    def items(self) -> "Expected":
+    def items(self) -> "ExpectedType":
         """The items of a collection, and the values of a mapping."""
         annotations: list[Any] = []
         for member in self.members:
@@ -48,11 +48,11 @@ class Expected:
                 annotations += get_args(member)[1:]
             elif get_origin(member) is not Literal:
                 annotations += get_args(member)[:1]
-        return Expected(*annotations)
+        return ExpectedType(*annotations)
 
     @cached_property
-    def keys(self) -> "Expected":
-        return Expected(*(key for member in self.members if _is_mapping(member) for key in get_args(member)[:1]))
+    def keys(self) -> "ExpectedType":
+        return ExpectedType(*(key for member in self.members if _is_mapping(member) for key in get_args(member)[:1]))
 
     @cached_property
     def reachable_classes(self) -> frozenset[type]:
@@ -64,7 +64,7 @@ class Expected:
         """Whether a union here, or at any depth below, has several members with records."""
         return any(sum(map(_mentions_record, place.members)) > 1 for place in self._descend())
 
-    def _descend(self) -> Iterator["Expected"]:
+    def _descend(self) -> Iterator["ExpectedType"]:
         places = [self]
         visited = {}
         for place in places:
@@ -73,12 +73,12 @@ class Expected:
                 for annotation in _inner_annotations(member):
                     if id(annotation) not in visited:  # Not every annotation can be hashed.
                         visited[id(annotation)] = annotation
-                        places.append(Expected(annotation))
+                        places.append(ExpectedType(annotation))
 
 
 @lru_cache(1000)
-def expected_fields(record_class: Any) -> dict[str, Expected]:
-    return {name: Expected(annotation) for name, annotation in field_annotations(record_class).items()}
+def expected_fields(record_class: Any) -> dict[str, ExpectedType]:
+    return {name: ExpectedType(annotation) for name, annotation in field_annotations(record_class).items()}
 
 
 def _class_of(annotation: Any) -> type | None:
@@ -123,4 +123,4 @@ def _is_mapping(annotation: Any) -> bool:
     return cls is not None and issubclass(cls, Mapping)
 
 
-ANYTHING: Final = Expected()
+ANYTHING: Final = ExpectedType()

@@ -15,7 +15,7 @@ from postroom.core.consumer.state.in_flight import InFlightEvent
 
 from .settlement import Settlement
 
-_NOT_ON_NEW_TICKS: Final = h.OURS - {h.SCHEDULE}
+_NOT_ON_NEW_TICKS: Final = h.ALL_NAMES - {h.SCHEDULE}
 
 
 class MissedTicks:

@@ -29,7 +29,7 @@ from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.message import Headers
-from postroom.base.wire.reply import Reply, of_error
+from postroom.base.wire.reply import Reply, error_reply
 from postroom.brokers.session import Delivery, Session
 from postroom.core.consumer.gates.gate import Gate
 from postroom.core.consumer.queue_state import QueueState
@@ -202,7 +202,7 @@ class Settlement:
         may_have_started = event.is_start_recorded or h.CRASHES in headers
         if may_have_started and self._is_unrecorded(event, failed):
             verdict = policy.unrecorded(burial, ending)
-        self._carry_out(event, verdict, of_error("EventCancelled", reason))
+        self._carry_out(event, verdict, error_reply("EventCancelled", reason))
 
     def _failed(self, event: InFlightEvent, failed: Failed) -> None:
         if event.cancelled is not None:

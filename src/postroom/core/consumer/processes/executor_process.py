@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec import ValidationError
 
 from postroom.base.policy.verdict import FailureKind
-from postroom.base.system.child_processes import python
+from postroom.base.system.child_processes import python_command
 from postroom.core.executor.protocol import (
     SOFT_LIMIT,
     Down,
@@ -75,7 +75,7 @@ class ExecutorProcess:
     def spawn(self, start: Start) -> None:
         """Starts a new process, which imports the application."""
         fds = self._descriptors()
-        command = python("-m", "postroom.core.executor", *map(str, fds))
+        command = python_command("-m", "postroom.core.executor", *map(str, fds))
         # The executor leads a process group, so that it can be killed with its children. On a terminal it stays in
         # the foreground, so that a debugger can read the keyboard.
         self.process = subprocess.Popen(command, pass_fds=fds, process_group=None if start.foreground else 0)

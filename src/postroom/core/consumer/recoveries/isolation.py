@@ -41,7 +41,7 @@ class Isolation(Recovery):
         """Counts a crash for the event, quarantines it or marks it as a suspect."""
         queue = self._queue
         headers = event.delivery.message.headers
-        is_suspect = h.marked(headers) or queue.suspects.is_remembered(event)
+        is_suspect = h.is_suspect(headers) or queue.suspects.is_remembered(event)
         if not is_suspect and not event.delivery.returns:
             self._is_after_outage = False
             return False
@@ -70,4 +70,4 @@ class Isolation(Recovery):
     def must_mark(self, event: InFlightEvent) -> bool:
         if self._queue.gate.keeps_place(event):
             return False
-        return self._queue.suspects.is_remembered(event) or h.marked(event.delivery.message.headers)
+        return self._queue.suspects.is_remembered(event) or h.is_suspect(event.delivery.message.headers)

@@ -91,7 +91,7 @@ class Status:
     async def _watch_disks(self) -> None:
         await asyncio.sleep(CHECK_INTERVAL)  # the consumer's start comes first
         while True:
-            self._disks = await asyncio.to_thread(disks.of_this_process)
+            self._disks = await asyncio.to_thread(disks.find_nearly_full_local_disks)
             await asyncio.sleep(DISK_INTERVAL)
 
     async def _watch_queues(self) -> None:
