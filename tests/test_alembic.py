@@ -122,7 +122,9 @@ def test_autogenerate_drops_only_what_the_application_has_removed(database: Data
     ],
     ids=["unprotected", "one line", "bound", "with a model"],
 )
-def test_other_set_ups(database: Database, tmp_path: Path, plugin: bool, more: str, passes: bool) -> None:
+def test_autogenerate_keeps_our_tables_only_in_supported_setups(
+    database: Database, tmp_path: Path, plugin: bool, more: str, passes: bool
+) -> None:
     create_tables(create_engine(database.url, poolclass=NullPool))
     status, said = alembic(tmp_path, database.url, "check", more=more, plugin=plugin)
     assert (status == 0, "remove_table" not in said) == (passes, passes), said

@@ -44,7 +44,9 @@ def use(broker: Broker, events: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_two_projects_in_one_virtual_host(rabbit_node: RabbitNode, namespace: str) -> None:
+def test_two_projects_in_one_virtual_host_do_not_see_each_others_queues(
+    rabbit_node: RabbitNode, namespace: str
+) -> None:
     vhost = f"shared-{new_id()[-8:].lower()}"
     plain = rabbit_node.add_vhost(vhost)
     override(broker=plain)
@@ -87,7 +89,7 @@ def test_on_sqlite_it_is_another_file(tmp_path: Path, namespace: str) -> None:
         ("memory://", "memory://"),
     ],
 )
-def test_urls(url: str, full: str) -> None:
+def test_a_namespace_is_added_to_a_url_once(url: str, full: str) -> None:
     assert in_namespace(url, "shop") == full
     assert in_namespace(full, "shop") == full, "deployment files contain both the result and the namespace"
     assert in_namespace(url, "") == url

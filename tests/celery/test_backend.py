@@ -13,7 +13,7 @@ from .without_redis import BROKERS, Site
 
 @pytest.mark.slow
 @pytest.mark.parametrize("site", BROKERS, indirect=True)
-def test_states_and_results(site: Site) -> None:
+def test_a_client_reads_the_states_and_results_of_tasks(site: Site) -> None:
     site.write("""
         app.conf.result_extended = True
 

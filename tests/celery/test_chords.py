@@ -9,7 +9,7 @@ from .without_redis import BROKERS, Site
 
 @pytest.mark.slow
 @pytest.mark.parametrize("site", BROKERS, indirect=True)
-def test_header_tasks_that_end_together_and_arrive_twice(site: Site) -> None:
+def test_a_chord_runs_once_if_header_tasks_end_together_and_arrive_twice(site: Site) -> None:
     site.write()
     site.client("""
         body = noted.s()
@@ -106,7 +106,7 @@ def test_a_failed_chord_continues_after_its_results_have_expired(site: Site, fir
 
 
 @pytest.mark.medium
-def test_nested_groups_and_added_tasks(site: Site) -> None:
+def test_a_chord_collects_nested_groups_and_added_tasks(site: Site) -> None:
     site.write("""
         @app.task(bind=True)
         def add_one(self):

@@ -43,7 +43,7 @@ def caller(request, tmp_path):
     ],
     indirect=True,
 )
-def test_revoking_and_inspecting(caller, caplog):
+def test_control_commands_revoke_tasks_and_inspect_workers(caller, caplog):
     inspect = app.control.inspect()
     assert inspect.ping() is None
     app.control.revoke("", terminate=True)  # as for a model whose task was never published

@@ -78,7 +78,7 @@ def test_a_failure_of_the_broker_is_kombus_error(caller):
             record.delay("a")
 
 
-def test_the_length_of_a_queue_and_its_purge(caller):
+def test_a_channel_counts_and_purges_a_queue(caller):
     for countdown in (None, None, 3600):
         record.apply_async(["a"], countdown=countdown)
     with app.connection_for_read() as connection:

@@ -10,7 +10,7 @@ from tests.celery.shop import Shop
 from tests.project import Project
 
 
-def test_outcomes(local: Project) -> None:
+def test_a_failed_task_is_buried_and_calls_its_errback(local: Project) -> None:
     shop = Shop(
         local,
         """
@@ -163,7 +163,7 @@ def test_time_limits_that_only_the_worker_knows(local: Project) -> None:
 
 
 @pytest.mark.slow
-def test_async_tasks(local: Project) -> None:
+def test_async_tasks_share_one_event_loop(local: Project) -> None:
     shop = Shop(
         local,
         """

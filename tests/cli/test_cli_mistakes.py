@@ -35,7 +35,7 @@ from tests.project import Project
         (["dead", "list", "invites", "--all"], 2, "dead list takes no ids"),
     ],
 )
-def test_one_line(local: Project, words: list[str], status: int, says: str) -> None:
+def test_a_mistake_is_reported_in_one_line(local: Project, words: list[str], status: int, says: str) -> None:
     (local.folder / "broken.py").write_text("1 / 0")
     (local.folder / "crooked.py").write_text("def (")
     result = local.command(*words)

@@ -48,7 +48,7 @@ def accepted(text: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_consumer_that_does_not_answer(stage: Stage) -> None:
+def test_running_warns_of_a_consumer_that_does_not_answer(stage: Stage) -> None:
     stage.broker.declare("plain")
     assert command(stage, "running", "plain") == "no worker runs: postroom worker starts one\n"
     consumer = stage.consumer("--queue", "plain")
@@ -59,7 +59,7 @@ def test_a_consumer_that_does_not_answer(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_where_a_worker_is_that_runs_for_too_long(stage: Stage) -> None:
+def test_a_long_job_shows_its_stack_and_can_be_stopped(stage: Stage) -> None:
     (event,) = stage.publish("unhurried", {"do": "gate"})
     stage.consumer("--queue", "unhurried")
     stage.until(lambda: " is here:" in command(stage, "running", "unhurried"))
@@ -73,7 +73,7 @@ def test_where_a_worker_is_that_runs_for_too_long(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_the_numbers_and_what_runs(stage: Stage) -> None:
+def test_metrics_are_served_and_running_jobs_listed(stage: Stage) -> None:
     stage.publish("plain", {"n": 1}, {"n": 2})
     stage.publish("other", {"do": "bury"})
     first = stage.consumer("--queue", "plain", "--queue", "other")

@@ -135,7 +135,7 @@ def test_peek_fits_the_terminal_and_is_whole_in_json(local: Project) -> None:
     assert "x" * 500 in local.ok("peek", local.invites)
 
 
-def test_text() -> None:
+def test_output_escapes_unprintable_text_and_unknown_values() -> None:
     assert safe("ä → ok") == "ä → ok"
     assert safe("a\nb\x1b\x9b\u202e") == "a\\nb\\x1b\\x9b\\u202e"
     assert safe_lines("a\n\tb\x07") == "a\n        b\\x07"
@@ -175,7 +175,7 @@ def in_django() -> Iterator[None]:
         ("elsewhere postroom relay --create-tables", "elsewhere postroom relay --create-tables"),
     ],
 )
-def test_what_is_named_otherwise(in_django: None, text: str, wanted: str) -> None:
+def test_advice_spells_commands_as_the_user_must_type_them(in_django: None, text: str, wanted: str) -> None:
     assert typed(text) == wanted
 
 

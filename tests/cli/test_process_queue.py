@@ -49,7 +49,7 @@ def test_ctrl_c_stops_it_as_sigterm_does(local: Project) -> None:
 
 
 @pytest.mark.slow
-def test_mistakes(local: Project) -> None:
+def test_wrong_arguments_get_an_error_with_advice(local: Project) -> None:
     unknown = local.command("process_queue", "--queue", local.invites[:-1])
     assert unknown.status == 1
     assert f"did you mean '{local.invites}'?" in unknown.err

@@ -32,7 +32,7 @@ def test_the_output_is_all_that_a_restricted_role_needs(local: Project, postgres
 
 @pytest.mark.mariadb
 @pytest.mark.parametrize("database", ["mariadb"], indirect=True)
-def test_the_output_for_mariadb(local: Project, database: Database) -> None:
+def test_the_sql_for_mariadb_grants_every_table(local: Project, database: Database) -> None:
     user = f"u{uuid.uuid4().hex[:8]}"
     script = local.ok("sql", "--dialect", "mariadb", "--role", f"{user}@localhost")
     with closing(database.connect()) as connection:

@@ -139,7 +139,7 @@ def test_the_retry_of_a_celery_task_runs_now_but_a_countdown_stays(local: Projec
 
 
 @pytest.mark.medium
-def test_purge_says_how_many(project: Project) -> None:
+def test_purge_asks_first_and_prints_the_count(project: Project) -> None:
     project.ok("publish", project.invites, stdin=f"{TEAM_7}\n" * 3)
     refused = project.command("purge_queue", project.invites)
     assert refused.status == 2
@@ -155,7 +155,7 @@ def test_purge_says_how_many(project: Project) -> None:
 
 
 @pytest.mark.medium
-def test_purge_all(project: Project) -> None:
+def test_purge_all_empties_every_queue(project: Project) -> None:
     project.ok("publish", project.invites, stdin=f"{TEAM_7}\n" * 3)
     for words in ((), ("--all", project.invites)):
         assert "either one queue or --all" in project.command("purge_queue", *words, "--yes").err
@@ -304,7 +304,7 @@ def test_an_id_may_be_shortened_while_it_is_unique(local: Project) -> None:
 
 
 @pytest.mark.medium
-def test_pause_and_resume(project: Project) -> None:
+def test_pause_and_resume_change_the_listed_state(project: Project) -> None:
     project.ok("publish", project.invites, TEAM_7)
     assert f"postroom resume {project.invites}" in project.ok("pause", project.invites)
     assert project.figures(project.invites)["paused"]
@@ -315,7 +315,7 @@ def test_pause_and_resume(project: Project) -> None:
 
 
 @pytest.mark.medium
-def test_queues_without_an_application(project: Project) -> None:
+def test_queues_lists_without_an_application_where_the_broker_can(project: Project) -> None:
     project.ok("publish", project.invites, TEAM_7)
     del project.environment["POSTROOM_APP"]
     result = project.command("queues")

@@ -164,7 +164,7 @@ FORGOTTEN = {
 
 
 @pytest.mark.medium
-def test_settings_that_have_no_effect(tmp_path: Path) -> None:
+def test_settings_without_effect_are_reported(tmp_path: Path) -> None:
     site = Site(tmp_path, FORGOTTEN)
     status, told = site.python("-m", "django", "check", "--settings=site_forgetful")
     assert status == 0
@@ -202,7 +202,7 @@ call_command("migrate", skip_checks=False, verbosity=0)
 
 
 @pytest.mark.medium
-def test_a_database_without_tables_and_one_without_a_relay(database: Database, tmp_path: Path) -> None:
+def test_missing_tables_and_a_missing_relay_are_reported(database: Database, tmp_path: Path) -> None:
     site = Site(tmp_path, {}, PROJECT_DATABASES=json.dumps({"default": database.django}))
     status, told = site.python("-c", LOOKING)
     assert status == 0, told

@@ -29,7 +29,7 @@ assign_queue("awaited")(on_loop)
         ({"min_size": 5}, ["--processes=1", "--threads=3"], "up to 6 jobs of many, awaited at a time"),
     ],
 )
-def test_the_warning(tmp_path, postgres_server, pool, flags, warning):
+def test_only_a_pool_that_is_too_small_gets_a_warning(tmp_path, postgres_server, pool, flags, warning):
     psycopg = pytest.importorskip("psycopg")
     pytest.importorskip("psycopg_pool")
     postgres_server.create(name := f"t{new_id().lower()}")

@@ -200,7 +200,7 @@ with transaction.atomic():
     assert json.loads(shop.broker.peek_delayed("invites", 9)[0][1].body)["email"] == "kept"
 
 
-def test_moving_to_another_broker(shop: Shop) -> None:
+def test_move_takes_jobs_out_of_the_projects_database(shop: Shop) -> None:
     shop.runs("invite('a@x')\ninvite('b@x', delay=3600)")
     shop.env["PROJECT_BROKER"] = "sqlite:///postroom.db"
     assert "2 jobs and 0 dead letters moved" in shop.manage("postroom", "move", "--from", "database")
@@ -223,7 +223,7 @@ def test_another_database_has_its_outbox(shop: Shop, database: Database, postgre
         postgres_server.drop(copy)
 
 
-def test_behind_a_pooler(shop: Shop, database: Database, bouncer: PgBouncer) -> None:
+def test_events_bypass_the_outbox_behind_a_pooler(shop: Shop, database: Database, bouncer: PgBouncer) -> None:
     shop.databases({"default": {**database.django, "PORT": str(bouncer.port)}})
     shop.runs(
         "with transaction.atomic():\n    invite('1@x')\ninvite('2@x')\nwith transaction.atomic():\n    invite('3@x')"
@@ -231,7 +231,7 @@ def test_behind_a_pooler(shop: Shop, database: Database, bouncer: PgBouncer) -> 
     assert (shop.invited(), shop.in_outbox()) == (["1@x", "2@x", "3@x"], 0)
 
 
-def test_a_server_that_was_started_again(shop: Shop, postgres_server: Postgres) -> None:
+def test_publishing_goes_on_after_a_server_restart(shop: Shop, postgres_server: Postgres) -> None:
     shop.env["RESTART"] = str(shop.data / "restart")
     script = """
 import time
@@ -378,7 +378,7 @@ def test_its_tests_have_a_broker_of_their_own(shop: Shop, words: list[str]) -> N
         ("database:replica", "names no database of DATABASES; there are default, other"),
     ],
 )
-def test_a_database_that_cannot_be_the_broker(shop: Shop, broker: str, said: str) -> None:
+def test_a_database_that_cannot_be_the_broker_is_refused(shop: Shop, broker: str, said: str) -> None:
     shop.env["PROJECT_BROKER"] = broker
     ended = shop.python(str(PROJECT / "manage.py"), "check")
     assert said in ended.stderr

@@ -71,7 +71,7 @@ def expire(statement, login):
 
 
 @pytest.mark.slow
-def test_passwords_that_expire(with_passwords: tuple[Shop, Postgres]) -> None:
+def test_expiring_passwords_are_renewed_and_never_logged(with_passwords: tuple[Shop, Postgres]) -> None:
     shop, _ = with_passwords
     log = shop.data / "log"
 

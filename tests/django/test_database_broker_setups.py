@@ -154,7 +154,7 @@ class Two(One):
 """
 
 
-def test_parallel_tests_with_djangos_pool(shop: Shop, database: Database) -> None:
+def test_parallel_tests_pass_with_djangos_pool(shop: Shop, database: Database) -> None:
     shop.databases({"default": {**database.django, "OPTIONS": {"pool": True}}})
     add_module(shop, "test_pooled.py", PARALLEL)
     ended = shop.python(MANAGE, "test", "--parallel", "2", str(shop.data / "modules"))
@@ -183,7 +183,7 @@ def bill(number: int) -> None: pass
 """
 
 
-def test_django_tenants(shop: Shop) -> None:
+def test_publishing_works_with_django_tenants(shop: Shop) -> None:
     add_module(shop, "with_tenants.py", TENANTS)
     for name, text in {"__init__": "", "models": CLIENTS, "workers": ONCE}.items():
         add_module(shop, f"clients/{name}.py", text)
@@ -207,7 +207,7 @@ with schema_context("first"):
 
 
 @pytest.mark.parametrize("pooled", [False, True], ids=["direct", "behind PgBouncer"])
-def test_an_assumed_role(
+def test_the_broker_uses_the_assumed_role(
     shop: Shop, database: Database, postgres_server: Postgres, bouncer: PgBouncer, pooled: bool
 ) -> None:
     name = str(database.django["NAME"])

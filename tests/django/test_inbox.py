@@ -17,7 +17,7 @@ __all__ = ["migrated_ledger", "shop", "unmigrated"]
 
 @pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
-def test_whatever_happens_to_an_event(shop: Shop) -> None:
+def test_each_event_has_one_effect_whatever_interrupts_it(shop: Shop) -> None:
     shop.migrate("other")
     shop.recorded_long_ago("a", "b")
     twice = [("A-1", 1, "ok"), ("a-1", 2, "ok"), ("á-1", 3, "ok"), ("A-2", 4, "retry"), ("A-3", 5, "fail")]
@@ -79,7 +79,7 @@ with transaction.atomic():
 
 @pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
-def test_killed_between_commit_and_acknowledgement(shop: Shop) -> None:
+def test_a_kill_between_commit_and_acknowledgement_repeats_no_effect(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "die"))
     assert shop.consumer("deposits").wait(PATIENCE) < 0
     assert shop.runs()["die 1"] == 1
@@ -91,7 +91,7 @@ def test_killed_between_commit_and_acknowledgement(shop: Shop) -> None:
 
 @pytest.mark.slow
 @on("sqlite", "postgres", "mariadb")
-def test_killed_after_a_commit_of_the_workers_own(shop: Shop) -> None:
+def test_a_kill_after_the_handlers_own_commit_runs_it_again(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "commit and die"))
     assert shop.consumer("deposits").wait(PATIENCE) < 0
     shop.consumer("deposits")

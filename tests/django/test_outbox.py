@@ -111,7 +111,7 @@ for number in range(50):  # one after the other, whichever way they take
 
 
 @on_postgres
-def test_where_all_statements_are_prepared(shop: Shop, database: Database) -> None:
+def test_the_outbox_works_where_all_statements_are_prepared(shop: Shop, database: Database) -> None:
     options = {"prepare_threshold": 0, "server_side_binding": True}
     shop.env["PROJECT_DATABASES"] = json.dumps({"default": {**database.django, "OPTIONS": options}})
     shop.runs("with transaction.atomic():\n    invite('a@x')")
@@ -196,7 +196,7 @@ over.set()
 
 @pytest.mark.slow
 @on_postgres
-def test_a_relay_has_what_a_process_left(shop: Shop) -> None:
+def test_a_relay_publishes_what_a_killed_process_left(shop: Shop) -> None:
     script = """
 for number in range(5):
     with transaction.atomic():
@@ -234,7 +234,7 @@ def test_a_process_that_ends_at_once_has_still_published_to_rabbitmq(
 
 @pytest.mark.slow
 @on_sqlite
-def test_forks_while_the_courier_is_at_work(shop: Shop) -> None:
+def test_forks_beside_the_background_relay_lose_no_event(shop: Shop) -> None:
     """Its thread uses SQLite, whose mutexes a child would inherit as they just are: locked for good."""
     shop.runs(
         """
@@ -285,7 +285,7 @@ for each in delays:
 
 @pytest.mark.slow
 @on_sqlite
-def test_forks_threads_and_transactions_by_hand(shop: Shop) -> None:
+def test_forks_threads_and_manual_transactions_all_publish(shop: Shop) -> None:
     shop.runs(
         """
 with transaction.atomic():
@@ -324,7 +324,7 @@ transaction.commit()
 
 @pytest.mark.medium
 @on_sqlite
-def test_a_database_that_was_not_migrated(tmp_path: Path, database: Database) -> None:
+def test_an_unmigrated_or_unknown_database_gets_a_clear_error(tmp_path: Path, database: Database) -> None:
     shop = Shop(tmp_path, database)
     ended = shop.python("-c", HEAD + "with transaction.atomic():\n    invite('a@x')")
     assert ended.returncode == 1
@@ -368,7 +368,7 @@ def test_a_migration_that_enqueues_too_early_is_told_its_dependency(tmp_path: Pa
 
 @pytest.mark.slow
 @on_postgres
-def test_a_relay_that_is_killed_while_others_go_on(shop: Shop) -> None:
+def test_other_relays_take_over_from_a_killed_one(shop: Shop) -> None:
     shop.runs("with transaction.atomic():\n    queue_json_publish_many('invites', [{'email': 'a@x'}] * 5000)", **AWAY)
     relays = [
         subprocess.Popen([sys.executable, *RELAY], cwd=shop.data, env=shop.env, stderr=subprocess.DEVNULL)

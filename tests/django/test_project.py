@@ -41,7 +41,7 @@ def test_a_test_that_runs_alone_finds_workers_in_a_package(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_its_tests_by_djangos_runner(site: Site) -> None:
+def test_the_projects_tests_pass_under_djangos_runner(site: Site) -> None:
     ended = site.python("manage.py", "test", "-p", "check_testcase.py")
     assert ended.returncode == 0, ended.stderr
     assert "Ran 11 tests" in ended.stderr
@@ -59,7 +59,7 @@ def test_the_eager_runner_makes_every_test_eager(site: Site, processes: int) -> 
     assert "Ran 14 tests" in ended.stderr
 
 
-def test_process_queue(migrated: Site) -> None:
+def test_process_queue_replaces_itself_and_ignores_the_current_folder(migrated: Site) -> None:
     """The current folder is not the project's: a module there hides neither Python's nor the project's."""
     (migrated.data / "email.py").write_text("1 / 0")
     migrated.env["PROJECT_CONN_MAX_AGE"] = "60"
@@ -269,7 +269,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-def test_a_project_in_one_file(site: Site) -> None:
+def test_run_works_for_a_project_in_one_file(site: Site) -> None:
     """``postroom run`` asks it what to run, and runs it."""
     (site.data / "one.py").write_text(ONE_FILE)
     assert site.python("one.py", "postroom", "publish", "parts", "7", cwd=site.data).returncode == 0
@@ -330,7 +330,7 @@ def test_a_file_beside_an_installed_program_is_not_abandoned(site: Site) -> None
 
 
 @pytest.mark.medium
-def test_process_queue_in_process(migrated: Site) -> None:
+def test_process_queue_runs_handlers_in_process(migrated: Site) -> None:
     migrated.manage("postroom", "publish", "invites", '{"email": "a@x"}')
     manage = str(PROJECT / "manage.py")
     with migrated.running(sys.executable, manage, "process_queue", "--all", "--in-process", cwd=migrated.data):
@@ -338,7 +338,7 @@ def test_process_queue_in_process(migrated: Site) -> None:
 
 
 @pytest.mark.slow
-def test_publishing_from_gunicorns_forked_workers(migrated: Site) -> None:
+def test_forked_gunicorn_workers_can_publish(migrated: Site) -> None:
     (port,) = free_ports(1)
     gunicorn = [sys.executable, "-m", "gunicorn", "conf.wsgi", "--preload", "-w", "2", "-b", f"127.0.0.1:{port}"]
     # Published before the fork too: the parent's connection must not become the children's.
@@ -378,7 +378,7 @@ def test_publishing_from_gunicorns_forked_workers(migrated: Site) -> None:
         ("INSTALLED_APPS = ['guests']", '"postroom.django" is not in INSTALLED_APPS'),
     ],
 )
-def test_wrong_settings(site: Site, settings: str, message: str) -> None:
+def test_wrong_settings_are_reported_in_one_line(site: Site, settings: str, message: str) -> None:
     (site.data / "wrong.py").write_text(f"from conf.settings import *\n{settings}\n")
     ended = site.python(
         "-m",
@@ -401,7 +401,7 @@ def test_wrong_settings(site: Site, settings: str, message: str) -> None:
         ({"DJANGO_SETTINGS_MODULE": "konf.settings"}, "'konf.settings', and there is no module 'konf'"),
     ],
 )
-def test_no_settings(site: Site, env: dict[str, str], message: str) -> None:
+def test_missing_settings_are_reported_in_one_line(site: Site, env: dict[str, str], message: str) -> None:
     ended = site.python("-m", "postroom", "queues", "--app", "django", env=env)
     assert ended.returncode == 1
     assert message in ended.stderr
@@ -472,7 +472,7 @@ def test_what_an_apps_queues_raise_passes_through(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_deploy(migrated: Site) -> None:
+def test_deploy_prints_the_projects_commands_and_paths(migrated: Site) -> None:
     printed = configparser.RawConfigParser()
     printed.read_string(migrated.manage("postroom", "deploy", "supervisor"))
     program = printed["program:postroom-project-shared"]

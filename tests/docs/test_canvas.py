@@ -109,7 +109,7 @@ def chart():
 
 
 @pytest.mark.parametrize(("left", "right"), rows("others"))
-def test_jobs_that_depend_on_others(left: str, right: str, postroom: Room) -> None:
+def test_a_job_runs_after_those_that_it_depends_on(left: str, right: str, postroom: Room) -> None:
     sent = []
 
     def send(*parts):

@@ -36,7 +36,7 @@ def expected() -> dict[str, list[float]]:
         "a payload, as JSON": [max_bytes / MIB, *of("base.wire.message", "MAX_BODY_BYTES", unit=MIB)],
         "nesting": of("base.wire.codec", "SAFE_DEPTH"),
         "headers": of("base.wire.message", "MAX_HEADERS_BYTES", "MAX_HEADER_NAME_BYTES", "MAX_HEADER_TEXT_BYTES"),
-        "an id": [128, 255],  # see test_limits_without_a_constant
+        "an id": [128, 255],  # see test_limits_without_a_constant_are_enforced
         "a job's name": of("base.wire.headers", "MAX_NAME_LENGTH"),
         "a key": of("base.wire.message", "MAX_KEY_BYTES"),
         "waiting for another": of("brokers.rabbitmq.readers", "TIMEOUT"),
@@ -62,7 +62,7 @@ def expected() -> dict[str, list[float]]:
         "concurrent jobs": [*of("base.policy.concurrency", "DEFAULT_CEILING"), THREADS.urgent, TASKS.urgent],
         "former workers": of("django.dashboard.consumers", "MAX_FORMER"),
         "suspensions of one flow": of("extensions.flows.suspension_log", "MAX_PER_MINUTE"),
-        "a queue's name": [100],  # see test_limits_without_a_constant
+        "a queue's name": [100],  # see test_limits_without_a_constant_are_enforced
         "queues on": of("django.dashboard.overview", "MAX_QUEUES"),
         "prefetched jobs": of("base.policy.prefetch", "MAX_HELD"),
         "suspects of a crash": of("base.policy.blame", "MAX_SUSPECTS_AT_ONCE"),
@@ -107,7 +107,7 @@ def test_each_row_has_the_numbers_of_the_code() -> None:
 
 
 @pytest.mark.usefixtures("own_registry")
-def test_limits_without_a_constant() -> None:
+def test_limits_without_a_constant_are_enforced() -> None:
     Queue("q" * 100)
     with pytest.raises(DeclarationError):
         Queue("q" * 101)

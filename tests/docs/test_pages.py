@@ -75,7 +75,7 @@ def test_the_example_of_the_primer_works(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_tasks_of_django(tmp_path: Path) -> None:
+def test_the_guide_to_djangos_tasks_runs(tmp_path: Path) -> None:
     """On Django 5.2 with the changes that the page names."""
     told = steps(TASKS)
     if django.VERSION < (6,):
@@ -97,7 +97,7 @@ def test_foreign_programs_publish_and_read(tmp_path: Path, rabbit_node: RabbitNo
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_the_first_steps_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
+def test_the_first_steps_run_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     Story(tmp_path, POSTROOM_BROKER=rabbit_node.url).tell(list(blocks(RABBITMQ)))
 
 
@@ -115,7 +115,7 @@ def test_the_examples_of_the_readme_run_on_rabbitmq(tmp_path: Path, rabbit_vhost
 @pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.parametrize("page", ON_POSTGRESQL, ids=name)
-def test_queues_in_postgresql(page: Path, tmp_path: Path, postgres_server: Postgres) -> None:
+def test_the_guide_to_postgresql_runs(page: Path, tmp_path: Path, postgres_server: Postgres) -> None:
     server = {"PGHOST": "127.0.0.1", "PGPORT": str(postgres_server.port), "PGUSER": OWNER}
     try:
         Story(tmp_path, **server).tell([*blocks(page), *checks(page)])

@@ -59,7 +59,7 @@ def broker(request: pytest.FixtureRequest) -> Iterator[list[str]]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="looks for what is left in /proc")
-def test_from_sign_up_to_five_hundred_invitations(start: Callable[..., Run], broker: list[str]) -> None:
+def test_a_new_user_can_send_five_hundred_invitations(start: Callable[..., Run], broker: list[str]) -> None:
     run = start("--port", str(free_ports(1)[0]), "--smtp-delay", "1", *broker)
     browser = Browser(run.url)
 
@@ -231,7 +231,7 @@ def test_it_can_be_stopped_while_it_starts(start: Callable[..., Run]) -> None:
 
 
 @pytest.mark.medium
-def test_a_port_that_is_taken(start: Callable[..., Run]) -> None:
+def test_a_taken_port_is_reported(start: Callable[..., Run]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
         run = start("--port", port)

@@ -207,7 +207,7 @@ def test_who_is_away_gets_a_notification_until_they_are_back(
         eventually(lambda: grace.evaluate(SHOWN) == [])
 
 
-def test_errors_of_pages_workers_and_browsers(chat: Run, browser: Browser) -> None:
+def test_errors_of_pages_workers_and_browsers_are_listed(chat: Run, browser: Browser) -> None:
     url = chat.url
     page = sign_in(browser, url, "demo@example.com")
     page.evaluate("setTimeout(() => oops())")

@@ -41,7 +41,7 @@ def _own_queues() -> Iterator[None]:
     runtime.swap(snapshot)
 
 
-def test_an_event_without_a_kept_result(postroom: Room) -> None:
+def test_an_event_without_a_kept_result_has_a_status(postroom: Room) -> None:
     @assign_queue(Queue("orders", int, max_attempts=2))
     def order(number: int) -> int:
         if number == 13:
@@ -164,7 +164,7 @@ def look(page: int) -> None:
     _seen.append(event_status("books", "7"))
 
 
-def test_a_flow_with_parallel_steps(postroom: Room) -> None:
+def test_parallel_steps_show_as_the_progress_of_their_flow(postroom: Room) -> None:
     @flow("books")
     def read(run: Run) -> None:
         run.each(look, range(4))
@@ -177,7 +177,7 @@ def test_a_flow_with_parallel_steps(postroom: Room) -> None:
     assert [its.progress for its in _seen] == [*(Progress(done, 4) for done in range(4)), None]
 
 
-def test_a_flow(postroom: Room) -> None:
+def test_the_status_follows_a_flow_to_its_result(postroom: Room) -> None:
     @flow("sales", keep_results=3600)
     def sell(run: Run, order: int) -> object:
         return run.wait_for("paid")
@@ -191,7 +191,7 @@ def test_a_flow(postroom: Room) -> None:
     assert event_status("sales", sale) == EventStatus("done", result="by card")
 
 
-def test_wrong_declarations() -> None:
+def test_invalid_keep_results_is_refused() -> None:
     with pytest.raises(DeclarationError, match="keep_results is 0 s; give more than 0"):
         assign_queue("reports", keep_results=0)(lambda event: None)
 

@@ -290,7 +290,7 @@ def test_results_come_from_a_consumer(anywhere, monkeypatch):
 
 
 @pytest.mark.medium
-def test_an_id_that_is_used_again_on_each_broker(anywhere, monkeypatch):
+def test_a_reused_id_does_not_return_the_earlier_result(anywhere, monkeypatch):
     app = application(anywhere, monkeypatch)
     consumer = anywhere.consumer("--all", app=APP)
     assert app.add.result(app.add.with_options(event_id="same").enqueue(2, 2), PATIENCE) == app.Sum(4)

@@ -344,7 +344,7 @@ def test_of_a_batch_each_event_is_told_of(notes: Queue[Note], postroom: Room, to
     assert sorted((state, reason) for _, state, reason in told()) == [("done", "")] * 5 + [("failed", "no")]
 
 
-def test_of_an_async_worker_too(notes: Queue[Note], postroom: Room, told: Any) -> None:
+def test_publishers_hear_the_outcome_of_an_async_handler(notes: Queue[Note], postroom: Room, told: Any) -> None:
     @assign_queue(notes)
     async def read(note: Note) -> None:
         await asyncio.sleep(0)

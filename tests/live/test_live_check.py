@@ -28,7 +28,7 @@ class WithoutBroker(BaseHTTPRequestHandler):
 
 
 @pytest.mark.medium
-def test_what_the_check_says(start: Callable[..., Server]) -> None:
+def test_the_check_reports_a_running_and_a_missing_live_server(start: Callable[..., Server]) -> None:
     server = start()
     assert check(server.port) == (
         0,
@@ -52,7 +52,7 @@ def test_what_the_check_says(start: Callable[..., Server]) -> None:
     assert "which live server? give a port" in check("nonsense")[1]
 
 
-def test_an_application_without_live_events() -> None:
+def test_the_check_passes_for_an_application_without_live_events() -> None:
     assert check("--app", "json") == (
         0,
         "POSTROOM LIVE OK - not used\nOK: live events: not used, as there is no setting live_secret [fine]\n",

@@ -386,7 +386,7 @@ def test_a_client_that_only_sends_pings_is_dropped_and_others_do_not_notice(star
 
 
 @each_transport_and_rabbitmq
-def test_who_missed_much_gets_all_of_it_in_order(start: Start, transport: Transport) -> None:
+def test_a_client_that_missed_many_events_gets_all_in_order(start: Start, transport: Transport) -> None:
     server = start()
 
     async def listen() -> None:

@@ -88,7 +88,7 @@ def test_who_may_not_is_refused(site: Site) -> None:
 
 
 @pytest.mark.medium
-def test_who_polls_is_online(site: Site) -> None:
+def test_a_polling_user_is_online(site: Site) -> None:
     def reported() -> bool:
         client.get("/live/?now")
         return any("2" in json.loads(each.body)["came"] for each in site.stage.broker.peek("presence", 1000))

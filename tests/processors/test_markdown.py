@@ -33,7 +33,7 @@ LINK = '<a href="{0}" rel="nofollow noreferrer">{0}</a>'
         ("[![cat](/c)](/d)", '<a href="/d" rel="nofollow noreferrer">cat</a>'),
     ],
 )
-def test_a_line(markdown: str, html: str) -> None:
+def test_inline_markup_is_rendered(markdown: str, html: str) -> None:
     assert render(markdown).html == f"<p>{html}</p>\n"
 
 
@@ -49,7 +49,7 @@ def test_codes_are_replaced_whatever_they_touch(pieces: list[tuple[str, str]]) -
     ("markdown", "text"),
     [(":x::100::v:", "❌💯✌️"), ("nice:100:", "nice💯"), ("at 12:30:tada:", "at 12:30🎉"), ("Done::tada:", "Done:🎉")],
 )
-def test_codes_beside_digits_and_colons(markdown: str, text: str) -> None:
+def test_emoji_codes_are_told_apart_from_digits_and_colons(markdown: str, text: str) -> None:
     assert render(markdown).html == f"<p>{text}</p>\n"
 
 
@@ -133,16 +133,16 @@ def test_faces_paths_and_code_stay_as_they_are(typed: str) -> None:
         ("https://a.example/1_2—", ["https://a.example/1_2"]),
     ],
 )
-def test_where_links_begin_and_end(markdown: str, links: list[str]) -> None:
+def test_bare_links_end_before_surrounding_punctuation(markdown: str, links: list[str]) -> None:
     assert re.findall('href="(.*?)"', render(markdown).html) == links
 
 
-def test_mentions_beside_other_signs() -> None:
+def test_mentions_are_found_beside_other_signs() -> None:
     text = "@ada/@bob 你好@eve chat.example/@kim lee@example.com"
     assert render(text, people=lambda names: dict.fromkeys(names, "")).mentions == ["ada", "bob", "eve"]
 
 
-def test_images_if_the_application_wants_them() -> None:
+def test_images_are_rendered_on_request() -> None:
     assert render("![cat](/c)", images=True).html == '<p><img src="/c" alt="cat"></p>\n'
 
 
@@ -152,7 +152,7 @@ def test_code_has_colours() -> None:
     assert '<code class="language-text">if\n</code>' in html
 
 
-def test_people_and_channels() -> None:
+def test_mentions_are_resolved_in_one_lookup() -> None:
     asked = []
 
     def people(names: set[str]) -> dict[str, str]:
@@ -227,7 +227,7 @@ a | b
 the end"""
 
 
-def test_plain_text() -> None:
+def test_the_plain_text_has_no_markup() -> None:
     assert render(TEXT).text == PLAIN
     assert render("a*b*c, un**be**lievable, 这是**重点**内容 *d*").text == "a*b*c, un**be**lievable, 这是重点内容 d"
     assert render("https://example.com/ä <b@example.com>").text == "https://example.com/ä b@example.com"

@@ -65,7 +65,7 @@ def holds(broker, seed, parts):
         (2723, "django flows one_thread undeclared kill_template kill_executor kill_consumer"),
     ][: size(2, 3)],
 )
-def test_a_round_on_sqlite(seed, parts):
+def test_the_contract_holds_in_a_round_on_sqlite(seed, parts):
     holds("sqlite", seed, parts)
 
 
@@ -80,13 +80,13 @@ def test_a_round_on_sqlite(seed, parts):
         (47750, "limited once unique one_thread crash_broker kill_consumer"),
     ][: size(3, 4)],
 )
-def test_a_round_on_postgresql(postgres_installed, seed, parts):
+def test_the_contract_holds_in_a_round_on_postgresql(postgres_installed, seed, parts):
     holds("postgresql", seed, parts)
 
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_a_round_on_rabbitmq(rabbit_installed):
+def test_the_contract_holds_in_a_round_on_rabbitmq(rabbit_installed):
     holds("rabbitmq", 11470, "backlog limited once flows one_thread cut_connections kill_consumer kill_executor")
 
 

@@ -39,7 +39,7 @@ for name in "abc":
         ),
     ],
 )
-def test_the_warning(tmp_path, engines, flags, warnings):
+def test_only_a_pool_that_is_too_small_gets_a_warning(tmp_path, engines, flags, warnings):
     (tmp_path / "shop.py").write_text(APP.format(folder=tmp_path, engines=engines))
     stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
     script = f"import sys; sys.path.append({str(tmp_path)!r}); from postroom.cli.main import main; sys.exit(main())"

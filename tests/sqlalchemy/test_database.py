@@ -37,7 +37,7 @@ def test_the_bound_database_may_be_the_broker(shop: Shop, bind_first: bool) -> N
 
 
 @on_sqlite
-def test_what_cannot_be_bound(shop: Shop) -> None:
+def test_bind_refuses_unsuitable_sessions_and_databases(shop: Shop) -> None:
     with pytest.raises(SettingsError, match="does not accept Session"):
         bind(Session(shop.engine))
     bind(shop.engine)

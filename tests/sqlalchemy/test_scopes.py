@@ -54,7 +54,7 @@ def call_together(app: FastAPI, paths: list[str]) -> list[int]:
 @pytest.mark.medium
 @on_both
 @pytest.mark.parametrize("with_app", [True, False])
-def test_an_async_dependency(shop: Shop, with_app: bool, caplog: Any) -> None:
+def test_events_follow_the_session_of_an_async_dependency(shop: Shop, with_app: bool, caplog: Any) -> None:
     app, sessions = FastAPI(), async_sessionmaker(shop.async_engine())
     bind(sessions, app=app if with_app else None)
     everyone = asyncio.Barrier(6)
@@ -118,7 +118,7 @@ def blocking_application(shop: Shop, requests: int) -> FastAPI:
 
 @pytest.mark.medium
 @on_both
-def test_a_blocking_dependency(shop: Shop) -> None:
+def test_events_follow_the_session_of_a_blocking_dependency(shop: Shop) -> None:
     bind(shop.engine, app=(app := blocking_application(shop, 6)))
     paths = [*(f"/blocking/{number}" for number in range(4)), "/async/4", "/async/5"]
     assert call_together(app, paths) == [200, 409] * 3
@@ -160,7 +160,7 @@ def test_a_session_from_middleware_and_a_binding_from_the_lifespan(shop: Shop) -
 
 
 @on_both
-def test_flask_sqlalchemy(shop: Shop) -> None:
+def test_events_follow_the_session_of_flask_sqlalchemy(shop: Shop) -> None:
     db, app = SQLAlchemy(), Flask(__name__)
     bind(db)
     app.config["SQLALCHEMY_DATABASE_URI"] = shop.url

@@ -156,7 +156,7 @@ def test_a_commit_that_fails_publishes_nothing(shop: Shop) -> None:
 
 
 @on_sqlite
-def test_nested_sessions_and_other_engines(shop: Shop) -> None:
+def test_events_join_the_innermost_session_of_the_bound_engine(shop: Shop) -> None:
     bind(shop.engine)
     with Session(shop.engine) as outer:
         outer.add(Order())
@@ -264,7 +264,7 @@ def test_each_task_joins_its_own_session(shop: Shop, driver: str, caplog: Any) -
 
 
 @on_sqlite
-def test_an_async_session_that_is_closed_without_a_commit(shop: Shop) -> None:
+def test_an_async_session_closed_without_a_commit_publishes_only_if_it_did_not_write(shop: Shop) -> None:
     bind(sessions := async_scoped_session(async_sessionmaker(shop.async_engine()), asyncio.current_task))
 
     async def main() -> None:
@@ -348,7 +348,7 @@ def test_gather_and_wait_for_join_the_callers_session(shop: Shop, commits: bool,
 
 
 @on_sqlite
-def test_a_publish_that_is_awaited_after_its_transaction(shop: Shop) -> None:
+def test_a_publish_that_is_awaited_after_its_transaction_raises(shop: Shop) -> None:
     bind(sessions := async_sessionmaker(shop.async_engine()))
 
     async def main() -> None:

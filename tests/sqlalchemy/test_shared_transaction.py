@@ -228,7 +228,7 @@ def test_a_scoped_session_is_the_current_one_meanwhile(app: Ledger) -> None:
 
 
 @blocking
-def test_so_is_that_of_flask(app: Ledger) -> None:
+def test_the_session_of_flask_is_the_current_session(app: Ledger) -> None:
     site = flask.Flask(__name__)
     site.config["SQLALCHEMY_DATABASE_URI"] = app.url
     db = SQLAlchemy(site)
@@ -387,7 +387,7 @@ def test_an_event_that_gets_no_connection_is_put_off(app: Ledger) -> None:
 @pytest.mark.medium
 @pytest.mark.filterwarnings("error:.*generator object:pytest.PytestUnraisableExceptionWarning")
 @blocking
-def test_wherever_a_time_limit_strikes(app: Ledger) -> None:
+def test_a_time_limit_at_any_call_returns_the_connection(app: Ledger) -> None:
     """At each call in turn. The only connection must come back without the help of the garbage collector."""
     app.bind(pool_size=1, max_overflow=0, pool_timeout=1, connect_args={"timeout": 1})
     event.listen(app.engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous=OFF"))

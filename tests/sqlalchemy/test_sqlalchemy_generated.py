@@ -45,7 +45,7 @@ def observer(database: Database, outbox: bool, tmp_path: Path, request: pytest.F
     + [on(each, range(10_000 * n, 10_000 * n + 1000)) for n, each in enumerate(SETTINGS, 1) if IS_LONG],
     indirect=["database"],
 )
-def test_requests(observer: Observer, seeds: range) -> None:
+def test_generated_requests_agree_with_the_model(observer: Observer, seeds: range) -> None:
     with closing(Site(observer)) as site:
         for seed in chosen([*seeds, *RARE_REQUESTS]):
             if seed % 20 == 0:
@@ -63,7 +63,9 @@ def test_requests(observer: Observer, seeds: range) -> None:
     + [on(each, app, range(100, 200)) for each in SETTINGS for app in APPLICATIONS if IS_LONG],
     indirect=["database"],
 )
-def test_jobs_in_a_consumer(observer: Observer, application: str, seeds: range) -> None:
+def test_generated_jobs_in_a_consumer_agree_with_the_model(
+    observer: Observer, application: str, seeds: range
+) -> None:
     with closing(Consumer(observer, application)) as consumer:
         play_events(consumer, application, seeds)
 
@@ -76,7 +78,9 @@ def test_jobs_in_a_consumer(observer: Observer, application: str, seeds: range) 
     + [on(each, app, range(200, 500)) for each in SETTINGS[:2] for app in APPLICATIONS if IS_LONG],
     indirect=["database"],
 )
-def test_jobs_in_a_drain(observer: Observer, postroom: object, application: str, seeds: range) -> None:
+def test_generated_jobs_in_a_drain_agree_with_the_model(
+    observer: Observer, postroom: object, application: str, seeds: range
+) -> None:
     with closing(Drain(observer, application, postroom)) as drain:
         play_events(drain, application, seeds)
 

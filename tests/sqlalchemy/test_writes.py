@@ -36,7 +36,7 @@ def published_after(shop: Shop, ways: dict[str, Any]) -> list[str]:
     return shop.arrived()
 
 
-def test_on_every_database(shop: Shop) -> None:
+def test_reads_and_writes_are_told_apart_on_every_database(shop: Shop) -> None:
     reads = {
         "with": lambda its: its.execute(text("WITH own AS (SELECT number FROM orders) SELECT * FROM own")).all(),
         "comment": lambda its: its.execute(text("/* the report */ SELECT * FROM orders")).all(),

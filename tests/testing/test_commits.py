@@ -63,7 +63,7 @@ def publish(number: int, connection: Any) -> str:
 
 
 @on_both
-def test_a_connection_of_a_driver(database: Database, postroom: Room) -> None:
+def test_events_follow_the_transactions_of_a_drivers_connection(database: Database, postroom: Room) -> None:
     with closing(database.connect()) as connection:
         publish(1, connection)
         connection.rollback()
@@ -96,7 +96,9 @@ def test_a_worker_publishes_in_a_database_in_memory(jobs: Queue[int], postroom: 
 
 @on_postgres
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
-def test_an_async_connection_of_a_driver(database: Database, postroom: Room, driver: str) -> None:
+def test_events_follow_the_transactions_of_an_async_drivers_connection(
+    database: Database, postroom: Room, driver: str
+) -> None:
     url = str(make_url(database.url).set(drivername="postgresql"))
 
     async def use(connection: Any) -> None:
@@ -148,7 +150,7 @@ def test_a_connection_to_mariadb_uses_the_outbox(
 
 
 @pytest.mark.parametrize("kind", ["connection", "session", "create_savepoint", "conditional_savepoint"])
-def test_commits_rollbacks_and_savepoints(engine: Engine, postroom: Room, kind: Any) -> None:
+def test_events_follow_commits_rollbacks_and_savepoints(engine: Engine, postroom: Room, kind: Any) -> None:
     with engine.connect() as connection:
         its: Any = connection if kind == "connection" else Session(engine)
         if kind.endswith("savepoint"):
@@ -179,7 +181,7 @@ def test_commits_rollbacks_and_savepoints(engine: Engine, postroom: Room, kind: 
 
 @on_both
 @pytest.mark.parametrize("outer", [False, True])
-def test_async_sessions(database: Database, postroom: Room, outer: bool) -> None:
+def test_events_follow_the_transactions_of_async_sessions(database: Database, postroom: Room, outer: bool) -> None:
     driver = {"sqlite": "sqlite+aiosqlite", "postgres": "postgresql+asyncpg"}[database.kind]
     engine = create_async_engine(make_url(database.url).set(drivername=driver), poolclass=NullPool)
 
@@ -200,7 +202,7 @@ def test_async_sessions(database: Database, postroom: Room, outer: bool) -> None
 
 
 @on_sqlite
-def test_a_session_within_a_transaction_of_the_application(engine: Engine, postroom: Room) -> None:
+def test_events_follow_a_session_within_the_applications_transaction(engine: Engine, postroom: Room) -> None:
     with engine.begin() as connection, Session(connection) as session:
         publish(1, session)
     with suppress(KeyError), engine.begin() as connection:
@@ -245,7 +247,7 @@ def test_the_broker_has_an_event_as_soon_as_it_is_committed(engine: Engine, post
 
 @on_sqlite
 @pytest.mark.parametrize("commits", [True, False])
-def test_cancellations_notifications_and_live_events(
+def test_cancellations_notifications_and_live_events_follow_the_commit(
     jobs: Queue[int], engine: Engine, postroom: Room, commits: bool
 ) -> None:
     seen: list[Any] = []

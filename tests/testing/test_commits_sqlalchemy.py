@@ -107,7 +107,9 @@ def test_a_worker_that_runs_once_shares_the_transaction(
 
 @pytest.mark.parametrize("database", ["sqlite", POSTGRES], indirect=True)
 @pytest.mark.parametrize("worker", ["async", "plain", "flow"])
-def test_fastapi_with_an_overridden_session(database: Database, engine: Engine, postroom: Room, worker: str) -> None:
+def test_jobs_see_the_data_of_fastapis_overridden_session(
+    database: Database, engine: Engine, postroom: Room, worker: str
+) -> None:
     driver = {"sqlite": "sqlite+aiosqlite", "postgres": "postgresql+asyncpg"}[database.kind]
     url = str(engine.url.set(drivername=driver))
     app, factory = FastAPI(), async_sessionmaker(unreachable(url))
@@ -156,7 +158,9 @@ def test_fastapi_with_an_overridden_session(database: Database, engine: Engine, 
 
 @pytest.mark.parametrize("database", [POSTGRES], indirect=True)
 @pytest.mark.parametrize("shared", [True, False])
-def test_fastapi_with_blocking_sessions(database: Database, engine: Engine, postroom: Room, shared: bool) -> None:
+def test_jobs_see_the_data_of_fastapis_blocking_sessions(
+    database: Database, engine: Engine, postroom: Room, shared: bool
+) -> None:
     app, factory = FastAPI(), sessionmaker(unreachable(database.url))
     bind(factory, app=app)
     assign_queue("orders", once=True)(pay)

@@ -81,7 +81,7 @@ def test_a_worker_that_is_not_idempotent_is_caught_and_one_that_is_passes(postro
     assert drained == Drained(done=40)
 
 
-def test_a_seed_deals_the_same_again(postroom: Room) -> None:
+def test_a_seed_repeats_the_same_faults(postroom: Room) -> None:
     queue, got = listed()
 
     def deal(seed: int | None) -> tuple[FaultCounts, list[int]]:
@@ -99,7 +99,7 @@ def test_a_seed_deals_the_same_again(postroom: Room) -> None:
     assert {*got} == {*NUMBERS}
 
 
-def test_twice_of_all(postroom: Room) -> None:
+def test_twice_delivers_every_event_again(postroom: Room) -> None:
     queue, got = listed()
     queue_json_publish_many(queue, NUMBERS)
     with faults(twice=1) as dealt:
@@ -110,7 +110,9 @@ def test_twice_of_all(postroom: Room) -> None:
 
 
 @pytest.mark.parametrize("max_crashes", [1, 3])
-def test_a_crash_after_the_effect_of_all(postroom: Room, max_crashes: int) -> None:
+def test_a_crash_after_the_effect_restarts_the_handler_and_repeats_the_event(
+    postroom: Room, max_crashes: int
+) -> None:
     queue = Queue("numbers", int, max_crashes=max_crashes)
     life: list[str] = []
     attempts: list[int] = []
@@ -137,7 +139,7 @@ def test_a_crash_after_the_effect_of_all(postroom: Room, max_crashes: int) -> No
     assert broker().figures("numbers").dead == 0
 
 
-def test_out_of_order(postroom: Room) -> None:
+def test_out_of_order_shuffles_events_and_loses_none(postroom: Room) -> None:
     queue, got = listed()
     queue_json_publish_many(queue, NUMBERS)
     with faults(out_of_order=0.5, seed=1) as dealt:
@@ -152,7 +154,7 @@ def test_out_of_order(postroom: Room) -> None:
     assert sorted(got) == NUMBERS
 
 
-def test_late(postroom: Room) -> None:
+def test_late_events_come_after_the_others(postroom: Room) -> None:
     queue, got = listed()
     queue_json_publish_many(queue, NUMBERS)
     before = broker().figures("numbers")
@@ -184,7 +186,7 @@ def test_order_by_keeps_the_order_of_a_key(postroom: Room) -> None:
     assert sum(map(len, got.values())) == 60 + dealt.twice + dealt.crashed
 
 
-def test_a_batch_with_duplicates_in_it_and_after_it(postroom: Room) -> None:
+def test_duplicates_arrive_within_and_after_a_batch(postroom: Room) -> None:
     queue, got = batches(size=15)
     queue_json_publish_many(queue, NUMBERS)
     with faults(twice=1, seed=4) as dealt:
@@ -239,7 +241,7 @@ def test_failures_and_retries_go_on_as_without(postroom: Room) -> None:
         assert postroom.drain(raises=False) == Drained(done=35, retried=35, failed=10, buried=5)
 
 
-def test_async_workers_and_tests(postroom: Room) -> None:
+def test_faults_apply_to_async_handlers_and_tests(postroom: Room) -> None:
     queue = Queue("numbers", int)
     got: list[int] = []
 
@@ -271,7 +273,7 @@ def test_a_request_is_answered_all_the_same(postroom: Room) -> None:
 
 
 @faults(twice=1, seed=5)
-def test_as_a_decorator(postroom: Room) -> None:
+def test_faults_works_as_a_decorator(postroom: Room) -> None:
     queue, got = listed()
     queue_json_publish(queue, 1)
     postroom.drain()

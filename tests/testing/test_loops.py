@@ -103,7 +103,7 @@ async def test_adrain_runs_everything_async_on_the_callers_loop(postroom: Room) 
 
 
 @pytest.mark.anyio
-async def test_adrain_with_faults(postroom: Room) -> None:
+async def test_adrain_with_faults_stays_on_the_tests_loop(postroom: Room) -> None:
     got: list[int] = []
     loop = asyncio.get_running_loop()
 

@@ -63,7 +63,7 @@ def worker_that(*outcomes: Exception | None, **queue_options: Any) -> tuple[Queu
     return parcels, got
 
 
-def test_published_and_drained(postroom: Room) -> None:
+def test_published_lists_events_and_drain_runs_them(postroom: Room) -> None:
     parcels, got = worker_that()
     queue_json_publish(parcels, Parcel("ada"))
     queue_json_publish("parcels", {"to": "bob", "weight": 2})
@@ -199,7 +199,7 @@ def test_what_is_given_up_is_told(postroom: Room) -> None:
         postroom.drain()
 
 
-def test_async_workers(postroom: Room) -> None:
+def test_drain_runs_and_retries_async_handlers(postroom: Room) -> None:
     got = []
 
     @assign_queue("letters", concurrency=4)
@@ -216,7 +216,7 @@ def test_async_workers(postroom: Room) -> None:
     assert got == [(Parcel("ada"), 1), (Parcel("ada"), 2)]
 
 
-def test_async_tests(postroom: Room) -> None:
+def test_an_async_test_must_use_adrain(postroom: Room) -> None:
     parcels, got = worker_that()
 
     async def test() -> Drained:
@@ -321,7 +321,7 @@ def test_the_clock_may_be_moved_as_often_as_it_takes(postroom: Room) -> None:
     assert postroom.drain() == Drained(done=1, retried=100)
 
 
-def test_an_async_worker_that_cancels_all_tasks(postroom: Room) -> None:
+def test_drain_survives_an_async_handler_that_cancels_all_tasks(postroom: Room) -> None:
     cancels = Queue("cancels", int)
 
     @assign_queue(cancels)

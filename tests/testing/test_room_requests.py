@@ -32,7 +32,7 @@ def doubles() -> Queue[int]:
     return queue
 
 
-def test_the_reply(postroom: Room, doubles: Queue[int]) -> None:
+def test_a_request_gets_its_reply_without_a_drain(postroom: Room, doubles: Queue[int]) -> None:
     assert queue_json_request(doubles, 7) == 14
     assert asyncio.run(aqueue_json_request("doubles", 8)) == 16
     assert postroom.published(doubles) == [7, 8]
@@ -55,7 +55,7 @@ def test_what_waits_in_other_queues_stays(postroom: Room, doubles: Queue[int]) -
     assert postroom.drain().done == 1
 
 
-def test_a_worker_that_asks_another(postroom: Room, doubles: Queue[int]) -> None:
+def test_a_handler_can_send_a_request_to_another(postroom: Room, doubles: Queue[int]) -> None:
     quadruples = Queue("quadruples", int)
 
     @assign_queue(quadruples)

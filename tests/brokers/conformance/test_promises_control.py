@@ -299,7 +299,7 @@ def test_two_thousand_dead_letters_are_swept(site: Site, broker: Broker, queue: 
     assert broker.figures(queue).dead == 0
 
 
-def test_the_figures_tell_each_state(site: Site, broker: Broker, queue: str) -> None:
+def test_figures_count_the_events_in_each_state(site: Site, broker: Broker, queue: str) -> None:
     broker.declare(queue)
     broker.declare(queue)
     empty = broker.figures(queue)
@@ -349,7 +349,7 @@ def test_controls_may_be_called_from_any_thread(site: Site, broker: Broker, queu
     assert broker.figures(queue).ready == 17
 
 
-def test_consumers_tell_how_it_goes(site: Site) -> None:
+def test_consumers_answer_with_their_reports(site: Site) -> None:
     broker, queue, other = site.broker(), new_queue(), new_queue()
     consumers = [site.consumer(), site.consumer()]
     for number, each in enumerate(consumers):

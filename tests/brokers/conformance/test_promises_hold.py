@@ -45,7 +45,9 @@ def test_acknowledging_twice_is_as_once(site: Site, broker: Broker, queue: str) 
     assert left(site, broker, queue, consumer) == 3
 
 
-def test_what_a_dead_consumer_held_comes_back_counted(site: Site, broker: Broker, queue: str) -> None:
+def test_events_of_a_dead_consumer_come_back_with_their_returns_counted(
+    site: Site, broker: Broker, queue: str
+) -> None:
     broker.publish(queue, sent := messages(5), 0, 30)
     dying = site.mortal()
     assert ids(got := dying.take(queue, 5)) == ids(sent)
@@ -129,7 +131,7 @@ def test_a_delayed_copy_comes_on_time_again_and_again(site: Site, broker: Broker
     assert left(site, broker, queue, consumer) == 1
 
 
-def test_a_returned_event_starts_anew_when_rescheduled(site: Site, broker: Broker, queue: str) -> None:
+def test_rescheduling_resets_the_count_of_returns(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, [message()], 0, 30)
     dying = site.mortal()
     dying.take(queue, 1)

@@ -81,7 +81,7 @@ def test_a_handler_that_raises_leaves_the_publisher_as_it_was(site: Site, queue:
         pass
 
 
-def test_a_handler_that_publishes_amid_a_publish(site: Site, queue: str) -> None:
+def test_a_publish_that_interrupts_another_publish_stores_each_event_once(site: Site, queue: str) -> None:
     def publish_in_each_other() -> None:
         broker = site.broker()
         longest = 1.5 * typical(broker, queue)

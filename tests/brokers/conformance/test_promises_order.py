@@ -81,7 +81,9 @@ def test_nobody_is_owed_what_waits_for_others(site: Site, broker: Broker, queue:
 
 
 @pytest.mark.slow
-def test_what_a_dead_consumer_held_comes_before_its_followers(site: Site, broker: Broker, queue: str) -> None:
+def test_events_of_a_dead_consumer_come_before_later_ones_of_their_key(
+    site: Site, broker: Broker, queue: str
+) -> None:
     broker.publish(queue, sent := keyed("a", "a", "b", "a"), 0, 30)
     dying = site.mortal()
     dying.subscribe_ordered(queue, 1)

@@ -43,7 +43,7 @@ def test_what_is_published_survives_its_publisher(site: Site, queue: str) -> Non
     assert ids(site.consumer().take(queue, 20)) == ids(sent)
 
 
-def test_first_in_first_out_with_one_consumer(site: Site, broker: Broker, queue: str) -> None:
+def test_one_consumer_gets_events_in_the_order_of_publication(site: Site, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
     consumer.subscribe(queue, 10)
     sent = messages(200)

@@ -39,7 +39,7 @@ def answer(consumer: Consumer, delivery: Delivery) -> None:
     consumer.ack([delivery])
 
 
-def test_a_reply_reaches_who_asked_for_it(site: Site, queue: str) -> None:
+def test_a_reply_reaches_its_requester(site: Site, queue: str) -> None:
     one, two = site.broker(), site.broker()
     consumer = site.consumer()
     first, second = ask(one, queue, tenant="ada"), ask(two, queue)

@@ -141,7 +141,7 @@ def test_commands_see_one_queue(site: Site, broker: Broker, queue: str) -> None:
     assert broker.figures(queue).ready == 0
 
 
-def test_those_that_are_counted_overtake_too(site: Site, broker: Broker, queue: str) -> None:
+def test_urgent_events_with_limits_overtake_the_backlog(site: Site, broker: Broker, queue: str) -> None:
     limited = {LIMIT_KEY: ""}
     broker.publish(queue, [message(number, **limited) for number in range(300)], 0, 30)
     broker.publish(queue, hurried := urgent(2, **limited), 0, 30)

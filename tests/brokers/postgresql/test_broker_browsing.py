@@ -67,7 +67,7 @@ def test_queues_that_nobody_has_declared_are_listed(broker: Broker, queue: str, 
 
 
 @pytest.mark.medium
-def test_commands_beside_a_transaction_that_stays_open(site: PostgreSQL, broker: Broker, queue: str) -> None:
+def test_purge_and_cancel_work_beside_an_open_transaction(site: PostgreSQL, broker: Broker, queue: str) -> None:
     """It sees all rows that are deleted meanwhile, so they stay in the tables."""
     broker.publish(queue, messages(100), 0, 30)
     with psycopg.connect(site.server.address(site.database)) as report:
@@ -98,7 +98,7 @@ def test_an_event_whose_transaction_ends_late_is_seen(site: PostgreSQL, broker: 
     assert broker.figures(queue).ready == 0
 
 
-def test_characters_that_postgresql_has_not(broker: Broker, queue: str) -> None:
+def test_nul_characters_survive_burial_and_requeueing(broker: Broker, queue: str) -> None:
     letter = message(1, name="a\0b")
     letter.id, letter.body = "one\0", b'"\0"'
     broker.add_dead(queue, [letter])

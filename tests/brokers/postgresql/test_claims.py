@@ -64,7 +64,7 @@ class Example:
         return list(received)
 
 
-def test_the_example_of_the_readme(site, queue):
+def test_the_example_of_the_readme_passes_as_a_doctest(site, queue):
     text = "\n".join(block.text for block in blocks(PAGE))
     with psycopg.connect(site.server.address(site.database)) as connection:
         example = Example(site, queue, connection)

@@ -30,7 +30,7 @@ def without_timeouts(site: PostgreSQL, **parameters: str) -> psycopg.Connection:
 
 
 @pytest.mark.medium
-def test_transactions_that_stay_open(
+def test_doctor_warns_of_long_open_transactions(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also of a role whose sessions are hidden from ours."""
@@ -49,7 +49,7 @@ def test_transactions_that_stay_open(
             assert f"SELECT pg_terminate_backend({each.info.backend_pid})" in text
 
 
-def test_an_idle_transaction_that_has_written(
+def test_doctor_warns_of_an_idle_transaction_only_if_it_has_written(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In READ COMMITTED, as in Django's ``atomic()``. One that has only read holds nothing back."""
@@ -99,26 +99,26 @@ def test_a_database_that_refuses_writes(site: PostgreSQL, broker: Broker, queue:
         site.server.execute("DROP FUNCTION postroom.no_room CASCADE", site.database)
 
 
-def test_a_pooler(site: PostgreSQL, bouncer: PgBouncer) -> None:
+def test_doctor_detects_a_pooler_that_forwards_no_notifications(site: PostgreSQL, bouncer: PgBouncer) -> None:
     broker = connect(bouncer.address(site.database, site.database))
     assert "a connection pooler does not forward" in told(broker)
     assert "if that is too slow and your host offers" in told(broker)
     assert "a connection pooler" not in told(site.broker())
 
 
-def test_a_pooler_in_session_mode(site: PostgreSQL, pgbouncer_installed: None) -> None:
+def test_doctor_does_not_warn_of_a_pooler_in_session_mode(site: PostgreSQL, pgbouncer_installed: None) -> None:
     with PgBouncer(site.server, "pool_mode = session") as pooler:
         assert "a connection pooler" not in told(connect(pooler.address(site.database, site.database)))
 
 
-def test_a_server_with_few_connections_left(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_warns_when_few_connections_are_left(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "connections are in use" not in told(broker)
     monkeypatch.setattr(diagnose, "MAX_CONNECTION_SHARE", 0.0)
     assert "of 100 connections are in use" in told(broker)
 
 
 @pytest.mark.medium
-def test_a_role_that_is_named_like_the_schema(site: PostgreSQL, queue: str) -> None:
+def test_doctor_warns_of_a_role_that_is_named_like_the_schema(site: PostgreSQL, queue: str) -> None:
     warning = "warning the role postroom creates its tables in the schema postroom"
     assert "creates its tables" not in told(site.broker())
     site.server.execute("DROP SCHEMA postroom CASCADE", site.database)
@@ -137,6 +137,6 @@ def test_a_role_that_is_named_like_the_schema(site: PostgreSQL, queue: str) -> N
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("path", "warns"), [("postroom, public", True), ("public, postroom", False), ("''", False)])
-def test_a_search_path_that_begins_with_the_schema(site: PostgreSQL, path: str, warns: bool) -> None:
+def test_doctor_warns_of_a_search_path_that_begins_with_the_schema(site: PostgreSQL, path: str, warns: bool) -> None:
     site.server.execute(f'ALTER ROLE "{site.database}" SET search_path = {path}')
     assert ("creates its tables in the schema postroom" in told(site.broker())) is warns

@@ -14,7 +14,9 @@ pytestmark = pytest.mark.postgres
 
 
 @pytest.mark.medium
-def test_consumers_answer_as_before(site: PostgreSQL, broker: Broker, queue: str, postgres_server: Postgres) -> None:
+def test_consumers_answer_questions_after_a_server_crash(
+    site: PostgreSQL, broker: Broker, queue: str, postgres_server: Postgres
+) -> None:
     """The server empties the table with the questions, and begins to number them anew."""
     consumer = site.consumer()
     consumer.subscribe(queue, 1)

@@ -76,7 +76,7 @@ def test_a_replica_that_lacks_the_last_events_takes_over(queue: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_documented_move_by_a_dump(site: PostgreSQL, queue: str) -> None:
+def test_the_documented_move_by_a_dump_keeps_all_events(site: PostgreSQL, queue: str) -> None:
     """The old server has seen more transactions than the new one, and one event is committed after a later one."""
     with Postgres(epoch=1) as server:
         server.create("shop")
@@ -112,7 +112,7 @@ def test_the_documented_move_by_a_dump(site: PostgreSQL, queue: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sequences", ["are set from the rows", "start again"])
-def test_a_move_by_logical_replication(site: PostgreSQL, queue: str, sequences: str) -> None:
+def test_a_move_by_logical_replication_keeps_all_events(site: PostgreSQL, queue: str, sequences: str) -> None:
     with Postgres("wal_level=logical", epoch=1) as server:
         server.create("shop")
         old = Site()

@@ -133,7 +133,7 @@ def test_events_that_were_returned_run_once_and_are_no_suspects(stage: Stage) ->
 
 
 @pytest.mark.medium
-def test_its_events_move_to_another_broker(stage: Stage) -> None:
+def test_events_of_an_adopted_queue_move_to_another_broker(stage: Stage) -> None:
     publish_the_old_way(stage, *({"n": n} for n in range(20)))
     new = Stage(stage.folder, f"sqlite:///{stage.folder}/new.db")
     assert "plain: 20 jobs and 0 dead letters moved" in postroom(new, "move", "plain", "--from", stage.url)

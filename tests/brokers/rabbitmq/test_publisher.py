@@ -144,7 +144,7 @@ def test_what_the_socket_does_not_take_at_once_follows(
 
 
 @pytest.mark.slow
-def test_a_fork_while_other_threads_write(broker: RabbitMQBroker, queue: str) -> None:
+def test_a_fork_while_other_threads_publish_loses_no_event(broker: RabbitMQBroker, queue: str) -> None:
     stop = threading.Event()
     counts = [0] * 4
 
@@ -212,7 +212,7 @@ def test_closing_meanwhile_leaves_nobody_in_the_dark(broker: RabbitMQBroker, que
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_exceptions_from_outside_amid_publishing(
+def test_an_interrupted_publisher_loses_no_confirmed_event(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a time limit raises them, anywhere."""
@@ -263,7 +263,7 @@ def test_exceptions_from_outside_amid_publishing(
 
 
 @pytest.mark.slow
-def test_the_first_publish_after_a_reset_while_idle(distant: RabbitMQBroker, proxy: Proxy, queue: str) -> None:
+def test_a_publish_reconnects_after_a_reset_while_idle(distant: RabbitMQBroker, proxy: Proxy, queue: str) -> None:
     for _ in range(5):
         distant.publish(queue, [message()], 0, 30)
         proxy.cut()
@@ -274,7 +274,7 @@ def test_the_first_publish_after_a_reset_while_idle(distant: RabbitMQBroker, pro
 
 
 @pytest.mark.slow
-def test_the_first_publish_after_the_connection_died_in_silence(
+def test_a_publish_reconnects_after_the_connection_died_in_silence(
     distant: RabbitMQBroker, proxy: Proxy, queue: str
 ) -> None:
     distant.publish(queue, [message()], 0, 30)
@@ -412,7 +412,7 @@ def test_channels_do_not_grow_with_the_queues(broker: RabbitMQBroker, rabbit_nod
 
 
 @pytest.mark.slow
-def test_threads_write_by_tls_as_well(rabbit_node: RabbitNode, queue: str, tmp_path: Path) -> None:
+def test_threads_publish_whole_messages_over_tls(rabbit_node: RabbitNode, queue: str, tmp_path: Path) -> None:
     subprocess.run(
         [
             *("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost", "-days", "1"),

@@ -130,7 +130,7 @@ def test_a_burial_is_not_stopped_by_a_strangers_headers() -> None:
 
 
 @pytest.mark.medium
-def test_urls() -> None:
+def test_urls_are_parsed_and_invalid_ones_refused() -> None:
     parsed = address.parse("amqp://ada%40x:p@one,two:5673,[::1]:7/my%2Fhost")
     assert parsed == address.Address((("one", 5672), ("two", 5673), ("::1", 7)), "ada@x", "my/host", None, 15)
     assert address.parse("amqp://h?heartbeat=2").heartbeat == 2
@@ -178,7 +178,7 @@ def test_acks_go_together_where_they_can() -> None:
 
 
 @pytest.mark.medium
-def test_the_way_through_the_ladder() -> None:
+def test_a_delay_is_routed_by_its_binary_digits() -> None:
     assert delays.route("a.b", 0.01) == delays.route("a.b", 1)
     exchange, key = delays.route("a.b", 5)
     assert exchange == "postroom.delay.02"

@@ -87,7 +87,9 @@ def test_an_error_with_a_long_name_fits_into_a_reply() -> None:
 
 
 @pytest.mark.slow
-def test_messages_beyond_the_servers_limit(rabbit_node: RabbitNode, caplog: pytest.LogCaptureFixture) -> None:
+def test_messages_beyond_the_servers_limit_are_refused_or_buried(
+    rabbit_node: RabbitNode, caplog: pytest.LogCaptureFixture
+) -> None:
     """An event that came before the limit was lowered is buried by RabbitMQ itself, when no copy of it is taken."""
     queue = "small-messages"
     broker = RabbitMQBroker(rabbit_node.url, None)

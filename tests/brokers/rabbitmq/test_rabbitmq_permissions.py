@@ -331,7 +331,7 @@ def test_a_permission_that_a_publisher_lacks_is_named(accounts: Accounts) -> Non
 
 
 @pytest.mark.slow
-def test_a_worker_that_may_not_ask_for_its_queues(
+def test_a_worker_runs_without_the_permission_for_passive_declarations(
     accounts: Accounts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """RabbitMQ 4.2.6 and 4.3.0 want the same permission for a passive declaration as for another one."""

@@ -26,7 +26,7 @@ def consumer(broker):
         yield consumer
 
 
-def test_it_subscribes_to_a_few_queues_at_a_time(broker, consumer, monkeypatch):
+def test_a_session_subscribes_to_a_few_queues_at_a_time(broker, consumer, monkeypatch):
     declare_queue = topology.declare_queue
     declaring = set()
     concurrent = []

@@ -37,7 +37,7 @@ async def replaced(broker: Broker, name: str, replace: Callable[[], Awaitable[No
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_a_stream_deleted_in_rabbitmq(rabbit_node: RabbitNode) -> None:
+def test_a_reader_notices_a_stream_that_was_deleted_in_rabbitmq(rabbit_node: RabbitNode) -> None:
     broker = RabbitMQBroker(rabbit_node.url, None)
     name = f"{new_queue()}.stream"
 
@@ -51,7 +51,7 @@ def test_a_stream_deleted_in_rabbitmq(rabbit_node: RabbitNode) -> None:
 
 
 @pytest.mark.parametrize("then", [3, 40])
-def test_a_replaced_sqlite_file(tmp_path: Path, then: int) -> None:
+def test_a_reader_notices_a_replaced_sqlite_file(tmp_path: Path, then: int) -> None:
     file = tmp_path / "postroom.db"
 
     async def remove() -> None:

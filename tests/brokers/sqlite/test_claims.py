@@ -88,7 +88,9 @@ def test_a_row_that_another_program_wrote_is_an_event_like_any_other(
     assert delivery.message == Message("foreign", b'{"a": 1}', {}, 1.5)
 
 
-def test_a_row_of_other_types_too(broker: SQLiteBroker, path: Path, opened: Opened) -> None:
+def test_a_row_with_columns_of_other_types_is_still_delivered(
+    broker: SQLiteBroker, path: Path, opened: Opened
+) -> None:
     """An error would end every consumer and live server that reads it, again and again."""
     broker.publish("q", sent := messages(1), 0, 30)
     other_program(path).execute("UPDATE events SET body = 12, published = 'long ago'")
@@ -122,7 +124,9 @@ def test_large_events_do_not_come_all_at_once(broker: SQLiteBroker, opened: Open
 
 
 @pytest.mark.medium
-def test_who_stands_by_rests(broker: SQLiteBroker, opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_consumer_on_standby_rarely_polls(
+    broker: SQLiteBroker, opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each of its transactions keeps all others from writing."""
     looks = []
     begin = SQLiteLines.begin

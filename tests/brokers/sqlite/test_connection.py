@@ -138,7 +138,7 @@ for call in itertools.count():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("times", [25, pytest.param(long_runs.size(100, 500), marks=pytest.mark.slow)])
-def test_a_signal_handler_raises_while_the_process_forks(broker: SQLiteBroker, times: int) -> None:
+def test_a_fork_survives_a_signal_handler_that_raises(broker: SQLiteBroker, times: int) -> None:
     def fork_amid_signals() -> None:
         interrupted = 0
 

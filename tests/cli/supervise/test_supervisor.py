@@ -88,7 +88,7 @@ def test_what_ends_is_started_again_and_a_crash_loop_is_told(run: Callable[..., 
 
 @pytest.mark.medium
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere all signals have names")
-def test_a_program_that_a_signal_without_a_name_kills(run: Callable[..., Running]) -> None:
+def test_the_supervisor_survives_a_program_killed_by_a_nameless_signal(run: Callable[..., Running]) -> None:
     running = run(odd=["sh", "-c", "kill -40 $$"])
     running.until(r"^odd     \| was killed by 40 after")
     assert running.end() == 0

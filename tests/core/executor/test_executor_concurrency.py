@@ -8,7 +8,7 @@ from tests.core.consumer.stage import Stage, children
 
 @pytest.mark.medium
 @pytest.mark.parametrize("queue", ["threads", "tasks"])
-def test_four_at_once(stage: Stage, queue: str) -> None:
+def test_four_events_run_at_once(stage: Stage, queue: str) -> None:
     stage.publish(queue, *({"do": "gate", "n": n} for n in range(4)), *({"n": n} for n in range(4, 40)))
     consumer = stage.consumer("--queue", queue)
     stage.until(lambda: set(stage.ns("begin")) == {0, 1, 2, 3})
@@ -18,7 +18,7 @@ def test_four_at_once(stage: Stage, queue: str) -> None:
 
 
 @pytest.mark.medium
-def test_two_processes(stage: Stage) -> None:
+def test_events_run_in_both_processes(stage: Stage) -> None:
     stage.publish("two", {"do": "gate", "n": 0}, {"do": "gate", "n": 1})
     consumer = stage.consumer("--queue", "two")
     stage.until(lambda: len(stage.ns("begin")) == 2)

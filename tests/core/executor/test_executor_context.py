@@ -18,7 +18,7 @@ def test_each_event_begins_with_the_context_of_its_worker(stage: Stage, flags: t
 
 
 @pytest.mark.slow
-def test_functions_of_on_buried(stage: Stage) -> None:
+def test_on_buried_functions_start_with_a_clean_context(stage: Stage) -> None:
     stage.publish("single", "bad", "bad")
     stage.consumer("--queue", "single", app="tests.apps.contexts")
     stage.until(lambda: len(stage.dead("single")) == 2)

@@ -44,7 +44,7 @@ def test_a_worker_that_cancels_all_tasks_or_stops_the_loop(stage: Stage) -> None
 
 
 @pytest.mark.medium
-def test_in_process(stage: Stage) -> None:
+def test_a_consumer_in_one_process_survives_hostile_handlers(stage: Stage) -> None:
     stage.publish("plain", {"do": "delegating"}, {"do": "fork and go on", "child": "ok"}, {"n": 1})
     stage.publish("tasks", {"do": "cancel all"}, {"do": "stop the loop"}, {"do": "syntax"}, {"n": 2})
     consumer = stage.consumer("--queue", "plain", "--queue", "tasks", "--in-process")

@@ -6,7 +6,7 @@ from tests.core.consumer.simulated import SimulatedStage
 
 
 @pytest.mark.medium
-def test_around_consume(simulated: SimulatedStage) -> None:
+def test_around_consume_sees_each_attempt_and_its_error(simulated: SimulatedStage) -> None:
     ids: dict[str, list[str]] = {}
     for queue in ("single", "asynchronous"):
         ids[queue] = simulated.publish(queue, {"n": 1}, {"do": "fail"})

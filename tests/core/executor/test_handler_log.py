@@ -116,7 +116,7 @@ def sell(event: int) -> None:
     [{}, {"DEBUG": "1"}, {"OWN": "1"}],
     ids=["default", "debug", "own"],
 )
-def test_django(stage: Stage, environment: dict[str, str]) -> None:
+def test_lines_logged_in_django_name_their_queue_and_event(stage: Stage, environment: dict[str, str]) -> None:
     (stage.folder / "till").mkdir()
     for name, text in {"till_settings.py": SETTINGS, "till/__init__.py": "", "till/workers.py": WORKERS}.items():
         (stage.folder / name).write_text(text)

@@ -19,5 +19,5 @@ FRAME = 'Traceback (most recent call last):\n  File "work.py", line 7, in work\n
         ("", False),
     ],
 )
-def test_suggests_main_thread(error: str, wants: bool) -> None:
+def test_only_errors_about_the_main_thread_suggest_it(error: str, wants: bool) -> None:
     assert suggests_main_thread(error) is wants

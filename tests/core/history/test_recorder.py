@@ -183,7 +183,7 @@ def test_writes_that_the_database_has_lost_are_a_gap(stage, monkeypatch):  # noq
     assert [gap.kind for gap in store.gaps() if gap.since <= lost.ended <= gap.until] == ["overflow"]
 
 
-def test_settings(monkeypatch):
+def test_history_settings_are_read_and_invalid_ones_refused(monkeypatch):
     monkeypatch.setenv("SENTRY_RELEASE", "0123456789abcdef0123456789abcdef01234567")
     monkeypatch.setenv("POSTROOM_HISTORY_SIZE", "1.5 GB")
     assert (settings().release, settings().history_options) == ("0123456789ab", HistoryOptions(size=1_500_000_000))

@@ -74,7 +74,7 @@ def test_a_commit_publishes_and_a_rollback_does_not(database: Database, shop: Sh
 
 
 @pytest.mark.medium
-def test_much_at_once(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
+def test_many_and_large_events_pass_through_one_transaction(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
     large = Queue[Any]("large", max_bytes=1 << 21)
     connection = database.connect()
     queue_json_publish_many(jobs, range(5000), connection=connection)
@@ -191,7 +191,7 @@ class Instrumented:
 
 @pytest.mark.medium
 @on_sqlite
-def test_a_connection_that_is_instrumented(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
+def test_an_instrumented_connection_is_accepted(database: Database, shop: Shop, jobs: Queue[Any]) -> None:
     with contextlib.closing(database.connect()) as connection:
         queue_json_publish(jobs, 1, connection=Instrumented(connection))
         connection.commit()
@@ -244,7 +244,7 @@ SUPPORTED = "PostgreSQL (psycopg, psycopg2), MariaDB or MySQL (mysqlclient, PyMy
         (lambda: sqlite3.connect(":memory:").cursor(), "sqlite3.Cursor"),
     ],
 )
-def test_what_is_no_connection(jobs: Queue[Any], wrong: Callable[[], Any], named: str) -> None:
+def test_an_object_that_is_no_connection_is_refused(jobs: Queue[Any], wrong: Callable[[], Any], named: str) -> None:
     with pytest.raises(PostroomError) as caught:
         queue_json_publish(jobs, 1, connection=wrong())
     assert str(caught.value) == (

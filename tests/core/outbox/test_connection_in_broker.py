@@ -78,7 +78,7 @@ def test_consumers_are_woken_where_the_commit_can_be_seen(
     engine.dispose()
 
 
-def test_an_asynchronous_session(database: Database, broker: Broker, jobs: Queue[Any]) -> None:
+def test_an_async_session_publishes_into_the_broker(database: Database, broker: Broker, jobs: Queue[Any]) -> None:
     async def work() -> None:
         engine = create_async_engine(sqlalchemy.make_url(database.url).set(drivername="postgresql+psycopg_async"))
         async with AsyncSession(engine) as session:
@@ -127,7 +127,7 @@ def test_the_error_says_why_the_broker_cannot_be_asked(database: Database, jobs:
         configure()
 
 
-def test_a_role_that_may_not_write_the_queues(
+def test_a_role_that_may_not_write_the_queues_keeps_its_transaction(
     database: Database, broker: Broker, jobs: Queue[Any], postgres_server: Postgres
 ) -> None:
     """Its own transaction must not fail because of that."""

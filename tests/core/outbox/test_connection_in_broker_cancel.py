@@ -118,7 +118,9 @@ def test_an_id_can_be_published_again_in_the_same_transaction(
     assert [message.body for message in (*broker.peek("jobs", 9), *delayed)] == [b'"new"']
 
 
-def test_an_event_that_becomes_due_before_the_commit(address: str, broker: Broker, jobs: Queue[Any]) -> None:
+def test_an_event_that_becomes_due_before_the_commit_is_cancelled(
+    address: str, broker: Broker, jobs: Queue[Any]
+) -> None:
     event = queue_json_publish(jobs, 1, delay=3600)
     with psycopg.connect(address) as connection:
         cancel_event(jobs, event, connection=connection)
@@ -127,7 +129,9 @@ def test_an_event_that_becomes_due_before_the_commit(address: str, broker: Broke
 
 
 @pytest.mark.slow
-def test_events_that_a_consumer_has_in_hand(address: str, broker: Broker, jobs: Queue[Any], app: App) -> None:
+def test_a_commit_cancels_events_that_a_consumer_has_in_hand(
+    address: str, broker: Broker, jobs: Queue[Any], app: App
+) -> None:
     queue_json_publish_many(jobs, ["quick"] * 50)  # after these, the consumer takes events ahead
     ids = {name: queue_json_publish(jobs, name) for name in ("slow1", "cancelled", "slow2", "last")}
     with app.consuming():
@@ -145,7 +149,7 @@ def test_events_that_a_consumer_has_in_hand(address: str, broker: Broker, jobs: 
 
 
 @pytest.mark.slow
-def test_a_flow_that_waits(app: App) -> None:
+def test_a_commit_cancels_a_waiting_flow(app: App) -> None:
     with app.consuming():
         subprocess.run([sys.executable, "-c", CANCEL_A_FLOW], cwd=app.folder, env=app.env, check=True)
 

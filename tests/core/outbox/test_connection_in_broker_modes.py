@@ -23,7 +23,7 @@ __all__ = ["address", "broker", "jobs", "pytestmark"]
 
 
 @pytest.mark.parametrize("autocommit", [False, True])
-def test_pipeline_mode_before_and_after_a_restart(
+def test_pipeline_mode_publishes_before_and_after_a_restart(
     address: str, broker: Broker, jobs: Queue[Any], postgres_server: Postgres, autocommit: bool
 ) -> None:
     for number in range(2):
@@ -46,14 +46,16 @@ def test_a_publish_does_not_commit_a_pipeline(address: str, broker: Broker, jobs
     assert waiting(broker) == []
 
 
-def test_pipeline_mode_in_another_database(broker: Broker, jobs: Queue[Any], postgres_server: Postgres) -> None:
+def test_pipeline_mode_in_a_database_without_an_outbox_is_refused(
+    broker: Broker, jobs: Queue[Any], postgres_server: Postgres
+) -> None:
     with closing(psycopg.connect(postgres_server.address("postgres"))) as connection, connection.pipeline():
         with pytest.raises(OutboxError, match="has no outbox"):
             queue_json_publish(jobs, 1, connection=connection)
         connection.rollback()
 
 
-def test_pipeline_mode_below_sqlalchemy(address: str, broker: Broker, jobs: Queue[Any]) -> None:
+def test_pipeline_mode_below_sqlalchemy_publishes(address: str, broker: Broker, jobs: Queue[Any]) -> None:
     engine = sqlalchemy.create_engine(address.replace("postgresql:", "postgresql+psycopg:"))
     with Session(engine) as session:
         for number, end in enumerate((session.rollback, session.commit)):
@@ -65,7 +67,7 @@ def test_pipeline_mode_below_sqlalchemy(address: str, broker: Broker, jobs: Queu
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
-def test_asynchronous_drivers(address: str, broker: Broker, jobs: Queue[Any], driver: str) -> None:
+def test_async_drivers_publish_into_the_broker(address: str, broker: Broker, jobs: Queue[Any], driver: str) -> None:
     def work(session: Session) -> None:
         queue_json_publish(jobs, "kept", connection=session)
         for delay in (0, 60):

@@ -80,7 +80,7 @@ def test_only_a_commit_changes_a_limit(partner, database, url):
 
 
 @on_postgres
-def test_async_drivers(partner, database, url):
+def test_async_drivers_change_limits_in_their_transactions(partner, database, url):
     async def roll_back_and_commit(connection, key):
         await partner.aset_limits(key="rolled back", limit=1, connection=connection)
         await connection.rollback()

@@ -56,7 +56,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     return its
 
 
-def test_one(invites: Queue[Invite], sent: Sent) -> None:
+def test_publish_sends_body_headers_and_delay(invites: Queue[Invite], sent: Sent) -> None:
     its = queue_json_publish(invites, Invite("a@x"), delay=3, headers={"tenant": "ada", "n": 1})
     ((queue, message, delay),) = sent
     assert (queue, message.id, delay) == ("test_invites", its, 3.0)
@@ -64,7 +64,7 @@ def test_one(invites: Queue[Invite], sent: Sent) -> None:
     assert message.headers == {"tenant": "ada", "n": 1}
 
 
-def test_by_name(invites: Queue[Invite], sent: Sent) -> None:
+def test_publishing_by_name_checks_the_payload(invites: Queue[Invite], sent: Sent) -> None:
     queue_json_publish("test_invites", {"email": "a@x"}, event_id="mine")
     assert sent[0][1].id == "mine"
     with pytest.raises(UnknownQueue, match="did you mean 'test_invites'"):
@@ -76,13 +76,13 @@ def test_by_name(invites: Queue[Invite], sent: Sent) -> None:
     assert len(sent) == 1
 
 
-def test_a_version_travels(sent: Sent) -> None:
+def test_the_version_is_sent_as_a_header(sent: Sent) -> None:
     second = Queue("test_second", Invite, version=2, upgrade=lambda data, version: data)
     queue_json_publish(second, Invite("a@x"))
     assert sent[0][1].headers == {h.VERSION: 2}
 
 
-def test_a_key_travels(sent: Sent) -> None:
+def test_the_ordering_key_is_sent_with_the_event(sent: Sent) -> None:
     ledger = Queue("test_ledger", Invite, order_by="email")
     queue_json_publish(ledger, Invite("ada@example.com"))
     queue_json_publish("test_ledger", {"email": "bob@example.com"})
@@ -94,14 +94,14 @@ def test_a_key_travels(sent: Sent) -> None:
     assert len(sent) == 4
 
 
-def test_too_large(invites: Queue[Invite], sent: Sent) -> None:
+def test_a_payload_over_max_bytes_is_refused(invites: Queue[Invite], sent: Sent) -> None:
     with pytest.raises(WrongPayload, match=r"is 112 bytes as JSON, its max_bytes is 100"):
         queue_json_publish(invites, Invite("x" * 100))
     assert not sent
 
 
 @pytest.mark.parametrize("event_id", ["", "x" * 129, "信" * 86, "a\nb", "\ud800", "\0", 5])
-def test_ids(invites: Queue[Invite], sent: Sent, event_id: Any) -> None:
+def test_invalid_ids_are_refused(invites: Queue[Invite], sent: Sent, event_id: Any) -> None:
     with pytest.raises(PostroomError, match="1 to 128 printable characters"):
         queue_json_publish(invites, Invite("a"), event_id=event_id)
     assert not sent
@@ -115,7 +115,7 @@ def test_a_delay_may_be_a_timedelta(invites: Queue[Invite], sent: Sent) -> None:
 
 
 @pytest.mark.parametrize("delay", [-1, math.nan, math.inf, 366 * 86400, timedelta(days=366), "5"])
-def test_delays(invites: Queue[Invite], sent: Sent, delay: Any) -> None:
+def test_invalid_delays_are_refused(invites: Queue[Invite], sent: Sent, delay: Any) -> None:
     with pytest.raises(PostroomError, match="from 0 to a year"):
         queue_json_publish(invites, Invite("a"), delay=delay)
     assert not sent
@@ -154,7 +154,7 @@ def test_a_time_that_is_too_far_away_is_named(invites: Queue[Invite], sent: Sent
         "tenant",
     ],
 )
-def test_headers(invites: Queue[Invite], sent: Sent, headers: Any) -> None:
+def test_invalid_headers_are_refused(invites: Queue[Invite], sent: Sent, headers: Any) -> None:
     with pytest.raises(PostroomError, match="test_invites"):
         queue_json_publish(invites, Invite("a"), headers=headers)
     assert not sent
@@ -174,7 +174,7 @@ def test_many_are_checked_before_the_first_is_sent(invites: Queue[Invite], sent:
         queue_json_publish_many(invites, 5)  # type: ignore[arg-type]
 
 
-def test_on_a_running_loop(invites: Queue[Invite], sent: Sent) -> None:
+def test_a_blocking_publish_on_a_running_loop_is_refused(invites: Queue[Invite], sent: Sent) -> None:
     async def publish() -> str:
         with pytest.raises(PostroomError, match="await aqueue_json_publish instead"):
             queue_json_publish(invites, Invite("a"))
@@ -186,7 +186,9 @@ def test_on_a_running_loop(invites: Queue[Invite], sent: Sent) -> None:
     assert [message.id for _, message, _ in sent] == [its]
 
 
-def test_middleware_around_publish(invites: Queue[Invite], monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
+def test_around_publish_sees_the_events_and_its_headers_are_checked(
+    invites: Queue[Invite], monkeypatch: pytest.MonkeyPatch, tmp_path: Any
+) -> None:
     monkeypatch.setenv("POSTROOM_BROKER", f"sqlite:///{tmp_path}/postroom.db")
     said: list[str] = []
 
@@ -230,7 +232,7 @@ def test_eventlet_is_refused(invites: Queue[Invite], monkeypatch: pytest.MonkeyP
         queue_json_publish(invites, Invite("a"))
 
 
-def test_at_a_time(invites: Queue[Invite], sent: Sent) -> None:
+def test_at_becomes_a_delay_and_needs_a_time_zone(invites: Queue[Invite], sent: Sent) -> None:
     queue_json_publish(invites, Invite("a@x"), at=datetime.now(UTC) + timedelta(minutes=10))
     queue_json_publish(invites, Invite("a@x"), at=datetime.now(UTC) - timedelta(minutes=10))
     later, now = (delay for _, _, delay in sent)
@@ -244,7 +246,7 @@ def test_at_a_time(invites: Queue[Invite], sent: Sent) -> None:
         queue_json_publish(invites, Invite("a@x"), at=datetime.now(UTC), delay=5)
 
 
-def test_time_limits(invites: Queue[Invite], sent: Sent) -> None:
+def test_time_limits_are_checked_and_sent_as_headers(invites: Queue[Invite], sent: Sent) -> None:
     ada = Invite("a@x")
     queue_json_publish(invites, ada, timeout=timedelta(minutes=1), hard_timeout=90)
     queue_json_publish_many(invites, [ada], hard_timeout=0.5)
@@ -260,7 +262,7 @@ def test_time_limits(invites: Queue[Invite], sent: Sent) -> None:
             queue_json_publish(invites, ada, **wrong)
 
 
-def test_urgent(invites: Queue[Invite], sent: Sent) -> None:
+def test_urgent_is_sent_as_a_header_and_refused_with_order_by(invites: Queue[Invite], sent: Sent) -> None:
     queue_json_publish(invites, Invite("a@x"), urgent=True)
     queue_json_publish_many(invites, [Invite("a@x")], urgent=True)
     asyncio.run(aqueue_json_publish(invites, Invite("a@x"), urgent=True))

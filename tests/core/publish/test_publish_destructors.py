@@ -20,7 +20,7 @@ from tests.core.publish.conftest import Place
 
 
 @pytest.mark.medium
-def test_destructors_publish(place: Place) -> None:
+def test_destructors_can_publish_without_a_deadlock(place: Place) -> None:
     queue = Queue("destructors", int)
 
     class Garbage:

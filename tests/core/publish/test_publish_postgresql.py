@@ -112,7 +112,7 @@ def test_the_outcome_is_unknown_if_the_answer_to_the_commit_is_lost(
 
 
 @pytest.mark.medium
-def test_a_server_that_does_not_answer(database: Database, broker: Broker) -> None:
+def test_a_silent_server_raises_publish_unknown_in_time(database: Database, broker: Broker) -> None:
     broker.publish("mails", [message()], 0, PATIENCE)
     with psycopg.connect(database.url.replace("+psycopg", "")) as locks:
         locks.execute("LOCK postroom.events IN ACCESS EXCLUSIVE MODE")
@@ -138,7 +138,7 @@ def test_a_timeout_names_why_the_earlier_attempts_have_failed(
 
 
 @pytest.mark.slow
-def test_without_a_server(postgres_server: Postgres, database: Database, broker: Broker) -> None:
+def test_a_missing_server_raises_not_published(postgres_server: Postgres, database: Database, broker: Broker) -> None:
     postgres_server.stop()
     try:
         with pytest.raises(NotPublished, match=r"cannot connect to .*: .*refused"):
@@ -190,7 +190,7 @@ def test_tables_that_are_gone_are_made_again(database: Database, broker: Broker)
 
 
 @pytest.mark.medium
-def test_after_a_fork(database: Database, broker: Broker) -> None:
+def test_parent_and_child_can_both_publish_after_a_fork(database: Database, broker: Broker) -> None:
     broker.publish("mails", [first := message()], 0, PATIENCE)
 
     def publish() -> None:

@@ -65,7 +65,7 @@ def test_a_web_process_or_a_test_does_not_call_the_factory_again() -> None:
         (":app", "there is no module ''"),
     ],
 )
-def test_mistakes(app: str, why: str) -> None:
+def test_discovery_explains_a_wrong_application(app: str, why: str) -> None:
     with pytest.raises(DeclarationError, match=why):
         discovery.load(app)
 

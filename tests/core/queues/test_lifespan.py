@@ -51,7 +51,7 @@ def test_workers_get_the_state(postroom: Room, source: Any) -> None:
     assert not declared.is_running
 
 
-def test_an_application_that_refuses_to_start(postroom: Room) -> None:
+def test_a_failed_asgi_startup_raises_an_error(postroom: Room) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await receive()
         await send({"type": "lifespan.startup.failed", "message": "no cache"})

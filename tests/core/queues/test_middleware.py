@@ -46,7 +46,7 @@ def test_the_first_is_the_outermost(postroom: Room, said: list[str]) -> None:
     assert said == ["outer in", "inner in", "worker", "outer saw it", "outer out"]
 
 
-def test_where_one_cannot_begin_those_before_it_end(postroom: Room, said: list[str]) -> None:
+def test_earlier_middleware_exits_if_a_later_one_cannot_enter(postroom: Room, said: list[str]) -> None:
     @around_consume
     def outer(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
         said.append("in")

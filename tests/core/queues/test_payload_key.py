@@ -161,7 +161,7 @@ def test_a_waiting_job_gets_the_keys_of_a_new_one(annotation, values, data):
         (bool, True, "true"),
     ],
 )
-def test_the_text_of_a_key(annotation, value, text):
+def test_a_key_has_a_fixed_text_for_each_type(annotation, value, text):
     assert key(annotation, value) == text
 
 
@@ -332,7 +332,7 @@ def test_a_secret_key_tells_secrets_apart_and_does_not_show_them(annotation, by,
 
 
 @pytest.mark.parametrize("annotation", [Secret, SecretStr])
-def test_a_key_function_beside_a_secret(annotation):
+def test_a_key_function_works_beside_a_secret_and_does_not_reveal_it(annotation):
     assert key(annotation, PLAIN, lambda call: call["shop"]) == "7"
     with pytest.raises(WrongPayload, match=r"has the asterisks .* return the secret itself"):
         key(annotation, PLAIN, lambda call: f"token {call['key']}")

@@ -51,13 +51,13 @@ def _options(declares: Callable[..., Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("option", _options(Queue))
-def test_an_option_of_the_queue_at_the_worker(option: str) -> None:
+def test_assign_queue_refuses_an_option_of_the_queue(option: str) -> None:
     with pytest.raises(DeclarationError, match=rf"no option {option}: that belongs to Queue\(…, {option}=1\)"):
         assign_queue("misplaced", **{option: 1})
 
 
 @pytest.mark.parametrize("option", _options(assign_queue))
-def test_an_option_of_the_worker_at_the_queue(option: str) -> None:
+def test_a_queue_refuses_an_option_of_the_handler(option: str) -> None:
     with pytest.raises(DeclarationError, match=rf"no option {option}: that belongs to assign_queue\(…, {option}=1\)"):
         Queue("misplaced", **{option: 1})
 
@@ -68,7 +68,7 @@ def test_an_option_that_nothing_has() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "a b", "é", "x.dead", "-x", ".x", "x" * 101, "x\n", "a/b", "a%b"])
-def test_names(name: str) -> None:
+def test_invalid_queue_names_are_refused(name: str) -> None:
     with pytest.raises(DeclarationError, match="cannot name a queue"):
         Queue(name)
 
@@ -85,12 +85,12 @@ def test_names(name: str) -> None:
         {"version": 2},
     ],
 )
-def test_options_of_a_queue(options: dict[str, Any]) -> None:
+def test_invalid_queue_options_are_refused(options: dict[str, Any]) -> None:
     with pytest.raises(DeclarationError, match="queue 'q'"):
         Queue("q", dict, **options)
 
 
-def test_a_worker_in_the_place_of_its_queue() -> None:
+def test_a_handler_in_the_place_of_its_queue_is_refused() -> None:
     """As ``@assign_queue`` without parentheses gives it."""
 
     def send(event: dict[str, Any]) -> None: ...
@@ -102,7 +102,7 @@ def test_a_worker_in_the_place_of_its_queue() -> None:
     assert registry.assignments() == {}
 
 
-def test_twice() -> None:
+def test_a_second_declaration_is_refused_with_both_places() -> None:
     Queue("twice")
     with pytest.raises(
         DeclarationError, match=r"declared twice, at .*declarations\.py:\d+ and at .*declarations\.py:\d+;"
@@ -148,7 +148,7 @@ def test_a_name_alone_declares_the_queue_by_the_annotation() -> None:
     assert kinds["by_subclass"] == "worker"
 
 
-def test_a_worker_of_another_payload() -> None:
+def test_a_handler_for_another_payload_type_is_refused() -> None:
     queue = Queue("typed", Invite)
     with pytest.raises(DeclarationError, match="consumes <class 'int'>, but queue 'typed' carries"):
 
@@ -156,7 +156,7 @@ def test_a_worker_of_another_payload() -> None:
         def work(event: int) -> None: ...
 
 
-def test_what_cannot_be_a_worker() -> None:
+def test_an_object_that_cannot_be_a_handler_is_refused() -> None:
     class NotOne: ...
 
     class Unfinished(Worker[Any]): ...
@@ -237,14 +237,14 @@ def test_a_decorator_may_supply_further_arguments() -> None:
         {"recycle_memory": 0},
     ],
 )
-def test_options_of_a_worker(options: dict[str, Any]) -> None:
+def test_invalid_handler_options_are_refused(options: dict[str, Any]) -> None:
     with pytest.raises(DeclarationError, match="queue 'optional'"):
 
         @assign_queue("optional", **options)
         def work(event: Any) -> None: ...
 
 
-def test_options_of_a_batch() -> None:
+def test_impossible_batch_options_are_refused() -> None:
     class Batch(BatchWorker[Any]):
         def consume_batch(self, events: list[Any]) -> None: ...
 
@@ -260,7 +260,7 @@ class Entry:
     note: str = ""
 
 
-def test_an_order_is_by_a_field_that_exists() -> None:
+def test_order_by_must_name_an_existing_field() -> None:
     with pytest.raises(DeclarationError, match=r"'ledger'.*'acount', which is not a field .*did you mean 'account'"):
         Queue("ledger", Entry, order_by="acount")
     with pytest.raises(DeclarationError, match="give a field's name, a tuple of names, or a function"):
@@ -341,7 +341,7 @@ def test_wrong_declarations_are_kept_where_all_are_to_be_shown() -> None:
     ]
 
 
-def test_once() -> None:
+def test_using_is_accepted_only_with_once() -> None:
     @assign_queue("once", once=True, using="other")
     def book(event: Any) -> None: ...
 
@@ -383,7 +383,7 @@ def test_an_annotation_that_names_nothing() -> None:
         ({"order_by": "account", "priorities": True}, "leave out priorities"),
     ],
 )
-def test_limits_that_cannot_work(options: Any, says: str) -> None:
+def test_impossible_limits_are_refused(options: Any, says: str) -> None:
     with pytest.raises(DeclarationError, match=re.escape(says)):
         Queue("limited", Entry, **options)
 
@@ -422,7 +422,7 @@ def test_a_unique_event_cannot_be_skipped_as_known() -> None:
         ({"every": [5]}, "every=[5]: write"),
     ],
 )
-def test_options_of_a_wrong_type(options: Any, says: str) -> None:
+def test_handler_options_of_a_wrong_type_are_refused(options: Any, says: str) -> None:
     with pytest.raises(DeclarationError, match=re.escape(f"queue 'typed': {says}")):
 
         @assign_queue("typed", **options)
@@ -439,7 +439,7 @@ def test_options_of_a_wrong_type(options: Any, says: str) -> None:
         ({"version": 2, "upgrade": "up"}, "upgrade is 'up'; give a function"),
     ],
 )
-def test_options_of_a_queue_of_a_wrong_type(options: Any, says: str) -> None:
+def test_queue_options_of_a_wrong_type_are_refused(options: Any, says: str) -> None:
     with pytest.raises(DeclarationError, match=re.escape(f"queue 'typed': {says}")):
         Queue("typed", **options)
 

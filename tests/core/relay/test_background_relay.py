@@ -210,6 +210,6 @@ def outbox_is_empty(session: Any) -> bool:
 
 
 @pytest.mark.slow
-def test_it_publishes_what_greenlets_commit(tmp_path: Path) -> None:
+def test_the_background_relay_publishes_what_greenlets_commit(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.core.relay.greenlets", str(tmp_path / "shop.db")]
     subprocess.run(command, check=True, timeout=PATIENCE)

@@ -111,7 +111,7 @@ def test_a_clock_that_is_set_back_makes_no_delay_longer(
 
 
 @pytest.mark.medium
-def test_one_at_a_time_whoever_drains(
+def test_concurrent_drains_publish_each_event_once_and_in_order(
     jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish_many(jobs, range(4000), connection=session)
@@ -331,7 +331,7 @@ def test_what_is_due_at_many_times_keeps_no_lock_for_long(
     assert numbers(broker) == [0, 1, 2]
 
 
-def test_queues_whose_names_differ_in_case_alone(
+def test_queues_whose_names_differ_only_in_case_stay_apart(
     broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
     for number in range(3):
@@ -366,7 +366,7 @@ def heartbeat_files(outbox: OutboxDatabase) -> list[Path]:
 
 
 @pytest.mark.parametrize("off", [-40, 40])
-def test_relays_tell_that_they_run(outbox: OutboxDatabase, session: Any, off: float) -> None:
+def test_running_relays_are_counted(outbox: OutboxDatabase, session: Any, off: float) -> None:
     outbox.beat("one:1")
     assert outbox.relays() == 1
     session.cursor().execute(f"UPDATE postroom_relay SET seen = seen + {off}")  # or a clock was set back since
@@ -428,7 +428,7 @@ def test_large_events_are_not_all_held_at_once(
     assert [message.id for message in broker.peek("jobs", 100)] == [f"n{number}" for number in range(count)]
 
 
-def test_a_database_without_the_tables(jobs: Queue[int], database: Server) -> None:
+def test_a_missing_outbox_table_says_how_to_create_it(jobs: Queue[int], database: Server) -> None:
     mine = opened(database)
     with pytest.raises(OutboxError, match=r"'shop': no tables; create them: `manage\.py migrate"):
         mine.queues()

@@ -92,7 +92,7 @@ def test_what_is_wrong_with_one_queue_keeps_no_other(
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-def test_a_row_that_another_program_has_written_as_text(
+def test_a_row_that_another_program_has_written_as_text_is_relayed(
     broker: MemoryBroker, database: Server, outbox: OutboxDatabase
 ) -> None:
     outbox.do(

@@ -224,7 +224,7 @@ def test_the_settings_module_of_another_project_is_ignored(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_children_of_a_test_refuse(shop: Shop) -> None:
+def test_child_processes_of_a_test_cannot_publish(shop: Shop) -> None:
     shop.write("postroom.configure(broker='sqlite:///own.db')")
     (shop.folder / "test_shop.py").write_text(
         "import shop\n"

@@ -62,7 +62,7 @@ def test_old_code_gets_a_call_of_new_code(postroom, arguments, waits):
     assert (current().clock() > time.time() + 590) == waits
 
 
-def test_the_options_of_the_queue(postroom):
+def test_a_flow_passes_its_options_to_its_queue(postroom):
     @flow(name="orders", max_attempts=2, limit=1, limit_by="customer", search_by="customer", rate="5/s")
     def sell(run: Run, customer: int) -> None:
         run.step(lambda: do("tried") / 0)

@@ -88,7 +88,7 @@ def test_a_decorator_runs_once(postroom, place, decorator, is_async, is_step):
     assert calls == ["decorator", "ada"]
 
 
-def test_a_decorator_that_is_an_object(postroom):
+def test_a_decorator_that_is_an_object_is_called(postroom):
     declare(to_async, nothing, is_async=False).enqueue(7)
     postroom.drain()
     assert calls == ["decorator", "ada"]
@@ -104,7 +104,7 @@ def test_a_wrapper_with_another_name_is_neither_run_nor_skipped(postroom):
     assert calls == ["nobody", "decorator", "ada"]
 
 
-def test_the_decorators_of_a_flow(postroom):
+def test_the_decorators_of_a_flow_are_called(postroom):
     @awaiting
     @flow
     @plain

@@ -277,7 +277,7 @@ def test_a_notification_overtakes_parallel_steps(postroom: Room) -> None:
     assert len(done) == 21
 
 
-def test_arguments_that_are_no_json(postroom: Room) -> None:
+def test_arguments_that_are_not_json_are_refused_where_they_must_be_stored(postroom: Room) -> None:
     @flow("shop")
     def sell(run: Run, together: bool) -> int | list[int]:
         return run.each(number_of, [Row()]) if together else run.step(number_of, Row())
@@ -363,7 +363,9 @@ def test_during_a_deploy_a_flow_waits_for_the_code_that_fits(postroom: Room) -> 
 
 
 @pytest.mark.parametrize("alias", [True, False])
-def test_a_function_that_was_renamed(postroom: Room, monkeypatch: pytest.MonkeyPatch, alias: bool) -> None:
+def test_a_step_whose_function_was_renamed_is_buried_with_advice(
+    postroom: Room, monkeypatch: pytest.MonkeyPatch, alias: bool
+) -> None:
     function = [note]
 
     @flow("shop")

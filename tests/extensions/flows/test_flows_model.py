@@ -133,7 +133,7 @@ def test_an_order_survives_a_fault_at_any_point(fault, interval):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", REGRESSIONS)
-def test_regression(name):
+def test_programs_that_once_failed_agree_with_the_model(name):
     play(*REGRESSIONS[name])
 
 

@@ -162,7 +162,7 @@ def test_the_last_finished_step_is_removed_while_the_next_one_fails(postroom):
 
 
 @pytest.mark.parametrize(("keeps", "state"), [(True, "done"), (False, "dead")])
-def test_an_async_flow_whose_steps_run_in_another_task(postroom, keeps, state):
+def test_lookahead_handles_async_steps_that_run_in_another_task(postroom, keeps, state):
     async def library(run, is_deployed):
         if is_deployed:
             await run.step(check)

@@ -18,7 +18,7 @@ async def limited(awaitable):
 @pytest.mark.parametrize(
     "operation", [lambda run: run.wait_for("paid"), lambda run: run.sleep(60), lambda run: run.each(do, ["item"])]
 )
-def test_it_is_refused_where_the_flow_would_be_suspended(postroom, operation, limit):
+def test_a_timeout_is_refused_where_the_flow_would_be_suspended(postroom, operation, limit):
     @flow("shop")
     async def sell(run):
         await limit(operation(run))

@@ -79,7 +79,7 @@ def test_a_schedule_is_set_listed_paused_resumed_and_deleted(postroom, schedules
     assert (len(report.ran), schedules.get("acme/weekly"), schedules.get("unknown")) == (1, None, None)
 
 
-def test_the_async_forms(postroom, schedules, report):
+def test_the_async_methods_manage_schedules(postroom, schedules, report):
     async def manage():
         for name in "abc":
             await schedules.aset(name, report, {"customer": 7}, every="1h")
@@ -109,7 +109,7 @@ def test_new_arguments_keep_a_run_that_is_due(postroom, schedules, report):
     assert [customer for customer, _ in report.ran] == [0, 8]
 
 
-def test_flows_shared_queues_and_older_arguments(postroom, schedules):
+def test_schedules_run_flows_shared_jobs_and_older_arguments(postroom, schedules):
     ran = []
 
     @job(queue=Queue("mail"), version=1, upgrade=lambda data, version: {"to": data["to"].upper()})

@@ -188,7 +188,7 @@ def test_any_stream_cut_anywhere_arrives_as_pika_reads_it(examples: int) -> None
 
 
 @pytest.mark.parametrize("channels", sorted(set(itertools.permutations([1, 1, 1, 2, 2, 2]))), ids=str)
-def test_two_messages_between_each_other(channels: tuple[int, ...]) -> None:
+def test_interleaved_messages_are_decoded(channels: tuple[int, ...]) -> None:
     frames = {1: a_message(1, b"[1]"), 2: a_message(2, b"[2]")}
     stream = b"".join(frames[channel].pop(0) for channel in channels)
     wire = Wire()
@@ -367,7 +367,7 @@ def test_more_queues_than_a_connection_has_channels(few_channels: RabbitMQBroker
 
 @pytest.mark.medium
 @pytest.mark.rabbitmq
-def test_bodies_of_any_size_in_frames_of_8_kib(small_frames: RabbitMQBroker) -> None:
+def test_bodies_of_any_size_arrive_in_frames_of_8_kib(small_frames: RabbitMQBroker) -> None:
     queue = f"frames-{os.getpid()}-{next(numbers)}"
     sizes = [0, 1, 8183, 8184, 8185, 16_368, 16_369, 100_000, 2**20, 300]
     sent = [Message(new_id(), random.Random(size).randbytes(size), {}, 1.5) for size in sizes]

@@ -26,7 +26,9 @@ def own_declarations() -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("awaited", [False, True])
-def test_one_loop_and_one_transaction(db: None, own_declarations: None, awaited: bool) -> None:
+def test_async_handlers_and_lifespans_share_one_loop_and_one_transaction(
+    db: None, own_declarations: None, awaited: bool
+) -> None:
     seen = {}
 
     async def see(what: str) -> None:

@@ -108,7 +108,7 @@ def test_what_workers_start_has_the_users_path(
     assert PYTHONPATH_BEFORE not in os.environ
 
 
-def test_purge_queue(postroom: Room, capsys: pytest.CaptureFixture[str]) -> None:
+def test_purge_queue_prints_how_many_jobs_it_deleted(postroom: Room, capsys: pytest.CaptureFixture[str]) -> None:
     queue_json_publish("greetings", "a@x")
     call_command("purge_queue", "greetings", "--yes")
     assert capsys.readouterr().out == "1 job of greetings deleted\n"
@@ -141,7 +141,9 @@ def test_a_users_mistake_is_one_sentence(postroom: Room) -> None:
         call_command("postroom", "quues")
 
 
-def test_postroom_verb(postroom: Room, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_postroom_command_runs_a_verb_and_reports_its_errors(
+    postroom: Room, capsys: pytest.CaptureFixture[str]
+) -> None:
     call_command("postroom", "publish", "greetings", '"a@x"')
     assert postroom.published("greetings") == ["a@x"]
     with pytest.raises(SystemExit) as ended:

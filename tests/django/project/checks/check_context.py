@@ -27,7 +27,7 @@ def _own_queues() -> Iterator[None]:
     runtime.swap(before)
 
 
-def test_language_time_zone_and_urls(postroom: Room) -> None:
+def test_each_event_starts_with_the_default_language_time_zone_and_urls(postroom: Room) -> None:
     found = []
 
     @assign_queue("mails")
@@ -57,7 +57,7 @@ def test_language_time_zone_and_urls(postroom: Room) -> None:
 
 
 @override_settings(FORCE_SCRIPT_NAME="/shop")
-def test_the_prefix_of_urls_on_each_thread() -> None:
+def test_the_prefix_of_urls_is_set_on_each_thread() -> None:
     found = []
 
     def consume() -> None:

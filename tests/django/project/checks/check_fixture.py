@@ -21,14 +21,14 @@ def test_the_transaction_counts_as_committed(postroom: Room, db: None) -> None:
 
 
 @pytest.mark.django_db
-def test_but_not_one_of_the_tests_own(postroom: Room) -> None:
+def test_an_atomic_block_of_the_test_holds_events_until_its_end(postroom: Room) -> None:
     with transaction.atomic():
         queue_json_publish("invites", {"email": "a@x"})
         assert postroom.published("invites") == []
     assert [invite.email for invite in postroom.published("invites")] == ["a@x"]
 
 
-def test_without_a_database(postroom: Room) -> None:
+def test_the_fixture_works_without_a_database(postroom: Room) -> None:
     queue_json_publish("greetings", "a@x")
     assert postroom.published("greetings") == ["a@x"]
 

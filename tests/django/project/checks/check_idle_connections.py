@@ -256,7 +256,7 @@ def test_what_no_reset_undoes_does_not_reach_the_next_event(action: Any) -> None
 
 
 @pytest.mark.slow
-def test_wherever_a_time_limit_strikes() -> None:
+def test_a_time_limit_at_any_line_leaves_a_clean_connection() -> None:
     """At each line that takes or resets a connection, in turn."""
     files = ("/django/idle_connections.py", "/reusable_psycopg.py", "/reusable_psycopg2.py")
     left = strike = 0

@@ -36,7 +36,7 @@ def rolled_back() -> Iterator[None]:
         transaction.set_rollback(True)
 
 
-def test_at_once_outside_a_transaction(postroom: Room) -> None:
+def test_an_event_outside_a_transaction_is_published_at_once(postroom: Room) -> None:
     assert len(invite("a@x")) == 26
     assert emails(postroom) == ["a@x"]
 
@@ -65,7 +65,7 @@ def test_a_plain_view_under_asgi_may_run_a_loop_of_its_own(postroom: Room) -> No
     assert emails(postroom) == ["a@x"]
 
 
-def test_on_commit_and_in_order(postroom: Room) -> None:
+def test_events_are_published_in_order_at_the_commit(postroom: Room) -> None:
     with transaction.atomic():
         ids = [invite("a@x"), invite("b@x")]
         with transaction.atomic():
@@ -75,7 +75,7 @@ def test_on_commit_and_in_order(postroom: Room) -> None:
     assert emails(postroom) == ["a@x", "b@x", "c@x", "d@x"]
 
 
-def test_never_after_a_rollback(postroom: Room) -> None:
+def test_a_rollback_discards_its_events(postroom: Room) -> None:
     with rolled_back():
         invite("a@x")
     assert emails(postroom) == []
@@ -96,7 +96,7 @@ def test_a_wrong_payload_is_told_where_it_is_published(postroom: Room) -> None:
     assert emails(postroom) == []
 
 
-def test_on_the_commit_of_another_database(postroom: Room) -> None:
+def test_an_event_waits_for_the_commit_of_another_database(postroom: Room) -> None:
     with transaction.atomic(using="other"):
         invite("a@x")
         assert emails(postroom) == []
@@ -130,7 +130,7 @@ def test_each_thread_has_its_own_transaction(postroom: Room) -> None:
     assert emails(postroom) == ["now@x", "later@x", "last@x"]
 
 
-def test_a_view_in_a_transaction(postroom: Room) -> None:
+def test_a_failing_atomic_view_publishes_nothing(postroom: Room) -> None:
     client = Client()
     with pytest.raises(RuntimeError, match="after the publish"):
         client.get("/invite/a@x?fail")
@@ -139,7 +139,7 @@ def test_a_view_in_a_transaction(postroom: Room) -> None:
     assert emails(postroom) == ["a@x"]
 
 
-def test_an_async_view(postroom: Room) -> None:
+def test_an_async_view_can_publish(postroom: Room) -> None:
     assert len(async_to_sync(AsyncClient().get)("/ainvite/a@x").content) == 26
     assert emails(postroom) == ["a@x"]
 

@@ -49,19 +49,19 @@ def test_nothing_is_found_where_nothing_is_wrong() -> None:
 
 
 @pytest.mark.parametrize("broker", ["amqp://a@h:port", "amqps://a@h?verify=all", "redis://localhost", "postroom.db"])
-def test_a_setting_that_cannot_be_read(broker: str) -> None:
+def test_an_unreadable_setting_is_an_error(broker: str) -> None:
     with given(BROKER=broker), pytest.raises(CommandError, match=r"POSTROOM: \(postroom.E003\).*\n\tHINT: "):
         check("--deploy")
 
 
 @pytest.mark.parametrize("broker", ["postgresql", "postgres", "PostgreSQL", "psql", "databse", "databse:other"])
-def test_a_database_that_is_meant_and_not_named(broker: str) -> None:
+def test_a_misspelled_database_as_broker_gets_a_suggestion(broker: str) -> None:
     with given(BROKER=broker), pytest.raises(CommandError, match=r"E003\) .* did you mean .database.\?"):
         check()
 
 
 @pytest.mark.parametrize("broker", ["sqlite", "amqp", "amqps", "memory", "a@h:5672"])
-def test_a_broker_that_is_no_url(broker: str) -> None:
+def test_a_broker_that_is_no_url_is_an_error(broker: str) -> None:
     with (
         given(BROKER=broker),
         pytest.raises(CommandError, match=r"E003\) the setting broker is not a URL: write sqlite:"),
@@ -81,7 +81,7 @@ def test_live_audiences_from_the_environment_get_the_defaults(audiences: str, se
 
 
 @pytest.mark.parametrize("audiences", ["audiences", ".audiences", "conf.settings.nobody"])
-def test_live_audiences_that_cannot_be_imported(audiences: str) -> None:
+def test_live_audiences_that_cannot_be_imported_are_an_error(audiences: str) -> None:
     with (
         given(LIVE_AUDIENCES=audiences, LIVE_SECRET="for tests" * 4),
         pytest.raises(CommandError, match=r"E003\) LIVE_AUDIENCES is .*, which cannot be imported"),
@@ -108,7 +108,7 @@ def test_live_audiences_that_cannot_be_imported(audiences: str) -> None:
         ("sqlite:///files/postroom.db", set()),
     ],
 )
-def test_what_is_not_safe_in_production(broker: str, found: set[str]) -> None:
+def test_deploy_checks_report_unsafe_settings(broker: str, found: set[str]) -> None:
     roots = {"MEDIA_ROOT": settings.BASE_DIR / "files/media", "STATIC_ROOT": str(settings.BASE_DIR / "files/static")}
     with given(BROKER=broker), override_settings(**roots):
         told = check("--deploy")
@@ -118,7 +118,7 @@ def test_what_is_not_safe_in_production(broker: str, found: set[str]) -> None:
         assert "postroom." not in check()  # only for production
 
 
-def test_who_may_read_the_secrets(tmp_path: Path) -> None:
+def test_deploy_checks_report_wrong_permissions_of_the_secrets_file(tmp_path: Path) -> None:
     secrets = tmp_path / "secrets.conf"
     with given(BROKER="amqps://app@mq1", SECRETS=secrets):
         assert "(postroom.W007) The secrets file cannot be read: " in check("--deploy")
@@ -133,7 +133,7 @@ def test_who_may_read_the_secrets(tmp_path: Path) -> None:
 # Workers ---------------------------------------------------------------------------------------------
 
 
-def test_workers_that_are_declared_wrongly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrongly_declared_handlers_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where other code than manage.py runs the checks, and again and again."""
     (tmp_path / "late").mkdir()
     (tmp_path / "late/__init__.py").write_text("")
@@ -206,7 +206,7 @@ LATER = "postroom_relay, postroom_results"
 
 @pytest.mark.medium
 @pytest.mark.usefixtures("empty")
-def test_a_database_without_the_tables() -> None:
+def test_a_database_without_the_tables_gets_a_warning() -> None:
     told = check("--database", "other")
     assert f"(postroom.W002) Database 'other' has no postroom_inbox, postroom_outbox, {LATER}: " in told
     assert "HINT: manage.py migrate --database other; " in told
@@ -220,7 +220,7 @@ def test_a_database_without_the_tables() -> None:
 
 
 @pytest.mark.django_db
-def test_an_outbox_that_nobody_relays() -> None:
+def test_an_outbox_that_nobody_relays_gets_a_warning() -> None:
     def row(queue: str, age: float) -> None:
         with connection.cursor() as cursor:
             statement = "INSERT INTO postroom_outbox (queue, published, meta, body) VALUES (%s, %s, %s, %s)"

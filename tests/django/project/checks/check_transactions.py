@@ -69,7 +69,7 @@ def atomic_requests() -> Iterator[None]:
 @committing
 @pytest.mark.urls(__name__)
 @pytest.mark.usefixtures("atomic_requests")
-def test_a_request_that_is_a_transaction(postroom: Room) -> None:
+def test_events_follow_the_transaction_of_an_atomic_request(postroom: Room) -> None:
     client = Client(raise_request_exception=False)
     assert client.get("/plain/a@x").status_code == 200
     assert client.get("/fails/b@x").status_code == 500
@@ -79,7 +79,7 @@ def test_a_request_that_is_a_transaction(postroom: Room) -> None:
 
 @pytest.mark.medium
 @committing
-def test_threads_that_commit_side_by_side(postroom: Room) -> None:
+def test_threads_that_commit_side_by_side_lose_no_event(postroom: Room) -> None:
     def commit() -> None:
         for _ in range(20):
             with transaction.atomic():
@@ -95,7 +95,7 @@ def test_threads_that_commit_side_by_side(postroom: Room) -> None:
 
 
 @committing
-def test_a_database_in_which_routers_allow_none(postroom: Room) -> None:
+def test_publishing_fails_where_routers_allow_no_outbox(postroom: Room) -> None:
     class Router:
         def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
             return db == "default"
@@ -113,7 +113,7 @@ def test_a_database_in_which_routers_allow_none(postroom: Room) -> None:
 
 
 @committing
-def test_a_durable_block(postroom: Room) -> None:
+def test_events_follow_a_durable_block(postroom: Room) -> None:
     with transaction.atomic(durable=True):
         invite("a@x")
         with pytest.raises(RuntimeError, match="durable"), transaction.atomic(durable=True):
@@ -122,7 +122,7 @@ def test_a_durable_block(postroom: Room) -> None:
 
 
 @committing
-def test_savepoints_by_hand(postroom: Room) -> None:
+def test_events_follow_manual_savepoints(postroom: Room) -> None:
     with transaction.atomic():
         invite("a@x")
         back = transaction.savepoint()
@@ -159,7 +159,7 @@ def test_in_a_transaction_that_is_broken_a_publish_says_so(postroom: Room) -> No
 
 
 @committing
-def test_in_a_signal(postroom: Room) -> None:
+def test_a_signal_receiver_publishes_in_the_senders_transaction(postroom: Room) -> None:
     def saved(instance: Any, **_: object) -> None:
         invite(instance.email)
 
@@ -176,7 +176,7 @@ def test_in_a_signal(postroom: Room) -> None:
 
 
 @committing
-def test_when_it_has_committed(postroom: Room) -> None:
+def test_on_commit_callbacks_publish_after_the_transactions_events(postroom: Room) -> None:
     def committed() -> None:
         invite("after@x")
         with transaction.atomic():
@@ -210,7 +210,7 @@ def test_what_is_committed_stays_where_another_callback_fails(postroom: Room) ->
 
 
 @committing
-def test_a_transaction_by_hand(postroom: Room) -> None:
+def test_events_follow_a_manual_transaction(postroom: Room) -> None:
     transaction.set_autocommit(False)
     try:
         invite("no@x")
@@ -231,7 +231,7 @@ def test_a_transaction_by_hand(postroom: Room) -> None:
 
 
 @committing
-def test_the_database_that_counts(postroom: Room) -> None:
+def test_using_selects_the_transaction(postroom: Room) -> None:
     with transaction.atomic(), transaction.atomic(using="other"):
         invite("other@x", using="other")
         with transaction.atomic():
@@ -264,7 +264,7 @@ def test_async_code_hands_its_transactions_to_a_thread(postroom: Room) -> None:
 
 
 @committing
-def test_threads_of_one_request(postroom: Room) -> None:
+def test_another_thread_of_a_request_publishes_outside_its_transaction(postroom: Room) -> None:
     def aside() -> None:
         invite("aside@x")  # not of the transaction: that is another thread's
         connections.close_all()

@@ -95,7 +95,7 @@ def recorded(using: str = "default") -> list[tuple[str, str]]:
         return [(queue, event) for queue, event in cursor.fetchall() if event[0] != "?"]
 
 
-def test_in_another_database(postroom: Room) -> None:
+def test_once_records_in_the_database_that_using_names(postroom: Room) -> None:
     publish("abroad", 1, "A")
     publish("abroad", 1, "A")
     postroom.drain()
@@ -128,7 +128,7 @@ def test_an_event_runs_again_when_its_worker_commits_and_then_fails(
     assert (entries(), recorded()) == (before, [(queue, "A"), (queue, "B")])
 
 
-def test_an_error_that_a_savepoint_bears_harms_nobody() -> None:
+def test_an_error_within_a_savepoint_does_not_fail_the_event() -> None:
     def bear(fresh: list[int]) -> None:
         with suppress(DatabaseError), transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("SELECT nothing FROM nowhere")
@@ -139,7 +139,9 @@ def test_an_error_that_a_savepoint_bears_harms_nobody() -> None:
 
 
 @pytest.mark.medium
-def test_wherever_a_time_limit_strikes(postroom: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_time_limit_at_any_call_keeps_effect_and_record_together(
+    postroom: Room, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """At each call around consume in turn. What that leaves to the garbage collector may not touch another event."""
 
     def book(number: int) -> None:
@@ -202,7 +204,7 @@ def test_it_costs_two_statements(postroom: Room, django_assert_num_queries: Djan
 
 
 @pytest.mark.django_db(transaction=False, databases=["default", "other"])
-def test_in_a_tests_own_transaction(postroom: Room) -> None:
+def test_once_works_in_a_tests_own_transaction(postroom: Room) -> None:
     publish("deposits", 1, "A")
     publish("deposits", 1, "A")
     publish("deposits", 2, "B", "fail")
@@ -236,12 +238,12 @@ def in_thread(act: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def test_an_alias_that_does_not_exist() -> None:
+def test_an_unknown_alias_is_refused() -> None:
     with pytest.raises(DeclarationError, match=r"'q' records in database 'othr'.*; did you mean 'other'"):
         DjangoInbox("q", "othr")
 
 
-def test_a_database_without_autocommit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_database_without_autocommit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connection.settings_dict, "AUTOCOMMIT", False)
     with pytest.raises(DeclarationError, match="has AUTOCOMMIT off"):
         DjangoInbox("q", None)
@@ -256,7 +258,7 @@ def renamed(table: str) -> Any:
 
 
 @pytest.mark.medium
-def test_a_missing_table(postroom: Room) -> None:
+def test_a_missing_inbox_table_says_to_migrate(postroom: Room) -> None:
     publish("deposits", 1, "A")
     with (
         renamed("postroom_inbox"),
@@ -268,7 +270,7 @@ def test_a_missing_table(postroom: Room) -> None:
 
 
 @pytest.mark.medium
-def test_a_missing_table_of_a_flow(postroom: Room) -> None:
+def test_a_missing_table_of_a_flow_says_to_migrate(postroom: Room) -> None:
     queue_json_publish("orders", [{"number": 1}])
     with renamed("postroom_inbox"), pytest.raises(PostroomError, match="migrate --database default"):
         postroom.drain()

@@ -107,7 +107,7 @@ def test_a_report_may_begin_by_mentioning_the_returned_mail(opening: str) -> Non
 
 
 @pytest.mark.parametrize(("status", "gone"), [("5.1.1", True), ("5.4.4", False), ("5.2.2", False), ("4.4.1", False)])
-def test_a_status_without_a_diagnostic(status: str, gone: bool) -> None:
+def test_the_status_decides_a_bounce_without_a_diagnostic(status: str, gone: bool) -> None:
     assert blocks(FORMATS["standard"].format(to=ADA, status=status, said="")) is gone
 
 

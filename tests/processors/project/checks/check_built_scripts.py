@@ -145,7 +145,7 @@ def bundlers(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.slow  # installs the newest bundlers with npm; the tests above have prepared builds
 @pytest.mark.parametrize("bundler", BUILDS)
-def test_builds_of_real_bundlers(
+def test_source_maps_of_real_bundlers_locate_the_failing_line(
     bundler: str, bundlers: Path, failing_lines: Callable[..., list[str]], tmp_path: Path
 ) -> None:
     shutil.rmtree(bundlers / "out", ignore_errors=True)

@@ -214,7 +214,9 @@ def test_an_error_names_the_server_that_is_away(postroom: Any, settings: Any) ->
 
 
 @pytest.mark.medium
-def test_several_recipients(server: MailServer, postroom: Any, told: list[tuple[str, str]]) -> None:
+def test_a_refused_recipient_does_not_affect_the_others(
+    server: MailServer, postroom: Any, told: list[tuple[str, str]]
+) -> None:
     """Who is refused does not keep the mail from the others, and nobody gets it twice."""
     busy = ["451 greylisted"]
 
@@ -413,7 +415,7 @@ def test_a_subclass_hides_a_refused_recipient_only_if_it_does_the_sending(
     assert told == [("ada@example.com", "sent"), ("gone@example.com", outcome)]
 
 
-def test_a_message_that_writes_itself(postroom: Any, settings: Any) -> None:
+def test_a_message_with_its_own_message_method_keeps_its_content(postroom: Any, settings: Any) -> None:
     settings.EMAIL_QUEUE_BACKEND = f"{__name__}.OwnBackend"
     SignedMessage("Hi", to=["ada@example.com"]).send()
     postroom.drain()
@@ -422,7 +424,7 @@ def test_a_message_that_writes_itself(postroom: Any, settings: Any) -> None:
 
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="older versions have no MAILERS")
-def test_mailers(server: MailServer, postroom: Any, settings: Any) -> None:
+def test_mail_is_sent_with_the_setting_mailers(server: MailServer, postroom: Any, settings: Any) -> None:
     use_mailers(
         settings,
         {
@@ -437,7 +439,7 @@ def test_mailers(server: MailServer, postroom: Any, settings: Any) -> None:
 
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="older versions have no MAILERS")
-def test_one_of_several_mailers(server: MailServer, postroom: Any, settings: Any) -> None:
+def test_mail_goes_through_the_chosen_mailer(server: MailServer, postroom: Any, settings: Any) -> None:
     ours, here = "postroom.processors.email.EmailBackend", {"host": "127.0.0.1", "port": server.port}
     use_mailers(
         settings,
@@ -565,7 +567,7 @@ def test_the_page_speaks_the_language_of_the_site(language: str, client: Client,
         assert not set(texts(here)) & set(texts(there)), "run msgfmt, or add a translation"
 
 
-def test_forget() -> None:
+def test_forget_deletes_stored_mail_and_unsubscriptions() -> None:
     notifications.unsubscribe("Ada@example.com", "mentions")
     mail.send_mail("Hi", "x" * 1_100_000, None, ["Ada@example.com"])
     assert (Unsubscribed.objects.count(), StoredMail.objects.count()) == (1, 1)

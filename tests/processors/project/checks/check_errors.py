@@ -510,7 +510,7 @@ def test_a_report_has_a_limit() -> None:
         ("author=Ada", "author=Ada"),
     ],
 )
-def test_secrets_in_texts(text: str, cleaned: str) -> None:
+def test_secrets_are_removed_from_texts(text: str, cleaned: str) -> None:
     assert without_secrets(text) == cleaned
 
 
@@ -523,7 +523,7 @@ def test_secrets_in_texts(text: str, cleaned: str) -> None:
         ('fields = ("password", "email")', 'fields = ("password", "email")'),
     ],
 )
-def test_secrets_in_source_code(code: str, cleaned: str) -> None:
+def test_literals_are_removed_from_source_code(code: str, cleaned: str) -> None:
     assert without_literals(code) == cleaned
 
 
@@ -538,7 +538,7 @@ def test_a_message_does_not_repeat_a_secret(password: str, reported: Callable[[s
         assert re.fullmatch("""- or '?-'? or "?-"? is wrong|-""", shown)
 
 
-def test_tokens_in_addresses() -> None:
+def test_tokens_are_removed_from_addresses() -> None:
     token, number = "MTc:1vVabc:Qk3-9xYzabcdefgh", "6f1c2a8e-1b7d-4d53-9a31-0a1b2c3d4e5f"
     assert without_tokens(f"/join/{token}/") == "/join/[removed]/"
     assert without_tokens(f"/orders/{number}/") == f"/orders/{number}/"
@@ -556,7 +556,7 @@ def test_a_query_is_no_place(event: dict[str, Any], place: str) -> None:
     assert report_of(event).place == place
 
 
-def test_kinds() -> None:
+def test_equivalent_errors_have_the_same_kind() -> None:
     usual = kind_of(event())
     moved = event(message="other", release="2")
     moved["exception"]["values"][0]["stacktrace"]["frames"][0]["lineno"] = 99
@@ -840,7 +840,7 @@ def test_any_text_can_be_mailed(keep: Keep) -> None:
     assert subjects() == ["New error: Bad Response: HTTP/1.1 500"]
 
 
-def test_forget(keep: Keep, staff: Client) -> None:
+def test_forget_deletes_a_users_error_samples(keep: Keep, staff: Client) -> None:
     ada = User.objects.create_user("ada", "ada@example.com")
     collect.collect(event("a", user={"id": ada.pk}))
     collect.collect(event("b", extra={"to": "ada@example.com"}))

@@ -101,7 +101,7 @@ def test_an_old_event_that_is_unknown_has_ended(db: None, monkeypatch: pytest.Mo
     assert Client().get(address(Client(), old)).json()["state"] == "ready"  # a long transaction may have ended now
 
 
-def test_what_is_shown_while_it_runs(settings: Any) -> None:
+def test_a_running_job_shows_its_escaped_progress(settings: Any) -> None:
     settings.LANGUAGE_CODE = "de"
     html = shown("exports", "7", EventStatus("running", progress=Progress(1, 4, "<b>ada")))
     assert "1 of 4: &lt;b&gt;ada" in html
@@ -119,7 +119,7 @@ def test_the_tag_and_the_template_have_names_for_jobs(
     assert "progress of 7" in template.render(RequestContext(request))
 
 
-def test_mistakes(db: None, client: Client, settings: Any) -> None:
+def test_wrong_uses_of_the_tag_are_explained(db: None, client: Client, settings: Any) -> None:
     assert "postroom-progress" not in client.get("/page/").content.decode()
     with pytest.raises(UnknownQueue, match="did you mean 'exports'"):
         client.get("/page/", {"queue": "export", "event": "7"})

@@ -292,12 +292,12 @@ def text(body: str, subject: str = "Re: Your order", kind: str = "plain") -> str
 
 
 @pytest.mark.parametrize("program", BELOW_AN_ANSWER)
-def test_what_programs_write_below_an_answer(program: str) -> None:
+def test_text_that_programs_add_below_an_answer_is_removed(program: str) -> None:
     assert text(f"Yes, please.\n\n{BELOW_AN_ANSWER[program]}") == "Yes, please."
 
 
 @pytest.mark.parametrize("signature", SIGNATURES)
-def test_signatures(signature: str) -> None:
+def test_signatures_are_recognized(signature: str) -> None:
     assert text(f"Yes, please.\n\n{signature}") == f"Yes, please.{SIGNATURES[signature]}"
     assert text(f"Yes, please.\n\n{signature}\n\nOn 3/1/22 16:05, Shop wrote:\n{MARKED}\nWhen?") == (
         f"Yes, please.{SIGNATURES[signature]}\n\nWhen?"
@@ -314,7 +314,7 @@ def test_no_word_of_a_person_is_lost(written: str) -> None:
 
 
 @pytest.mark.parametrize("program", HTML)
-def test_html(program: str) -> None:
+def test_quotes_in_html_are_removed(program: str) -> None:
     assert text(f"<div>Yes, please.</div>{HTML[program]}", kind="html") == "Yes, please."
 
 
@@ -385,7 +385,7 @@ def test_a_reaction_of_gmail_is_its_emoji() -> None:
     assert (mail.text, mail.attachments) == ("👍", [])
 
 
-def test_answers_that_are_written_into_the_quote_itself() -> None:
+def test_answers_within_the_quote_are_kept() -> None:
     quote = '<div class="gmail_attr">On 3/1/22 16:05, Shop wrote:</div><blockquote type="cite">Size? XL</blockquote>'
     assert text(f"<p>See inline{quote}", kind="html").endswith("Size? XL")
     assert text(f"<p>See you{quote}", kind="html") == "See you"
@@ -409,7 +409,7 @@ def test_the_full_text_has_quotes_and_signature() -> None:
     assert (mail.text, mail.full_text) == ("Yes.", "Yes.\n\nAda\n> old")
 
 
-def test_answers_between_quotes() -> None:
+def test_answers_between_quotes_are_kept() -> None:
     mail = (
         "On Wed, Apr 29, 2026 at 4:22 PM Shop <shop@example.com> wrote:\n\n> Which size?\nXL\n"
         "> Which colour would you like to have for the second of your orders, and which\nthe blue one\n"
@@ -419,7 +419,7 @@ def test_answers_between_quotes() -> None:
     assert text("reply On Wed, Apr 4, 2012 at 3:59 PM, bob@example.com wrote:\n> Hi") == "reply"
 
 
-def test_warnings_of_mail_servers() -> None:
+def test_warnings_of_mail_servers_are_removed() -> None:
     warning = "CAUTION: This email originated from outside of the organization. Do not click links."
     assert text(f"{warning}\n\nYes, please.") == text(f"{warning}\nYes, please.") == "Yes, please."
 

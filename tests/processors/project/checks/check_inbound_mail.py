@@ -37,7 +37,7 @@ def received(content: bytes, **headers: str) -> ReceivedMail:
         ("zlib", b"\xe9", "é"),
     ],
 )
-def test_charsets(label: str, content: bytes, text: str) -> None:
+def test_text_is_decoded_in_each_charset(label: str, content: bytes, text: str) -> None:
     assert received(content, Content_Type=f'text/plain; charset="{label}"' if label else "text/plain").text == text
 
 
@@ -65,7 +65,7 @@ def test_a_mail_that_is_not_divided_is_read() -> None:
         ("\u212aate@example.com", ""),
     ],
 )
-def test_an_address_as_name(sender: str, address: str) -> None:
+def test_a_name_that_is_an_address_does_not_confuse_the_sender(sender: str, address: str) -> None:
     assert received(b"", From=sender).sender == address
 
 

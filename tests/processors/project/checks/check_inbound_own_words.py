@@ -337,7 +337,7 @@ def test_rarer_forms_of_signatures_and_introductions_go(below: str) -> None:
 @pytest.mark.parametrize(
     "added", ["发自我的华为手机", "נשלח מה-iPhone שלי", "ส่งจาก iPhone ของฉัน", "أُرسلت من الـ iPhone", "iPhoneから送信"]
 )
-def test_what_phones_add_in_scripts_without_case_goes(added: str) -> None:
+def test_phone_signatures_in_scripts_without_case_are_removed(added: str) -> None:
     assert text("plain", f"Yes.\n\n{added}") == "Yes."
 
 

@@ -106,7 +106,7 @@ def test_numbers_are_the_same_in_every_language(site: Client, settings: Any, add
 
 
 @pytest.mark.medium
-def test_templates_of_the_project(site: Client, settings: Any, tmp_path: Path) -> None:
+def test_the_projects_templates_override_ours_and_do_not_clash(site: Client, settings: Any, tmp_path: Path) -> None:
     """Those that replace ours do so by the first names too. Others may have the same names."""
     settings.TEMPLATES = [{**settings.TEMPLATES[0], "DIRS": [tmp_path]}]
     templates = {
@@ -126,7 +126,7 @@ def test_templates_of_the_project(site: Client, settings: Any, tmp_path: Path) -
     assert finders.find("errors/errors.css") == finders.find("postroom/errors/errors.css") is not None
 
 
-def test_programs_without_a_login(
+def test_endpoints_for_programs_need_no_login(
     client: Client, postroom: Any, settings: Any, db: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They get their answer, also where Django sends everybody else to the login page."""
@@ -151,7 +151,7 @@ urlpatterns = [path("own/", include((own, "activity"))), path("", include("site_
 
 
 @pytest.mark.medium
-def test_addresses_of_the_project(site: Client, settings: Any) -> None:
+def test_navigation_leaves_out_the_projects_own_addresses(site: Client, settings: Any) -> None:
     settings.ROOT_URLCONF = __name__
     html = site.get("/activity/people/a/b/").content.decode()
     assert "/own/" not in html

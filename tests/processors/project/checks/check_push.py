@@ -82,7 +82,7 @@ def ada(services: PushServices) -> str:
 
 
 @pytest.mark.medium
-def test_all_kinds_of_devices(ada: str, services: PushServices, postroom: Any) -> None:
+def test_each_kind_of_device_gets_its_own_format(ada: str, services: PushServices, postroom: Any) -> None:
     register_fcm("bob", "bobs-installation-id")
     push(ada, Notification("Grüße", "Lunch?", url="/lunch/", tag="channel:3"))
     assert postroom.drain().done == 6
@@ -100,7 +100,7 @@ def test_all_kinds_of_devices(ada: str, services: PushServices, postroom: Any) -
     assert browser == {"title": "Grüße", "body": "Lunch?", "url": "/lunch/", "tag": "channel:3"}
 
 
-def test_the_user_of_a_request(db: None, postroom: Any) -> None:
+def test_push_accepts_the_user_of_a_request(db: None, postroom: Any) -> None:
     push(SimpleLazyObject(lambda: User(pk=7)), Notification("Hello"))
     (event,) = postroom.published("push")
     assert event.users == ["7"]
@@ -406,7 +406,7 @@ def test_lost_connections_do_not_add_up(services: PushServices, postroom: Any) -
 
 
 @pytest.mark.medium
-def test_crashes_and_duplicates(ada: str, services: PushServices, postroom: Any) -> None:
+def test_crashes_and_duplicates_keep_a_notifications_id(ada: str, services: PushServices, postroom: Any) -> None:
     for number in range(5):
         push(ada, Notification(f"number {number}"))
     with faults(twice=0.3, out_of_order=0.3, crash_after_effect=0.3):
@@ -418,7 +418,7 @@ def test_crashes_and_duplicates(ada: str, services: PushServices, postroom: Any)
     }
 
 
-def test_devices_that_are_gone(ada: str, services: PushServices, postroom: Any) -> None:
+def test_devices_that_are_gone_are_deleted(ada: str, services: PushServices, postroom: Any) -> None:
     unregistered = {"error": {"code": 404, "details": [{"errorCode": "UNREGISTERED"}], "message": "not found"}}
     invalid = "The registration token is not a valid FCM registration token"
     answers = {
@@ -517,7 +517,7 @@ def test_an_invalid_badge_or_data_is_refused(db, postroom):
 
 
 @pytest.mark.medium
-def test_tags(ada: str, services: PushServices, postroom: Any) -> None:
+def test_notifications_with_one_tag_share_an_id(ada: str, services: PushServices, postroom: Any) -> None:
     for tag in ("channel:3", "channel:3", "", ""):
         push(ada, Notification("Hello", tag=tag))
         postroom.drain()
@@ -527,7 +527,7 @@ def test_tags(ada: str, services: PushServices, postroom: Any) -> None:
 
 
 @pytest.mark.medium
-def test_withdraw(ada: str, services: PushServices, postroom: Any) -> None:
+def test_withdraw_sends_a_withdrawal_to_the_devices(ada: str, services: PushServices, postroom: Any) -> None:
     push(ada, Notification("Hello", tag="channel:3"))
     assert postroom.drain().done == 6
     withdraw(ada, "channel:3")
@@ -569,7 +569,7 @@ def test_a_transaction_that_is_rolled_back_sends_nothing(ada: str, services: Pus
 
 
 @pytest.mark.medium
-def test_switch_and_forget(ada: str, services: PushServices, postroom: Any) -> None:
+def test_push_can_be_switched_off_and_a_user_forgotten(ada: str, services: PushServices, postroom: Any) -> None:
     devices.switch_off(ada)
     assert not devices.is_on(ada)
     push(ada, Notification("Hello"))
@@ -679,7 +679,7 @@ def test_the_push_services_of_browsers_are_known(host: str, services: PushServic
     assert Device.objects.count() == 1
 
 
-def test_other_push_services(services: PushServices, postroom: Any, settings: Any) -> None:
+def test_unlisted_push_services_are_refused(services: PushServices, postroom: Any, settings: Any) -> None:
     settings.PUSH_BROWSER_SERVICES = ["push.example.com"]
     with pytest.raises(ValueError, match="PUSH_BROWSER_SERVICES"):
         register_browser("ada", services.subscription("ada"))
@@ -691,7 +691,9 @@ def test_other_push_services(services: PushServices, postroom: Any, settings: An
 
 
 @pytest.mark.medium
-def test_another_key(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
+def test_a_subscription_for_another_key_is_not_used(
+    ada: str, services: PushServices, postroom: Any, settings: Any
+) -> None:
     """Then a subscription is worth nothing. The browser subscribes again on its next visit."""
     settings.SECRET_KEY = "another"
     push(ada, Notification("Hello"))
@@ -729,7 +731,7 @@ def test_logs_hold_no_secrets(ada: str, services: PushServices, postroom: Any, c
         assert secret not in caplog.text
 
 
-def test_encryption_is_that_of_the_standard(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_encryption_matches_the_example_of_rfc_8291(monkeypatch: pytest.MonkeyPatch) -> None:
     """The example in section 5 and appendix A of RFC 8291."""
     secret = int.from_bytes(decode("yfWPiYE-n46HLnH0KqZOF1fJJU3MYrct3AELtAQ-oRw"))
     sender = ec.derive_private_key(secret, ec.SECP256R1())
@@ -746,7 +748,7 @@ def test_encryption_is_that_of_the_standard(monkeypatch: pytest.MonkeyPatch) -> 
     )
 
 
-def test_the_view_of_a_browser(services: PushServices, postroom: Any) -> None:
+def test_a_browser_registers_and_unregisters_through_the_view(services: PushServices, postroom: Any) -> None:
     user = User.objects.create(username="ada")
     browser = Client(enforce_csrf_checks=True)
     assert browser.get("/push/").status_code == 403
@@ -877,7 +879,7 @@ def test_a_browser_of_an_earlier_release_is_notified_and_registers_again(subscri
     assert browser.get("/push/").json()["renew"] is True
 
 
-def test_the_scripts() -> None:
+def test_the_scripts_are_served_and_cached() -> None:
     for name in ("push.js", "worker.js"):
         response = Client().get(f"/push/{name}")
         assert response.headers["Content-Type"] == "text/javascript"

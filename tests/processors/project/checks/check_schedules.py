@@ -87,7 +87,7 @@ def test_a_queue_without_delays_gets_its_events_when_they_are_due(postroom: Any,
 
 
 @pytest.mark.parametrize(("missed", "events"), [("latest", 1), ("all", 3), ("none", 0)])
-def test_what_was_missed(postroom: Any, missed: str, events: int) -> None:
+def test_missed_runs_are_published_as_the_schedule_says(postroom: Any, missed: str, events: int) -> None:
     schedule(3, missed=missed)
     tick(postroom)
     assert len(made) == events
@@ -150,7 +150,7 @@ def test_a_pause_in_which_no_worker_ran_makes_up_for_nothing(postroom: Any, clie
 
 @pytest.mark.medium
 @pytest.mark.databases("sqlite", "postgres", "mariadb")
-def test_without_use_tz(postroom: Any, client: Client, settings: Any) -> None:
+def test_schedules_work_without_use_tz(postroom: Any, client: Client, settings: Any) -> None:
     settings.USE_TZ, settings.TIME_ZONE = False, "Europe/Berlin"
     its = schedule(every="5s")
     tick(postroom)
@@ -333,7 +333,7 @@ def test_a_cron_without_a_zone_is_a_warning_outside_utc(settings: Any, zone: str
 
 
 @pytest.mark.medium
-def test_the_admin(postroom: Any, client: Client) -> None:
+def test_the_admin_validates_and_lists_schedules(postroom: Any, client: Client) -> None:
     client.force_login(User.objects.create_superuser("ada"))
     fields = {"name": "weekly", "queue": reports.name, "payload": '{"customer": 7}', "every": "0 7 * * mon"}
     page = "/admin/postroom_schedules/schedule/"

@@ -118,7 +118,7 @@ def nothing_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("nothing_is_slow")
-def test_a_query_that_a_request_repeats(staff: Client, keep: Keep) -> None:
+def test_a_query_that_a_request_repeats_is_reported_once(staff: Client, keep: Keep) -> None:
     staff.get("/repeating/")
     (query,) = (query for query in keep().values() if query.times > 1)
     assert (query.count, query.times, query.page) == (1, 12, "/repeating/")
@@ -129,7 +129,7 @@ def test_a_query_that_a_request_repeats(staff: Client, keep: Keep) -> None:
 
 
 @pytest.mark.usefixtures("nothing_is_slow")
-def test_a_repeated_query_whose_values_stand_in_the_sql(staff: Client, keep: Keep) -> None:
+def test_repeated_queries_with_inline_values_are_grouped(staff: Client, keep: Keep) -> None:
     staff.get("/with-ids/")
     (query,) = (query for query in keep().values() if query.times > 1)
     assert (query.sql.lower(), query.times) == ("select * from auth_user where id = ?", 12)
@@ -177,7 +177,7 @@ def test_what_does_not_fit_is_counted(
     assert "3 slow queries are not shown" in caplog.text
 
 
-def test_queries_that_psycopg_puts_together_and_long_ones(caplog: pytest.LogCaptureFixture) -> None:
+def test_composed_queries_are_read_and_long_ones_truncated(caplog: pytest.LogCaptureFixture) -> None:
     queries = measure.RequestQueries()
     before = measure.request_queries.set(queries)
     context = {"connection": DatabaseWrapper(dict(connection.settings_dict))}
@@ -190,7 +190,7 @@ def test_queries_that_psycopg_puts_together_and_long_ones(caplog: pytest.LogCapt
     assert caplog.text == ""
 
 
-def test_a_connection_that_opens_inside_an_execute_wrapper() -> None:
+def test_a_connection_opened_inside_an_execute_wrapper_stays_measured() -> None:
     """The end of the block removes that wrapper, and no other."""
     new = connections.create_connection("default")
     with new.execute_wrapper(lambda execute, *arguments: execute(*arguments)), new.cursor() as cursor:
@@ -272,7 +272,7 @@ def test_a_fast_query_costs_little_besides_reading_the_clock() -> None:
         ('DECLARE "_django_curs_140_sync_1" CURSOR FOR x', "DECLARE _django_curs … CURSOR FOR x"),
     ],
 )
-def test_shapes(sql: str, shape: str) -> None:
+def test_the_shape_of_a_query_has_no_values(sql: str, shape: str) -> None:
     assert shape_of(sql, "postgresql") == shape
 
 
@@ -296,12 +296,12 @@ def test_the_shape_of_any_query_is_found_quickly() -> None:
         assert time.process_time() - began < 0.5
 
 
-def test_shapes_of_mysql() -> None:
+def test_the_shape_of_a_mysql_query_has_no_values() -> None:
     sql = r"""SELECT `a` FROM b WHERE x = 'it\'s' AND y = "ada" AND z = "\"bob" # carol"""
     assert shape_of(sql, "mysql") == "SELECT `a` FROM b WHERE x = ? AND y = ? AND z = ?"
 
 
-def test_percentiles() -> None:
+def test_percentiles_are_accurate_to_six_percent() -> None:
     counts: dict[str, int] = {}
     for number in range(1, 1001):
         step = bucket_of(number / 1000)

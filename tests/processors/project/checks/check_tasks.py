@@ -137,7 +137,7 @@ def test_what_a_task_writes_waits_for_the_disk(postroom: Any, around: Any) -> No
     assert seen == ["on"]
 
 
-def test_async_code_and_async_tasks(postroom: Any) -> None:
+def test_async_code_enqueues_and_reads_async_tasks(postroom: Any) -> None:
     result = async_to_sync(tasks.add_async.aenqueue)(1, 2)
     postroom.drain()
     async_to_sync(result.arefresh)()
@@ -204,7 +204,7 @@ def test_a_task_can_say_what_becomes_of_it(postroom: Any) -> None:
     ("task", "arguments", "attempts", "buried"),
     [("find", (7,), 1, 0), ("connect", (), 4, 1), ("wait_twice", (), 2, 1)],
 )
-def test_rules_for_certain_exceptions(
+def test_retry_rules_decide_the_attempts_for_each_exception(
     postroom: Any, told: list[tuple[str, str]], task: str, arguments: tuple[int, ...], attempts: int, buried: int
 ) -> None:
     result = getattr(tasks, task).enqueue(*arguments)
@@ -281,7 +281,7 @@ def test_a_second_delivery_does_not_run_a_task_that_has_succeeded(postroom: Any)
     assert tasks.attempts == [1, 2]
 
 
-def test_only_tasks_run(postroom: Any) -> None:
+def test_a_function_that_is_not_a_task_does_not_run(postroom: Any) -> None:
     queue_json_publish("tasks.default", {"task": "site_.tasks.no_task"})
     with pytest.raises(NeedsNewerCode, match=r"site_.tasks.no_task is not a task: decorate it with @task"):
         postroom.drain()
@@ -300,7 +300,7 @@ def test_a_task_that_this_code_does_not_have_waits_for_newer_code(postroom: Any,
     assert (result.status, result.attempts) == (SUCCESSFUL, 1)
 
 
-def test_arguments_that_this_code_does_not_know(postroom: Any, caplog: Any) -> None:
+def test_a_task_with_unknown_arguments_waits_for_newer_code(postroom: Any, caplog: Any) -> None:
     result = tasks.add.enqueue(1, c=2)
     assert caplog.messages == [
         "no worker with this code will run site_.tasks.add: got an unexpected keyword argument 'c'"
@@ -324,7 +324,7 @@ def test_a_task_that_no_worker_can_run_fails(postroom: Any) -> None:
     assert StoredResult._default_manager.get(pk=result.id).status == FAILED
 
 
-def test_checks(settings: Any) -> None:
+def test_checks_report_wrong_backend_settings(settings: Any) -> None:
     settings.TASKS = {
         "default": {
             "BACKEND": "postroom.processors.tasks.PostroomBackend",
