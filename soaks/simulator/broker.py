@@ -121,7 +121,7 @@ class SimulatedBroker(MemoryBroker):
         poll = reader.read
 
         async def read() -> list[Entry]:
-            while not self._beyond(stream, reader._after, 1):
+            while not self._read_entries_after(stream, reader._after, 1):
                 self._readers[stream].append(waiting := asyncio.get_running_loop().create_future())
                 await waiting
             return await poll()
@@ -215,7 +215,7 @@ class SimulatedSession(MemorySession):
         if self.is_connected:
             super()._poll()
         else:
-            self._woken = False
+            self._is_poll_scheduled = False
 
     def ask(self, question: Question) -> Future[Answer]:
         return super().ask(question) if self.is_connected else Future()

@@ -17,7 +17,7 @@ from postroom.core.publish.publish import publish_now, surrounded
 from postroom.core.queues.deleted_events import cancel_now
 from postroom.errors import DeclarationError
 from postroom.extensions.inbox.inbox import SQLInbox
-from postroom.extensions.results.application_table import translated
+from postroom.extensions.results.application_table import translate_statement
 
 from .broker import SimulatedBroker
 from .kernel import Thread, Waiters, current
@@ -136,7 +136,9 @@ class SimulatedDatabase:
         raise DeclarationError(f"{what} is async, and the simulated database has no async transactions")
 
     def results(self, using: str | None) -> Callable[[str, Sequence[Any], bool], Any]:
-        return lambda statement, values, changes: self.execute(translated("sqlite", statement), values, changes)
+        return lambda statement, values, changes: self.execute(
+            translate_statement("sqlite", statement), values, changes
+        )
 
 
 class _Inbox(SQLInbox):

@@ -35,7 +35,7 @@ To publish
 To use the broker
     ``Broker``, with ``Figures``, ``InspectedEvent``, ``SweepAction``, ``CancelMode``, ``ResultsTable`` and
     ``Transactions``, and its errors ``MissingQueue`` and ``ValueRefused``. A ``TypedStream`` has ``DecodedEntry``s of
-    one type, and ``store_of`` returns the history. ``closure_of`` finds the pause or hold for which an event waits.
+    one type, and ``store_of`` returns the history. ``read_closure`` finds the pause or hold for which an event waits.
     ``check_broker_url`` validates a URL without loading its broker. ``unserved_queues`` finds events that wait for no
     worker, and ``forward_events`` moves them.
 To connect an ORM
@@ -127,7 +127,6 @@ __all__ = [
     "broker",
     "cancel_event",
     "check_broker_url",
-    "closure_of",
     "content_of_stored",
     "current",
     "current_attempt",
@@ -160,6 +159,7 @@ __all__ = [
     "owning_queue",
     "queue_json_publish",
     "queues_by_code",
+    "read_closure",
     "refuse_async",
     "refuse_declaration",
     "register",
@@ -187,7 +187,7 @@ if TYPE_CHECKING:
     from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
     from postroom.brokers.interface.publishing import ValueRefused
     from postroom.brokers.interface.storage import ResultsTable
-    from postroom.brokers.lines.closures import closure_of
+    from postroom.brokers.lines.closures import read_closure
     from postroom.brokers.questions import CancelMode
     from postroom.brokers.transactions import Transactions
     from postroom.brokers.typed_stream import DecodedEntry, TypedStream
@@ -267,7 +267,7 @@ else:
         __name__,
         {
             ".core.executor.waker": ("Waker", "start_waker"),
-            ".brokers.lines.closures": ("closure_of",),
+            ".brokers.lines.closures": ("read_closure",),
             ".core.history.store": ("store_of",),
             ".brokers.typed_stream": (
                 "DecodedEntry",

@@ -361,7 +361,7 @@ def test_polls_are_few_and_outlast_an_unavailable_broker(stage, monkeypatch):
         polls.append(key)
         raise BrokerError("it restarts")
 
-    monkeypatch.setattr(outcomes, "results_beside", unavailable)
+    monkeypatch.setattr(outcomes, "find_results", unavailable)
     with pytest.raises(BrokerError, match="it restarts"):
         app.add.result("any", 0.5)
     assert 2 <= len(polls) <= 16

@@ -10,7 +10,7 @@ from postroom.base.signals import Drop
 from postroom.base.wire.reserved_names import CELERY_PREFIX, CELERY_RESULTS
 from postroom.errors import HOW_TO_GIVE
 from postroom.extend import Attempt, Broker, Extension, Handler, current
-from postroom.extensions.results.results import results, results_beside
+from postroom.extensions.results.results import find_results, results
 
 from .chords import is_duplicate
 
@@ -37,5 +37,5 @@ class BackendExtension(Extension):
         return drop_duplicate
 
     def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
-        if broker is not None and results_beside(broker, CELERY_RESULTS) is None:
+        if broker is not None and find_results(broker, CELERY_RESULTS) is None:
             yield Finding.problem("result_backend", "RabbitMQ cannot keep the results of tasks", HOW_TO_GIVE)

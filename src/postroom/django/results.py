@@ -9,7 +9,7 @@ from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import RESULTS
 from postroom.base.system import threads
 from postroom.errors import BrokerError, PostroomError
-from postroom.extensions.results.application_table import translated
+from postroom.extensions.results.application_table import translate_statement
 
 from .closing import close_or_warn
 from .inbox import execute
@@ -26,7 +26,7 @@ class DjangoResults:
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
         database = connections[self._alias]
         try:
-            return execute(database, translated(database.vendor, statement), values, changes)
+            return execute(database, translate_statement(database.vendor, statement), values, changes)
         except DatabaseError as error:
             if Dialect(database.vendor, error=DatabaseError).is_missing_table(error):
                 raise PostroomError(

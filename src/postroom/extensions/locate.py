@@ -17,12 +17,12 @@ from postroom.base.wire.event import Progress
 from postroom.base.wire.retries import is_retry
 from postroom.base.wire.states import EventState, Outcome
 from postroom.errors import BrokerError, PostroomError
-from postroom.extend import Broker, InspectedEvent, MissingQueue, closure_of, current, store_of
+from postroom.extend import Broker, InspectedEvent, MissingQueue, current, read_closure, store_of
 
 from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow
-from .results.flow_rows import flow_rows_of
-from .results.outcomes import kept_for, stored_outcome
+from .results.flow_rows import require_flow_rows
+from .results.outcomes import stored_outcome, stores_outcomes
 from .results.states import FlowState
 from .results.stored_outcome import StoredOutcome
 
@@ -49,7 +49,7 @@ def locate(broker: Broker, queue: str, event_id: str) -> EventFacts:
     facts = _in_stores(broker, queue, event_id) or in_history(broker, queue, event_id)
     if facts is None and not broker.shows_events:
         with suppress(MissingQueue):
-            if kept_for(queue) and broker.figures(queue).ready:
+            if stores_outcomes(queue) and broker.figures(queue).ready:
                 return EventFacts(EventState.READY, is_guess=True)  # It has not ended, so it is probably among them.
         facts = _in_stores(broker, queue, event_id)  # It may have been on its way to a consumer.
     return facts or EventFacts(EventState.UNKNOWN)
@@ -66,7 +66,7 @@ def find_closure(broker: Broker, queue: str, event_id: str, facts: EventFacts) -
     found = facts.found or broker.find(queue, event_id)
     message = None if found is None else found.message
     assignment = current().registry.assignments.get(queue)
-    closure = closure_of(broker.controls, queue, message, None if assignment is None else assignment.key_rules)
+    closure = read_closure(broker.controls, queue, message, None if assignment is None else assignment.key_rules)
     if closure is None or closure.seconds is None or closure.seconds >= (facts.due or 0.0):
         return closure
     # The hold ends before the event is due. The retry that has asked for a hold may be due just after it.
@@ -87,7 +87,7 @@ class RunLookup:
         unfinished = self._unfinished(queue, event_ids)
         states = {event_id: unfinished.state_of(event_id) for event_id in event_ids}
         if has_flow(queue):
-            stored = flow_rows_of(self._broker, queue).states_of(event_ids)
+            stored = require_flow_rows(self._broker, queue).states_of(event_ids)
             states |= {flow_id: _state_of_flow(state, states[flow_id]) for flow_id, state in stored.items()}
         for event_id in event_ids:
             if states[event_id] is RunState.UNKNOWN and in_history(self._broker, queue, event_id) is not None:
@@ -197,6 +197,6 @@ def _from_row(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) 
         return EventFacts(EventState.DELAYED, due=due, stored=stored)
     facts = EventFacts(EventState.WAITING, stored=stored)
     if suspension.items > 1:
-        done = flow_rows_of(broker, queue).count_items(event_id, suspension.operation)
+        done = require_flow_rows(broker, queue).count_items(event_id, suspension.operation)
         facts.progress = Progress(done, suspension.items)
     return facts

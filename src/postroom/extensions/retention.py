@@ -10,7 +10,7 @@ from postroom.base.databases.tables import MissingTables
 from postroom.extend import Broker, Chore, Extension, OutboxDatabase, OutboxSource, current
 
 from .inbox.cleanup import delete_old_ids
-from .results.application_table import translated
+from .results.application_table import translate_statement
 from .results.cleanup import delete_expired
 
 
@@ -39,6 +39,6 @@ def _delete_old_ids(database: OutboxDatabase) -> Batches:
 
 def _delete_results(database: OutboxDatabase) -> Batches:
     def table(statement: str, values: Sequence[Any], changes: bool) -> Any:
-        return database.execute(translated(database.dialect.vendor, statement), values, changes)
+        return database.execute(translate_statement(database.dialect.vendor, statement), values, changes)
 
     return delete_expired(table)

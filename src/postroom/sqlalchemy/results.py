@@ -7,7 +7,7 @@ from sqlalchemy import Connection, exc
 
 from postroom.base.databases.dialect import Dialect, vendor_of
 from postroom.errors import BrokerError, PostroomError
-from postroom.extensions.results.application_table import translated
+from postroom.extensions.results.application_table import translate_statement
 
 from .binding import Binding
 from .shared_transaction import current_transaction
@@ -26,7 +26,7 @@ class SQLAlchemyResults:
         vendor = vendor_of(source.dialect.name)
 
         def run(connection: Connection) -> Any:
-            return execute(connection, translated(vendor, statement), values, changes)
+            return execute(connection, translate_statement(vendor, statement), values, changes)
 
         if shared is not None and shared.admits(source.engine):
             return run(shared.connection)

@@ -93,7 +93,7 @@ class Drain(InlineConsumer):
             finally:
                 self._log.write_history()
                 for queue, timer in self._held or ():
-                    self.broker.put(queue, [timer.message], timer.since - self.broker.clock())
+                    self.broker.put(queue, [timer.message], timer.ready_at - self.broker.clock())
         if self._error is not None:
             raise self._error
         if self._only is None:

@@ -78,7 +78,7 @@ class PostroomFixture:
             drain=partial(self.drain, raises=False), drain_eagerly=self._drain_eagerly, commit=self._commit_eagerly
         )
         self._pid = os.getpid()
-        broker.asked, broker.published = self.answer, self.record
+        broker.on_request, broker.on_publish = self.answer, self.record
 
     @property
     def eager(self) -> bool:
@@ -222,7 +222,7 @@ class PostroomFixture:
             self.commits.end()
         finally:
             self._transaction.close()
-            del self._broker.asked, self._broker.published
+            del self._broker.on_request, self._broker.on_publish
             self._broker.reset()
 
     def _commit(self) -> None:

@@ -9,7 +9,7 @@ import pytest
 from postroom.base.policy.key_rules import KeyRules, Throttle, Uniqueness
 from postroom.base.wire import headers as h
 from postroom.brokers.lines.controls import LineLimits
-from postroom.brokers.lines.events import Arrival, Claimed
+from postroom.brokers.lines.events import Arrival, ClaimedEvent
 from postroom.brokers.lines.lines import Lines
 from postroom.brokers.lines.rows import HEAD, decode_head
 from tests import long_runs
@@ -114,7 +114,7 @@ class World:
         claims = []
         for number in [number for number, other in self.holders.items() if other == holder]:
             heir = self.chance.choice((None, holder % 3 + 1))
-            claims.append(Claimed(number, heir, 1, self.events[number], number))
+            claims.append(ClaimedEvent(number, heir, 1, self.events[number], number))
             self.holders[number] = heir
             if heir is None:
                 del self.holders[number]

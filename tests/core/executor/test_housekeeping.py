@@ -133,7 +133,7 @@ def test_a_worker_alone_runs_the_job_of_a_killed_publisher_and_deletes_expired_r
     commit_and_die(stage, 7)
     assert count(stage, "postroom_outbox") == 1
     results = Results(stage.broker.results, "no longer declared")
-    results.set_own("expired", ResultState.DONE, "", b"1", kept=-1)
+    results.set_own("expired", ResultState.DONE, "", b"1", retention=-1)
     worker = stage.fork("-m", "postroom", "worker", "--app", APP)
     stage.until(lambda: stage.ns() == [7] and results.one("expired") is None and relays(stage) == 1)
     assert stage.stop(worker) == 0

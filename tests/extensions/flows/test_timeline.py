@@ -11,7 +11,7 @@ from postroom.base.wire.message import Message
 from postroom.cli.main import main
 from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker, override
-from postroom.extensions.results.results import results_of
+from postroom.extensions.results.results import require_results
 from postroom.operate.events.flow_details import inspect_flow
 from postroom.operate.health.metrics import MetricsReader
 from testbed.waiting import PATIENCE
@@ -83,7 +83,7 @@ def test_caught_failures_are_failures(run):
 @pytest.mark.slow
 def test_a_timeline_outlasts_its_flow_until_it_is_erased(run, capsys):
     run("inline", "parallel", "many", "dropped", "cancelled")
-    results_of(broker(), "orders").forget("inline")  # as when its result expires
+    require_results(broker(), "orders").forget("inline")  # as when its result expires
     assert states(steps("inline")) == ["charge done", "insure failed", "refund done"]
     assert [(step.result, step.error) for step in steps("inline")] == [("", ""), ("", ERROR), ("", "")]
     assert states(steps("parallel")[1].parts) == ["label done", "book failed"]

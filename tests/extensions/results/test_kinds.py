@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.extensions.results.kinds import RowKind, kind_of
+from postroom.extensions.results.kinds import RowKind, classify_row
 from postroom.extensions.results.results import ResultRow
 
 
@@ -23,4 +23,4 @@ from postroom.extensions.results.results import ResultRow
     ],
 )
 def test_the_kind_of_a_stored_row(queue, step, state, source, body, kind):
-    assert kind_of(queue, ResultRow(step, 0, state, source, body, 0.0)) is kind
+    assert classify_row(queue, ResultRow(step, 0, state, source, body, 0.0)) is kind

@@ -13,7 +13,7 @@ from postroom.base.policy.report import MAX_RUNNING
 from postroom.base.wire.tick_ids import tick_id
 from postroom.brokers.reported_events import reported_unfinished
 from postroom.core.runtime.runtime import broker
-from postroom.extensions.results.flow_rows import flow_rows_of
+from postroom.extensions.results.flow_rows import require_flow_rows
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -51,7 +51,7 @@ def test_a_periodic_flow_waits_for_its_previous_run(simulated):
     figures = broker().figures("review")
     assert len(simulated.ns("begin")) == 1
     assert figures.ready + figures.delayed + figures.in_hand == 1
-    (waiting,) = flow_rows_of(broker(), "review").live_flows("review@")
+    (waiting,) = require_flow_rows(broker(), "review").live_flows("review@")
     notify_flow(app.review, waiting, "approved")
     simulated.until(lambda: len(simulated.ns("begin")) == 2, 30)
 

@@ -26,7 +26,7 @@ from postroom.core.history.store import HistoryStore, store_of
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError
-from postroom.extensions.results.searched_rows import kept_rows
+from postroom.extensions.results.searched_rows import scan_rows
 from postroom.operate.events.contents import in_attempt
 from postroom.operate.events.erase import erase_value
 from postroom.operate.events.search import SearchQuery, search_events
@@ -249,7 +249,7 @@ def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None
     assert broker().figures("shop").dead == 1
     table = broker().results
     assert table is not None
-    stored = b"".join(each.row.body for each in kept_rows(table))
+    stored = b"".join(each.row.body for each in scan_rows(table))
     assert (stored.count(b'"ada@'), stored.count(b'"nada@')) == (0, 3)
 
 

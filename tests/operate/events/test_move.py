@@ -14,7 +14,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.runtime import runtime
-from postroom.extensions.results.results import results_of
+from postroom.extensions.results.results import require_results
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate.events.move import move_events
 from testbed.waiting import PATIENCE, eventually
@@ -114,13 +114,13 @@ def test_interrupted_it_loses_nothing_and_goes_on(brokers: tuple[Broker, Broker]
 
 @pytest.mark.parametrize("brokers", WAYS[:1], indirect=True)
 def test_flows_go_on_after_their_finished_steps(brokers: tuple[Broker, Broker]) -> None:
-    old, new = (results_of(broker, "orders") for broker in brokers)
+    old, new = (require_results(broker, "orders") for broker in brokers)
     for n in range(3):
         old.set_own(f"e{n}", FlowState.WAITING, "", b'"how it goes on"')
         for item in range(4):
-            old.add(f"e{n}", "pack", item, StepState.DONE, "called", b"%d" % item, kept=60)
+            old.add(f"e{n}", "pack", item, StepState.DONE, "called", b"%d" % item, retention=60)
     new.set_own("e0", FlowState.RUNNING, "", b"null")  # an earlier move was interrupted
-    results_of(brokers[0], "empty").set_own("other", FlowState.DONE, "", b"1")
+    require_results(brokers[0], "empty").set_own("other", FlowState.DONE, "", b"1")
     brokers[0].declare("orders", False)
 
     (moved,) = move_events(*brokers, ["orders"], PATIENCE, lambda _: None)
@@ -139,7 +139,7 @@ def test_what_the_applications_database_remembers_stays(
     brokers: tuple[Broker, Broker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two RabbitMQ brokers in Django share the table of its database, though it is a new object at each call."""
-    results_of(brokers[0], "orders").set_own("e1", FlowState.DONE, "", b"1")
+    require_results(brokers[0], "orders").set_own("e1", FlowState.DONE, "", b"1")
     brokers[0].declare("orders", False)
     its = brokers[0].results
     assert its is not None

@@ -16,7 +16,7 @@ from postroom.brokers.segments import GapRow
 from postroom.cli.main import main
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
-from postroom.extensions.results.results import results_of
+from postroom.extensions.results.results import require_results
 from postroom.extensions.results.states import ResultState
 from postroom.operate.events import actions
 from postroom.operate.events.search import SearchQuery, search_events
@@ -211,7 +211,7 @@ def test_an_event_is_found_by_its_kept_result_while_the_history_is_away(tmp_path
         workers.read_text().replace("@assign_queue(invites", "@assign_queue(invites, keep_results=3600")
     )
     broker = connect(project.broker)
-    results_of(broker, project.invites).set_own("pay-4711", ResultState.DONE, "", b'"receipt"', 3600)
+    require_results(broker, project.invites).set_own("pay-4711", ResultState.DONE, "", b'"receipt"', 3600)
     broker.close()
     assert "receipt" in project.ok("event", "pay-4711")
 

@@ -17,10 +17,10 @@ from .rows import HEAD, Deferral, KeyState, Line, decode_head
 from .tree import leaf
 
 
-def backlog_of(lines: Lines) -> KeyBacklog:
+def describe_backlog(lines: Lines) -> KeyBacklog:
     """Returns the state of the lines at the end of their last round."""
     head = lines.head
-    busiest = [_busy_key(lines, name, state) for name, state in head.busiest.items()]
+    busiest = [_describe_key(lines, name, state) for name, state in head.busiest.items()]
     has_timer = head.root.count > 0 and lines.next_timer < math.inf
     debounced, retrying = (head.deferrals.get(deferral, 0) for deferral in (Deferral.DEBOUNCE, Deferral.RETRY))
     behind_retries = max(0, head.behind_retries - retrying)
@@ -32,12 +32,12 @@ def backlog_of(lines: Lines) -> KeyBacklog:
         has_timer=has_timer,
         busiest=busiest,
         paused=head.paused,
-        total=lines.limits.of(QUEUE),
+        total=lines.limits.get(QUEUE),
     )
 
 
-def _busy_key(lines: Lines, name: str, state: KeyState) -> BusyKey:
-    limits, root = lines.limits.of(name), lines.head.root
+def _describe_key(lines: Lines, name: str, state: KeyState) -> BusyKey:
+    limits, root = lines.limits.get(name), lines.head.root
     until = None
     if limits.is_paused:
         reason = KeyWait.PAUSE
@@ -49,7 +49,7 @@ def _busy_key(lines: Lines, name: str, state: KeyState) -> BusyKey:
         reason = KeyWait.ORDER if name[:1] == ORDER else KeyWait.LIMIT
     elif state.next_start > lines.now:
         reason, until = KeyWait.RATE, state.next_start
-    elif 0 < lines.limits.of(QUEUE).at_once <= sum(root.running.values()):
+    elif 0 < lines.limits.get(QUEUE).at_once <= sum(root.running.values()):
         reason = KeyWait.QUEUE_LIMIT
     elif root.next_start > lines.now:
         reason = KeyWait.QUEUE_RATE
@@ -59,16 +59,16 @@ def _busy_key(lines: Lines, name: str, state: KeyState) -> BusyKey:
     return BusyKey(name[1:], state.count, state.running, reason, seconds, limits)
 
 
-def with_debounce(found: InspectedEvent, read_row: Callable[[str], bytes | None], now: float) -> InspectedEvent:
+def apply_debounce(found: InspectedEvent, read_row: Callable[[str], bytes | None], now: float) -> InspectedEvent:
     """Returns a ready event as delayed if it waits out its debounce. ``read_row`` reads a row of its lines."""
     message = found.message
     if found.state is not EventState.READY or unique_key(message.headers) is None:
         return found
-    seconds = _quiet_at(message, read_row) - now
+    seconds = _find_debounce_end(message, read_row) - now
     return InspectedEvent(EventState.DELAYED, message, seconds) if seconds > 0 else found
 
 
-def _quiet_at(message: Message, read_row: Callable[[str], bytes | None]) -> float:
+def _find_debounce_end(message: Message, read_row: Callable[[str], bytes | None]) -> float:
     head = decode_head(read_row(HEAD))
     uniqueness = None if head is None else head.rules.uniqueness_of(message.headers)
     if head is None or uniqueness is None or not uniqueness.debounce:

@@ -20,7 +20,7 @@ MAX_TIMED_LINES: Final = 1000
 
 def stored_rules(store: ControlStore, queue: str) -> KeyRules | None:
     """Returns the rules by which consumers have last served the queue, or None if it has no lines."""
-    head = _head(store, queue)
+    head = _read_head(store, queue)
     return None if head is None else head.rules
 
 
@@ -29,16 +29,18 @@ def closed_until(store: ControlStore, queue: str, rules: KeyRules, key: str) -> 
     if rules.key_level is None:
         return 0.0
     name = rules.key_level + key
-    return _closures(store, queue, rules, {name: store.line_row(queue, name)})[key]
+    return _read_closing_times(store, queue, rules, {name: store.line_row(queue, name)})[key]
 
 
-def closure_of(store: ControlStore, queue: str, message: Message | None, declared: KeyRules | None) -> Closure | None:
+def read_closure(
+    store: ControlStore, queue: str, message: Message | None, declared: KeyRules | None
+) -> Closure | None:
     """Returns the pause or hold of an event's queue or key that ends last, or None if there is none. The ``declared``
     rules are used if no consumer has stored any."""
     of_queue, of_key = store.queue_closed_until(queue), 0.0
     if of_queue == math.inf:
         return Closure("queue_pause")
-    head = _head(store, queue)
+    head = _read_head(store, queue)
     rules = declared if head is None else head.rules
     if rules is not None and message is not None:
         line = rules.held_line(rules.with_keys(message.headers, message.body))
@@ -59,13 +61,15 @@ def held_keys(store: ControlStore, queue: str, now: float) -> dict[str, float]:
         return {}
     rows = store.timed_lines(queue, MAX_TIMED_LINES)
     of_keys = {name: state for name, state in rows.items() if name[:1] == rules.key_level}
-    closures = _closures(store, queue, rules, of_keys)
+    closures = _read_closing_times(store, queue, rules, of_keys)
     return {key: until for key, until in closures.items() if now < until < math.inf}
 
 
-def _closures(store: ControlStore, queue: str, rules: KeyRules, rows: Mapping[str, bytes | None]) -> dict[str, float]:
+def _read_closing_times(
+    store: ControlStore, queue: str, rules: KeyRules, rows: Mapping[str, bytes | None]
+) -> dict[str, float]:
     """Returns until when the keys of these lines are closed. It counts changes that no round has applied yet."""
-    head = _head(store, queue)
+    head = _read_head(store, queue)
     closures = {name[1:]: 0.0 for name in rows}
     for name, state in rows.items():
         if head is not None and state is not None:
@@ -80,5 +84,5 @@ def _closures(store: ControlStore, queue: str, rules: KeyRules, rows: Mapping[st
     return closures
 
 
-def _head(store: ControlStore, queue: str) -> Head | None:
+def _read_head(store: ControlStore, queue: str) -> Head | None:
     return decode_head(store.line_row(queue, HEAD))

@@ -35,7 +35,7 @@ class LineLimits:
         self._declared = rules.limits
         self._cached: dict[str, StartLimits] = {}
 
-    def of(self, name: str) -> StartLimits:
+    def get(self, name: str) -> StartLimits:
         """Returns the limits of a line."""
         if not self.version:
             return self._declared[name[:1]]

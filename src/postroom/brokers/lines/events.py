@@ -20,7 +20,7 @@ class Arrival(Struct, frozen=True, gc=False):
     id: str = ""
 
 
-class Claimed(Struct, frozen=True):
+class ClaimedEvent(Struct, frozen=True):
     """An event that the broker has delivered. ``holder`` is its session, or None if it has been returned."""
 
     number: int

@@ -19,7 +19,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 
 from .controls import LineLimits
-from .events import Arrival, Claimed, EventLookup, TakenEvent
+from .events import Arrival, ClaimedEvent, EventLookup, TakenEvent
 from .fifos import Fifos
 from .rebuilding import EarlierLines
 from .rows import (
@@ -34,8 +34,8 @@ from .rows import (
     RowSource,
     UniqueWinner,
 )
-from .tree import DUPLICATES, HAND, LineTree, leaf
-from .unique import UniqueKeys, kept_for
+from .tree import DUPLICATES, HAND_PREFIX, LineTree, leaf
+from .unique import UniqueKeys, make_winner
 
 START_TOLERANCE: Final = 0.02  # seconds by which a start may be late without delaying all that follow
 MAX_TIMERS: Final = 500  # that one call of ``wake`` handles
@@ -96,11 +96,11 @@ class Lines:
         """Returns the events that a session holds. Do not change them."""
         if holder not in self.head.holders:
             return {}
-        return self._tree.rows.get(f"{HAND}{holder}", _hand_decoder, _EMPTY_DICT)
+        return self._tree.rows.get(f"{HAND_PREFIX}{holder}", _hand_decoder, _EMPTY_DICT)
 
     def knows_hand(self, holder: int) -> bool:
         """Returns whether ``hand`` and ``load`` need nothing from the broker for this session."""
-        return holder not in self.head.holders or self._tree.rows.has(f"{HAND}{holder}")
+        return holder not in self.head.holders or self._tree.rows.has(f"{HAND_PREFIX}{holder}")
 
     # Controls
 
@@ -127,7 +127,7 @@ class Lines:
         """Returns the limits in force for an event, or None if the queue's ``Throttle`` says all."""
         if path == (DUPLICATES,):
             return None
-        lines = [(name, self.limits.of(name)) for name in (QUEUE, *path)]
+        lines = [(name, self.limits.get(name)) for name in (QUEUE, *path)]
         if self.rules.total is None and all(limits == self.rules.limits[name[:1]] for name, limits in lines):
             return None
         return tuple((name, limits) for name, limits in lines if limits != UNLIMITED)
@@ -264,12 +264,12 @@ class Lines:
         if level is None:
             return len(paths)
         if level == QUEUE:
-            return min(len(paths), self.limits.of(QUEUE).at_once)
+            return min(len(paths), self.limits.get(QUEUE).at_once)
         depth = 0 if level == TENANT else -1
         counts = Counter([path[depth] for path in paths if path])
         crowded = [name for name, count in counts.items() if count > 1 and name[:1] == level]
         self.limits.load(crowded)
-        return len(paths) - sum(max(0, counts[name] - self.limits.of(name).at_once) for name in crowded)
+        return len(paths) - sum(max(0, counts[name] - self.limits.get(name).at_once) for name in crowded)
 
     def _followed_path(self, path: LinePath) -> LinePath | None:
         """Returns the beginning of a path, up to the line that may have followers."""
@@ -281,8 +281,8 @@ class Lines:
     def _may_follow(self, path: LinePath, holder: int, slots: int) -> bool:
         """Returns whether a session alone fills a line's limit, and nothing else limits that line."""
         *ancestors, name = (QUEUE, *path)
-        limits = self.limits.of(name)
-        if limits.interval or any(self.limits.of(ancestor) != UNLIMITED for ancestor in ancestors):
+        limits = self.limits.get(name)
+        if limits.interval or any(self.limits.get(ancestor) != UNLIMITED for ancestor in ancestors):
             return False
         return 0 < limits.at_once <= slots and self._tree.line(name).running == {holder: limits.at_once}
 
@@ -351,7 +351,7 @@ class Lines:
                 line.last_start = number
 
     def _interval_of(self, name: str) -> float:
-        return self.limits.of(name).interval
+        return self.limits.get(name).interval
 
     def _hand_over(
         self, holder: int, number: int, path: LinePath, priority: int, kept: UniqueWinner | None = None
@@ -411,7 +411,7 @@ class Lines:
                 self._tree.await_retry(name, number, self.now + delay)
         self._tree.offer_path(held.path)
 
-    def reconcile(self, holders: Collection[int], claims: Iterable[Claimed]) -> None:
+    def reconcile(self, holders: Collection[int], claims: Iterable[ClaimedEvent]) -> None:
         """Corrects the hands of sessions that may no longer report, by the broker's ``claims``."""
         by_number = {claim.number: claim for claim in claims}
         for holder in holders:
@@ -434,7 +434,7 @@ class Lines:
 
     # Building the lines again
 
-    def inherit(self, claims: Iterable[Claimed], outdated: "Lines | None") -> None:
+    def inherit(self, claims: Iterable[ClaimedEvent], outdated: "Lines | None") -> None:
         """Tells new lines which events are held already. If they replace ``outdated`` lines, each key also keeps its
         hold and its wait for the rate, unless the options now name another key."""
         earlier = None
@@ -449,7 +449,7 @@ class Lines:
             kept = None
             if (uniqueness := self.rules.uniqueness_of(claim.headers)) is not None:
                 line = self._tree.line(leaf(path))
-                line.kept = kept_for(claim, uniqueness, self.now)
+                line.kept = make_winner(claim, uniqueness, self.now)
                 kept = self._unique.start(claim.number, path)
                 if line.running:  # The earlier options have let several run. The newest of them owns the key.
                     line.started = kept
@@ -459,7 +459,9 @@ class Lines:
                 if self._interval_of(name) and not (earlier and earlier.had_rate(name)):
                     self._tree.rescale(name, last_start_at=self.now)  # It may have started just now.
 
-    def _adopt(self, claim: Claimed, holder: int, path: LinePath, priority: int, kept: UniqueWinner | None) -> None:
+    def _adopt(
+        self, claim: ClaimedEvent, holder: int, path: LinePath, priority: int, kept: UniqueWinner | None
+    ) -> None:
         self.head.returns[claim.number] = claim.returns
         self._hand_over(holder, claim.number, path, priority, kept)
         for line in self._counting_lines(path):

@@ -37,4 +37,4 @@ class EarlierLines:
 
     def had_rate(self, name: str) -> bool:
         """Returns whether a line's running events have been counted against a rate already."""
-        return name[:1] in self._same_levels and self._limits.of(name).interval > 0
+        return name[:1] in self._same_levels and self._limits.get(name).interval > 0

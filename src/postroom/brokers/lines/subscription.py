@@ -24,14 +24,14 @@ from postroom.base.policy.report import KeyBacklog
 from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery, KeyDemand
 
-from .backlog import backlog_of
+from .backlog import describe_backlog
 from .controls import LineLimits
-from .events import Arrival, Claimed, TakenEvent
+from .events import Arrival, ClaimedEvent, TakenEvent
 from .lines import Lines
 from .rows import Head, RowChange, decode_head
 from .tree import DUPLICATES
 
-E = TypeVar("E", Arrival, Claimed)
+E = TypeVar("E", Arrival, ClaimedEvent)
 
 FILING_BATCH_SIZE: Final = 2000
 BODIES_BATCH_SIZE: Final = 100
@@ -113,7 +113,7 @@ class LineStore(ABC):
         """Returns the bodies of those events that still exist."""
 
     @abstractmethod
-    def claims(self) -> list[Claimed]:
+    def claims(self) -> list[ClaimedEvent]:
         """Returns the queue's events that sessions hold, or have left behind."""
 
     @abstractmethod
@@ -161,7 +161,7 @@ class KeyedSubscription:
         """Whether the last round has left an event behind that this session could start."""
         self.timer = math.inf
         """The broker's time at which the clock alone may let an event start."""
-        self.seen: tuple[int | None, frozenset[int]] | None = None
+        self.last_state: tuple[int | None, frozenset[int]] | None = None
         """The version and the subscribers after the last round."""
         self.controls_version = 0
         """The version of the controls in the last round."""
@@ -195,43 +195,43 @@ class KeyedSubscription:
         if demand.rules != self.demand.rules or bool(prefetch) != bool(self.prefetch):
             self._lines = None
         self.prefetch, self.demand = prefetch, demand
-        self.look()
+        self.request_round()
 
-    def look(self, delay: float = 0.0) -> None:
+    def request_round(self, delay: float = 0.0) -> None:
         """Asks for a round within ``delay`` seconds."""
         self.due = min(self.due, time.monotonic() + delay)
 
-    def arrived(self) -> None:
+    def on_arrived(self) -> None:
         """Reports that the queue may have new events."""
         self._has_arrivals = True
-        self.look(0.0 if self.has_room or self._is_shared_with_idle else MAX_DELAY)
+        self.request_round(0.0 if self.has_room or self._is_shared_with_idle else MAX_DELAY)
 
-    def adopted(self, deliveries: Mapping[int, Delivery]) -> None:
+    def on_adopted(self, deliveries: Mapping[int, Delivery]) -> None:
         """Reports events that the session has taken over from its predecessor."""
         self._held.update(deliveries)
-        self.look()
+        self.request_round()
 
-    def deleted(self, numbers: Collection[int]) -> None:
+    def on_deleted(self, numbers: Collection[int]) -> None:
         """Reports events that the session has acknowledged, buried or replaced by a copy."""
         self._let_go(numbers)
         self._deleted.update(numbers)
         if self.due > time.monotonic():
-            self.look(0.0 if self._is_running_low() else MAX_DELAY)
+            self.request_round(0.0 if self._is_running_low() else MAX_DELAY)
 
-    def returned(self, numbers: Collection[int]) -> None:
+    def on_returned(self, numbers: Collection[int]) -> None:
         """Reports events that the session has given back."""
         self._let_go(numbers)
-        self.look()
+        self.request_round()
 
-    def retried(self, number: int, delay: float) -> None:
+    def on_retried(self, number: int, delay: float) -> None:
         """Reports an event that is retried in place in ``delay`` seconds."""
         self._retries[number] = delay
-        self.returned([number])
+        self.on_returned([number])
 
     def hold(self, line: str, seconds: float) -> None:
         """Closes the line of a key for so many seconds, in the next round. See ``KeyRules.held_line``."""
         self._holds[line] = max(seconds, self._holds.get(line, 0.0))
-        self.look()
+        self.request_round()
 
     def halve_batch(self) -> bool:
         """Takes fewer events in a round, because they were too large. Returns False if it takes only one already."""
@@ -277,16 +277,16 @@ class KeyedSubscription:
         has_timer_passed = self.timer <= standing.now
         self._conflicts, self.due, self.timer, self.has_more = 0, math.inf, math.inf, False
         if lines is None:
-            self.seen = standing.version, standing.subscribers
+            self.last_state = standing.version, standing.subscribers
             self.is_owed, self.has_room, self.backlog = False, False, KeyBacklog()
             if standing.has_foreign and self.prefetch:
-                self.look(RECONCILE_INTERVAL)
+                self.request_round(RECONCILE_INTERVAL)
             if not self._held:
                 self.store.withdraw()
             return []
         self._has_set_timer = bool(rows) or (self._has_set_timer and version == self._version)
         self._lines, self._version, self._has_arrivals = lines, version, is_filing
-        self.seen = version, standing.subscribers
+        self.last_state = version, standing.subscribers
         self._announce_limits(limits, deliveries)
         self._received(taken, deliveries)
         self._plan(lines, standing, has_changed=bool(rows) or has_timer_passed)
@@ -345,7 +345,7 @@ class KeyedSubscription:
         for line, seconds in self._holds.items():
             lines.hold(line, seconds)
         absent = lines.head.holders - standing.subscribers - {holder}
-        has_news = self.seen is None or self.seen[1] != standing.subscribers
+        has_news = self.last_state is None or self.last_state[1] != standing.subscribers
         if absent and (
             has_news or not self._reconciled_at <= standing.now < self._reconciled_at + self.store.reconcile_interval
         ):
@@ -476,18 +476,18 @@ class KeyedSubscription:
         self._is_shared_with_idle = bool(lines.head.idle - {holder})
         self.has_room = is_taking and self._room(lines) > 0
         self.is_owed = self.has_room and lines.is_startable
-        self.backlog = backlog_of(lines)
+        self.backlog = describe_backlog(lines)
         self.has_more = self.is_owed or bool(self._deleted) or (self._has_arrivals and self.prefetch > 0)
         self.has_more |= lines.has_unapplied_controls
         if self.has_more:
-            self.look()
+            self.request_round()
         if is_taking:
             self.timer = lines.next_timer
-            self.look(self.timer - standing.now + (0.0 if self._has_set_timer else LATE_TIMER))
+            self.request_round(self.timer - standing.now + (0.0 if self._has_set_timer else LATE_TIMER))
         if lines.head.holders - standing.subscribers - {holder} and self.prefetch:
-            self.look(RECONCILE_INTERVAL)
+            self.request_round(RECONCILE_INTERVAL)
         if not self.prefetch and self._owns_unique_key(lines):
-            self.look(RECONCILE_INTERVAL if standing.subscribers else STOPPING_POLL_INTERVAL)
+            self.request_round(RECONCILE_INTERVAL if standing.subscribers else STOPPING_POLL_INTERVAL)
         if has_changed and lines.is_startable and not self.has_room and self._is_shared_with_idle:
             self.store.wake_others()
         if not self.prefetch and not self._held:

@@ -18,7 +18,7 @@ SLOW_RETRY_CHECK: Final = 60.0
 
 DUPLICATES: Final = "d"
 """The line of the events that ``unique_by`` has discarded. It has no parent. A consumer records their ending."""
-HAND: Final = "h"
+HAND_PREFIX: Final = "h"
 
 _line_decoder: Final = msgpack.Decoder(Line)
 _EMPTY_LINE: Final = msgpack.encode([])
@@ -51,7 +51,7 @@ class LineTree:
         return self._is_open(name, self.line(name))
 
     def _is_open(self, name: str, line: Line) -> bool:
-        limits = self.limits.of(name)
+        limits = self.limits.get(name)
         if limits.is_paused or line.closed_until > self.now:
             return False
         return not 0 < limits.at_once <= sum(line.running.values())
@@ -96,7 +96,7 @@ class LineTree:
     def rescale(self, name: str, last_start_at: float) -> None:
         """Makes a line wait for the rate that is now in force."""
         line = self.line(name)
-        line.interval = self.limits.of(name).interval
+        line.interval = self.limits.get(name).interval
         line.next_start = last_start_at + line.interval
 
     def await_retry(self, name: str, number: int, until: float) -> None:
@@ -144,7 +144,7 @@ class LineTree:
 
     def _save(self, key: str, value: object) -> RowChange | None:
         if not isinstance(value, Line):
-            if not value and key[:1] == HAND:
+            if not value and key[:1] == HAND_PREFIX:
                 self.head.holders.discard(int(key[1:]))
             return self.rows.save(key, value or None)
         if self.limits.version:
@@ -164,7 +164,7 @@ class LineTree:
         return self.rows.save(key, value if is_in_use else None, timer)
 
     def _count_paused(self, name: str, line: Line) -> None:
-        paused_count = line.count if line.count and self.limits.of(name).is_paused else 0
+        paused_count = line.count if line.count and self.limits.get(name).is_paused else 0
         self.head.paused = max(0, self.head.paused + paused_count - line.paused_count)
         line.paused_count = paused_count
 

@@ -12,7 +12,7 @@ from msgspec import msgpack
 from postroom.base.policy.key_rules import LinePath, Uniqueness, unique_key
 from postroom.base.wire import headers as h
 
-from .events import Arrival, Claimed, EventLookup
+from .events import Arrival, ClaimedEvent, EventLookup
 from .rows import Deferral, UniqueWinner
 from .tree import DUPLICATES, LineTree, leaf
 
@@ -22,7 +22,7 @@ _winners_decoder: Final = msgpack.Decoder(dict[int, str])
 _NO_WINNERS: Final = msgpack.encode({})
 
 
-def kept_for(event: Arrival | Claimed, uniqueness: Uniqueness, since: float) -> UniqueWinner:
+def make_winner(event: Arrival | ClaimedEvent, uniqueness: Uniqueness, since: float) -> UniqueWinner:
     """Returns what a line remembers of an event with a unique key."""
     key = unique_key(event.headers)
     assert key is not None
@@ -44,7 +44,7 @@ class UniqueKeys:
         keeps it."""
         line = self._tree.line(leaf(path))
         self._events.add(arrival)
-        event = kept_for(arrival, uniqueness, arrival.ready_at)
+        event = make_winner(arrival, uniqueness, arrival.ready_at)
         rival = self._rival_of(event, path)
         awaits_retry = line.deferral is Deferral.RETRY
         if rival is not None and not awaits_retry and not self._events.has_expired(rival.number, self._tree.now):
@@ -72,7 +72,7 @@ class UniqueKeys:
             return None
         if event.keep == "latest":
             line.kept = None
-        if self._tree.limits.of(leaf(path)).at_once != 1:
+        if self._tree.limits.get(leaf(path)).at_once != 1:
             line.started = event
         return event
 
@@ -195,11 +195,11 @@ class UniqueKeys:
         self._winners.clear()
 
     def _load_winners(self, numbers: Sequence[int]) -> None:
-        self._tree.rows.load(map(_row_of, numbers))
+        self._tree.rows.load(map(_winners_row_key, numbers))
 
     def _stored_winners(self, number: int) -> dict[int, str]:
-        return self._tree.rows.get(_row_of(number), _winners_decoder, _NO_WINNERS)
+        return self._tree.rows.get(_winners_row_key(number), _winners_decoder, _NO_WINNERS)
 
 
-def _row_of(number: int) -> str:
+def _winners_row_key(number: int) -> str:
     return f"{_WINNERS}{number // _NUMBERS_IN_ROW}"

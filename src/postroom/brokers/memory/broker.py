@@ -28,7 +28,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, found_ready
-from postroom.brokers.lines.backlog import with_debounce
+from postroom.brokers.lines.backlog import apply_debounce
 from postroom.brokers.pending_requests import PendingRequests
 from postroom.brokers.polling import PollingReader
 from postroom.brokers.questions import ANSWER_TIMEOUT, Answer, AnswerCallback, Question
@@ -39,7 +39,7 @@ from postroom.errors import BrokerError, Unsupported
 
 from .controls import MemoryControls
 from .lines import QueuedEvent
-from .queue import MemoryQueue, copied
+from .queue import MemoryQueue, copy_message
 from .session import MemorySession
 
 STREAM_LENGTH = 100_000
@@ -52,14 +52,14 @@ _shared: dict[str, dict[str, Any]] = {}
 class MemoryBroker(Broker):
     """The thread-safe broker for ``memory://`` or ``memory://NAME``. Instances with one URL share their state.
 
-    The hooks ``asked(queue, event_id)`` and ``published(queue, messages)`` are called for each request and
+    The hooks ``on_request(queue, event_id)`` and ``on_publish(queue, messages)`` are called for each request and
     publish."""
 
     other_processes = False
     controls: MemoryControls
 
-    asked: Callable[[str, str], None] = staticmethod(lambda queue, event_id: None)
-    published: Callable[[str, Sequence[Message]], None] = staticmethod(lambda queue, messages: None)
+    on_request: Callable[[str, str], None] = staticmethod(lambda queue, event_id: None)
+    on_publish: Callable[[str, Sequence[Message]], None] = staticmethod(lambda queue, messages: None)
 
     def __init__(self, url: str = "memory://") -> None:
         if url in _shared:
@@ -87,7 +87,7 @@ class MemoryBroker(Broker):
     def queue(self, name: str) -> MemoryQueue:
         """Returns the queue, new if necessary, after making its due events ready. The caller holds the lock."""
         queue = self._queues[name]
-        while queue.delayed and queue.delayed[0].since <= self.clock():
+        while queue.delayed and queue.delayed[0].ready_at <= self.clock():
             event = queue.delayed.pop(0)
             event.place = event.place[0], next(self._numbers)
             queue.push(event)
@@ -107,35 +107,35 @@ class MemoryBroker(Broker):
             self.controls.change(decode_controls(messages))
         else:
             self.put(queue, map(self._on_own_clock, messages), delay)
-        self.published(queue, messages)
+        self.on_publish(queue, messages)
 
     def _on_own_clock(self, message: Message) -> Message:
         """Converts a new event's deadline from the publisher's clock to the broker's, which runs ahead in tests."""
         deadline = h.moment(message.headers, h.DEADLINE)
         if deadline is None:
             return message
-        return copied(message, message.headers | {h.DEADLINE: deadline + self.ahead})
+        return copy_message(message, message.headers | {h.DEADLINE: deadline + self.ahead})
 
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
         message.headers[h.REPLY_TO] = self.url
         self.pending.add(queue, message.id, reply)
         self.publish(queue, [message], 0, timeout)
-        self.asked(queue, message.id)
+        self.on_request(queue, message.id)
 
     def put(self, name: str, messages: Iterable[Message], delay: float) -> None:
-        """Adds copies of the messages to the queue or stream ``name``, without calling the hook ``published``. In a
+        """Adds copies of the messages to the queue or stream ``name``, without calling the hook ``on_publish``. In a
         queue they are due in ``delay`` seconds, and the sessions are woken."""
         with self.lock:
             if is_stream(name):
                 entries = self._streams[name]
-                entries += [Entry(next(self._numbers), copied(message)) for message in messages]
+                entries += [Entry(next(self._numbers), copy_message(message)) for message in messages]
                 del entries[:-STREAM_LENGTH]
                 return
             queue, now = self.queue(name), self.clock()
-            for message in map(copied, messages):
+            for message in map(copy_message, messages):
                 place = not h.urgent(message.headers), next(self._numbers)
                 if delay > 0:
-                    insort(queue.delayed, QueuedEvent(place, message, now + delay), key=attrgetter("since"))
+                    insort(queue.delayed, QueuedEvent(place, message, now + delay), key=attrgetter("ready_at"))
                 else:
                     queue.push(QueuedEvent(place, message, now))
         self.wake()
@@ -165,13 +165,13 @@ class MemoryBroker(Broker):
                 since = self.clock() - age
                 entries = (entry.offset for entry in self._streams[stream] if entry.message.published >= since)
                 start = next(entries, next(self._numbers))
-        return PollingReader(partial(self._beyond, stream), start - 1)
+        return PollingReader(partial(self._read_entries_after, stream), start - 1)
 
     def delete_stream(self, stream: str) -> None:
         with self.lock:
             self._streams.pop(stream, None)
 
-    def _beyond(self, stream: str, offset: int, limit: int) -> list[Entry]:
+    def _read_entries_after(self, stream: str, offset: int, limit: int) -> list[Entry]:
         with self.lock:
             entries = self._streams[stream]
             start = bisect_right(entries, offset, key=attrgetter("offset"))
@@ -191,7 +191,7 @@ class MemoryBroker(Broker):
             state = self.queue(queue)
             now = self.clock()
             dues = ((event, h.moment(event.message.headers, h.NOT_BEFORE) or 0.0) for event in state.ready)
-            ages = [now - max(event.since, due) for event, due in dues if due <= now]
+            ages = [now - max(event.ready_at, due) for event, due in dues if due <= now]
             return Figures(
                 ready=len(ages),
                 in_hand=sum(len(session.held[queue]) for session in self.sessions),
@@ -232,14 +232,14 @@ class MemoryBroker(Broker):
                 if event.message.id != event_id:
                     continue
                 if any(event is other for other in held):
-                    return InspectedEvent(EventState.IN_HAND, copied(event.message))
-                due = max(0.0, event.since - self.clock())
-                message = copied(event.message)
+                    return InspectedEvent(EventState.IN_HAND, copy_message(event.message))
+                due = max(0.0, event.ready_at - self.clock())
+                message = copy_message(event.message)
                 if due:
                     return InspectedEvent(EventState.DELAYED, message, due)
-                return with_debounce(found_ready(message, self.clock()), state.lines.state, self.clock())
+                return apply_debounce(found_ready(message, self.clock()), state.lines.state, self.clock())
             letters = (letter for letter in reversed(state.dead) if letter.id == event_id)
-            return next((InspectedEvent(EventState.DEAD, copied(letter)) for letter in letters), None)
+            return next((InspectedEvent(EventState.DEAD, copy_message(letter)) for letter in letters), None)
 
     def cancel(
         self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
@@ -282,7 +282,9 @@ class MemoryBroker(Broker):
 
     def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         with self.lock:
-            held = [copied(event.message) for session in self.sessions for event in session.held[queue].values()]
+            held = [
+                copy_message(event.message) for session in self.sessions for event in session.held[queue].values()
+            ]
         if state is not EventState.READY or not any(
             visit(InspectedEvent(EventState.IN_HAND, event)) for event in held
         ):
@@ -290,13 +292,13 @@ class MemoryBroker(Broker):
 
     def peek(self, queue: str, limit: int) -> list[Message]:
         with self.lock:
-            return [copied(event.message) for event in self.queue(queue).ready[:limit]]
+            return [copy_message(event.message) for event in self.queue(queue).ready[:limit]]
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         with self.lock:
-            delayed = [(event.since - self.clock(), event) for event in self.queue(queue).delayed[:limit]]
+            delayed = [(event.ready_at - self.clock(), event) for event in self.queue(queue).delayed[:limit]]
             first = sorted(delayed + self._retrying_in_place(queue), key=itemgetter(0))[:limit]
-            return [(due, copied(event.message)) for due, event in first]
+            return [(due, copy_message(event.message)) for due, event in first]
 
     def _retrying_in_place(self, queue: str) -> list[tuple[float, QueuedEvent]]:
         dues = ((found_ready(event.message, self.clock()).due, event) for event in self.queue(queue).ready)
@@ -305,11 +307,11 @@ class MemoryBroker(Broker):
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
         with self.lock:
             delayed = self.queue(queue).delayed
-            chosen = [event for event in delayed if which(copied(event.message))]
+            chosen = [event for event in delayed if which(copy_message(event.message))]
             for event in chosen:
-                event.since = self.clock()
-            delayed.sort(key=attrgetter("since"))
-            in_place = [event for _, event in self._retrying_in_place(queue) if which(copied(event.message))]
+                event.ready_at = self.clock()
+            delayed.sort(key=attrgetter("ready_at"))
+            in_place = [event for _, event in self._retrying_in_place(queue) if which(copy_message(event.message))]
             for event in in_place:
                 event.message.headers[h.NOT_BEFORE] = 0
             if in_place:
@@ -349,7 +351,7 @@ class MemoryBroker(Broker):
         with self.lock:
             letters = list(self.queue(queue).dead)
         for letter in letters:
-            action = judge(copied(letter))  # without the lock: it may take its time, or use this broker
+            action = judge(copy_message(letter))  # without the lock: it may take its time, or use this broker
             with self.lock:
                 dead = self.queue(queue).dead
                 if letter not in dead:
@@ -358,7 +360,7 @@ class MemoryBroker(Broker):
                 if action is not SweepAction.KEEP:
                     dead.remove(letter)
                 if action is SweepAction.REQUEUE:
-                    self.put(queue, [copied(letter, h.for_requeue(letter.headers))], 0)
+                    self.put(queue, [copy_message(letter, h.for_requeue(letter.headers))], 0)
         return counts
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
@@ -409,7 +411,7 @@ class MemoryBroker(Broker):
         again after a lost confirmation."""
         with self.lock:
             session = next(each for each in self.sessions if delivery.tag in each.held[delivery.queue])
-            event = QueuedEvent((True, next(self._numbers)), copied(delivery.message), self.clock())
+            event = QueuedEvent((True, next(self._numbers)), copy_message(delivery.message), self.clock())
             session.doubles.add(event)
             return session.hand_out(delivery.queue, event)
 

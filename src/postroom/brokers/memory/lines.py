@@ -11,7 +11,7 @@ from msgspec import Struct, msgpack
 
 from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers, Message
-from postroom.brokers.lines.events import Arrival, Claimed, TakenEvent
+from postroom.brokers.lines.events import Arrival, ClaimedEvent, TakenEvent
 from postroom.brokers.lines.rows import HEAD, RowChange, decode_head
 from postroom.brokers.lines.subscription import LineStore, RoundStart
 from postroom.brokers.session import Delivery
@@ -28,7 +28,7 @@ class QueuedEvent(Struct, eq=False):
 
     place: tuple[bool, int]
     message: Message
-    since: float
+    ready_at: float
     returns: int = 0
 
     @property
@@ -139,9 +139,9 @@ class MemoryLines(LineStore):
         }
         return {number: events[number].message for number in numbers if number in events}
 
-    def claims(self) -> list[Claimed]:
+    def claims(self) -> list[ClaimedEvent]:
         return [
-            Claimed(
+            ClaimedEvent(
                 event.number, holder, event.returns, event.message.headers, event.message.published, event.message.id
             )
             for holder, events in self._view.held.items()
@@ -155,7 +155,7 @@ class MemoryLines(LineStore):
         if events:
             cursor[""] = b"%d" % events[-1].number
         return [
-            Arrival(event.number, event.message.headers, event.message.published, event.since, event.message.id)
+            Arrival(event.number, event.message.headers, event.message.published, event.ready_at, event.message.id)
             for event in events
         ], False
 

@@ -31,6 +31,6 @@ class MemoryQueue:
         insort(self.ready, event, key=attrgetter("place"))
 
 
-def copied(message: Message, headers: Headers | None = None) -> Message:
+def copy_message(message: Message, headers: Headers | None = None) -> Message:
     """Returns a copy of the message, with other headers if they are given."""
     return Message(message.id, message.body, dict(message.headers if headers is None else headers), message.published)

@@ -27,7 +27,7 @@ from postroom.brokers.session import Delivery, HoldingSession, KeyDemand, Listen
 
 from .controls import MemoryControls
 from .lines import MemoryLines, QueuedEvent, QueueView
-from .queue import MemoryQueue, copied
+from .queue import MemoryQueue, copy_message
 
 
 class SharedState(Protocol):
@@ -73,7 +73,7 @@ class MemorySession(HoldingSession):
         self._loop = loop
         self._listener = listener
         self._subscriptions: dict[str, MemorySubscription] = {}
-        self._woken = False
+        self._is_poll_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
@@ -113,20 +113,20 @@ class MemorySession(HoldingSession):
             if event is None:
                 return False
             if keyed is not None and keyed.demand.rules.retries_in_place(headers):
-                event.message, event.returns = copied(event.message, headers), 0
-                keyed.retried(event.number, delay)
+                event.message, event.returns = copy_message(event.message, headers), 0
+                keyed.on_retried(event.number, delay)
                 self._return(queue, delivery.tag)
                 self._broker.wake()
             else:
                 self.delete(queue, delivery.tag)
-                self._broker.put(queue, [copied(event.message, headers)], delay)
+                self._broker.put(queue, [copy_message(event.message, headers)], delay)
         return True
 
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
         with self._broker.lock:
             event = self.delete(delivery.queue, delivery.tag)
             if event is not None:
-                self._broker.queue(delivery.queue).dead.append(copied(event.message, headers))
+                self._broker.queue(delivery.queue).dead.append(copy_message(event.message, headers))
         self._broker.wake()
         return event is not None
 
@@ -137,7 +137,7 @@ class MemorySession(HoldingSession):
         with self._broker.lock:
             event = self.held[delivery.queue].get(delivery.tag)
             if event is not None:
-                event.message = copied(event.message, headers)
+                event.message = copy_message(event.message, headers)
         return asyncio.sleep(0, event is not None)
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
@@ -162,7 +162,7 @@ class MemorySession(HoldingSession):
         """Removes and returns an event if this session holds it. The caller holds the lock."""
         event = self.held[queue].pop(tag, None)
         if event is not None and queue in self.keyed:
-            self.keyed[queue].deleted([event.number])
+            self.keyed[queue].on_deleted([event.number])
         return event
 
     def _return(self, queue: str, tag: int) -> None:
@@ -172,7 +172,7 @@ class MemorySession(HoldingSession):
             self.doubles.remove(event)
             event.place = event.place[0], self._broker.next_number()
         elif queue in self.keyed:
-            self.keyed[queue].returned([event.number])
+            self.keyed[queue].on_returned([event.number])
         self._broker.queue(queue).push(event)
 
     # Status
@@ -206,18 +206,18 @@ class MemorySession(HoldingSession):
     def wake(self) -> None:
         """Makes the session check for events and changes soon. Thread-safe."""
         with self._broker.lock:
-            if self._woken or self not in self._broker.sessions:
+            if self._is_poll_scheduled or self not in self._broker.sessions:
                 return
             try:
                 self._loop.call_soon_threadsafe(self._poll)
             except RuntimeError:  # the loop was closed and the session was not: in effect its process is gone
                 self.crash()
             else:
-                self._woken = True
+                self._is_poll_scheduled = True
 
     def _poll(self) -> None:
         with self._broker.lock:
-            self._woken = False
+            self._is_poll_scheduled = False
             if self not in self._broker.sessions:
                 return
             queues = {name: self._broker.queue(name) for name in self._subscriptions}
@@ -230,7 +230,7 @@ class MemorySession(HoldingSession):
             for name, queue in queues.items():
                 if not closed[name] and self._subscriptions[name].keys is None:
                     taken += self._take(name, queue)
-            delays = [queue.delayed[0].since for queue in queues.values() if queue.delayed]
+            delays = [queue.delayed[0].ready_at for queue in queues.values() if queue.delayed]
             delays += filter(None, closed.values())
             due = min([*delays, *(keyed.timer for keyed in self.keyed.values())], default=math.inf)
             if self._timer is not None:
@@ -259,7 +259,7 @@ class MemorySession(HoldingSession):
         for name, keyed in self.keyed.items():
             state = self._subscriptions.get(name, MemorySubscription())
             keyed.change(state.prefetch, state.keys or keyed.demand)
-            keyed.arrived()
+            keyed.on_arrived()
             taken += keyed.run()
             if keyed.has_more:
                 self.wake()
@@ -325,7 +325,7 @@ class MemorySession(HoldingSession):
         """Makes this session the holder of an event, and returns the delivery."""
         tag = next(self._tags)
         self.held[queue][tag] = event
-        return Delivery(queue, copied(event.message), event.returns, tag)
+        return Delivery(queue, copy_message(event.message), event.returns, tag)
 
     # Closing
 

@@ -16,7 +16,7 @@ from msgspec import Struct, msgpack
 
 from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers
-from postroom.brokers.lines.events import Arrival, Claimed, TakenEvent
+from postroom.brokers.lines.events import Arrival, ClaimedEvent, TakenEvent
 from postroom.brokers.lines.rows import HEAD, RowChange
 from postroom.brokers.lines.subscription import LineStore, RoundConflict, RoundStart
 from postroom.brokers.session import Delivery
@@ -161,7 +161,7 @@ class PostgreSQLLines(LineStore):
         rows = self._connection.execute(statement, values)
         return {event_number(lane, seq): value for lane, seq, value in rows}
 
-    def claims(self) -> list[Claimed]:
+    def claims(self) -> list[ClaimedEvent]:
         found = []
         rows = self._connection.execute(sql.CLAIMS, (self._lanes,))
         rows = sorted(rows, key=lambda row: row[1] is not None)
@@ -169,7 +169,9 @@ class PostgreSQLLines(LineStore):
             if holder is None:
                 self._returned_claims.add(claim)
             if seq is not None:
-                found.append(Claimed(event_number(lane, seq), holder, returns, decoded(headers), published, event_id))
+                found.append(
+                    ClaimedEvent(event_number(lane, seq), holder, returns, decoded(headers), published, event_id)
+                )
         return found
 
     def arrivals(self, cursor: dict[str, bytes], most: int) -> tuple[list[Arrival], bool]:

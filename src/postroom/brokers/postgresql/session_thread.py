@@ -216,14 +216,14 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         keyed = self.keyed.get(subscription.queue)
         if name.endswith(LINES):
             if keyed is not None:
-                keyed.look()
+                keyed.request_round()
         elif lane is None:
             self._poll_at = 0.0  # the first events with keys
         elif keyed is not None:
             if not called or is_called(called, subscription.rank, subscription.sessions):
                 for notified in subscription.lanes.values() if name == subscription.queue and not called else [lane]:
                     notified.empty = False
-                keyed.arrived()
+                keyed.on_arrived()
         elif not called:
             for each in subscription.lanes.values():
                 each.empty = False
@@ -431,14 +431,14 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
     def _rebuild_incomplete_lines(self, queues: set[str]) -> None:
         """Takes the queues that have events although their lines are empty. If nothing has changed since the previous
         sweep found that too, the lines have missed these events."""
-        previous, self._incomplete = self._incomplete, {queue: self.keyed[queue].seen for queue in queues}
+        previous, self._incomplete = self._incomplete, {queue: self.keyed[queue].last_state for queue in queues}
         for queue, seen in self._incomplete.items():
             if previous.get(queue) == seen:
                 log.warning(
                     "jobs of %s were in none of its lines, as after a partial restore; they are ready again", queue
                 )
                 self.keyed[queue].store.discard()
-            self.keyed[queue].arrived()
+            self.keyed[queue].on_arrived()
 
     def _read_changes(self, connection: PostgreSQLConnection, now: float) -> None:
         """Updates the subscriptions with what other processes have changed: new events, pauses, ranks and the next
@@ -544,11 +544,11 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
             subscription.keys_held_back = now < self._keys_from
             self._report_pause(subscription, paused.get(subscription.queue))
             if not was_open and subscription.queue in self.keyed:
-                self.keyed[subscription.queue].look()
+                self.keyed[subscription.queue].request_round()
 
     def _seen(self, queues: list[str]) -> tuple[list[str], list[int], list[str], list[int]]:
         """Returns the parameters of ``CHANGES`` for these queues."""
-        seen = [self.keyed[queue].seen or (None, frozenset()) for queue in queues]
+        seen = [self.keyed[queue].last_state or (None, frozenset()) for queue in queues]
         versions = [version or 0 for version, _ in seen]
         subscribers = [",".join(map(str, sorted(sessions))) for _, sessions in seen]
         return queues, versions, subscribers, [self.keyed[queue].controls_version for queue in queues]
@@ -560,9 +560,9 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
             if not subscription.prefetch:
                 continue
             if not all(lane.empty for lane in subscription.lanes.values()):
-                keyed.arrived()
-            if queue in changed or keyed.seen is None:
-                keyed.look()
+                keyed.on_arrived()
+            if queue in changed or keyed.last_state is None:
+                keyed.request_round()
 
     def _ask(
         self, seq: int, asker: str, expires: float, queue: str | None, event: str | None, how: str | None

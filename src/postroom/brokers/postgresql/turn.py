@@ -215,7 +215,7 @@ class PostgreSQLTurn:
         for queue, numbers in seqs.items():
             keyed = self._keyed.get(queue)
             if keyed is not None:
-                keyed.returned([event_number(self._in_hand[seq].lane, seq) for seq in numbers])
+                keyed.on_returned([event_number(self._in_hand[seq].lane, seq) for seq in numbers])
             by_claim: dict[ClaimRow, list[int]] = {}
             for seq in numbers:
                 by_claim.setdefault(self._in_hand[seq], []).append(seq)
@@ -238,7 +238,7 @@ class PostgreSQLTurn:
 
     def retry_in_place(self, queue: str, seq: int, headers: Headers, delay: float) -> PendingStatement:
         number = event_number(self._in_hand[seq].lane, seq)
-        self._keyed[queue].retried(number, delay)
+        self._keyed[queue].on_retried(number, delay)
         change = self.note([seq], headers)
         self.give_back({queue: [seq]})
         return change
@@ -351,7 +351,7 @@ class PostgreSQLTurn:
         for seq, claim in self._settled.items():
             deleted.setdefault(queue_of(claim.lane), []).append(event_number(claim.lane, seq))
         for queue in deleted.keys() & self._keyed.keys():
-            self._keyed[queue].deleted(deleted[queue])
+            self._keyed[queue].on_deleted(deleted[queue])
 
     def receive(self, claim: ClaimRow, rows: list[tuple[Any, ...]]) -> list[Delivery]:
         """Counts the events of a claim from a queue's lines as held, and returns their deliveries. Deletes the claim
@@ -373,7 +373,7 @@ class PostgreSQLTurn:
         self._delete_empty()
         for delivery in self.deliveries:
             if (keyed := self._keyed.get(delivery.queue)) is not None:
-                keyed.adopted({event_number(self._in_hand[delivery.tag].lane, delivery.tag): delivery})
+                keyed.on_adopted({event_number(self._in_hand[delivery.tag].lane, delivery.tag): delivery})
         # The events of a key may be in several claims.
         self.deliveries.sort(key=lambda delivery: delivery.tag if delivery.queue in self._keyed else 0)
 

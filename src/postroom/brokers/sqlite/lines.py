@@ -16,7 +16,7 @@ import msgspec
 
 from postroom.base.policy.controls import Control
 from postroom.base.wire.message import Headers
-from postroom.brokers.lines.events import Arrival, Claimed, TakenEvent
+from postroom.brokers.lines.events import Arrival, ClaimedEvent, TakenEvent
 from postroom.brokers.lines.rows import RowChange
 from postroom.brokers.lines.subscription import LineStore, RoundStart
 from postroom.brokers.session import Delivery
@@ -140,11 +140,11 @@ class SQLiteLines(LineStore):
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
         return dict(self._connection.execute(_BODIES, (_json(list(numbers)),)).fetchall())
 
-    def claims(self) -> list[Claimed]:
+    def claims(self) -> list[ClaimedEvent]:
         self._passed.update(_RANGES)
         rows: list[_ClaimRow] = decode_rows(self._value(_CLAIMS, self._number))
         return [
-            Claimed(seq, holder, returns, valid(headers), published, event_id)
+            ClaimedEvent(seq, holder, returns, valid(headers), published, event_id)
             for seq, holder, returns, headers, published, event_id in rows
         ]
 

@@ -81,7 +81,7 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
             subscription = self._subscriptions[queue]
             if not subscription.empty:
                 subscription.empty = True
-                keyed.arrived()
+                keyed.on_arrived()
             if keyed.due > time.monotonic():
                 continue
             try:

@@ -115,7 +115,7 @@ class SQLiteTurn:
         if not registered:
             raise SessionLost
         results = [command.act(self) for command in commands]
-        self.reports += [(queue, methodcaller("deleted", seqs)) for queue, seqs in self._deleted.items()]
+        self.reports += [(queue, methodcaller("on_deleted", seqs)) for queue, seqs in self._deleted.items()]
         if self._replies:
             replies.insert(self._connection, self._replies)
             self.to_wake += [([caller], wake.ANYTHING) for caller in {caller for caller, *_ in self._replies}]
@@ -144,7 +144,7 @@ class SQLiteTurn:
         for queue, numbers in seqs.items():
             self._back += numbers
             self._copy(queue).let_go(numbers)
-            self.reports.append((queue, methodcaller("returned", numbers)))
+            self.reports.append((queue, methodcaller("on_returned", numbers)))
             self.came_back([self._copy(queue).id], urgent=min(numbers) < 0)
         return True
 
@@ -168,7 +168,7 @@ class SQLiteTurn:
         update = f"UPDATE events SET headers = ?, returns = 0 WHERE seq = ? AND {_MINE}"  # noqa: S608
         was_held = self._connection.execute(update, (encoded(headers), seq, self._session)).rowcount > 0
         self.give_back({queue: [seq]})
-        self.reports.append((queue, methodcaller("retried", seq, delay)))
+        self.reports.append((queue, methodcaller("on_retried", seq, delay)))
         return was_held
 
     def bury(self, queue: str, seq: int, headers: Headers) -> bool:

@@ -23,7 +23,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, found_ready
-from postroom.brokers.lines.backlog import with_debounce
+from postroom.brokers.lines.backlog import apply_debounce
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError, PublishUnknown
 
@@ -265,7 +265,7 @@ class TableBroker(Broker):
         rows = self._rows(self.statements.find, queue, event_id)
         if not rows:
             return None
-        return with_debounce(_found(rows[0]), partial(self.controls.line_row, queue), time.time())
+        return apply_debounce(_found(rows[0]), partial(self.controls.line_row, queue), time.time())
 
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         rows = self._rows(self.statements.unfinished, queue, list(event_ids))

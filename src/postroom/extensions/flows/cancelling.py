@@ -20,7 +20,7 @@ from postroom.base.wire.step_key import step_key_of
 from postroom.errors import BrokerError, SettingsError
 from postroom.extend import Broker, CancelRequest, Ending, current, has_flows, send_messages
 from postroom.extend import broker as current_broker
-from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.results import find_results
 from postroom.extensions.results.states import NOT_ENDED
 
 from . import signals
@@ -56,7 +56,7 @@ def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelO
     """Cancels a flow that has begun, or else its event by calling ``proceed``. An erasure leaves no tombstone,
     because the id itself may be what has to be erased."""
     queue, event_id = request.queue, request.event_id
-    results = results_beside(broker, queue)
+    results = find_results(broker, queue)
     if results is None:
         return proceed()
     store = FlowStore(queue, broker)
@@ -102,7 +102,7 @@ def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> b
 
     def ask() -> bool:
         broker = current_broker()
-        results = None if broker.results is None else results_beside(broker, queue)
+        results = None if broker.results is None else find_results(broker, queue)
         if results is None:
             return False
         row = results.one(event_id)

@@ -5,8 +5,8 @@ from functools import partial
 
 from postroom.base.wire.states import CancelOutcome
 from postroom.extend import CancelRequest, Erasure, SweepAction
-from postroom.extensions.results.erasing import own_row
-from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.erasing import find_own_row
+from postroom.extensions.results.results import find_results
 from postroom.extensions.results.searched_rows import SearchedRow
 from postroom.extensions.results.states import FlowState
 
@@ -17,7 +17,7 @@ from .searching import in_kept
 def erase_event(erasure: Erasure, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
     """Cancels a waiting event that ``postroom erase`` has found. The event of an unfinished flow is only noted in
     ``erasure.kept`` and counts as erased, because ``ErasedFlows`` handles the flow."""
-    own = own_row(erasure, request.queue, request.event_id)
+    own = find_own_row(erasure, request.queue, request.event_id)
     if own is None:
         return cancel(erasure.broker, request, proceed)
     if own.is_unfinished_flow:
@@ -45,6 +45,6 @@ class ErasedFlows:
             cancel(broker, CancelRequest(flow.queue, flow.event), delete_event)
             return False
         swept = broker.sweep_dead_by_id(flow.queue, [flow.event], lambda _: SweepAction.DROP)
-        if swept.get(SweepAction.DROP) and (stored := results_beside(broker, flow.queue)) is not None:
+        if swept.get(SweepAction.DROP) and (stored := find_results(broker, flow.queue)) is not None:
             stored.forget_dead([flow.event])
         return True

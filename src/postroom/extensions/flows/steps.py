@@ -33,7 +33,7 @@ from postroom.extend import (
     send_messages,
 )
 from postroom.extensions.calls.definition import JobDefinition, definition_of
-from postroom.extensions.results.retrying import retry_while_unavailable
+from postroom.extensions.results.retries import retry_while_unavailable
 
 from .definition import Definition, StepOptions
 from .exactly_once import check_step

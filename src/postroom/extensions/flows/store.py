@@ -32,9 +32,9 @@ from postroom.extensions.results.results import (
     ResultRow,
     check_epoch,
     fenced,
-    results_of,
+    require_results,
 )
-from postroom.extensions.results.retrying import retry_while_unavailable, retrying
+from postroom.extensions.results.retries import retry_while_unavailable, with_retries
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from .failure import CANCELLED, AbandonedStep, FinalFailure
@@ -62,8 +62,8 @@ class FlowStore:
         self.signals = signals_queue(queue)
         self.broker = broker or extend.broker()
         self._epoch = epoch
-        self._table = table = fenced(results_of(self.broker, queue).table, epoch)
-        self.results = FlowRows(retrying(table) if broker is None else table, queue)
+        self._table = table = fenced(require_results(self.broker, queue).table, epoch)
+        self.results = FlowRows(with_retries(table) if broker is None else table, queue)
         self._in_handler = broker is None
 
     def call(self, act: Callable[[], T]) -> T:

@@ -28,7 +28,7 @@ from postroom.extend import Attempt, current, current_event, running
 from postroom.extensions.results.outcomes import retention
 from postroom.extensions.results.output_rows import JOB, OutputPart, OutputRows
 from postroom.extensions.results.results import Results, fenced, results
-from postroom.extensions.results.retrying import retry_while_unavailable
+from postroom.extensions.results.retries import retry_while_unavailable
 from postroom.extensions.results.states import ResultState, StepState
 
 log = logging.getLogger("postroom")

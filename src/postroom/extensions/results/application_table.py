@@ -6,7 +6,7 @@ from postroom.base.databases.tables import RESULTS
 
 
 @cache
-def translated(vendor: str, statement: str) -> str:
+def translate_statement(vendor: str, statement: str) -> str:
     """Returns a statement of ``Results`` for the application's database."""
     for before in ("INTO", "FROM", "UPDATE"):
         statement = statement.replace(f"{before} results", f"{before} {RESULTS}")

@@ -16,7 +16,7 @@ from postroom.extend import broker, running
 
 from .cleanup import delete_expired
 from .results import IS_OWN, MAX_IDS_PER_STATEMENT, results
-from .retrying import retry_while_unavailable
+from .retries import retry_while_unavailable
 from .states import ResultState
 
 MAX_KEY_LENGTH: Final = 128
@@ -39,7 +39,7 @@ WHERE queue = %s AND event IN ({{}}) AND {IS_OWN} AND (expires IS NULL OR expire
 
 def store(key: str | bytes, state: ResultState, body: bytes, seconds: float | None) -> None:
     """Stores a key's value for ``seconds``, unless it has a success that has not expired."""
-    event = shortened(key)
+    event = shorten_key(key)
     expires = expiry(seconds)
     if insert(event, state=int(state), body=body, expires=expires):
         return
@@ -50,7 +50,7 @@ def store(key: str | bytes, state: ResultState, body: bytes, seconds: float | No
 
 def load(keys: Sequence[str | bytes]) -> list[bytes | None]:
     """Returns the value of each key, or None if it has none or that has expired."""
-    events = [shortened(key) for key in keys]
+    events = [shorten_key(key) for key in keys]
     found: dict[str, bytes] = {}
     for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
         some = events[first : first + MAX_IDS_PER_STATEMENT]
@@ -62,7 +62,7 @@ def load(keys: Sequence[str | bytes]) -> list[bytes | None]:
 
 def forget(key: str | bytes) -> None:
     """Deletes all rows of a key."""
-    change(_FORGET, CELERY_RESULTS, shortened(key))
+    change(_FORGET, CELERY_RESULTS, shorten_key(key))
 
 
 def delete_all_expired() -> None:
@@ -105,7 +105,7 @@ def expiry(seconds: float | None) -> float | None:
     return time.time() + seconds if seconds else None
 
 
-def shortened(key: str | bytes) -> str:
+def shorten_key(key: str | bytes) -> str:
     """Returns a key as text, or its hash if it is too long for its column. MariaDB would cut it without an error."""
     text = key if isinstance(key, str) else key.decode()
     return text if len(text) <= MAX_KEY_LENGTH else hashlib.sha256(text.encode()).hexdigest()
@@ -115,11 +115,11 @@ def _run(statement: str, values: tuple[object, ...], idempotent: bool, changes: 
     """Runs a statement, and returns the number of changed rows if it ``changes`` some, or else the rows. A handler
     retries an ``idempotent`` one while the table is unavailable, so that its finished work is not lost."""
     table = broker().results
-    run = partial(_in_application if table is None else table, statement, values, changes)
+    run = partial(_run_in_application_database if table is None else table, statement, values, changes)
     return retry_while_unavailable(run) if idempotent and running.get() is not None else run()
 
 
-def _in_application(statement: str, values: tuple[object, ...], changes: bool) -> Any:
+def _run_in_application_database(statement: str, values: tuple[object, ...], changes: bool) -> Any:
     """Runs a statement in the application's database, on another thread if an event loop runs on this one. Celery
     lets async code block, but Django does not."""
     run = partial(results(CELERY_RESULTS).table, statement, values, changes)

@@ -59,7 +59,7 @@ class EndedHeader(Struct, frozen=True):
 
 def start_body(claim_id: str, task_id: str, token: str) -> bool:
     """Records that the copy of a chord's body with this token starts. Returns False if another copy has started."""
-    event = rows.shortened(f"chord-body-{claim_id}-{task_id}")
+    event = rows.shorten_key(f"chord-body-{claim_id}-{task_id}")
     if rows.insert(event, source=token, expires=rows.expiry(DEFAULT_RETENTION)):
         return True
     return all(first == token for _, first in rows.select(_READ_OWN, CELERY_RESULTS, event))
@@ -69,7 +69,7 @@ class ChordRows:
     """Reads and writes the rows of one chord, which expire ``retention`` seconds after its latest task."""
 
     def __init__(self, key: str | bytes, retention: float | None) -> None:
-        self._event = rows.shortened(key)
+        self._event = rows.shorten_key(key)
         self._key = CELERY_RESULTS, self._event
         self._retention = retention
 
@@ -93,12 +93,12 @@ class ChordRows:
     def add_task(self, task_id: str) -> None:
         """Makes the header one task larger."""
         self._update_own(_INCREMENT, 0)
-        if rows.insert(self._event, _ADDED + rows.shortened(task_id)):
+        if rows.insert(self._event, _ADDED + rows.shorten_key(task_id)):
             rows.change(_INCREMENT, -1, rows.expiry(self._retention), *self._key, idempotent=False)
 
     def add_part(self, task_id: str, index: int | None, part: bytes, has_failed: bool) -> str:
         """Stores how a header task has ended, and returns its name for ``claim``. A success replaces a failure."""
-        step = _PART + rows.shortened(task_id)
+        step = _PART + rows.shorten_key(task_id)
         item = _NO_INDEX if index is None else index
         is_new = rows.insert(self._event, step, item, state=_FAILED if has_failed else _DONE, body=part)
         if not is_new and not has_failed:

@@ -8,8 +8,8 @@ from postroom.base.formatting import pluralize
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.extend import Erasure, ResultsTable, current
 
-from .results import Results, results_beside
-from .searched_rows import SearchedRow, kept_rows
+from .results import Results, find_results
+from .searched_rows import SearchedRow, scan_rows
 
 
 class UnfinishedFlows(Protocol):
@@ -28,29 +28,29 @@ def erase(erasure: Erasure, flows: UnfinishedFlows) -> None:
     counted_once: set[tuple[str, str]] = set()  # an event can have rows in both tables
     if erasure.broker.results is not None:
         with erasure.place("The results in the broker"):
-            _erase_in(erasure.broker.results, erasure, flows, counted_once)
+            _erase_from_table(erasure.broker.results, erasure, flows, counted_once)
     if (database := current().database) is not None:
         with erasure.place("The results in the application's database"):
-            _erase_in(database.results(None), erasure, flows, counted_once)
+            _erase_from_table(database.results(None), erasure, flows, counted_once)
 
 
-def own_row(erasure: Erasure, queue: str, event_id: str) -> SearchedRow | None:
-    stored = results_beside(erasure.broker, queue)
+def find_own_row(erasure: Erasure, queue: str, event_id: str) -> SearchedRow | None:
+    stored = find_results(erasure.broker, queue)
     row = None if stored is None else stored.one(event_id)
     return None if row is None else SearchedRow(queue, event_id, row)
 
 
-def _erase_in(
+def _erase_from_table(
     table: ResultsTable, erasure: Erasure, flows: UnfinishedFlows, counted_once: set[tuple[str, str]]
 ) -> None:
-    for queue, events in _matching(table, erasure, flows).items():
+    for queue, events in _find_matching_events(table, erasure, flows).items():
         still_running = 0
         for event in events:
-            own = own_row(erasure, queue, event)
+            own = find_own_row(erasure, queue, event)
             flow = own if own is not None and own.is_unfinished_flow else None
             if (queue, event) not in counted_once:
                 counted_once.add((queue, event))
-                erasure.counts[_place(queue, flow)] += 1
+                erasure.counts[_describe_place(queue, flow)] += 1
             if not erasure.delete:
                 continue
             if flow is None or flows.release(flow):
@@ -64,18 +64,18 @@ def _erase_in(
             )
 
 
-def _place(queue: str, unfinished_flow: SearchedRow | None) -> str:
+def _describe_place(queue: str, unfinished_flow: SearchedRow | None) -> str:
     if queue == CELERY_RESULTS:
         return "results of Celery's tasks"
     return f"results and checkpoints of {queue}" if unfinished_flow is None else f"unfinished flows of {queue}"
 
 
-def _matching(table: ResultsTable, erasure: Erasure, flows: UnfinishedFlows) -> Mapping[str, set[str]]:
+def _find_matching_events(table: ResultsTable, erasure: Erasure, flows: UnfinishedFlows) -> Mapping[str, set[str]]:
     """Returns the ids of the events with the value in this table, by queue. The result includes the ids in
     ``erasure.kept``, which is emptied."""
     found = erasure.kept
     erasure.kept = defaultdict(set)
-    for kept in kept_rows(table):
+    for kept in scan_rows(table):
         has_value = flows.has_value(kept) if kept.is_unfinished_flow else kept.contains(erasure.value)
         if has_value:
             found[kept.queue].add(kept.event)

@@ -21,10 +21,10 @@ from .results import (
     VERSION_TOLERANCE,
     ResultRow,
     Results,
+    decode_row,
+    find_results,
     plain_values,
-    results_beside,
-    results_of,
-    row_from,
+    require_results,
 )
 from .states import NOT_ENDED, FlowState, StepState
 
@@ -115,9 +115,9 @@ class FlowRows(Results):
         """Changes the source of a checkpoint, unless that or its state has changed meanwhile."""
         self._change(_CHANGE_SOURCE, source, self._queue, event, step.step, step.state, step.source)
 
-    def keep_step_for(self, event: str, step: str, kept: float) -> bool:
-        """Lets a step's rows expire after ``kept`` seconds. Returns False if it has none."""
-        return bool(self._change(_SET_STEP_EXPIRY, time.time() + kept, self._queue, event, step))
+    def keep_step_for(self, event: str, step: str, retention: float) -> bool:
+        """Lets a step's rows expire after ``retention`` seconds. Returns False if it has none."""
+        return bool(self._change(_SET_STEP_EXPIRY, time.time() + retention, self._queue, event, step))
 
     def latest_change(self, event: str) -> float:
         """Returns when the latest of an event's rows was written, in seconds since the epoch."""
@@ -144,11 +144,13 @@ class FlowRows(Results):
 
     def latest_steps(self, event: str, limit: int, max_bytes: int) -> list[ResultRow]:
         """Returns the most recent steps, oldest first and without their items. Results are cut to ``max_bytes``."""
-        return [row_from(columns) for columns in self._rows(_LATEST, max_bytes, self._queue, event, limit)][::-1]
+        return [decode_row(columns) for columns in self._rows(_LATEST, max_bytes, self._queue, event, limit)][::-1]
 
     def first_items(self, event: str, step: str, limit: int, max_bytes: int) -> list[ResultRow]:
         """Returns a step's first items, the failed ones before the others. Results are cut to ``max_bytes``."""
-        return [row_from(columns) for columns in self._rows(_FIRST_ITEMS, max_bytes, self._queue, event, step, limit)]
+        return [
+            decode_row(columns) for columns in self._rows(_FIRST_ITEMS, max_bytes, self._queue, event, step, limit)
+        ]
 
     def items_by_state(self, event: str) -> list[ItemSummary]:
         """Returns a summary of the event's items for each step and state."""
@@ -175,7 +177,7 @@ class FlowRows(Results):
     def flows(self, state: IntEnum, limit: int) -> list[tuple[str, ResultRow]]:
         """Returns the ids and rows of the flows in this state, starting with the one that entered it first."""
         found = self._rows(_FLOWS, self._queue, state, limit)
-        return [(str(event), row_from(columns)) for event, *columns in found]
+        return [(str(event), decode_row(columns)) for event, *columns in found]
 
     def beginning_with(self, text: str, limit: int) -> list[str]:
         """Returns the ids that begin with ``text``, of flows that have not ended."""
@@ -220,12 +222,12 @@ def count_by_state(
     return found
 
 
-def flow_rows_beside(broker: Broker, queue: str) -> FlowRows | None:
-    """Returns the rows of a queue's flows, in the table that ``results_beside`` finds."""
-    rows = results_beside(broker, queue)
+def find_flow_rows(broker: Broker, queue: str) -> FlowRows | None:
+    """Returns the rows of a queue's flows, in the table that ``find_results`` finds."""
+    rows = find_results(broker, queue)
     return None if rows is None else FlowRows.of(rows)
 
 
-def flow_rows_of(broker: Broker, queue: str) -> FlowRows:
-    """Returns ``flow_rows_beside``, and raises Unsupported instead of returning None."""
-    return FlowRows.of(results_of(broker, queue))
+def require_flow_rows(broker: Broker, queue: str) -> FlowRows:
+    """Returns ``find_flow_rows``, and raises Unsupported instead of returning None."""
+    return FlowRows.of(require_results(broker, queue))

@@ -28,7 +28,7 @@ class RowKind(Enum):
     """A value of ``Documents``."""
 
 
-def kind_of(queue: str, row: ResultRow, is_declared_flow: bool = False) -> RowKind:
+def classify_row(queue: str, row: ResultRow, is_declared_flow: bool = False) -> RowKind:
     """Returns the kind of one of a queue's rows. ``is_declared_flow`` matters only for a flow that is done and has no
     token in its ``source``, because that row is the same as a job's."""
     if is_stream(queue):

@@ -11,14 +11,14 @@ _SET_IF_OLDER: Final = f"{SET_OWN} AND at <= %s"
 class OutcomeRows(Results):
     """Writes the outcomes of a queue's events. ``StoredOutcome`` decodes them."""
 
-    def set_done(self, event: str, source: str, result: bytes, kept: float) -> bool:
+    def set_done(self, event: str, source: str, result: bytes, retention: float) -> bool:
         """Stores what an event has returned, in the place of any earlier outcome."""
-        return self.set_own(event, ResultState.DONE, source, result, kept)
+        return self.set_own(event, ResultState.DONE, source, result, retention)
 
-    def set_buried(self, event: str, reason: bytes, died: float, kept: float) -> None:
+    def set_buried(self, event: str, reason: bytes, died: float, retention: float) -> None:
         """Stores why an event was buried at the time ``died``, unless it has been requeued and has a newer result."""
-        self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, kept, died)
+        self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, retention, died)
 
-    def set_discarded(self, event: str, source: str, reason: bytes, replaces_until: float, kept: float) -> None:
+    def set_discarded(self, event: str, source: str, reason: bytes, replaces_until: float, retention: float) -> None:
         """Stores why an event was discarded, unless its id has an outcome from after ``replaces_until``."""
-        self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, source, reason, kept, replaces_until)
+        self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, source, reason, retention, replaces_until)

@@ -33,9 +33,9 @@ from postroom.extend import (
 from .outcome_rows import OutcomeRows
 from .output_rows import JOB, OutputRows
 from .result_notes import write_note
-from .results import fenced, results, results_beside
-from .retrying import retrying, retrying_outcomes
-from .stored_outcome import SOURCES, StoredOutcome, outcome_in
+from .results import fenced, find_results, results
+from .retries import retrying_outcomes, with_retries
+from .stored_outcome import SOURCES, StoredOutcome, decode_outcome
 
 log = logging.getLogger("postroom")
 
@@ -52,7 +52,7 @@ def retention(queue: str, job: str) -> float:
     return 0.0 if assignment is None else assignment.jobs.get(job, assignment).options.keep_results or 0.0
 
 
-def kept_for(queue: str) -> bool:
+def stores_outcomes(queue: str) -> bool:
     """Returns whether the queue's handler is a flow or has ``keep_results``. False if the handler is unknown here."""
     assignment = find_assignment(queue)
     if assignment is None:
@@ -62,11 +62,11 @@ def kept_for(queue: str) -> bool:
 
 def stored_outcome(broker: Broker, queue: str, event_id: str) -> StoredOutcome | None:
     """Returns what an event's own row says, or None if it has none."""
-    if find_assignment(queue) is not None and not kept_for(queue):
+    if find_assignment(queue) is not None and not stores_outcomes(queue):
         return None
-    stored = results_beside(broker, queue)
+    stored = find_results(broker, queue)
     row = None if stored is None else stored.one(event_id)
-    return None if row is None else outcome_in(queue, row)
+    return None if row is None else decode_outcome(queue, row)
 
 
 class KeptResults(Extension):
@@ -82,9 +82,9 @@ class KeptResults(Extension):
             if attempt.messages[0].is_repeated:
                 _void_earlier_output(assignment, attempt)
             returned = handler(attempt)
-            if (keeping := _keeping(assignment, attempt)) is not None:
+            if (keeping := _find_keeping_assignment(assignment, attempt)) is not None:
                 attempt.flush_output()
-                _keep(keeping, attempt, returned)
+                _store_result(keeping, attempt, returned)
             return returned
 
         async def keep_async(attempt: Attempt) -> Any:
@@ -93,11 +93,11 @@ class KeptResults(Extension):
             if attempt.messages[0].is_repeated:
                 await asyncio.to_thread(_void_earlier_output, assignment, attempt)
             returned = await handler(attempt)
-            if (keeping := _keeping(assignment, attempt)) is None:
+            if (keeping := _find_keeping_assignment(assignment, attempt)) is None:
                 return returned
             if attempt.has_unflushed_output:
                 await asyncio.to_thread(attempt.flush_output)
-            store = partial(_keep, keeping, attempt, returned)
+            store = partial(_store_result, keeping, attempt, returned)
             database = current().database
             if database is not None and broker().results is None and keeping.options.once:
                 await database.bridge(queue).run(store)  # in the handler's transaction, which a thread cannot use
@@ -142,7 +142,7 @@ def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> N
     failure is only logged, because the event is gone in any case."""
     reason = msgspec.json.encode(_REASONS.get(ending.cause, "{}").format(ending.reason))
     try:
-        if (stored := results_beside(ending.broker, ending.queue)) is not None:
+        if (stored := find_results(ending.broker, ending.queue)) is not None:
             OutcomeRows.of(stored).set_discarded(
                 ending.message.id, SOURCES[ending.outcome], reason, replaces_until, seconds
             )
@@ -163,7 +163,7 @@ def check_table(queue: str) -> None:
     results(queue).one("")
 
 
-def _keeping(assignment: Assignment, attempt: Attempt) -> Assignment | None:
+def _find_keeping_assignment(assignment: Assignment, attempt: Attempt) -> Assignment | None:
     """Returns the assignment of the event's job if its result is to be kept. That of a step belongs to its flow."""
     headers = attempt.messages[0].headers
     own = assignment.for_event(headers)
@@ -171,12 +171,12 @@ def _keeping(assignment: Assignment, attempt: Attempt) -> Assignment | None:
 
 
 def _void_earlier_output(assignment: Assignment, attempt: Attempt) -> None:
-    if _keeping(assignment, attempt) is not None:
+    if _find_keeping_assignment(assignment, attempt) is not None:
         event = attempt.messages[0]
-        OutputRows(retrying(fenced(results(attempt.queue).table, event.epoch)), attempt.queue, event.id).void(JOB)
+        OutputRows(with_retries(fenced(results(attempt.queue).table, event.epoch)), attempt.queue, event.id).void(JOB)
 
 
-def _keep(assignment: Assignment, attempt: Attempt, returned: Any) -> None:
+def _store_result(assignment: Assignment, attempt: Attempt, returned: Any) -> None:
     """Stores a result. If it cannot be read back, the event is done all the same, and the reason is stored too."""
     queue = assignment.queue
     event = attempt.messages[0]

@@ -88,7 +88,7 @@ class Results:
 
     def rows_of(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its output, as they were at one moment."""
-        return [row_from(columns) for columns in self._rows(_ALL, self._queue, event)]
+        return [decode_row(columns) for columns in self._rows(_ALL, self._queue, event)]
 
     def steps_of(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its own."""
@@ -98,14 +98,14 @@ class Results:
         """Returns the row of a step's item, or by default the event's own row."""
         key = self._queue, event
         found = self._rows(_ONE, *key, step, item) if step else self._rows(_OWN_ROW, *key)
-        return row_from(found[0]) if found else None
+        return decode_row(found[0]) if found else None
 
     def add(
-        self, event: str, step: str, item: int, state: int, source: str, body: bytes, kept: float | None = None
+        self, event: str, step: str, item: int, state: int, source: str, body: bytes, retention: float | None = None
     ) -> bool:
-        """Inserts a row that expires after ``kept`` seconds. Returns False if it exists already."""
+        """Inserts a row that expires after ``retention`` seconds. Returns False if it exists already."""
         now = time.time()
-        expires = None if kept is None else now + kept
+        expires = None if retention is None else now + retention
         return bool(self._change(_ADD, self._queue, event, expires, step, item, state, source, body, now))
 
     def forget_steps(self, event: str, prefix: str = "") -> None:
@@ -117,34 +117,34 @@ class Results:
     # The event's own row
 
     def set_own(
-        self, event: str, state: FlowState | ResultState, source: str, body: bytes, kept: float = MAX_RETENTION
+        self, event: str, state: FlowState | ResultState, source: str, body: bytes, retention: float = MAX_RETENTION
     ) -> bool:
-        """Writes the event's own row, and returns whether it had none. All rows of the event expire after ``kept``
+        """Writes the event's own row, and returns whether it had none. The rows expire after ``retention``
         seconds."""
-        is_first = self.add(event, "", 0, state, source, body, kept)
+        is_first = self.add(event, "", 0, state, source, body, retention)
         if not is_first:  # Few events have a row already.
-            self._write_own(SET_OWN, event, state, source, body, kept)
+            self._write_own(SET_OWN, event, state, source, body, retention)
         return is_first
 
-    def swap_own(self, event: str, before: tuple[float, str] | None, row: ResultRow, kept: float) -> bool:
+    def swap_own(self, event: str, before: tuple[float, str] | None, row: ResultRow, retention: float) -> bool:
         """Writes a flow's row if its time and source are those in ``before``, or if that is None and there is no row.
         Returns whether it did."""
-        expires = time.time() + kept
+        expires = time.time() + retention
         if before is None:
             return bool(self._change(_ADD, self._queue, event, expires, *structs.astuple(row)))
         values = row.state, row.source, row.body, row.at, expires
         return bool(self._change(_SWAP_OWN, *values, self._queue, event, *before))
 
-    def keep_for(self, event: str, kept: float) -> None:
-        """Lets all rows of an event expire after ``kept`` seconds."""
-        self._change(_SET_EXPIRY, time.time() + kept, self._queue, event)
+    def keep_for(self, event: str, retention: float) -> None:
+        """Lets all rows of an event expire after ``retention`` seconds."""
+        self._change(_SET_EXPIRY, time.time() + retention, self._queue, event)
 
     def _write_own(
-        self, statement: str, event: str, state: IntEnum, source: str, body: bytes, kept: float, *more: object
+        self, statement: str, event: str, state: IntEnum, source: str, body: bytes, retention: float, *more: object
     ) -> None:
         now = time.time()
-        if not self._change(statement, state, source, body, now, now + kept, self._queue, event, *more):
-            self.add(event, "", 0, state, source, body, kept)
+        if not self._change(statement, state, source, body, now, now + retention, self._queue, event, *more):
+            self.add(event, "", 0, state, source, body, retention)
 
     # Many events
 
@@ -157,7 +157,7 @@ class Results:
         while found := self._rows(_FIRST, self._queue, event):
             event = str(found[0][0])
             for expires, *columns in self._rows(_WITH_END, self._queue, event):
-                other._change(_ADD, self._queue, event, expires, *structs.astuple(row_from(columns)))
+                other._change(_ADD, self._queue, event, expires, *structs.astuple(decode_row(columns)))
             yield event
 
     def forget(self, event: str) -> None:
@@ -183,7 +183,7 @@ def plain_values(values: Sequence[object]) -> tuple[object, ...]:
     return tuple(int(value) if isinstance(value, IntEnum) else value for value in values)
 
 
-def row_from(columns: Sequence[object]) -> ResultRow:
+def decode_row(columns: Sequence[object]) -> ResultRow:
     step, item, state, source, body, at = columns
     return ResultRow(str(step), int(item), int(state), str(source), bytes(body), float(at))  # type: ignore[call-overload, arg-type]
 
@@ -198,7 +198,7 @@ def check_epoch(table: ResultsTable) -> None:
     table("SELECT 1", (), False)
 
 
-def results_beside(broker: Broker, queue: str) -> Results | None:
+def find_results(broker: Broker, queue: str) -> Results | None:
     """Returns a queue's rows in this broker, or else in the application's database. None if neither can store
     them."""
     table = broker.results
@@ -207,9 +207,9 @@ def results_beside(broker: Broker, queue: str) -> Results | None:
     return None if table is None else Results(table, queue)
 
 
-def results_of(broker: Broker, queue: str) -> Results:
-    """Returns ``results_beside``, and raises Unsupported instead of returning None."""
-    found = results_beside(broker, queue)
+def require_results(broker: Broker, queue: str) -> Results:
+    """Returns ``find_results``, and raises Unsupported instead of returning None."""
+    found = find_results(broker, queue)
     if found is None:
         raise Unsupported(
             "RabbitMQ cannot keep the results of jobs, so they need the application's database: "
@@ -219,4 +219,4 @@ def results_of(broker: Broker, queue: str) -> Results:
 
 
 def results(queue: str) -> Results:
-    return results_of(broker(), queue)
+    return require_results(broker(), queue)

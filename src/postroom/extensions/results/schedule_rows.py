@@ -17,7 +17,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.extend import Broker, Transaction, current
 
-from .results import IS_OWN, results_of
+from .results import IS_OWN, require_results
 
 FOR_EVER: Final = 1e10  # seconds
 MARKS_RETENTION: Final = 30 * 86400.0
@@ -74,7 +74,7 @@ class ScheduleRows:
     row still has it, where None stands for no row, and returns whether it did."""
 
     def __init__(self, broker: Broker) -> None:
-        self._table = results_of(broker, SCHEDULES).table
+        self._table = require_results(broker, SCHEDULES).table
         self._is_in_broker = broker.results is not None
 
     def get(self, name: str) -> VersionedRow | None:

@@ -8,7 +8,7 @@ from msgspec import Struct
 from postroom.base.text.matching import Value
 from postroom.extend import ResultsTable
 
-from .kinds import RowKind, kind_of
+from .kinds import RowKind, classify_row
 from .results import ResultRow
 from .states import NOT_ENDED
 
@@ -29,7 +29,7 @@ class SearchedRow(Struct, frozen=True):
 
     @property
     def kind(self) -> RowKind:
-        return kind_of(self.queue, self.row)
+        return classify_row(self.queue, self.row)
 
     @property
     def is_unfinished_flow(self) -> bool:
@@ -42,7 +42,7 @@ class SearchedRow(Struct, frozen=True):
         return "@" in value.text and value.in_text(self.row.step)
 
 
-def kept_rows(table: ResultsTable, queue: str = "") -> Iterator[SearchedRow]:
+def scan_rows(table: ResultsTable, queue: str = "") -> Iterator[SearchedRow]:
     """Yields the rows of one queue or of all, page by page, but no documents. An event's own row comes before those
     of its steps."""
     after: tuple[object, ...] = queue, "", "", -1

@@ -13,7 +13,7 @@ from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire.tick_ids import due_of
 from postroom.extend import Attempt, Extension, Handler, assignments, broker, current
-from postroom.extensions.results.flow_rows import flow_rows_of
+from postroom.extensions.results.flow_rows import require_flow_rows
 
 from .previous_runs import PreviousRun, PreviousRuns
 
@@ -50,7 +50,7 @@ def _wait_for_previous(queue: str, schedule: ScheduleTimes, event_id: str) -> No
     due = due_of(queue, event_id)
     if due is None:
         return
-    flows = flow_rows_of(broker(), queue)
+    flows = require_flow_rows(broker(), queue)
     if flows.states_of([event_id]):  # The event continues its flow.
         return
     ticks = [flow_id for flow_id in flows.live_flows(f"{queue}@") if due_of(queue, flow_id) is not None]

@@ -17,8 +17,8 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.brokers.questions import CancelUnconfirmed
 from postroom.core.queues.roles import has_flows
-from postroom.extensions.results.results import results_beside
-from postroom.extensions.results.searched_rows import kept_rows
+from postroom.extensions.results.results import find_results
+from postroom.extensions.results.searched_rows import scan_rows
 from postroom.operate.queue_names import known_queues_with
 
 from . import dead
@@ -147,8 +147,8 @@ def _waiting(broker: Broker, queue: str, marks: Collection[bytes], with_flows: b
         return len(ids) >= len(marks)
 
     browse = partial(broker.browse, queue, visit=visit)
-    if with_flows and (stored := results_beside(broker, queue)):
-        ids |= dict.fromkeys(each.event for each in kept_rows(stored.table, queue) if flow_mark(each) in marks)
+    if with_flows and (stored := find_results(broker, queue)):
+        ids |= dict.fromkeys(each.event for each in scan_rows(stored.table, queue) if flow_mark(each) in marks)
     for state in (EventState.DELAYED, EventState.READY):
         if len(ids) < len(marks):
             browse(state)

@@ -11,7 +11,7 @@ from postroom.core.publish.cancel import cancel
 from postroom.core.queues.deleted_events import MAX_REPORTED, DeletedEvents
 from postroom.core.runtime.extension import CancelRequest
 from postroom.extensions.flows.record import SUSPENDED, stored_in
-from postroom.extensions.results.flow_rows import flow_rows_beside
+from postroom.extensions.results.flow_rows import find_flow_rows
 from postroom.extensions.results.states import FlowState
 
 
@@ -32,7 +32,7 @@ def cancel_waiting_events(broker: Broker, queue: str, which: Callable[[Message],
 
 def purge_queue(broker: Broker, queue: str) -> int:
     """Deletes the ready and delayed events, and the flows that wait without one. Returns how many."""
-    stored = flow_rows_beside(broker, queue)
+    stored = find_flow_rows(broker, queue)
     with DeletedEvents(broker, queue, "its queue was purged") as deleted:
         number = broker.purge(queue, deleted.add)
         if stored is None:
@@ -46,7 +46,7 @@ def purge_queue(broker: Broker, queue: str) -> int:
 def purge_dead_letters(broker: Broker, queue: str) -> int:
     """Deletes the queue's dead letters and the stored state of its dead flows. Returns the number of letters."""
     deleted = broker.purge_dead(queue)
-    stored = flow_rows_beside(broker, queue)
+    stored = find_flow_rows(broker, queue)
     if stored is not None:
         stored.forget_flows(FlowState.DEAD)
     return deleted

@@ -27,7 +27,7 @@ from postroom.core.publish.publish import publish_json
 from postroom.core.queues import registry
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extensions.flows.store import FlowStore
-from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.results import find_results
 from postroom.operate.queue_names import known_queues
 
 from .abbreviations import abbreviates, names_another_event
@@ -330,7 +330,7 @@ def sweep(
         return action
 
     for queue in queues:
-        stored = results_beside(broker, queue)
+        stored = find_results(broker, queue)
         flows = stored is not None and stored.has_any()
         dropped: list[str] = []
         children: list[Message] = []

@@ -20,7 +20,7 @@ from postroom.core.history.store import store_of
 from postroom.errors import BrokerError
 from postroom.extensions.flows.record import FlowRecord, stored_in
 from postroom.extensions.flows.timeline import MAX_STEPS, failed_steps, timeline
-from postroom.extensions.results.flow_rows import flow_rows_of
+from postroom.extensions.results.flow_rows import require_flow_rows
 from postroom.extensions.results.results import ResultRow
 
 from .flows import REWINDABLE, STATES, UNFINISHED_FLOW_STATES, Flow, StateName, find_flow, what
@@ -146,7 +146,7 @@ def inspect_flow(broker: Broker, queue: str, beginning: str) -> FlowDetails | No
 def _steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[FlowStep]:
     """Returns the timeline of an unfinished flow. A step that will run again has no stored failure, so its error is
     taken from the flow's event."""
-    stored = flow_rows_of(broker, flow.queue)
+    stored = require_flow_rows(broker, flow.queue)
     own = stored.one(flow.id)
     record = FlowRecord() if own is None else stored_in(own).record
     steps = list(map(_shown, timeline(stored, flow.id, record, flow.state == "dead")))
@@ -205,7 +205,7 @@ def _event(broker: Broker, queue: str, event: str, is_dead: bool) -> FlowEvent |
 
 def flow_start_event(broker: Broker, flow: Flow) -> Message | None:
     """Returns the event that has started a flow. Returns None if the flow has ended, or has done no step."""
-    row = flow_rows_of(broker, flow.queue).one(flow.id) if flow.state in UNFINISHED_FLOW_STATES else None
+    row = require_flow_rows(broker, flow.queue).one(flow.id) if flow.state in UNFINISHED_FLOW_STATES else None
     return None if row is None else _event_in(row)
 
 
@@ -213,7 +213,7 @@ def flow_start_events(
     broker: Broker, queue: str, most: int, states: Sequence[StateName]
 ) -> dict[str, Message | None]:
     """Returns the event that has started each of the flows that ``flows_by_state`` returns, by the flow's id."""
-    stored = flow_rows_of(broker, queue)
+    stored = require_flow_rows(broker, queue)
     chosen = [state for state, name in STATES.items() if name in states]
     return {flow: _event_in(row) for state in chosen for flow, row in stored.flows(state, most)}
 

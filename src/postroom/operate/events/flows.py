@@ -25,7 +25,7 @@ from postroom.extensions.flows.machine import FollowUp, RewindInput, template
 from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
 from postroom.extensions.flows.record import NOTIFIED, begun_in, stored_in, taken_in
 from postroom.extensions.flows.store import FlowStore
-from postroom.extensions.results.flow_rows import FlowRows, count_by_state, flow_rows_of
+from postroom.extensions.results.flow_rows import FlowRows, count_by_state, require_flow_rows
 from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import FlowState
 
@@ -173,7 +173,7 @@ def count_flows(
     """Returns the number of flows in these states, by queue and state, omitting queues without any. Like the
     functions below, raises Unsupported if flows cannot run on this broker."""
     chosen = [state for state, name in STATES.items() if name in states]
-    found = count_by_state(flow_rows_of(broker, "").table, queues, chosen)
+    found = count_by_state(require_flow_rows(broker, "").table, queues, chosen)
     return {
         queue: {name: its[state] for state, name in STATES.items() if state in its} for queue, its in found.items()
     }
@@ -198,7 +198,7 @@ def flows_by_state(
     broker: Broker, queue: str, most: int, states: Sequence[StateName] = UNFINISHED_FLOW_STATES
 ) -> list[Flow]:
     """Returns up to ``most`` flows for each of these states, those that entered it earliest first."""
-    stored = flow_rows_of(broker, queue)
+    stored = require_flow_rows(broker, queue)
     return [
         _flow(stored, queue, event, row)
         for state, name in STATES.items()
@@ -228,7 +228,7 @@ def _flow(stored: FlowRows, queue: str, event: str, row: ResultRow) -> Flow:
 def find_flow(broker: Broker, queue: str, beginning: str) -> Flow | None:
     """Returns the flow with this id, or the only unfinished one whose id this abbreviates. None if there is none, or
     if it has done no step. Raises PostroomError if there are several."""
-    stored = flow_rows_of(broker, queue)
+    stored = require_flow_rows(broker, queue)
     row = stored.one(beginning)
     if row is not None:
         return _flow(stored, queue, beginning, row)

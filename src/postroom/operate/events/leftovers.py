@@ -13,7 +13,7 @@ from postroom.core.consumer.schedules.schedule_publisher import schedule_stream_
 from postroom.core.queues import registry
 from postroom.core.queues.deleted_events import DeletedEvents
 from postroom.errors import PostroomError, UnknownQueue
-from postroom.extensions.results.flow_rows import count_by_state, flow_rows_beside
+from postroom.extensions.results.flow_rows import count_by_state, find_flow_rows
 from postroom.extensions.results.states import NOT_ENDED
 from postroom.operate.queue_names import with_flow_queues
 
@@ -51,7 +51,7 @@ def find_leftovers(broker: Broker, queue: str) -> Leftovers:
     # The figures may lack a worker that is stopping, or whose queue is paused.
     if reports := broker.reports(dict.fromkeys(leftovers.queues, 0), ANSWER_TIMEOUT):
         raise PostroomError(_IN_USE.format(reports[0].queue))
-    if (stored := flow_rows_beside(broker, queue)) is not None:
+    if (stored := find_flow_rows(broker, queue)) is not None:
         leftovers.flows = sum(count_by_state(stored.table, [queue], list(NOT_ENDED)).get(queue, {}).values())
     return leftovers
 
@@ -92,5 +92,5 @@ def _empty(broker: Broker, queue: str) -> None:
             broker.cancel_many(queue, lambda event: True, deleted.add)
     purge_queue(broker, queue)
     purge_dead_letters(broker, queue)
-    if (stored := flow_rows_beside(broker, queue)) is not None:
+    if (stored := find_flow_rows(broker, queue)) is not None:
         stored.forget_flows(*NOT_ENDED)

@@ -15,8 +15,8 @@ from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.brokers.lines.closures import held_keys
 from postroom.core.queues import registry
 from postroom.errors import PostroomError
-from postroom.extensions.results.outcomes import kept_for
-from postroom.extensions.results.results import results_beside, results_of
+from postroom.extensions.results.outcomes import stores_outcomes
+from postroom.extensions.results.results import find_results, require_results
 from postroom.operate.limits import PAGE_SIZE, paused_keys
 from postroom.operate.queue_names import known_queues
 
@@ -126,14 +126,14 @@ def _wait_for_consumers(old: Broker, queue: str, figures: Figures) -> Figures:
 def _move_results(old: Broker, new: Broker, queue: str) -> int:
     """Copies a queue's results and checkpoints to ``new``, and returns for how many events. Deletes the originals
     unless they are in the application's database. Call it before moving the events, or a flow would start over."""
-    has_rows = kept_for(queue) or queue == SCHEDULES
+    has_rows = stores_outcomes(queue) or queue == SCHEDULES
     if old.results is None and (new.results is None or not has_rows):
         return 0  # they stay in the application's database, or it may have no table for them
-    stored = results_beside(old, queue)
+    stored = find_results(old, queue)
     if stored is None or not stored.has_any():
         return 0
     number = 0
-    for event in stored.copy_to(results_of(new, queue)):
+    for event in stored.copy_to(require_results(new, queue)):
         number += 1
         if old.results is not None:  # the application's database also says what run.once has done
             stored.forget(event)

@@ -31,8 +31,8 @@ from postroom.core.queues import registry
 from postroom.core.queues.roles import has_flows, role_of
 from postroom.errors import PostroomError
 from postroom.extensions.flows.searching import in_kept, starting_event
-from postroom.extensions.results.results import results_beside
-from postroom.extensions.results.searched_rows import SearchedRow, kept_rows
+from postroom.extensions.results.results import find_results
+from postroom.extensions.results.searched_rows import SearchedRow, scan_rows
 from postroom.extensions.results.states import FlowState
 from postroom.operate.queue_names import known_queues_with
 
@@ -222,14 +222,14 @@ class _EventSearch:
                 self.result.gaps.append(f"The flows of {queue} were not searched: {error}")
 
     def _flows_of(self, queue: str, until: float) -> None:
-        stored, query = results_beside(self._broker, queue), self._query
+        stored, query = find_results(self._broker, queue), self._query
         if stored is None:
             raise PostroomError("they are in the application's database, so name it with --app MODULE.")
         # An id is found at once, however many flows there are.
         if (wanted := query.event or query.text) and (row := stored.one(wanted)):
             self._flows[queue, wanted] = SearchedRow(queue, wanted, row)
         own, readable = None, query.readable(queue)
-        for number, kept in enumerate(() if query.event else kept_rows(stored.table, queue)):
+        for number, kept in enumerate(() if query.event else scan_rows(stored.table, queue)):
             own = own if kept.row.step else kept
             if own is None or own.event != kept.event:
                 continue

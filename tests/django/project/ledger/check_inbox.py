@@ -322,7 +322,7 @@ def test_a_store_that_cannot_be_cleaned_is_logged_and_the_next_one_is_cleaned(
 ) -> None:
     record_long_ago(1, 8)
     results = Results(runtime.current().database.results(None), "q")
-    results.set_own("expired", ResultState.DONE, "", b"1", kept=-1)
+    results.set_own("expired", ResultState.DONE, "", b"1", retention=-1)
     with monkeypatch.context() as patch:
         patch.setitem(NOW, connection.vendor, "no_such_function()")
         clean_up()

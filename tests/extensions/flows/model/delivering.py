@@ -18,7 +18,7 @@ from postroom.base.policy.report import ConsumerReport, Running
 from postroom.base.wire import headers as h
 from postroom.brokers.memory import MemorySession
 from postroom.brokers.memory.lines import QueuedEvent
-from postroom.brokers.memory.queue import copied
+from postroom.brokers.memory.queue import copy_message
 from postroom.core.consumer.inline import InlineConsumer
 from postroom.core.consumer.recording.log import Log
 from postroom.core.executor.executor import declaration_of
@@ -63,7 +63,7 @@ class Network:
             for event in self._deliverable(name)
             if self._not_before.get(event, 0) <= self.broker.clock()
         ]
-        return sorted(found, key=lambda each: each.event.place[1])
+        return sorted(found, key=lambda each: each.event.number)
 
     def _deliverable(self, name):
         """Returns the copies, the events without a key, and the first event of each key that no session holds."""
@@ -85,7 +85,7 @@ class Network:
 
     def next_due(self):
         """Returns when the next event becomes available, or None if no event is left."""
-        times = [max(each.event.since, self._not_before.get(each.event, 0)) for each in self.waiting()]
+        times = [max(each.event.ready_at, self._not_before.get(each.event, 0)) for each in self.waiting()]
         return min((each for each in times if each > self.broker.clock()), default=min(times, default=None))
 
     def hold_up(self, offer, seconds):
@@ -95,7 +95,7 @@ class Network:
         if seconds:
             self.broker.put(offer.queue, [offer.message], seconds)
         else:
-            copy = QueuedEvent(offer.event.place, copied(offer.message), offer.event.since)
+            copy = QueuedEvent(offer.event.place, copy_message(offer.message), offer.event.ready_at)
             self._copies.add(copy)
             self.broker.queue(offer.queue).push(copy)
 
@@ -153,7 +153,7 @@ class WatchedSession(Session):
         """Leaves a retry in place to the next consumer, which comes when the retry is due."""
         if h.KEY not in headers or delivery.tag not in self.held[delivery.queue]:
             return await super().reschedule(delivery, headers, delay)
-        self.held[delivery.queue][delivery.tag].message = copied(delivery.message, headers)
+        self.held[delivery.queue][delivery.tag].message = copy_message(delivery.message, headers)
         self.consumer.world.network.hold_up(self.consumer.offer, delay)
         self._return(delivery.queue, delivery.tag)
         return True

@@ -6,7 +6,7 @@ import pytest
 from postroom.brokers.connect import connect
 from postroom.extensions.flows.record import stored_in
 from postroom.extensions.flows.waits import kind_of
-from postroom.extensions.results.flow_rows import flow_rows_beside
+from postroom.extensions.results.flow_rows import find_flow_rows
 from postroom.extensions.results.states import FlowState
 from postroom.operate.events import flows
 from postroom.operate.health.problems.flows import waiting_too_long
@@ -68,7 +68,7 @@ def test_a_restarted_flow_without_a_timeout_is_idle(
     local.ok("publish", "orders", stdin="1\n" * 14)
     consumer = local.start("process_queue", "--all")
     with closing(connect(local.broker)) as broker:
-        stored = flow_rows_beside(broker, "orders")
+        stored = find_flow_rows(broker, "orders")
         assert stored is not None
 
         def turns() -> list[int]:

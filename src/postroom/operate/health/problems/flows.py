@@ -14,7 +14,7 @@ from postroom.brokers.base import Broker
 from postroom.core.queues.roles import has_flows
 from postroom.extensions.flows import waits
 from postroom.extensions.flows.record import NOTIFIED, stored_in
-from postroom.extensions.results.flow_rows import FlowRows, flow_rows_beside
+from postroom.extensions.results.flow_rows import FlowRows, find_flow_rows
 from postroom.extensions.results.states import FlowState
 
 MAX_READ: Final = 2000
@@ -25,7 +25,7 @@ def waiting_too_long(broker: Broker, queues: Collection[str]) -> list[Problem]:
     """Returns a problem for each of these queues whose flows wait far longer than usual for a step or a notification.
     Raises PostroomError."""
     with_flows = [queue for queue in queues if has_flows(queue, queues)]
-    tables = {queue: flow_rows_beside(broker, queue) for queue in with_flows}
+    tables = {queue: find_flow_rows(broker, queue) for queue in with_flows}
     return [problem for queue, stored in tables.items() if stored for problem in _of_queue(queue, stored)]
 
 

@@ -41,8 +41,8 @@ def retry_while_unavailable(act: Callable[[], T]) -> T:
 def retrying_outcomes(queue: str, epoch: str) -> OutcomeRows:
     """Returns the queue's ``OutcomeRows`` for use in a handler: its statements are fenced by the epoch of the
     handler's event, and retried by ``retry_while_unavailable``."""
-    return OutcomeRows(retrying(fenced(results(queue).table, epoch)), queue)
+    return OutcomeRows(with_retries(fenced(results(queue).table, epoch)), queue)
 
 
-def retrying(table: ResultsTable) -> ResultsTable:
+def with_retries(table: ResultsTable) -> ResultsTable:
     return lambda *call: retry_while_unavailable(lambda: table(*call))
