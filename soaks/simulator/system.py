@@ -110,7 +110,7 @@ def install(kernel: Kernel, seed: int) -> None:
             thread_safety: {"add_audit_hook": _nothing},
             idle_threads: {"free_thread_locals_soon": _nothing},
             memory_release: {"share_one_heap": _nothing},
-            disks: {"of_this_process": list},
+            disks: {"find_nearly_full_local_disks": list},
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},
             UnimportedSearch: {"start": _nothing},  # It reads real files, and decides nothing about events.
             fork: {"obstacle": lambda _: ""},

@@ -19,7 +19,7 @@ from cryptography.fernet import Fernet
 from pydantic import BaseModel, HttpUrl, SecretStr, field_validator
 
 from postroom import Schedules, Secret, flow, job, notify_flow, queue_json_publish
-from postroom.base.wire.codec import _encode_custom_value
+from postroom.base.wire.codec import encode_custom_value
 from postroom.base.wire.message import Message
 from postroom.base.wire.round_trip.changes import warn_once
 from postroom.cli.main import main
@@ -130,7 +130,7 @@ class Call:
 
     def json(self):
         def hook(value):
-            return str(value) if isinstance(value, HttpUrl) else _encode_custom_value(value)
+            return str(value) if isinstance(value, HttpUrl) else encode_custom_value(value)
 
         return msgspec.json.encode(self.values, enc_hook=hook).decode()
 

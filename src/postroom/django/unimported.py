@@ -141,7 +141,7 @@ def _reached(sources: Sources, first: Iterable[str], done: Collection[str], in_f
             reached.add(name)
             waiting.append(name.rpartition(".")[0])
             if name not in done and (module := _own(sources, name)):
-                waiting += module.imports(in_functions)
+                waiting += module.imports(in_functions=in_functions)
     return reached
 
 

@@ -22,7 +22,7 @@ if sys.version_info >= (3, 14):
         """Returns the function's parameters. Read their types with ``type_hint``."""
         return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
-    def _written(function: object) -> dict[str, Any]:
+    def _raw_annotations(function: object) -> dict[str, Any]:
         return get_annotations(function, format=Format.FORWARDREF)
 
 else:
@@ -31,7 +31,7 @@ else:
         """Returns the function's parameters. Read their types with ``type_hint``."""
         return inspect.signature(function, follow_wrapped=follow_wrapped)
 
-    def _written(function: object) -> dict[str, Any]:
+    def _raw_annotations(function: object) -> dict[str, Any]:
         return getattr(function, "__annotations__", None) or {}
 
 

@@ -127,7 +127,7 @@ def _adapter_for_json(annotation: Any) -> Any:
         return pydantic.TypeAdapter(annotation)
 
 
-def _encode_custom_value(value: Any) -> Any:
+def encode_custom_value(value: Any) -> Any:
     """Converts a pydantic model to raw JSON for msgspec's encoder, encrypts a secret, and converts any other value as
     ``_to_plain_value`` does."""
     if is_pydantic(type(value)):
@@ -137,10 +137,10 @@ def _encode_custom_value(value: Any) -> Any:
 
 
 def _encode_pydantic_value(value: Any) -> Any:
-    """Converts a value as ``_encode_custom_value`` does, or else as pydantic does, which knows URLs and paths. Raises
+    """Converts a value as ``encode_custom_value`` does, or else as pydantic does, which knows URLs and paths. Raises
     TypeError for iterators and unknown types."""
     try:
-        return _encode_custom_value(value)
+        return encode_custom_value(value)
     except _NotJson:
         if isinstance(value, Iterator):
             raise  # it may never end
@@ -151,7 +151,7 @@ class _NotJson(TypeError):
     """The object has no JSON representation."""
 
 
-to_json = msgspec.json.Encoder(enc_hook=_encode_custom_value).encode
+to_json = msgspec.json.Encoder(enc_hook=encode_custom_value).encode
 """Returns any value that can be JSON as JSON. Raises TypeError, ValueError, OverflowError, RecursionError and
 BadBody."""
 _encode_with_models = msgspec.json.Encoder(enc_hook=_encode_pydantic_value).encode

@@ -23,8 +23,8 @@ class DeadLetters(ABC):
         """Calls ``judge`` for every dead letter, oldest first, and takes the action that it returns. Uses bounded
         memory. Returns the number of letters for each action.
 
-        A requeued letter goes to the end of its queue, with the headers of ``headers.for_requeue``. The copy is confirmed
-        before the dead letter is deleted."""
+        A requeued letter goes to the end of its queue, with the headers of ``headers.for_requeue``. The copy is
+        confirmed before the dead letter is deleted."""
 
     def sweep_dead_by_id(
         self, queue: str, ids: Collection[str], judge: Callable[[Message], SweepAction]

@@ -30,7 +30,7 @@ class Looked(dict[int, InFlightEvent]):
 
 
 def test_the_consumer_rests_while_an_executor_ends_without_grace(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor_process, "python", lambda *words: ["sleep", "60"])
+    monkeypatch.setattr(executor_process, "python_command", lambda *words: ["sleep", "60"])
 
     async def end() -> int:
         executor = ExecutorProcess(0.0, asyncio.get_running_loop())
@@ -48,7 +48,7 @@ def test_the_consumer_rests_while_an_executor_ends_without_grace(monkeypatch: py
 def test_an_event_keeps_its_place_however_many_pass_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """No later event may take the place of one that still runs, as the executor reports places."""
     monkeypatch.setattr(workload, "PLACES", 8)
-    monkeypatch.setattr(executor_process, "python", lambda *words: ["true"])  # nobody need run them
+    monkeypatch.setattr(executor_process, "python_command", lambda *words: ["true"])  # nobody need run them
 
     async def pass_by() -> None:
         executor = ExecutorProcess(1.0, asyncio.get_running_loop())
@@ -68,7 +68,7 @@ def test_an_event_keeps_its_place_however_many_pass_it(monkeypatch: pytest.Monke
 
 def test_an_event_that_is_held_back_does_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """The consumer has then told somebody that the event is cancelled, and its ``Recall`` may arrive too late."""
-    monkeypatch.setattr(executor_process, "python", lambda *words: ["true"])
+    monkeypatch.setattr(executor_process, "python_command", lambda *words: ["true"])
 
     async def hold_back() -> None:
         executor = ExecutorProcess(1.0, asyncio.get_running_loop())
