@@ -4,7 +4,7 @@ import sys
 from typing import Any
 
 from postroom.cli.main import main
-from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.recording.metrics import MetricsWriter
 
 
@@ -18,7 +18,7 @@ def count_nothing(log: Any, events: Any, seconds: Any) -> None:
 
 if __name__ == "__main__":
     for owner, name, instead in (
-        (Log, "consumed", count_nothing),
+        (ConsumerLog, "consumed", count_nothing),
         (MetricsWriter, "run", nothing),
         (MetricsWriter, "finish", nothing),
     ):

@@ -13,7 +13,7 @@ from .errors import UsageError
 from .input import add_pool_size, address, pool_flags, seconds, up_to
 
 if TYPE_CHECKING:
-    from postroom.core.consumer.choice import Choice
+    from postroom.core.consumer.queue_selection import QueueSelection
 
 KILL_AFTER = 8.0
 OPEN_FILES = 24_576  # enough for all the jobs that a worker runs by itself
@@ -98,7 +98,7 @@ def celery_queues(names: str) -> list[str]:
     return queues
 
 
-def run_consumer(args: Any, queues: "Choice", is_worker: bool) -> int:
+def run_consumer(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
     """Runs a consumer, and returns its exit status. With ``--json``, an error that ends it is logged as JSON too."""
     try:
         return _run(args, queues, is_worker)
@@ -114,7 +114,7 @@ def run_consumer(args: Any, queues: "Choice", is_worker: bool) -> int:
         return 1
 
 
-def _run(args: Any, queues: "Choice", is_worker: bool) -> int:
+def _run(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
     """Runs a consumer. Only its executors import the application, unless ``--in-process`` is given."""
     sized = bool(pool_flags(args) or args.concurrency)
     if sized and args.in_process:

@@ -31,7 +31,7 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    from postroom.core.consumer.choice import Choice  # --help does without
+    from postroom.core.consumer.queue_selection import QueueSelection  # --help does without
 
     queues = list(args.queue or args.multi_threaded or ())
     if args.queue_name is not None:
@@ -42,4 +42,4 @@ def run(args: Any) -> int:
         from postroom.core.queues.class_attributes import WORKER_NUM
 
         os.environ[WORKER_NUM] = str(args.worker_num)
-    return run_consumer(args, Choice(queues=queues, only_shared=args.shared), is_worker=False)
+    return run_consumer(args, QueueSelection(queues=queues, only_shared=args.shared), is_worker=False)

@@ -70,8 +70,8 @@ def run(args: Any) -> int:
         from postroom.base.system.source_watcher import require_watchfiles
 
         require_watchfiles()
-    from postroom.core.consumer.choice import Choice  # --help does without
+    from postroom.core.consumer.queue_selection import QueueSelection  # --help does without
 
     queues = [*(args.queue or ()), *(() if args.queues is None else celery_queues(args.queues))]
-    choice = Choice(names=args.names, queues=queues, excluded=args.exclude or [], only_shared=args.shared)
+    choice = QueueSelection(names=args.names, queues=queues, excluded=args.exclude or [], only_shared=args.shared)
     return run_consumer(args, choice, is_worker=True)

@@ -17,7 +17,7 @@ from postroom.brokers.memory.lines import QueuedEvent
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.inline import InlineConsumer, InlineOutcome
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.failure import Undecodable
@@ -242,7 +242,7 @@ def _without_retry(outcome: Done | Failed) -> Done | Failed:
     return outcome
 
 
-class _SilentLog(Log):
+class _SilentLog(ConsumerLog):
     """Counts outcomes but writes nothing, so that a test's log has only the lines of its own code."""
 
     def __init__(self, broker: MemoryBroker) -> None:

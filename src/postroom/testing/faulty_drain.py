@@ -82,11 +82,14 @@ class FaultyDrain(Drain):
             self.settlement.wait_again(group, alone=True)
         for event in guilty:
             verdict = after_crash(
-                event.delivery.message, SIMULATED_CRASH, self.settlement.limits(event), self.settlement.moment()
+                event.delivery.message,
+                SIMULATED_CRASH,
+                self.settlement.retry_options(event),
+                self.settlement.moment(),
             )
             if isinstance(verdict, BuryVerdict):
                 # A simulated crash must not bury the event. So act as if the whole host had died, which is not
                 # counted.
                 self.settlement.wait_again([event], alone=True)
             else:
-                self.settlement.crashed(event, SIMULATED_CRASH)
+                self.settlement.settle_crash(event, SIMULATED_CRASH)

@@ -12,7 +12,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.cycle import settlement
 from postroom.core.consumer.cycle.settlement import Settlement
-from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents, InFlightState
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import HandlerKind
@@ -53,7 +53,7 @@ def settling(act: Callable[[InFlightEvents, Settlement, Session], None]) -> None
         session: Any = Session()
         in_flight = InFlightEvents()
         queues = {"q": queue_state(DECLARATION)}
-        act(in_flight, Settlement(session, in_flight, queues, Log()), session)
+        act(in_flight, Settlement(session, in_flight, queues, ConsumerLog()), session)
 
     asyncio.run(run())
 
@@ -65,7 +65,7 @@ def test_the_outcome_settles_the_new_delivery() -> None:
         again = delivery(2, returns=1)
         assert in_flight.register(again) is event
         assert in_flight.register(delivery(3, returns=2)) is not event
-        settlement.consumed([event], None)
+        settlement.settle_successes([event], None)
         assert session.acked == [again]
 
     settling(act)
@@ -85,7 +85,7 @@ def test_done_while_the_connection_was_gone_is_not_run_again() -> None:
     def act(in_flight: InFlightEvents, settlement: Settlement, session: Session) -> None:
         event = running(in_flight)
         in_flight.take_back()
-        settlement.consumed([event], None)
+        settlement.settle_successes([event], None)
         assert session.acked == []
         again = delivery(2, returns=1)
         assert in_flight.register(again) is event
@@ -99,7 +99,7 @@ def test_done_while_the_connection_was_gone_is_not_run_again() -> None:
 
 def test_an_acknowledgement_that_was_on_its_way_is_sent_again() -> None:
     def act(in_flight: InFlightEvents, settlement: Settlement, session: Session) -> None:
-        settlement.consumed([running(in_flight)], None)
+        settlement.settle_successes([running(in_flight)], None)
         in_flight.take_back()
         session.acked.clear()
         again = delivery(2, returns=1)
@@ -133,8 +133,8 @@ def test_an_event_that_was_buried_is_not_buried_again() -> None:
     async def run() -> None:
         session: Any = Session()
         in_flight = InFlightEvents()
-        settlement = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, Log())
-        settlement.too_large(running(in_flight), 1)
+        settlement = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, ConsumerLog())
+        settlement.bury_oversized(running(in_flight), 1)
         await settlement.finish(10)
         in_flight.take_back()
         event = in_flight.register(delivery(2, returns=1))
@@ -163,7 +163,7 @@ def test_what_cannot_be_put_back_costs_only_that_event(
         asyncio.get_running_loop().set_exception_handler(lambda _, context: mistakes.append(context))
         session: Any = Broken()
         in_flight = InFlightEvents()
-        its = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, Log())
+        its = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, ConsumerLog())
         event = running(in_flight)
         event.delivery.message.headers["strange"] = "x"
         its.too_large(event, 1)

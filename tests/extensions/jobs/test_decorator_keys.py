@@ -7,7 +7,7 @@ import pytest
 
 from postroom import Queue, Retry, Run, flow, job
 from postroom.base.wire.message import Message, new_id
-from postroom.core.consumer.choice import require_support
+from postroom.core.consumer.queue_selection import require_support
 from postroom.core.executor.executor import declaration_of
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import broker

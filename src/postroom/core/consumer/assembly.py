@@ -18,8 +18,8 @@ from .cycle.missed_ticks import MissedTicks
 from .cycle.settlement import Settlement, current_moment
 from .processes.executors import Executors
 from .queue_state import QueueState
-from .recording.log import Log
-from .recoveries.choice import Recoveries
+from .recording.log import ConsumerLog
+from .recoveries.factory import Recoveries
 from .schedules.schedule_publisher import SchedulePublishers
 from .session.answers import QuestionResponder
 from .session.listener import SessionListener
@@ -27,7 +27,7 @@ from .session.served_queues import ServedQueues
 from .session.subscriptions import Subscriptions
 from .state.active_queues import ActiveQueues
 from .state.in_flight import InFlightEvents
-from .until_empty import UntilEmpty
+from .until_empty import DrainMonitor
 
 
 class ConsumerParts(Struct, frozen=True, kw_only=True):
@@ -44,7 +44,7 @@ class ConsumerParts(Struct, frozen=True, kw_only=True):
     subscriptions: Subscriptions
     served_queues: ServedQueues
     schedules: SchedulePublishers
-    until_empty: UntilEmpty
+    until_empty: DrainMonitor
     disconnect: Callable[[], Coroutine[Any, Any, None]]
 
 
@@ -52,7 +52,7 @@ def assemble(
     broker: Broker,
     loop: asyncio.AbstractEventLoop,
     name: str,
-    log: Log,
+    log: ConsumerLog,
     hooks: Hooks,
     *,
     executors: Executors | None = None,
@@ -117,7 +117,7 @@ def assemble(
     )
 
     schedules = SchedulePublishers(broker, missed_ticks.is_blocked)
-    until_empty = UntilEmpty(
+    until_empty = DrainMonitor(
         broker=broker,
         session=session,
         queues=queues,

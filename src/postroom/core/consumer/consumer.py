@@ -29,7 +29,6 @@ from postroom.errors import DeclarationError, SettingsError, UnknownQueue
 
 from .ask_broker_url import BrokerURL
 from .assembly import assemble
-from .choice import Choice, chosen, chosen_after_reload, in_short, require_support
 from .cycle.burial_hooks import BurialHooks
 from .first_import import guess_source_folders, start_first_executor
 from .planning.presets import Preset
@@ -39,19 +38,26 @@ from .pool.time_limits import check_broker_time_limit
 from .processes.announcer import Announcer
 from .processes.executor_process import ExecutorProcess
 from .processes.executors import Executors
-from .recording.log import Log
+from .queue_selection import (
+    QueueSelection,
+    abbreviate_names,
+    require_support,
+    select_queues,
+    select_queues_after_reload,
+)
+from .recording.log import ConsumerLog
 from .recording.metrics import MetricsWriter
 from .recording.metrics_backlog import FEW_QUEUES
 from .reporting.backlog_log import BacklogLog
-from .reporting.health import Health
+from .reporting.health import HealthPages
 from .reporting.other_projects import look_for_other_projects
-from .reporting.status import Status
-from .reporting.systemd import Systemd
-from .reporting.unserved import look_for_unserved
+from .reporting.status import StatusReporter
+from .reporting.systemd import SystemdNotifier
+from .reporting.unserved_queues import look_for_unserved
 from .reporting.watchdog import Watchdog
 from .shutdown import GracePeriod, Shutdown
-from .stop import StopRequest
-from .until_empty import in_time, report_slow_import
+from .stop_request import StopRequest
+from .until_empty import connect_with_timeout, report_slow_import
 
 log = logging.getLogger("postroom")
 
@@ -76,7 +82,7 @@ class ConsumerOptions(Struct, frozen=True):
     nothing is ready or running. With ``reload``, it reloads the code when a file is saved, and supports debuggers."""
 
     app: str
-    queues: Choice
+    queues: QueueSelection
     flags: dict[str, str]
     grace: float | None
     each: bool
@@ -106,7 +112,7 @@ async def consume(options: ConsumerOptions, watch: Watch) -> int:
     PostroomError if it cannot start."""
     loop = asyncio.get_running_loop()
     stop = StopRequest(loop)
-    systemd = Systemd()
+    systemd = SystemdNotifier()
     foreground = sys.stdin.isatty()
     hangs_up = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # which nohup sets
     reload_asked = asyncio.Event()
@@ -131,7 +137,7 @@ async def consume(options: ConsumerOptions, watch: Watch) -> int:
     executors = Executors(
         start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED)
     )
-    health, endpoint = Health(), None
+    health, endpoint = HealthPages(), None
     sources = SourceWatcher()
     try:
         if options.reload:
@@ -195,12 +201,12 @@ class Consumer:
         self._first = first
         self._jobs_beyond_grace = ""
         self._declared = declared
-        self._served = chosen(declared, options.queues)
+        self._served = select_queues(declared, options.queues)
         require_support(self._served, self._broker)
-        own_name = f"consumer {in_short([queue.name for queue in self._served])} (pid {os.getpid()})"
+        own_name = f"consumer {abbreviate_names([queue.name for queue in self._served])} (pid {os.getpid()})"
 
         loop = asyncio.get_running_loop()
-        self._log = Log(options.each, options.log.as_json, self._forward_failure)
+        self._log = ConsumerLog(options.each, options.log.as_json, self._forward_failure)
         self._hooks = BurialHooks(executors, declared)
         parts = assemble(
             self._broker, loop, own_name, self._log, self._hooks, executors=executors, report=self._reports
@@ -236,7 +242,7 @@ class Consumer:
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(parts.session, parts.queues, parts.cycle, stop.give_up)
         self._metrics = MetricsWriter(self._broker, self._log.metrics, self._reports_for_metrics)
-        self._status = Status(
+        self._status = StatusReporter(
             session=parts.session,
             queues=parts.queues,
             active=parts.active,
@@ -272,7 +278,7 @@ class Consumer:
         active = {queue.name for queue in self._active.all()}
         return self._reports(sorted(active.union(self._log.metrics.counts)))
 
-    async def run(self, systemd: Systemd, health: Health, reloads: bool, watch: Watch) -> int:
+    async def run(self, systemd: SystemdNotifier, health: HealthPages, reloads: bool, watch: Watch) -> int:
         """Consumes until shutdown and returns the exit status. With ``reloads``, SIGHUP reloads the code."""
         background = BackgroundTasks()
         if self._declared.alerts is not None:  # before connecting, because the broker may be what is wrong
@@ -282,11 +288,13 @@ class Consumer:
         finally:
             background.cancel()
 
-    async def _run(self, systemd: Systemd, health: Health, reloads: bool, background: BackgroundTasks) -> int:
+    async def _run(
+        self, systemd: SystemdNotifier, health: HealthPages, reloads: bool, background: BackgroundTasks
+    ) -> int:
         loop = asyncio.get_running_loop()
         began = time.monotonic()
         until_empty, connecting = self._options.until_empty, self._session.open()
-        opening = loop.create_task(in_time(connecting, self._broker) if until_empty else connecting)
+        opening = loop.create_task(connect_with_timeout(connecting, self._broker) if until_empty else connecting)
         if not await self._stop.unless_before(opening):
             opening.cancel()
             return int(self._stop.failed)
@@ -358,7 +366,7 @@ class Consumer:
         self._sources.add(declared.source_folders)
         if self._executors.has_other_broker(declared):
             raise SettingsError("the broker's URL or its secrets file has changed: restart the worker")
-        queues = chosen_after_reload(declared, self._options.queues)
+        queues = select_queues_after_reload(declared, self._options.queues)
         require_support(queues, self._broker)
         self._declared = declared
         return queues

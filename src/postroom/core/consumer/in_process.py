@@ -27,21 +27,21 @@ from postroom.core.runtime.handler_loop import current_loop
 from postroom.core.runtime.runtime import new_broker
 from postroom.errors import DeclarationError, UnknownQueue
 
-from .choice import Choice, chosen
 from .inline import InlineConsumer
 from .processes.housekeeping_timer import HousekeepingTimer
-from .recording.log import Log
+from .queue_selection import QueueSelection, select_queues
+from .recording.log import ConsumerLog
 from .recording.metrics import MetricsWriter
-from .reporting.health import Health
+from .reporting.health import HealthPages
 from .unimported_search import UnimportedSearch
-from .until_empty import in_time
+from .until_empty import connect_with_timeout
 
 T = TypeVar("T")
 
 
 def run(
     app: str,
-    queues: Choice,
+    queues: QueueSelection,
     flags: dict[str, str],
     prints: bool,
     health: tuple[str, int] | None,
@@ -58,12 +58,12 @@ def run(
         logging.getLogger("postroom").error("%s", declared.broker_warning)
     search = UnimportedSearch(capture_scope(app))
     try:
-        serving = chosen(declared, queues)
+        serving = select_queues(declared, queues)
     except (DeclarationError, UnknownQueue):
         search.finish()  # An unimported job may explain the error.
         raise
     search.start()
-    broker, log, loop = new_broker(declared.broker, declared.secrets), Log(prints), asyncio.new_event_loop()
+    broker, log, loop = new_broker(declared.broker, declared.secrets), ConsumerLog(prints), asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()
     current_loop.set(handlers_loop := CallersLoop())
 
@@ -80,10 +80,10 @@ def run(
         consumer.start(queue.name)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
         handle_signal(number, lambda *_: loop.call_soon_threadsafe(consumer.stop))
-    probes = Health()
+    probes = HealthPages()
     if health is not None:
         wait(serve(health, probes.pages()))
-    wait(in_time(consumer.open(serving), broker) if until_empty else consumer.open(serving))
+    wait(connect_with_timeout(consumer.open(serving), broker) if until_empty else consumer.open(serving))
     housekeeping = _start_housekeeping(loop)
     schedules = consumer.schedules
     metrics = MetricsWriter(broker, log.metrics)

@@ -32,7 +32,7 @@ from .assembly import assemble
 from .cycle.settlement import current_moment
 from .planning.planner import plan_inline
 from .queue_state import QueueState
-from .recording.log import Log, name
+from .recording.log import ConsumerLog, describe_event
 from .sizing.size import PoolSize
 from .state.in_flight import InFlightEvent, InFlightState
 
@@ -55,7 +55,7 @@ class InlineConsumer:
         broker: Broker,
         loop: asyncio.AbstractEventLoop,
         wait: Callable[[Coroutine[Any, Any, Any]], Any],
-        log: Log,
+        log: ConsumerLog,
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self.reports: dict[str, OutcomeReport] = {}
@@ -216,7 +216,7 @@ class InlineConsumer:
     def buried(self, event: Delivery, errors: list[BaseException]) -> None:
         """Logs the exceptions that the ``on_buried`` hooks raised for this event."""
         for error in errors:
-            log.error("%s: an on_buried function raised an error", name(event), exc_info=error)
+            log.error("%s: an on_buried function raised an error", describe_event(event), exc_info=error)
 
     def start(self, queue: str) -> OutcomeReport:
         """Starts the lifespans and the queue's handler, and returns the handler's ``OutcomeReport``. Exceptions from

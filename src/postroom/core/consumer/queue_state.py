@@ -164,7 +164,7 @@ class QueueState:
         self.recovery.undecided.clear()
         self.gate.clear()
 
-    def excess(self, most: int) -> list[InFlightEvent]:
+    def take_excess(self, most: int) -> list[InFlightEvent]:
         """Removes and returns the waiting events beyond the first ``most``, with the later events of their ordered
         keys. Returns none if no other consumer may run them."""
         if len(self.waiting) <= most or self.gate.owns_keys:
@@ -203,7 +203,7 @@ class QueueState:
         return most - load if load <= most - (most - slots) // 2 - 1 else 0
 
     @property
-    def urgent_beyond(self) -> int:
+    def extra_urgent_prefetch(self) -> int:
         """How many urgent events to fetch beyond the prefetch: one for each slot, if other events wait locally, and
         otherwise one if the pool has a reserve for it."""
         slots = self.capacity.slots * (self.declaration.batch_size if self.is_batch else 1)

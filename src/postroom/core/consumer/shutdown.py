@@ -8,18 +8,18 @@ from typing import Any, Final
 
 from postroom.brokers.base import Broker
 
-from .choice import in_short
 from .cycle.settlement import Settlement
 from .pool.placement import Placement
 from .processes.executor_process import ExecutorProcess
 from .processes.executors import Executors
+from .queue_selection import abbreviate_names
 from .queue_state import QueueState
-from .recording.log import Log, name
+from .recording.log import ConsumerLog, describe_event
 from .recording.metrics import MetricsWriter
 from .reporting import cut_offs
 from .schedules.schedule_publisher import SchedulePublishers
 from .session.subscriptions import Subscriptions
-from .stop import StopRequest
+from .stop_request import StopRequest
 
 log = logging.getLogger("postroom")
 
@@ -79,7 +79,7 @@ class Shutdown:
         executors: Executors,
         grace_period: GracePeriod,
         metrics: MetricsWriter,
-        log: Log,
+        log: ConsumerLog,
         disconnect: Callable[[], Coroutine[Any, Any, None]],
     ) -> None:
         self._broker = broker
@@ -127,7 +127,7 @@ class Shutdown:
         await recording
         await self._disconnect()
         if unfinished:
-            log.warning("stopped; not finished, and back in the queue: %s", in_short(unfinished))
+            log.warning("stopped; not finished, and back in the queue: %s", abbreviate_names(unfinished))
         else:
             log.info("stopped")
 
@@ -152,12 +152,12 @@ class Shutdown:
             await asyncio.sleep(0.05)
         if blocked := self._name_running_events():
             text = "killed before their cleanup has ended, perhaps because they are blocked in a call: %s"
-            log.warning(text, in_short(blocked))
+            log.warning(text, abbreviate_names(blocked))
 
     def _name_running_events(self) -> list[str]:
         """Returns the queue and id of each running event, for the log. An overdue one has failed already."""
         return [
-            name(event.delivery)
+            describe_event(event.delivery)
             for executor in self._executors.all
             for events in executor.workload.running()
             if executor.workload.overdue.isdisjoint(events)

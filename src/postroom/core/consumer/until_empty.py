@@ -16,10 +16,10 @@ from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.session import Session
 from postroom.errors import BrokerError
 
-from .choice import in_short
 from .cycle.cycle import Cycle
 from .cycle.holds import Holds
 from .cycle.settlement import Settlement
+from .queue_selection import abbreviate_names
 from .queue_state import QueueState
 from .schedules.schedule_publisher import SchedulePublishers
 from .state.in_flight import InFlightEvents
@@ -50,7 +50,7 @@ class DrainFinished(Struct, frozen=True):
     problems: list[str]
 
 
-async def in_time(connecting: Awaitable[None], broker: Broker) -> None:
+async def connect_with_timeout(connecting: Awaitable[None], broker: Broker) -> None:
     """Awaits the first connection to the broker, and raises BrokerError if it takes over ``PATIENCE`` seconds."""
     try:
         async with asyncio.timeout(PATIENCE):
@@ -68,7 +68,7 @@ async def report_slow_import(app: str) -> None:
         log.info("not finished yet: %s is being imported", app)
 
 
-class UntilEmpty:
+class DrainMonitor:
     """Checks the places of an event in the order in which it passes them: the handler that publishes it, the outbox,
     the broker, and this consumer. It finishes when two checks in a row find nothing, and no event has arrived."""
 
@@ -129,7 +129,7 @@ class UntilEmpty:
         if (unfinished := self._in_consumer()) is not None:
             return unfinished
         if late:
-            return DrainPending(f"the schedules of {in_short(late)} have not enqueued the jobs that are due")
+            return DrainPending(f"the schedules of {abbreviate_names(late)} have not enqueued the jobs that are due")
         names = list(self._queues)
         asking = "the outbox"
         try:
@@ -150,21 +150,21 @@ class UntilEmpty:
         count, and nor do the events behind it."""
         queues = self._queues.values()
         if running := {event.delivery.queue for event in self._in_flight.running()}:
-            return DrainPending(f"jobs of {in_short(sorted(running))} are running", work=True)
+            return DrainPending(f"jobs of {abbreviate_names(sorted(running))} are running", work=True)
         if not self._is_connected():
             return DrainPending(f"{self._broker.url} is unreachable")
         if starting := [
             queue.name for queue in queues if not queue.subscription.executors and not queue.cannot_start
         ]:
-            return DrainPending(f"the handlers of {in_short(starting)} are starting", work=True)
+            return DrainPending(f"the handlers of {abbreviate_names(starting)} are starting", work=True)
         if waiting := [
             queue for queue in queues if queue.waiting or queue.suspects.groups or queue.suspects.is_expected
         ]:
-            names = in_short([queue.name for queue in waiting])
+            names = abbreviate_names([queue.name for queue in waiting])
             can_start = not all(queue.cannot_start for queue in waiting)
             return DrainPending(f"jobs of {names} wait for a limit, a batch or an executor", work=can_start)
         if undecided := [queue.name for queue in queues if queue.recovery.undecided]:
-            return DrainPending(f"jobs of {in_short(undecided)} may still run in another worker", work=True)
+            return DrainPending(f"jobs of {abbreviate_names(undecided)} may still run in another worker", work=True)
         if time.monotonic() < self._settlement.postponed_until + RETURN_MARGIN:
             can_start = not any(queue.cannot_start and queue.subscription.executors for queue in queues)
             return DrainPending("jobs are postponed for a limit, or until they can run in isolation", work=can_start)
@@ -207,7 +207,8 @@ class UntilEmpty:
         if not ready:
             return DrainFinished(problems)
         return DrainPending(
-            f"{in_short(list(ready))} has ready jobs that the broker does not deliver here; another worker may"
+            f"{abbreviate_names(list(ready))} has ready jobs that the broker does not deliver here; "
+            "another worker may"
             " hold their keys or their limit, or a job of their key may wait for its retry",
             ready=sum(ready.values()),
         )

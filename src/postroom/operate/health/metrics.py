@@ -26,7 +26,7 @@ from postroom.core.consumer.recording.metrics_records import (
     Counts,
     Outcomes,
     Timings,
-    outcomes_of,
+    get_or_add_outcomes,
 )
 from postroom.errors import BrokerError
 
@@ -365,7 +365,7 @@ class _Numbers:
         for queue, by_name in record.named.items():
             named = self.named.at(published)[queue]
             for name, outcomes in by_name.items():
-                outcomes_of(named, name).add_outcomes(outcomes)
+                get_or_add_outcomes(named, name).add_outcomes(outcomes)
         if self._only_today:
             return
         self._add_sighting(record, published)

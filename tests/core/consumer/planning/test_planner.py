@@ -104,7 +104,7 @@ def test_nothing_below_the_planner_asks_for_the_command_or_the_api():
     core = ROOT / "src/postroom/core"
     questions = []
     for path in [*core.glob("consumer/**/*.py"), *core.glob("executor/*.py")]:
-        if path.parent.name == "planning" or path == core / "consumer/choice.py":  # That selects the planner's input.
+        if path.parent.name == "planning" or path == core / "consumer/queue_selection.py":  # The planner's input.
             continue
         for node in ast.walk(ast.parse(path.read_text())):
             if asks_for_mode(node):

@@ -8,7 +8,7 @@ from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.pool.quarantine import Quarantine
-from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.consumer.state.in_flight import InFlightEvents, PendingCancellation
 from postroom.core.executor.protocol import QueueDeclaration
@@ -27,7 +27,7 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
         active = ActiveQueues()
         queues = {name: queue_of(name, active) for name in ("one", "two")}
         in_flight = InFlightEvents()
-        settlement = Settlement(SimpleNamespace(reschedule=reschedule), in_flight, queues, Log())
+        settlement = Settlement(SimpleNamespace(reschedule=reschedule), in_flight, queues, ConsumerLog())
         executors = SimpleNamespace(all=[])
 
         async def arrive(name):
@@ -56,14 +56,14 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
     async def cancel():
         queue = queue_of("one")
         in_flight = InFlightEvents()
-        settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, Log())
+        settlement = Settlement(SimpleNamespace(ack=list), in_flight, {"one": queue}, ConsumerLog())
         quarantine = create_quarantine(SimpleNamespace(all=[]), {"one": queue}, queue.active, settlement)
         quarantine.executors = [
             SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
         ]
         event = in_flight.register(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
         quarantine.arrived(event)
-        settlement.cancelled(event, PendingCancellation(0.0, bury=False))
+        settlement.settle_cancellation(event, PendingCancellation(0.0, bury=False))
         assert await soon(lambda: not queue.suspects.is_expected)
         assert not queue.suspects.groups
 
@@ -79,7 +79,7 @@ def create_quarantine(executors, queues, active, settlement):
         active=active,
         settlement=settlement,
         subscriptions=SimpleNamespace(update_prefetch=lambda queue: None),
-        log=Log(),
+        log=ConsumerLog(),
     )
 
 

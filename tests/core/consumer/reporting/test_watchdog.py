@@ -132,7 +132,9 @@ def test_it_stays_healthy_while_the_broker_hangs(simulated: SimulatedStage, monk
             await asyncio.sleep(1)
 
     monkeypatch.setattr(SimulatedSession, "owed", owed)
-    monkeypatch.setattr("postroom.core.consumer.reporting.systemd.Systemd.beat", probe)  # /healthz has the same check
+    monkeypatch.setattr(
+        "postroom.core.consumer.reporting.systemd.SystemdNotifier.beat", probe
+    )  # /healthz has the same check
     consumer = simulated.consumer("--queue", "plain")
     time.sleep(190)
     assert len(requests) == 1

@@ -20,7 +20,7 @@ from postroom.brokers.memory import MemorySession
 from postroom.brokers.memory.lines import QueuedEvent
 from postroom.brokers.memory.queue import copy_message
 from postroom.core.consumer.inline import InlineConsumer
-from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.executor.executor import declaration_of
 from postroom.core.executor.protocol import Failed
 from postroom.core.queues import registry
@@ -174,7 +174,7 @@ class WatchedConsumer(InlineConsumer):
     def __init__(self, world, offer):
         loop = asyncio.new_event_loop()
         loop.set_exception_handler(lambda _, context: world.journal.require(False, f"the consumer fails: {context}"))
-        super().__init__(world.broker, loop, loop.run_until_complete, Log(prints=False))
+        super().__init__(world.broker, loop, loop.run_until_complete, ConsumerLog(prints=False))
         self.world = world
         self.offer = offer
         self._session.consumer = self
@@ -203,7 +203,7 @@ class WatchedConsumer(InlineConsumer):
         executor.dies_with_parent = True
         if executor.wait() != 0 or not self.outcomes:
             self.outcomes.clear()
-            self._loop.call_soon(self.settlement.crashed, *events, ExitCause(ExitKind.SIMULATED))
+            self._loop.call_soon(self.settlement.settle_crash, *events, ExitCause(ExitKind.SIMULATED))
         for _, outcome, _ in self.outcomes:
             if isinstance(outcome, Failed):
                 self.world.journal.note(f"ends with {outcome.kind}: {outcome.error}")

@@ -16,7 +16,7 @@ from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors
-from postroom.core.consumer.recording.log import name
+from postroom.core.consumer.recording.log import describe_event
 from postroom.core.executor.protocol import CallHooks, Declared, HooksDone, Item, RecordBurial
 from postroom.errors import DeclarationError
 
@@ -79,7 +79,9 @@ class BurialHooks:
         if not (self._declared.has_burial_listeners or (self._declared.on_crash and crashed)):
             return
         if self._waiting >= MAX_WAITING:
-            log.error("%s: on_buried is not called, because %d jobs wait for it", name(event), self._waiting)
+            log.error(
+                "%s: on_buried is not called, because %d jobs wait for it", describe_event(event), self._waiting
+            )
             return
         self._waiting += 1
         try:
@@ -94,13 +96,15 @@ class BurialHooks:
             try:
                 answer = await self._notifier.call(message)
             except TimeoutError:
-                log.error("%s: on_buried has run for %g s, so it is killed", name(event), HOOK_TIMEOUT)
+                log.error("%s: on_buried has run for %g s, so it is killed", describe_event(event), HOOK_TIMEOUT)
                 return
             if answer is not None:
                 for error in answer.errors:
-                    log.error("%s: an on_buried function raised an error:\n%s", name(event), error)
+                    log.error("%s: an on_buried function raised an error:\n%s", describe_event(event), error)
                 return
-        log.error("%s: on_buried has not finished, because its process ended %d times", name(event), MAX_TRIES)
+        log.error(
+            "%s: on_buried has not finished, because its process ended %d times", describe_event(event), MAX_TRIES
+        )
 
     async def _start_notifier(self) -> None:
         failures = 0

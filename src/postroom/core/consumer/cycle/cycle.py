@@ -70,7 +70,7 @@ class Cycle:
             is_new = event.state is InFlightState.WAITING
             delivery.is_unstarted = is_new and queue.gate.has_rate
             if is_new and delivery.is_duplicate and h.BURYING not in delivery.message.headers:
-                self._settlement.replaced(event, delivery.replaced_by)
+                self._settlement.drop_duplicate(event, delivery.replaced_by)
             elif is_new and queue.recovery.is_in_doubt(event):
                 in_doubt.setdefault(queue, []).append(event)
             elif is_new and not queue.is_subscribed:
@@ -103,7 +103,7 @@ class Cycle:
             self._settlement.resume_burial(event)
             return
         if len(delivery.message.body) > declared.max_bytes:
-            self._settlement.too_large(event, declared.max_bytes)
+            self._settlement.bury_oversized(event, declared.max_bytes)
             return
         if h.NOT_BEFORE in delivery.message.headers:
             delay = self._until_due(event, queue)
@@ -120,7 +120,7 @@ class Cycle:
             # In an executor, an event that needs newer code would count as a start, and delay the other jobs.
             reason = _why_newer(event, declared.jobs)
             if reason:
-                self._settlement.needs_newer_code(event, reason)
+                self._settlement.postpone_for_newer_code(event, reason)
                 return
         delay = queue.recovery.start_delay(event)
         if delay:
@@ -128,7 +128,7 @@ class Cycle:
             return
         duplicate = queue.gate.add(event)
         if duplicate is not None:
-            self._settlement.replaced(duplicate, queue.waiting.find_replacement_id(duplicate))
+            self._settlement.drop_duplicate(duplicate, queue.waiting.find_replacement_id(duplicate))
         if not self._admitted:
             asyncio.get_running_loop().call_soon(self._feed)
         self._admitted[queue.name] = queue

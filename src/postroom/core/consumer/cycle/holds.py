@@ -15,7 +15,7 @@ from postroom.base.policy.key_rules import QUEUE, KeyRules
 from postroom.brokers.session import HoldingSession, Session
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.log import duration
+from postroom.core.consumer.recording.log import format_run_time
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
 from postroom.core.consumer.timers import Timers
 from postroom.core.executor.protocol import Done, Failed
@@ -125,7 +125,9 @@ class Holds:
         return self._seconds_kept(queue, QUEUE)
 
     def _log_hold(self, queue: QueueState, seconds: float) -> None:
-        log.info("%s is held for %s, because a job has raised Retry with a hold", queue.name, duration(seconds))
+        log.info(
+            "%s is held for %s, because a job has raised Retry with a hold", queue.name, format_run_time(seconds)
+        )
 
     # The events that have not started
 

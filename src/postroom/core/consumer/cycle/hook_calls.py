@@ -10,7 +10,7 @@ from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery
-from postroom.core.consumer.recording.log import name
+from postroom.core.consumer.recording.log import describe_event
 
 log = logging.getLogger("postroom")
 
@@ -62,7 +62,7 @@ class HookCalls:
             self.held_up.discard(burial)
         if not notifying.done():
             why = "the worker is about to exit" if self._hurry.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
-            log.warning("%s is buried before on_buried is done, because %s", name(delivery), why)
+            log.warning("%s is buried before on_buried is done, because %s", describe_event(delivery), why)
         return ""
 
     def stop_waiting(self) -> None:

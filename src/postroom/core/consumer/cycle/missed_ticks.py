@@ -31,7 +31,7 @@ class MissedTicks:
         did."""
         replaced = self._is_replaced(event, queue)
         if replaced:
-            self._settlement.missed(event)
+            self._settlement.drop_missed_tick(event)
         return replaced
 
     def is_blocked(self, name: str) -> bool:
@@ -41,7 +41,7 @@ class MissedTicks:
             return False
         for event in [each for each in queue.waiting if self._is_replaced(each, queue)]:
             queue.remove(event)
-            self._settlement.missed(event)
+            self._settlement.drop_missed_tick(event)
         return (
             queue.subscription.paused
             or not queue.is_subscribed

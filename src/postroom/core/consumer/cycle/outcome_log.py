@@ -1,4 +1,4 @@
-"""Chooses what the ``Log`` says about the outcome of an attempt, and adds that outcome to its queue's
+"""Chooses what the ``ConsumerLog`` says about the outcome of an attempt, and adds that outcome to its queue's
 ``Failures``."""
 
 import time
@@ -11,7 +11,7 @@ from postroom.base.policy.verdict import AckVerdict, BuryVerdict, FailureKind, R
 from postroom.base.wire import headers as h
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.log import Log, duration
+from postroom.core.consumer.recording.log import ConsumerLog, format_run_time
 from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import Failed
 
@@ -41,7 +41,7 @@ def cancellation_reason(stage: CancelStage, failed: Failed | None) -> str:
     if stage is CancelStage.KILLED:
         return "it was cancelled, and its process was killed, because it did not end"
     if stage is CancelStage.RUNNING and failed is not None:
-        return f"it was cancelled after {duration(failed.seconds)}"
+        return f"it was cancelled after {format_run_time(failed.seconds)}"
     return "it was cancelled"
 
 
@@ -56,7 +56,7 @@ def fate_of(verdict: Verdict) -> Fate:
 class OutcomeLog:
     """Logs and counts the outcomes that a ``Settlement`` settles."""
 
-    def __init__(self, log: Log, queues: Mapping[str, QueueState]) -> None:
+    def __init__(self, log: ConsumerLog, queues: Mapping[str, QueueState]) -> None:
         self._log = log
         self._queues = queues
 

@@ -33,7 +33,7 @@ from postroom.base.wire.reply import Reply, error_reply
 from postroom.brokers.session import Delivery, Session
 from postroom.core.consumer.gates.gate import Gate
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.log import Log, duration, name
+from postroom.core.consumer.recording.log import ConsumerLog, describe_event, format_run_time
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents, InFlightState, PendingCancellation
 from postroom.core.executor.protocol import Done, Failed
 from postroom.core.history.attempt import CUT_OFF
@@ -65,7 +65,7 @@ class Settlement:
         session: Session,
         in_flight: InFlightEvents,
         queues: Mapping[str, QueueState],
-        log: Log,
+        log: ConsumerLog,
         hooks: Hooks | None = None,
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
@@ -101,13 +101,13 @@ class Settlement:
             reply = None if outcome.reply is None else Reply({}, outcome.reply)
             self._carry_out(events[0], AckVerdict(), reply)
         elif outcome.reply is None:
-            self.consumed(events, outcome.seconds / len(events))
+            self.settle_successes(events, outcome.seconds / len(events))
         else:
             self._outcomes.succeeded(events, outcome.seconds)
             for event in events:
                 self._carry_out(event, AckVerdict(), Reply({}, outcome.reply))
 
-    def consumed(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
+    def settle_successes(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
         """Acknowledges successful events of one queue. ``seconds`` is the run time of each, if known."""
         events = self._without_stale(events)
         if events:
@@ -123,9 +123,9 @@ class Settlement:
         stale = [event for event in events if event.is_outcome_stale]
         for event in stale:
             if event.is_start_recorded:
-                self.interrupted(event, cause)
+                self.count_interruption(event, cause)
             else:
-                self.cut_short([event], cause.describe())
+                self.record_interruption([event], cause.describe())
         unsettled = [event for event in stale if event.state is not InFlightState.SETTLED]
         for queue in self.wait_again(unsettled):
             asyncio.get_running_loop().call_soon(queue.feed)
@@ -154,7 +154,7 @@ class Settlement:
         events_by_queue: dict[str, list[InFlightEvent]] = {}
         for event in events:
             if event.cancelled is not None:
-                self.cancelled(event, event.cancelled)
+                self.settle_cancellation(event, event.cancelled)
             elif event.is_delivery_valid:
                 events_by_queue.setdefault(event.delivery.queue, []).append(event)
             else:
@@ -178,7 +178,7 @@ class Settlement:
 
     # Verdicts
 
-    def cancelled(
+    def settle_cancellation(
         self,
         event: InFlightEvent,
         cancelled: PendingCancellation,
@@ -206,24 +206,24 @@ class Settlement:
 
     def _failed(self, event: InFlightEvent, failed: Failed) -> None:
         if event.cancelled is not None:
-            self.cancelled(event, event.cancelled, CancelStage.RUNNING, failed)
+            self.settle_cancellation(event, event.cancelled, CancelStage.RUNNING, failed)
             return
-        verdict = policy.after_failure(event.delivery.message, failed, self.limits(event), self.moment())
+        verdict = policy.after_failure(event.delivery.message, failed, self.retry_options(event), self.moment())
         self._outcomes.failed(event.delivery, failed, verdict)
         if isinstance(verdict, BuryVerdict) and self._is_unrecorded(event, failed):
             verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
         self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.info, verdict))
 
-    def crashed(self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None) -> None:
+    def settle_crash(self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None) -> None:
         """Retries or buries an event that killed its executor, or settles it as cancelled if it was."""
         if event.cancelled is not None:
-            self.cancelled(event, event.cancelled, CancelStage.KILLED)
+            self.settle_cancellation(event, event.cancelled, CancelStage.KILLED)
             return
-        verdict = policy.after_crash(event.delivery.message, cause, self.limits(event), self.moment())
+        verdict = policy.after_crash(event.delivery.message, cause, self.retry_options(event), self.moment())
         error = cause.describe()
         self._outcomes.count_failure(event.delivery, f"a crash: {error}", "", fate_of(verdict))
         if isinstance(verdict, RescheduleVerdict) and self._is_unrecorded(event):
-            self.cut_short([event], error, seconds)  # Its handler decides whether it runs again.
+            self.record_interruption([event], error, seconds)  # Its handler decides whether it runs again.
         else:
             self._log.verdict(event.delivery, verdict, seconds, error=error)
         if isinstance(verdict, BuryVerdict) and self._is_unrecorded(event):
@@ -234,18 +234,18 @@ class Settlement:
         """Returns whether only the consumer can tell the extensions, if the event ends with this outcome."""
         return self._queues[event.delivery.queue].recovery.must_record_ending(failed)
 
-    def ended_elsewhere(self, event: InFlightEvent, verdict: Verdict) -> None:
+    def apply_reported_verdict(self, event: InFlightEvent, verdict: Verdict) -> None:
         """Carries out the verdict of the consumer that had the event before, and has logged its outcome."""
         self._carry_out(event, verdict)
 
-    def cut_short(self, events: Sequence[InFlightEvent], reason: str, seconds: float | None = None) -> None:
+    def record_interruption(self, events: Sequence[InFlightEvent], reason: str, seconds: float | None = None) -> None:
         """Records in the history that events of one queue were interrupted, except cancelled ones. It settles
         none."""
         uncancelled = [event.delivery for event in events if event.cancelled is None]
         if uncancelled:
             self._log.interrupted(uncancelled, reason, seconds)
 
-    def interrupted(
+    def count_interruption(
         self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None, *, is_cut_off: bool = False
     ) -> None:
         """Counts a crash for an event whose start was recorded, and settles it if it was cancelled or has
@@ -253,29 +253,31 @@ class Settlement:
         With ``is_cut_off``, the history names the shutdown instead of the ``cause``."""
         message = event.delivery.message
         crashes = h.number(message.headers, h.CRASHES) + 1
-        if event.cancelled is not None or crashes >= self.limits(event).max_crashes:
-            self.crashed(event, cause, seconds)
+        if event.cancelled is not None or crashes >= self.retry_options(event).max_crashes:
+            self.settle_crash(event, cause, seconds)
             return
         error = cause.describe()
         reason = CUT_OFF if is_cut_off else error
-        self.cut_short([event], reason, seconds)
-        log.warning("%s was interrupted: %s", name(event.delivery), error)
+        self.record_interruption([event], reason, seconds)
+        log.warning("%s was interrupted: %s", describe_event(event.delivery), error)
         self._outcomes.count_failure(event.delivery, f"a crash: {error}")
         message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: error}
 
-    def given_back(self, events: Sequence[InFlightEvent], alone: bool) -> list[QueueState]:
+    def take_back(self, events: Sequence[InFlightEvent], alone: bool) -> list[QueueState]:
         """Does what ``wait_again`` does, for events that an executor has given back. Those that a shutdown has
         interrupted are recorded first, in the same way as if their executor had been killed."""
         for event in events:
             if event.cut_off_after is None:
                 continue
             if event.is_start_recorded:
-                self.interrupted(event, ExitCause(ExitKind.STOPPED_BY_CONSUMER), event.cut_off_after, is_cut_off=True)
+                self.count_interruption(
+                    event, ExitCause(ExitKind.STOPPED_BY_CONSUMER), event.cut_off_after, is_cut_off=True
+                )
             else:
-                self.cut_short([event], CUT_OFF, event.cut_off_after)
+                self.record_interruption([event], CUT_OFF, event.cut_off_after)
         return self.wait_again([event for event in events if event.state is not InFlightState.SETTLED], alone)
 
-    def too_large(self, event: InFlightEvent, max_bytes: int) -> None:
+    def bury_oversized(self, event: InFlightEvent, max_bytes: int) -> None:
         """Buries an event that exceeds its queue's ``max_bytes``."""
         verdict = policy.too_large(event.delivery.message, max_bytes, self.moment())
         self._log.verdict(event.delivery, verdict)
@@ -285,13 +287,13 @@ class Settlement:
         """Buries an event whose burial was postponed, without running it again."""
         self._carry_out(event, policy.burial_resumed(event.delivery.message.headers))
 
-    def needs_newer_code(self, event: InFlightEvent, reason: str) -> None:
+    def postpone_for_newer_code(self, event: InFlightEvent, reason: str) -> None:
         """Postpones an event that only newer code can read, as if an executor had found that out."""
         error = ErrorInfo("", reason)
         failed = Failed(FailureKind.NEWER, error, "", 0.0, 0.0, queue=event.delivery.queue, places=[])
         self._failed(event, failed)
 
-    def replaced(self, event: InFlightEvent, kept_id: str) -> None:
+    def drop_duplicate(self, event: InFlightEvent, kept_id: str) -> None:
         """Drops an event that ``unique_by`` has found to be a duplicate. ``kept_id`` is the id of the event that does
         its work, if that is known."""
         rules = self._queues[event.delivery.queue].declaration.keys
@@ -303,7 +305,7 @@ class Settlement:
         self._log.replaced(event.delivery, reason)
         self._drop_unstarted(event, reason)
 
-    def missed(self, event: InFlightEvent) -> None:
+    def drop_missed_tick(self, event: InFlightEvent) -> None:
         """Drops a tick that a later time of its schedule has replaced."""
         reason = "it has waited until a later time of its schedule was due"
         self._log.expired(event.delivery, reason)
@@ -373,7 +375,7 @@ class Settlement:
         try:
             await self._session.reply(event.delivery, reply)
         except Exception:
-            log.exception("the reply to %s cannot be sent", name(event.delivery))
+            log.exception("the reply to %s cannot be sent", describe_event(event.delivery))
         self.resume(event)
 
     def resume(self, event: InFlightEvent) -> None:
@@ -418,7 +420,7 @@ class Settlement:
         try:
             is_stored = await self._store(delivery, self._with_due_time(event, verdict))
         except Exception as error:
-            log.exception("%s cannot be put back, so it is buried without its headers", name(delivery))
+            log.exception("%s cannot be put back, so it is buried without its headers", describe_event(delivery))
             reason = f"it could not be put back: {type(error).__name__}: {error}"
             hooks_have_run = isinstance(verdict, BuryVerdict)
             verdict = policy.buried({}, reason, "", self.moment())
@@ -431,7 +433,9 @@ class Settlement:
                 is_stored = await self._store(delivery, verdict)
             except Exception:
                 log.exception(
-                    "%s cannot be buried either: it returns to its queue in %g s", name(delivery), GIVE_BACK_DELAY
+                    "%s cannot be buried either: it returns to its queue in %g s",
+                    describe_event(delivery),
+                    GIVE_BACK_DELAY,
                 )
                 await asyncio.sleep(GIVE_BACK_DELAY)
                 if event.is_delivery_valid and event.delivery is delivery:
@@ -476,7 +480,7 @@ class Settlement:
         retry, and so occupies no part of its queue's prefetch."""
         later = policy.burial_postponed(verdict, self.moment().now)
         text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
-        log.error(text, name(event.delivery), duration(later.delay), problem)
+        log.error(text, describe_event(event.delivery), format_run_time(later.delay), problem)
         self._outcomes.count_failure(event.delivery, "a burial that cannot be recorded")
         self._carry_out(event, later)
 
@@ -494,7 +498,7 @@ class Settlement:
         if await self._session.note(event.delivery, headers):
             event.delivery.message.headers = headers
 
-    def after_these(self, act: Callable[[], None]) -> None:
+    def call_after_pending_tasks(self, act: Callable[[], None]) -> None:
         """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""
         under_way = self.tasks.running.keys() - self._hooks.held_up
         if not under_way:
@@ -526,7 +530,7 @@ class Settlement:
     def _gate_of(self, event: InFlightEvent) -> Gate:
         return self._queues[event.delivery.queue].gate
 
-    def limits(self, event: InFlightEvent) -> RetryOptions:
+    def retry_options(self, event: InFlightEvent) -> RetryOptions:
         declared = self._queues[event.delivery.queue].declaration
         gate = self._gate_of(event)
         max_attempts = declared.max_attempts

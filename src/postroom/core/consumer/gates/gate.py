@@ -173,7 +173,7 @@ class Gate:
         """Returns how many events to fetch in addition, because as many await a retry in this consumer."""
         return 0
 
-    def wanted_demand(self) -> KeyDemand | None:
+    def target_demand(self) -> KeyDemand | None:
         """Returns how to take the queue's events from the broker, or None if it has no keys."""
         return None
 

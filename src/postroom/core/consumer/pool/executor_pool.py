@@ -15,8 +15,8 @@ from postroom.core.consumer.processes.blocked_loop import CHECK_INTERVAL
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors, Template
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.log import Log
-from postroom.core.consumer.recording.log import name as event_name
+from postroom.core.consumer.recording.log import ConsumerLog
+from postroom.core.consumer.recording.log import describe_event as event_name
 from postroom.core.consumer.session.subscriptions import Subscriptions
 from postroom.core.consumer.sizing.size import PoolSize
 from postroom.core.consumer.state.active_queues import ActiveQueues
@@ -84,7 +84,7 @@ class ExecutorPool:
         settlement: Settlement,
         holds: Holds,
         subscriptions: Subscriptions,
-        log: Log,
+        log: ConsumerLog,
     ) -> None:
         self.declarations = size.plan.declarations
         self.starts = HandlerStarts(self, queues)
@@ -225,7 +225,7 @@ class ExecutorPool:
             case GaveBack(places):
                 events = executor.workload.take(places)
                 events = self._holds.without_recalled(self._queues, events)
-                for queue in self._settlement.given_back(events, executor.is_quarantine):
+                for queue in self._settlement.take_back(events, executor.is_quarantine):
                     self._subscriptions.share(queue)
                     queue.feed()
             case Stacks(stacks):
@@ -291,7 +291,7 @@ class ExecutorPool:
             self._finished(executor, failed)
             return
         (event,) = executor.workload.take(failed.places)
-        self._settlement.interrupted(event, ExitCause(ExitKind.TIME_LIMIT), failed.seconds)
+        self._settlement.count_interruption(event, ExitCause(ExitKind.TIME_LIMIT), failed.seconds)
         if event.state is not InFlightState.SETTLED:
             self._settlement.wait_again([event])
         self._feed_elsewhere([self._queues[failed.queue]])
@@ -353,7 +353,7 @@ class ExecutorPool:
         for event in events:
             text = "%s runs again, and no attempt is counted, because %s: %s"
             log.warning(text, event_name(event.delivery), why, failed.error)
-        self._settlement.cut_short(events, why, failed.seconds)
+        self._settlement.record_interruption(events, why, failed.seconds)
         for queue in self._settlement.wait_again(events):
             queue.feed()
 
@@ -454,7 +454,7 @@ class ExecutorPool:
         held_queues = dict.fromkeys(self._queues[event.delivery.queue] for event in workload.events.values())
         self._size.died(executor)
         for event in workload.take_finished():
-            self._settlement.consumed([event], None)
+            self._settlement.settle_successes([event], None)
         if not executor.is_quarantine:
             self._separation.forget(executor)
             self._members.remove(executor)

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Final, Protocol
 
 from postroom.base.text.advice import OWN_EXECUTOR, advise
-from postroom.core.consumer.choice import in_short
 from postroom.core.consumer.planning.plan import Move, MoveReason
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
+from postroom.core.consumer.queue_selection import abbreviate_names
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.timers import Timers
 from postroom.core.executor.protocol import HandlersFailed, QueueDeclaration
@@ -63,7 +63,7 @@ class HandlerStarts:
             log.warning("%s", text)
         else:
             kinds = [queue.declared_by for queue in self._pool.declarations if queue.name == executor.starting]
-            log.warning("%s, and holds up %s%s", text, in_short(others), advise(OWN_EXECUTOR, kinds))
+            log.warning("%s, and holds up %s%s", text, abbreviate_names(others), advise(OWN_EXECUTOR, kinds))
 
     def died(self, executor: ExecutorProcess, reason: str) -> None:
         """Treats the death as an error of the handler that was starting, or of all handlers if none was."""

@@ -32,7 +32,7 @@ from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.session.subscriptions import Subscriptions
 from postroom.core.consumer.sizing.size import PoolSize
 from postroom.core.consumer.state.active_queues import ActiveQueues
@@ -73,7 +73,7 @@ class Quarantine:
         active: ActiveQueues[QueueState],
         settlement: Settlement,
         subscriptions: Subscriptions,
-        log: Log,
+        log: ConsumerLog,
     ) -> None:
         self.executors: list[ExecutorProcess] = []
         self._members = members
@@ -104,7 +104,7 @@ class Quarantine:
         recorded = [slot[0] for slot in running if not self._isolates_suspects(slot[0])]
         for event in recorded:
             own_cause = _cause_for(event, executor, cause)
-            self._settlement.interrupted(event, own_cause, run_times.get(event), is_cut_off=is_cut_off)
+            self._settlement.count_interruption(event, own_cause, run_times.get(event), is_cut_off=is_cut_off)
         other_slots = [slot for slot in running if slot[0] not in recorded]
         if other_slots:
             self.open()  # The events that were running will run again, alone.
@@ -115,11 +115,11 @@ class Quarantine:
         guilty = [event for event in guilty if event not in recorded]
         groups = [group for group in groups if group[0] not in recorded]
         for event in guilty:
-            self._settlement.crashed(event, cause, run_times.get(event))
+            self._settlement.settle_crash(event, cause, run_times.get(event))
         reason = CUT_OFF if is_cut_off else cause.describe()
         for slot in other_slots:
             unblamed = [event for event in slot if event not in guilty]
-            self._settlement.cut_short(unblamed, reason, run_times.get(slot[0]))
+            self._settlement.record_interruption(unblamed, reason, run_times.get(slot[0]))
 
         queues_to_feed: list[QueueState] = []
         repeated_crash = None
@@ -167,7 +167,7 @@ class Quarantine:
             queue.expect_suspect()
             # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
             keep = partial(self._keep, event, queue)
-            asyncio.get_running_loop().call_soon(self._settlement.after_these, keep)
+            asyncio.get_running_loop().call_soon(self._settlement.call_after_pending_tasks, keep)
             return
         self.open()
         queue.suspects.arrived()

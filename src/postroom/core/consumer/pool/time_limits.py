@@ -14,11 +14,11 @@ from functools import partial
 from typing import Final
 
 from postroom.brokers.session import InHandLimit
-from postroom.core.consumer.choice import in_short
 from postroom.core.consumer.processes.blocked_loop import MAX_BLOCKED
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.workload import BusySlot
-from postroom.core.consumer.recording.log import Log, name
+from postroom.core.consumer.queue_selection import abbreviate_names
+from postroom.core.consumer.recording.log import ConsumerLog, describe_event
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
 from postroom.core.executor.protocol import QueueDeclaration
 
@@ -30,7 +30,7 @@ def check_broker_time_limit(queues: Sequence[QueueDeclaration], kill_after: floa
     if limit is None:
         return
     if per_event := [queue.name for queue in queues if queue.policy.sets_time_limits and queue.timeout is None]:
-        _log.warning("a task of %s may have no time limit, but %s", in_short(per_event), limit.advice)
+        _log.warning("a task of %s may have no time limit, but %s", abbreviate_names(per_event), limit.advice)
     for queue in queues:
         if queue.name in per_event:
             continue
@@ -49,7 +49,7 @@ class TimeLimits:
     """Enforces the time limits in a pool. ``kill_after`` is the seconds from the soft limit to the hard one, unless
     an event has its own."""
 
-    def __init__(self, kill_after: float, log: Log) -> None:
+    def __init__(self, kill_after: float, log: ConsumerLog) -> None:
         self._kill_after = kill_after
         self._log = log
         self._warned: set[InFlightEvent] = set()  # events that are past half of their limit, and logged
@@ -110,7 +110,7 @@ class TimeLimits:
             "executor %d is killed: the broker is gone, and another worker may soon start %s or the next job"
             " of its key; all jobs that ran there run again, except tasks without acks_late",
             executor.pid,
-            name(event.delivery),
+            describe_event(event.delivery),
         )
         executor.end()
         executor.kill()
@@ -155,13 +155,13 @@ class TimeLimits:
         if spared and executor.stacks.probe() < MAX_SILENT_CHECKS:
             for busy in newly_overdue:
                 text = "%s is over its hard limit, but executor %d is not killed before these have ended: %s"
-                _log.warning(text, name(busy.event.delivery), executor.pid, _names(spared))
+                _log.warning(text, describe_event(busy.event.delivery), executor.pid, _names(spared))
             return
         if neighbours and not executor.killed:
             text = "executor %d is killed because of %s; interrupted with it: %s"
-            _log.warning(text, executor.pid, name(over[0].event.delivery), _names(neighbours))
+            _log.warning(text, executor.pid, describe_event(over[0].event.delivery), _names(neighbours))
         executor.kill()
 
 
 def _names(events: list[InFlightEvent]) -> str:
-    return in_short([name(event.delivery) for event in events])
+    return abbreviate_names([describe_event(event.delivery) for event in events])

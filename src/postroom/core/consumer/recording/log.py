@@ -37,7 +37,7 @@ MAX_TRACEBACKS: Final = 1000  # distinct tracebacks to remember
 FLUSH_TIMEOUT: Final = 2.0  # seconds for which a shutdown waits for the history
 
 
-class Log:
+class ConsumerLog:
     """Logs what happens to events and executors, counts it in ``metrics`` and records it, so that all agree.
     ``prints`` also writes a line to stdout for every consumed event. In all methods, ``seconds`` is the duration of
     one attempt, or None if that is unknown.
@@ -96,7 +96,7 @@ class Log:
             self._history.record(deliveries, seconds, "consumed")
         if not self._writes_consumed:
             return
-        took = "" if seconds is None else f" in {duration(seconds)}"
+        took = "" if seconds is None else f" in {format_run_time(seconds)}"
         is_suspension = len(deliveries) == 1 and deliveries[0] is self._suspended
         outcome = f"suspended{took}" if is_suspension else f"succeeded{took}"
         for delivery in deliveries:
@@ -109,8 +109,8 @@ class Log:
 
     def _success_line(self, delivery: Delivery, outcome: str) -> str:
         if not self._as_json:
-            return f"{safe(name(delivery))} {outcome}"
-        fields = {"time": round(time.time(), 3), "level": "info", "message": f"{name(delivery)} {outcome}"}
+            return f"{safe(describe_event(delivery))} {outcome}"
+        fields = {"time": round(time.time(), 3), "level": "info", "message": f"{describe_event(delivery)} {outcome}"}
         return json_line(fields | {"queue": delivery.queue, "event": delivery.message.id})
 
     def steps(self, delivery: Delivery, report: StepReport, seconds: float, is_done: bool) -> None:
@@ -265,7 +265,8 @@ class Log:
         self._write(level, delivery, text, *values, traceback=self._traceback_if_new(delivery, traceback), **fields)
         fields |= {"queue": delivery.queue, "event": delivery.message.id}
         self._forward(
-            delivery.queue, LogFailure(level, f"{name(delivery)} {text % values}", traceback.rstrip(), fields)
+            delivery.queue,
+            LogFailure(level, f"{describe_event(delivery)} {text % values}", traceback.rstrip(), fields),
         )
 
     def _write(
@@ -278,7 +279,7 @@ class Log:
         job_name = h.name_of(delivery.message.headers)
         if job_name:
             extra["event_name"] = job_name
-        values = name(delivery), *values
+        values = describe_event(delivery), *values
         record = _log.makeRecord(_log.name, level, __file__, 0, f"%s {text}", values, None, extra=extra)
         record.exc_text = traceback or None
         _log.handle(record)
@@ -314,12 +315,12 @@ class Log:
             _log.warning("%s; another is started", cause.describe(f"an executor of {format_names(queues)}"))
 
 
-def duration(seconds: float) -> str:
+def format_run_time(seconds: float) -> str:
     """Formats a duration: ``0.41 ms``, ``12.3 ms``, ``2.0 s``."""
     return f"{1000 * seconds:.3g} ms" if seconds < 0.9995 else f"{seconds:,.1f} s"
 
 
-def name(delivery: Delivery) -> str:
+def describe_event(delivery: Delivery) -> str:
     """Returns the event's queue, its id and any name, as log lines show them."""
     job_name = h.name_of(delivery.message.headers)
     if job_name:

@@ -35,7 +35,7 @@ from .metrics_records import (
     MetricsRecord,
     Outcomes,
     Timings,
-    outcomes_of,
+    get_or_add_outcomes,
 )
 
 log = logging.getLogger("postroom")
@@ -92,7 +92,7 @@ class Metrics:
                 timings.waits[bucket] = timings.waits.get(bucket, 0) + number
         for event in events:
             if h.NAME in event.message.headers and (name := h.name_of(event.message.headers)):
-                named = outcomes_of(self._named[first.queue], name)
+                named = get_or_add_outcomes(self._named[first.queue], name)
                 named.consumed += 1
                 named.seconds += seconds or 0.0
 
@@ -101,7 +101,7 @@ class Metrics:
         counts = self.counts[event.queue]
         setattr(counts, outcome, getattr(counts, outcome) + 1)
         if name := h.name_of(event.message.headers):
-            named = outcomes_of(self._named[event.queue], name)
+            named = get_or_add_outcomes(self._named[event.queue], name)
             setattr(named, outcome, getattr(named, outcome) + 1)
 
     def flow_ended(self, queue: str, failed_steps: Sequence[str]) -> None:

@@ -82,7 +82,7 @@ class Counts(Outcomes, array_like=True):
         self.flows_ended += other.flows_ended
 
 
-def outcomes_of(named: dict[str, Outcomes], name: str) -> Outcomes:
+def get_or_add_outcomes(named: dict[str, Outcomes], name: str) -> Outcomes:
     """Returns the counts for ``name`` in ``named``, and adds them if they are missing. Beyond ``MAX_NAMES`` names,
     returns the shared counts of ``OTHER_NAMES``."""
     if name not in named:

@@ -80,7 +80,7 @@ class AtMostOnce(Recovery):
             elif shared.has_peers:
                 orphans.append(event)
             else:
-                self._settlement.crashed(event, ExitCause(ExitKind.CONSUMER_DIED))
+                self._settlement.settle_crash(event, ExitCause(ExitKind.CONSUMER_DIED))
         if orphans:
             shared.orphans.add(orphans, self._queue)
             shared.reporter.received(orphans)

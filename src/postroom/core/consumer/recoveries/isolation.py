@@ -51,7 +51,7 @@ class Isolation(Recovery):
         # ``Settlement.note_alone`` writes this header just before a suspect starts in isolation.
         has_started_alone = 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns
         if returns > 0 and has_started_alone:
-            self._settlement.crashed(event, ExitCause(ExitKind.CONSUMER_DIED))
+            self._settlement.settle_crash(event, ExitCause(ExitKind.CONSUMER_DIED))
         elif is_suspect:
             queue.run_alone(event)
         elif returns < SUSPECT_RETURNS or time.monotonic() < self._hand_over_ends_at:

@@ -29,10 +29,10 @@ from postroom.base.wire.message import Headers
 from postroom.base.wire.stream import RECENT_SUFFIX, STREAM_RETENTION
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import DecodedEntry, TypedStream
-from postroom.core.consumer.choice import in_short
 from postroom.core.consumer.cycle.settlement import Settlement
+from postroom.core.consumer.queue_selection import abbreviate_names
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.log import name
+from postroom.core.consumer.recording.log import describe_event
 from postroom.core.consumer.state.in_flight import (
     MAX_REMEMBERED,
     DetachedEvent,
@@ -188,7 +188,7 @@ class Orphans:
     def add(self, events: list[InFlightEvent], queue: QueueState) -> None:
         log.warning(
             "%s may still run in a worker that has lost its connection; waiting up to %g s for its report",
-            in_short([name(event.delivery) for event in events]),
+            abbreviate_names([describe_event(event.delivery) for event in events]),
             LOST_AFTER,
         )
         queue.recovery.undecided.update(dict.fromkeys(events, time.monotonic()))
@@ -227,13 +227,15 @@ class Orphans:
         verdict = self._verdict(mark, event.delivery.returns)
         if verdict is not None:
             del queue.recovery.undecided[event]
-            self._settlement.ended_elsewhere(event, _with_headers_of(event, verdict))
+            self._settlement.apply_reported_verdict(event, _with_headers_of(event, verdict))
         elif _digest(mark) in self._running:
             queue.recovery.undecided[event] = now
         elif now - queue.recovery.undecided[event] >= LOST_AFTER:
             del queue.recovery.undecided[event]
-            log.warning("%s counts as lost: no worker has reported it for %g s", name(event.delivery), LOST_AFTER)
-            self._settlement.crashed(event, ExitCause(ExitKind.CONSUMER_DIED))
+            log.warning(
+                "%s counts as lost: no worker has reported it for %g s", describe_event(event.delivery), LOST_AFTER
+            )
+            self._settlement.settle_crash(event, ExitCause(ExitKind.CONSUMER_DIED))
 
     async def _follow(self) -> None:
         while True:

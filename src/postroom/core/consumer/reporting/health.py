@@ -5,7 +5,7 @@ from collections.abc import Callable
 from postroom.base.system.endpoint import Page
 
 
-class Health:
+class HealthPages:
     """Answers from before the application is imported until the consumer has stopped.
 
     ``check`` is set only while the consumer consumes. A restart helps neither a consumer that waits for the

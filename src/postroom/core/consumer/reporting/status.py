@@ -30,7 +30,7 @@ from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.processes.memory import ExecutorMemory
 from postroom.core.consumer.processes.workload import BusySlot
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.log import Log
+from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.consumer.state.reload_state import ReloadState
 from postroom.core.executor.protocol import GetStacks
@@ -47,7 +47,7 @@ DISK_INTERVAL: Final = 10.0
 START_TIMEOUT: Final = 60.0  # seconds that an executor may take to start, before that is a problem
 
 
-class Status:
+class StatusReporter:
     """Reports the state of the consumer ``name``. For ``project``, see ``queues.project``."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Status:
         queues: Mapping[str, QueueState],
         active: ActiveQueues[QueueState],
         holds: Holds,
-        log: Log,
+        log: ConsumerLog,
         executors: Executors,
         watchdog: Watchdog,
         reload_state: ReloadState,

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable
 
 
-class Systemd:
+class SystemdNotifier:
     """Implements sd_notify(3) for a service with ``Type=notify``. Removes the socket's address from the environment,
     so that child processes cannot send notifications."""
 

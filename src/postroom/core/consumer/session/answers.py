@@ -69,7 +69,7 @@ class QuestionResponder:
                     found = found or False
             elif event.state is InFlightState.WAITING:
                 self._queues[queue].remove(event)
-                self._settlement.cancelled(event, cancel, CancelStage.UNSTARTED)
+                self._settlement.settle_cancellation(event, cancel, CancelStage.UNSTARTED)
                 found = True
             elif (
                 event.state is InFlightState.RUNNING

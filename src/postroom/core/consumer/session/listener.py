@@ -11,7 +11,7 @@ from postroom.core.consumer.cycle.cycle import Cycle
 from postroom.core.consumer.cycle.holds import Holds
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recoveries.choice import Recoveries
+from postroom.core.consumer.recoveries.factory import Recoveries
 from postroom.core.consumer.state.in_flight import InFlightEvents
 
 from .answers import QuestionResponder

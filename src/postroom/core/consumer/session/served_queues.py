@@ -11,12 +11,12 @@ from postroom.base.policy.failures import Origin
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Session
-from postroom.core.consumer.choice import require_support
 from postroom.core.consumer.cycle.cycle import Cycle
 from postroom.core.consumer.gates.gate import Gate
-from postroom.core.consumer.gates.keyed import gate_for
+from postroom.core.consumer.gates.keyed_gates import create_gate
+from postroom.core.consumer.queue_selection import require_support
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recoveries.choice import Recoveries
+from postroom.core.consumer.recoveries.factory import Recoveries
 from postroom.core.consumer.state.active_queues import ActiveQueues
 from postroom.core.consumer.state.in_flight import InFlightEvents
 from postroom.core.executor.protocol import QueueDeclaration
@@ -106,4 +106,4 @@ class ServedQueues:
         log.info("the new options of %s are in force", queue.name)
 
     def _create_gate(self, queue: QueueState) -> Gate:
-        return gate_for(queue, self._broker, self._cycle.admit, lambda: self._subscriptions.update_prefetch(queue))
+        return create_gate(queue, self._broker, self._cycle.admit, lambda: self._subscriptions.update_prefetch(queue))

@@ -72,7 +72,7 @@ class Subscriptions:
         target = queue.target_prefetch()
         current = queue.subscription.prefetch
         gate = queue.gate
-        demand = gate.wanted_demand()
+        demand = gate.target_demand()
         # With a lower prefetch than this, a slot would stay idle.
         needed = queue.capacity.slots + queue.capacity.with_old_code
         needed += len(queue.recovery.undecided) + queue.held_suspects
@@ -88,7 +88,7 @@ class Subscriptions:
         queue.subscription.is_open = True
         queue.subscription.prefetch = target
         gate.demand = demand
-        self._session.subscribe(queue.name, target, demand, beyond=queue.urgent_beyond)
+        self._session.subscribe(queue.name, target, demand, beyond=queue.extra_urgent_prefetch)
         # Each redelivery counts against an event, so none is returned while there are suspects.
         if queue.waiting and gate.may_have_surplus(target, current) and not queue.suspects.are_recent:
             self.share(queue)
@@ -108,7 +108,7 @@ class Subscriptions:
         except BrokerError:  # the session repairs and logs its connection itself
             return
         if shared:
-            self._settlement.give_back(queue.excess(self._room(queue)))
+            self._settlement.give_back(queue.take_excess(self._room(queue)))
             if recall is not None:
                 recall()
 

@@ -7,9 +7,9 @@ from msgspec import Struct
 
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.prefetch import HELD_SECONDS
-from postroom.core.consumer.choice import in_short
 from postroom.core.consumer.planning.plan import ConcurrencyBounds, PoolPlan
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
+from postroom.core.consumer.queue_selection import abbreviate_names
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.executor.protocol import ConnectionCount, Done, Failed, QueueDeclaration
 
@@ -55,7 +55,7 @@ class PoolSize:
             at_once = self.at_once(queues, pool)
             if at_once > pool.enough_for:
                 text = "one executor runs up to %d jobs of %s at a time, but %s, or run fewer jobs in a process"
-                log.warning(text, at_once, in_short([queue.name for queue in queues]), pool.shortage)
+                log.warning(text, at_once, abbreviate_names([queue.name for queue in queues]), pool.shortage)
 
     def at_once(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
         """Returns how many events of these queues one executor may run at a time, whatever the connection pool has.

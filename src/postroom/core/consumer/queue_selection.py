@@ -15,10 +15,12 @@ from postroom.errors import NAME_THE_FACTORY, DeclarationError, UnknownQueue, di
 log = logging.getLogger("postroom")
 
 MAX_NAMES: Final = 3  # in one sentence
-WHERE: Final = "in the jobs.py or queue_processors.py of an installed Django app, or in the module that --app names"
+HANDLER_LOCATIONS: Final = (
+    "in the jobs.py or queue_processors.py of an installed Django app, or in the module that --app names"
+)
 
 
-class Choice(Struct, frozen=True, kw_only=True):
+class QueueSelection(Struct, frozen=True, kw_only=True):
     """What a command asks to serve. ``names`` and ``excluded`` are groups or queues, and ``queues`` only queues. If
     it names nothing to serve, it means all queues, or with ``only_shared`` those that are not ``dedicated``."""
 
@@ -32,28 +34,33 @@ class Choice(Struct, frozen=True, kw_only=True):
         return [*self.names, *self.queues]
 
 
-def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
+def select_queues(declared: Declared, choice: QueueSelection) -> list[QueueDeclaration]:
     """Returns the selected queues and their companions, without duplicates. Raises DeclarationError if no queue is
     selected, and UnknownQueue if a name is neither a group nor a queue with a handler."""
     known = {queue.name: queue for queue in declared.queues}
     if not known:
         raise DeclarationError(
-            f"no queue has a handler in this application: assign one with @job or @assign_queue, {WHERE}. "
+            f"no queue has a handler in this application: assign one with @job or @assign_queue, "
+            f"{HANDLER_LOCATIONS}. "
             f"{NAME_THE_FACTORY}"
         )
     groups = groups_of(known)
-    selected = _named(declared, choice, known, groups) if choice.named else _unnamed(declared, choice)
+    selected = (
+        _select_named_queues(declared, choice, known, groups)
+        if choice.named
+        else _select_default_queues(declared, choice)
+    )
     if not selected:
         raise DeclarationError("every queue is declared dedicated=True: start a worker for each with --queue Q")
     remaining = _without_excluded(selected, choice, known, groups)
     if not remaining:
-        raise DeclarationError(f"no queue is left after excluding {in_short(choice.excluded)}: exclude fewer")
+        raise DeclarationError(f"no queue is left after excluding {abbreviate_names(choice.excluded)}: exclude fewer")
     return remaining
 
 
-def chosen_after_reload(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
-    """Like ``chosen``, but only warns if a name is unknown or no queue is left. The choice was valid at the start, so
-    a release has removed those queues, and the next one may bring them back."""
+def select_queues_after_reload(declared: Declared, choice: QueueSelection) -> list[QueueDeclaration]:
+    """Like ``select_queues``, but only warns if a name is unknown or no queue is left. The choice was valid at the
+    start, so a release has removed those queues, and the next one may bring them back."""
     known = {queue.name: queue for queue in declared.queues}
     groups = groups_of(known)
     if choice.named:
@@ -63,7 +70,7 @@ def chosen_after_reload(declared: Declared, choice: Choice) -> list[QueueDeclara
                 log.warning("%r is no longer declared: remove it from this worker's command before a restart", name)
         selected = _with_companions([name for name in names if name in known], known)
     else:
-        selected = _unnamed(declared, choice)
+        selected = _select_default_queues(declared, choice)
     remaining = _without_excluded(selected, choice, known, groups)
     if not remaining:
         log.warning("the new code has no queue for this worker, which is idle until a reload brings one")
@@ -71,7 +78,7 @@ def chosen_after_reload(declared: Declared, choice: Choice) -> list[QueueDeclara
 
 
 def _without_excluded(
-    selected: list[QueueDeclaration], choice: Choice, known: dict[str, QueueDeclaration], groups: Groups
+    selected: list[QueueDeclaration], choice: QueueSelection, known: dict[str, QueueDeclaration], groups: Groups
 ) -> list[QueueDeclaration]:
     """An unknown name gets only a warning, because a worker must be able to restart after a release has removed the
     last job of a group that it excludes."""
@@ -87,17 +94,21 @@ def _without_excluded(
     return [queue for queue in selected if queue.name not in excluded]
 
 
-def _unnamed(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
+def _select_default_queues(declared: Declared, choice: QueueSelection) -> list[QueueDeclaration]:
     """Returns all queues or the shared ones, and warns about queues without a handler."""
     if declared.without_worker:
-        log.warning("no handler here for %s: handlers are found %s", in_short(declared.without_worker), WHERE)
+        log.warning(
+            "no handler here for %s: handlers are found %s",
+            abbreviate_names(declared.without_worker),
+            HANDLER_LOCATIONS,
+        )
     if not choice.only_shared:
         return declared.queues
     return [queue for queue in declared.queues if not queue.dedicated]
 
 
-def _named(
-    declared: Declared, choice: Choice, known: dict[str, QueueDeclaration], groups: Groups
+def _select_named_queues(
+    declared: Declared, choice: QueueSelection, known: dict[str, QueueDeclaration], groups: Groups
 ) -> list[QueueDeclaration]:
     names = _expand_names(declared, choice, known, groups)
     for name in names:
@@ -106,7 +117,7 @@ def _named(
         if name in groups:
             raise UnknownQueue(f"{name!r} is a group, and not a queue: write postroom worker {name}")
         if name in declared.without_worker:
-            raise UnknownQueue(f"no handler here for {name}: handlers are found {WHERE}")
+            raise UnknownQueue(f"no handler here for {name}: handlers are found {HANDLER_LOCATIONS}")
         if (own_name := name.removeprefix(CELERY_PREFIX)) in known:
             raise UnknownQueue(f"{own_name!r} is not one of Celery's queues, as -Q expects: use --queue {own_name}")
         if own_name in groups:
@@ -118,7 +129,7 @@ def _named(
 
 
 def _expand_names(
-    declared: Declared, choice: Choice, known: dict[str, QueueDeclaration], groups: Groups
+    declared: Declared, choice: QueueSelection, known: dict[str, QueueDeclaration], groups: Groups
 ) -> list[str]:
     named_groups = {name: groups[name] for name in choice.names if name in groups}
     return expand_groups(declared.startup.queues or choice.named, named_groups, known)
@@ -129,7 +140,7 @@ def _with_companions(names: list[str], known: dict[str, QueueDeclaration]) -> li
     return [known[name] for name in dict.fromkeys(with_companions)]
 
 
-def in_short(names: list[str]) -> str:
+def abbreviate_names(names: list[str]) -> str:
     """Joins the first few names, and appends how many were left out."""
     more = len(names) - MAX_NAMES
     return ", ".join(names[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

@@ -22,7 +22,7 @@ from .rate_limits import RateLimits
 MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition to the prefetch
 
 
-def gate_for(
+def create_gate(
     queue: GatedQueue, broker: Broker, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]
 ) -> Gate:
     """Returns the gate that fits the queue's options and the abilities of its broker."""
@@ -174,7 +174,7 @@ class KeyedGate(Gate):
         # An event that awaits a retry is unacknowledged, and must not keep other keys from being delivered.
         return 0 if self._order is None else min(len(self._order.retrying), MAX_RETRYING)
 
-    def wanted_demand(self) -> KeyDemand | None:
+    def target_demand(self) -> KeyDemand | None:
         queue = self._queue
         rules = queue.declaration.keys
         if rules is None:
