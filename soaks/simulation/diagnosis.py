@@ -42,7 +42,7 @@ def _violations(chance: Random, repaired: Path, machine: Machine) -> Iterator[st
 
     def states() -> list[str]:
         listed = list_queues_in_broker(machine.broker, [queue], starting=[queue])
-        found = ProblemFinder(machine.broker, lambda _: BOUNDS).of_queues(listed)
+        found = ProblemFinder(machine.broker, lambda _: BOUNDS).find_in_queues(listed)
         return [each.state.value for each in found if each.state is not CheckState.CUT_OFF]  # the restarts cause that
 
     consumers = [start() for _ in range(chance.choice((1, 2)))]

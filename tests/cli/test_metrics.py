@@ -113,7 +113,7 @@ def test_metrics_are_served_and_running_jobs_listed(stage: Stage) -> None:
 
 
 def test_the_name_of_a_queue_cannot_break_the_format() -> None:
-    text = prometheus.problems([Problem(Level.WARNING, CheckState.PAUSED, 'a"b\\c\nd', "")] * 2)
+    text = prometheus.format_problems([Problem(Level.WARNING, CheckState.PAUSED, 'a"b\\c\nd', "")] * 2)
     assert text.endswith('{queue="a\\"b\\\\c\\nd",state="paused",severity="warning"} 1\n')
     accepted(text)
 

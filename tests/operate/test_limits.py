@@ -24,7 +24,7 @@ def change(key, **values):
 
 
 def problems(queue=QUEUE):
-    found = ProblemFinder(broker()).of_queues(list_queues(broker(), [queue], []))
+    found = ProblemFinder(broker()).find_in_queues(list_queues(broker(), [queue], []))
     return {problem.state: problem for problem in found if problem.queue == queue}
 
 
@@ -72,7 +72,7 @@ def test_a_low_rate_is_no_stall(simulated, queue, key, setting):
     time.sleep(400)
     (problem,) = problems(queue).values()
     assert "a start every 10 min" in problem.what
-    assert list_queues(broker(), [queue], []).queues[0].clear == pytest.approx(6000)
+    assert list_queues(broker(), [queue], []).queues[0].time_to_clear == pytest.approx(6000)
 
 
 def test_a_change_wins_over_one_from_a_fast_clock(simulated):

@@ -38,7 +38,7 @@ from postroom.core.queues import registry
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.health.queue_checks import check_queues
-from postroom.operate.health.queue_state import declared_bounds
+from postroom.operate.health.queue_state import declared_thresholds
 from postroom.operate.health.service_checks import (
     OUTBOX_BOUNDS,
     CheckResult,
@@ -167,7 +167,7 @@ def _subject(queues: list[str]) -> str:
 
 def _of_queues(args: Any) -> CheckResult:
     broker = broker_for(args)  # This imports the application, which declares the bounds.
-    declared_bounds_of = declared_bounds()
+    declared_bounds_of = declared_thresholds()
 
     def bounds(queue: str) -> CheckThresholds:
         declared = declared_bounds_of(queue)

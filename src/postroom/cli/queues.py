@@ -29,7 +29,7 @@ from postroom.operate.events.outbox import read_outboxes
 from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
 from postroom.operate.health.figures import figures_of_listed_queue
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues, running_count
-from postroom.operate.health.queue_state import declared_bounds, judge
+from postroom.operate.health.queue_state import declared_thresholds, judge_queue
 from postroom.operate.queue_names import describe_overdue, queues_named
 
 from .app_and_broker import broker_for
@@ -91,7 +91,7 @@ def _show(broker: Broker, args: Any) -> int:
         show(json_line({"queues": queues, "delayed": listed.delayed, "without_queue": without_queue}))
     else:
         _print(listed, DelayedCounter(broker).count(listed.queues), without_queue, bool(outboxes))
-    for error in (listed.silenced, *(outbox.error for outbox in outboxes)):
+    for error in (listed.report_error, *(outbox.error for outbox in outboxes)):
         if error:
             show(f"postroom: {first_line(error)}", file=sys.stderr)
     sys.stdout.flush()
@@ -115,7 +115,7 @@ def _print(
     if not listed.queues:
         show("no queues: none is declared and the broker has none")
         return
-    bounds_of = declared_bounds()
+    bounds_of = declared_thresholds()
     rows = [_row(state, delayed.get(state.queue), bounds_of(state.queue)) for state in listed.queues]
     heads = list(HEADS)
     if with_outbox:
@@ -144,7 +144,7 @@ def _row(state: ListedQueue, delayed: DelayedCounts | None, bounds: CheckThresho
         format_count(figures.dead),
         format_duration(figures.oldest),
         format_rate(figures.rate),
-        format_duration(state.clear),
+        format_duration(state.time_to_clear),
         _remark(state, bounds),
     ]
 
@@ -160,7 +160,7 @@ def _retrying_and_scheduled(delayed: DelayedCounts | None) -> tuple[str, str]:
 def _remark(state: ListedQueue, bounds: CheckThresholds) -> str:
     """Returns the last column: a problem that no other column shows or else the postponed events, then the prefetched
     events and the waiting flows."""
-    states = [problem.state for problem in judge(state, bounds) if problem.state in REMARKS]
+    states = [problem.state for problem in judge_queue(state, bounds) if problem.state in REMARKS]
     remark = (REMARKS[states[0]] if states else "") or (
         f"{format_count(state.put_off)} POSTPONED" if state.put_off else ""
     )

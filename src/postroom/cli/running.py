@@ -33,8 +33,8 @@ def run(args: Any) -> None:
     running = [(each, report) for report in reports for each in report.running]
     running.sort(key=lambda pair: -pair[0].seconds)
     silent = [each.queue for each in listed.queues if each.figures and each.figures.consumers > len(each.reports)]
-    if listed.silenced:
-        show(typed(first_line(listed.silenced)), file=sys.stderr)
+    if listed.report_error:
+        show(typed(first_line(listed.report_error)), file=sys.stderr)
     elif silent:
         what = f"not every worker of {', '.join(map(safe, silent))} has answered within {REPORT_TIMEOUT:g} s"
         show(typed(f"{what}: try again, or see postroom check worker"), file=sys.stderr)

@@ -161,7 +161,7 @@ def test_a_check_reads_no_dead_letters_that_it_cannot_copy(host: Host) -> None:
     buried = host.bury()
     with closing(host.read_only()) as monitor:
         for _ in range(READS):
-            problems = ProblemFinder(monitor).of_queues(list_queues(monitor, ["mails"], []))
+            problems = ProblemFinder(monitor).find_in_queues(list_queues(monitor, ["mails"], []))
             assert any("may not write to the exchange" in problem.what for problem in problems)
     assert ids(letters(host.broker, "mails")) == buried
 

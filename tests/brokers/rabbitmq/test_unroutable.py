@@ -21,7 +21,7 @@ from postroom.core.queues.queue import Queue
 from postroom.core.runtime import runtime
 from postroom.errors import UnknownQueue
 from postroom.operate.health.queue_checks import check_queues
-from postroom.operate.health.queue_state import declared_bounds
+from postroom.operate.health.queue_state import declared_thresholds
 from postroom.operate.queue_names import require_queue
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
@@ -107,7 +107,9 @@ class TestMissingQueues:
         assert broker.delayed() == MANY
         assert broker.without_queue() == {"old": MANY}
         (status,) = [
-            each for each in check_queues(broker, "queues", [], declared_bounds()).statuses if each.subject == "old"
+            each
+            for each in check_queues(broker, "queues", [], declared_thresholds()).statuses
+            if each.subject == "old"
         ]
         assert status.what == "40 jobs came due while it did not exist, and wait for it and its worker"
         Queue("good")

@@ -42,8 +42,8 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, keys: 
     stage.until(settled)
     found = list_queues(stage.broker, [queue], [])
     (state,) = found.queues
-    assert state.clear == minutes * 60
-    (problem,) = ProblemFinder(stage.broker).of_queues(found)
+    assert state.time_to_clear == minutes * 60
+    (problem,) = ProblemFinder(stage.broker).find_in_queues(found)
     assert problem.state is CheckState.BACKLOG_BURST
     assert f"{100 - keys} jobs waiting need about {minutes * 60:,} s to clear" in problem.what
     (status, *_) = check_queues(stage.broker, "queues", [queue], lambda _: CheckThresholds()).statuses

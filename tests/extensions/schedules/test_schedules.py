@@ -140,7 +140,7 @@ def test_a_broken_schedule_stops_no_other_and_is_a_problem(postroom, schedules, 
     sweep(postroom, after=3600)
     assert len(report.ran) == 1
     assert "UnknownQueue" in schedules.get("broken").problem
-    (problem,) = schedule_problems.late_or_broken(schedule_problems.read(broker()), {})
+    (problem,) = schedule_problems.find_schedule_problems(schedule_problems.read_schedules(broker()), {})
     assert (problem.subject, problem.state.value) == ("schedule broken", "schedule-broken")
 
 

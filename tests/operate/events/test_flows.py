@@ -31,7 +31,7 @@ from postroom.errors import PostroomError, UnknownQueue
 from postroom.operate.events import flows
 from postroom.operate.events.flow_details import FlowStep, inspect_flow
 from postroom.operate.events.flows import Flow
-from postroom.operate.health.listing import ListedQueue, QueueListing, with_flows
+from postroom.operate.health.listing import ListedQueue, QueueListing, add_flow_counts
 from postroom.testing.room import Room
 from testbed.waiting import eventually
 from tests.operate.events.sample_flows import write_flows
@@ -304,7 +304,7 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broker]:
 def test_flows_are_listed_counted_and_found(stored: Broker) -> None:
     write_flows(stored)
     assert flows.count_flows(stored, ["shop", "other"]) == {"shop": {"dead": 1, "waiting": 3, "sleeping": 1}}
-    listing = with_flows(stored, QueueListing([ListedQueue("shop", None)], None))
+    listing = add_flow_counts(stored, QueueListing([ListedQueue("shop", None)], None))
     assert [each.waiting_flows for each in listing.queues] == [3]
     listed = flows.flows_by_state(stored, "shop", 2)
     assert [(each.id, each.state) for each in listed] == [

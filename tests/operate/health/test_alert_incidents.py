@@ -4,7 +4,7 @@ import pytest
 
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
-from postroom.operate.health.alert_incidents import HOUR, Incident, compare
+from postroom.operate.health.alert_incidents import CHECKS_PER_HOUR, Incident, update_incidents
 
 
 @pytest.mark.parametrize(
@@ -21,19 +21,19 @@ from postroom.operate.health.alert_incidents import HOUR, Incident, compare
     ],
 )
 def test_resolution(incident: str, state: str, subject: str, is_resolved: bool) -> None:
-    known = {"key": Incident("q", incident, "", 0.0, missed=HOUR, told=True)}
-    found = compare(known, [Problem(Level.UNKNOWN, CheckState(state), subject, "")], 0.0)
+    known = {"key": Incident("q", incident, "", 0.0, missed=CHECKS_PER_HOUR, told=True)}
+    found = update_incidents(known, [Problem(Level.UNKNOWN, CheckState(state), subject, "")], 0.0)
     assert bool(found.resolved) is is_resolved
 
 
 @pytest.mark.parametrize(("quiet", "is_resolved"), [(1.0, False), (60.0, True)])
 def test_an_outage_is_not_over_while_many_attempts_still_fail(quiet: float, is_resolved: bool) -> None:
-    known = {"q failing": Incident("q", "failing", "", 0.0, missed=HOUR, told=True)}
-    found = compare(known, [Problem(Level.WARNING, CheckState.OFTEN_FAILING, "q", "", quiet=quiet)], 0.0)
+    known = {"q failing": Incident("q", "failing", "", 0.0, missed=CHECKS_PER_HOUR, told=True)}
+    found = update_incidents(known, [Problem(Level.WARNING, CheckState.OFTEN_FAILING, "q", "", quiet=quiet)], 0.0)
     assert bool(found.resolved) is is_resolved
 
 
 def test_a_queue_that_alternates_between_failing_and_often_failing_alerts() -> None:
-    first = compare({}, [Problem(Level.CRITICAL, CheckState.FAILING, "q", "")], 0.0)
-    second = compare(first.incidents, [Problem(Level.WARNING, CheckState.OFTEN_FAILING, "q", "")], 30.0)
+    first = update_incidents({}, [Problem(Level.CRITICAL, CheckState.FAILING, "q", "")], 0.0)
+    second = update_incidents(first.incidents, [Problem(Level.WARNING, CheckState.OFTEN_FAILING, "q", "")], 30.0)
     assert (len(first.alerts), len(second.alerts)) == (0, 1)

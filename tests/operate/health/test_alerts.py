@@ -24,9 +24,15 @@ from postroom.brokers.connect import connect
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, SettingsError
 from postroom.operate.health import alerts
-from postroom.operate.health.alert_checker import Checker, Findings
+from postroom.operate.health.alert_checker import AlertChecker, Findings
 from postroom.operate.health.alert_delivery import send
-from postroom.operate.health.alert_incidents import HOUR, RESOLVE, Alert, Incident, compare
+from postroom.operate.health.alert_incidents import (
+    CHECKS_PER_HOUR,
+    CHECKS_TO_RESOLVE,
+    Alert,
+    Incident,
+    update_incidents,
+)
 from postroom.operate.health.alert_messages import AlertMessage
 from postroom.operate.health.problems import ProblemFinder
 from testbed.smtp import MailServer
@@ -155,12 +161,12 @@ def test_what_a_consumer_was_telling_when_it_was_killed(stage: Stage, webhook: W
 
 
 @contextmanager
-def watching(broker: Broker, webhook: Webhook) -> Iterator[Callable[[], alerts.Watcher]]:
+def watching(broker: Broker, webhook: Webhook) -> Iterator[Callable[[], alerts.AlertSender]]:
     """Yields a function that starts a watcher. At the end, it stops all of them and closes the broker."""
     running = {}
 
-    def start() -> alerts.Watcher:
-        watcher = alerts.Watcher(broker, webhook.address)
+    def start() -> alerts.AlertSender:
+        watcher = alerts.AlertSender(broker, webhook.address)
         running[watcher] = in_background(watcher.run)
         return watcher
 
@@ -185,12 +191,12 @@ def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.
             raise BrokerError("it is down")
         return newest(stream)
 
-    def check(_: Checker) -> Findings:
+    def check(_: AlertChecker) -> Findings:
         away = Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", "it is down")
         return Findings([away] if down.is_set() else [], consumers=50)
 
     monkeypatch.setattr(broker, "newest", unless_down)
-    monkeypatch.setattr(Checker, "check", check)
+    monkeypatch.setattr(AlertChecker, "check", check)
     monkeypatch.setattr(alerts.HostLock, "acquire", lambda _: True)
     monkeypatch.setattr(alerts, "EVERY", 0.2)
     monkeypatch.setattr(alerts, "ELECTION", 0.2)
@@ -207,7 +213,7 @@ def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.
         eventually(lambda: webhook.told and all(each._failures > 5 for each in watchers), "all have noticed")
         down.clear()
         eventually(webhook.resolved, "the end is told")
-        wait_for_checks(RESOLVE)
+        wait_for_checks(CHECKS_TO_RESOLVE)
     assert len(webhook.resolved()) <= len(webhook.told) <= 15, "the lot chooses three on average"
 
 
@@ -218,13 +224,13 @@ def test_a_leader_that_is_replaced_during_its_check_sends_nothing(
     broker = connect(f"sqlite:///{tmp_path}/postroom.db")
     checkers, slow_check_may_end = [], threading.Event()
 
-    def check(checker: Checker) -> Findings:
+    def check(checker: AlertChecker) -> Findings:
         checkers.append(checker)
         if checker is checkers[0]:
             slow_check_may_end.wait(PATIENCE)
         return Findings([DEAD])
 
-    monkeypatch.setattr(Checker, "check", check)
+    monkeypatch.setattr(AlertChecker, "check", check)
     for name in ("EVERY", "ELECTION", "LEASE"):
         monkeypatch.setattr(alerts, name, 0.05)
     with watching(broker, webhook) as start:
@@ -268,7 +274,7 @@ def told(*checks: list[Problem]) -> list[str]:
     incidents: dict[str, Incident] = {}
     said = []
     for problems in checks:
-        result = compare(incidents, problems, 0.0)
+        result = update_incidents(incidents, problems, 0.0)
         said += [each.reason.value for each in result.alerts] + ["resolved"] * len(result.resolved)
         incidents = result.delivered()
     return said
@@ -280,7 +286,7 @@ def test_a_restart_is_no_incident() -> None:
 
 
 def test_a_problem_that_comes_and_goes_is_told_twice() -> None:
-    assert told(*([[STILL]] * 3 + [[]] * 10) * 20, *[[]] * HOUR) == ["new", "resolved"] * 2
+    assert told(*([[STILL]] * 3 + [[]] * 10) * 20, *[[]] * CHECKS_PER_HOUR) == ["new", "resolved"] * 2
 
 
 def test_a_new_error_and_ten_times_as_many_are_told() -> None:
@@ -302,13 +308,17 @@ def test_a_worker_that_has_been_repaired_is_not_told_as_often_failing(state: Che
 
 def test_more_dead_letters_are_told_after_a_quiet_hour() -> None:
     more = [replace(DEAD, count=2)]
-    assert told(*[[DEAD]] * 2 * HOUR) == told(*[[DEAD]] * (HOUR // 2), *[more] * 2 * HOUR) == ["new"]
-    assert told(*[[DEAD]] * 2 * HOUR, more, more, more) == ["new", "more after a quiet hour"]
+    assert (
+        told(*[[DEAD]] * 2 * CHECKS_PER_HOUR)
+        == told(*[[DEAD]] * (CHECKS_PER_HOUR // 2), *[more] * 2 * CHECKS_PER_HOUR)
+        == ["new"]
+    )
+    assert told(*[[DEAD]] * 2 * CHECKS_PER_HOUR, more, more, more) == ["new", "more after a quiet hour"]
 
 
 @pytest.mark.parametrize(("subject", "state"), [("q", CheckState.NO_FIGURES), ("broker", CheckState.NO_BROKER)])
 def test_what_cannot_be_seen_is_not_resolved(subject: str, state: CheckState) -> None:
-    assert told([DEAD], *[[Problem(Level.CRITICAL, state, subject, "")]] * HOUR, [DEAD]) == ["new", "new"]
+    assert told([DEAD], *[[Problem(Level.CRITICAL, state, subject, "")]] * CHECKS_PER_HOUR, [DEAD]) == ["new", "new"]
 
 
 def test_the_effects_of_a_broken_broker_are_not_told() -> None:
@@ -317,9 +327,9 @@ def test_the_effects_of_a_broken_broker_are_not_told() -> None:
 
 
 def test_a_problem_that_ended_while_the_webhook_was_down() -> None:
-    result = compare({}, [DEAD], 0.0)
-    for _ in range(RESOLVE + 1):
-        result = compare(result.incidents, [], 0.0)
+    result = update_incidents({}, [DEAD], 0.0)
+    for _ in range(CHECKS_TO_RESOLVE + 1):
+        result = update_incidents(result.incidents, [], 0.0)
     assert "no alert could be delivered: dead letters" in AlertMessage([], result.resolved).text()
 
 

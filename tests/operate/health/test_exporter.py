@@ -19,7 +19,7 @@ from postroom.operate.health import exporter
 from postroom.operate.health.exporter import Exporter
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import ProblemFinder
-from postroom.operate.health.prometheus import broker_up, prometheus_text
+from postroom.operate.health.prometheus import format_broker_up, prometheus_text
 from testbed.waiting import PATIENCE
 
 
@@ -39,7 +39,7 @@ def test_a_slow_collection_is_distinguished_from_a_silent_broker(broker, monkeyp
     def collect():
         calls.append(None)
         may_finish.acquire(timeout=PATIENCE)
-        return f"{broker_up(True)}complete"
+        return f"{format_broker_up(True)}complete"
 
     scrape = Exporter(broker, collect).scrape
 

@@ -50,7 +50,7 @@ def test_events_for_a_stream_wait_in_the_outbox() -> None:
         assert stream.outbox is not None
         assert stream.outbox.depth == 2
         assert _row(stream, None, CheckThresholds())[-1] == "a stream"
-        assert "live.stream" not in [problem.queue for problem in ProblemFinder(broker).of_queues(listed)]
+        assert "live.stream" not in [problem.queue for problem in ProblemFinder(broker).find_in_queues(listed)]
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ class Silenced(MemoryBroker):
 def test_consumers_that_cannot_be_asked_are_one_problem_with_its_reason() -> None:
     broker = Silenced("memory://silenced")
     broker.declare("jobs")
-    (problem,) = ProblemFinder(broker).of_queues(list_queues(broker, ["jobs"], []))
+    (problem,) = ProblemFinder(broker).find_in_queues(list_queues(broker, ["jobs"], []))
     assert (problem.subject, problem.what, problem.level) == (
         ALL_CONSUMERS,
         "RabbitMQ is low on memory",

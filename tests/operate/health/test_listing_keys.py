@@ -23,7 +23,7 @@ def listing(simulated, name, keys):
 @pytest.mark.medium
 @pytest.mark.parametrize(("name", "is_limit"), [("limited", True), ("understaffed", False)])
 def test_another_worker_is_advised_only_if_it_can_help(simulated, name, is_limit):
-    problems = ProblemFinder(broker()).of_queues(listing(simulated, name, range(1000)))
+    problems = ProblemFinder(broker()).find_in_queues(listing(simulated, name, range(1000)))
     (problem,) = [problem for problem in problems if problem.queue == name]
     assert ("it is limited to 2 at a time" in problem.what) is is_limit
     assert problem.remedy == f"postroom {'running' if is_limit else 'worker'} {name}"
@@ -31,12 +31,12 @@ def test_another_worker_is_advised_only_if_it_can_help(simulated, name, is_limit
 
 def test_one_ordered_key_clears_one_event_at_a_time(simulated):
     (state,) = listing(simulated, "ordered", [7] * 300).queues
-    assert state.clear == pytest.approx(585, rel=0.05)
+    assert state.time_to_clear == pytest.approx(585, rel=0.05)
 
 
 def test_the_time_to_clear_is_unknown_behind_a_retry(simulated):
     queues = listing(simulated, "ordered", [429] * 30).queues
-    assert queues[0].clear is None
+    assert queues[0].time_to_clear is None
     assert DelayedCounter(broker()).count(queues) == {"ordered": DelayedCounts(retrying=1)}
 
 

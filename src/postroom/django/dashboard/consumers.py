@@ -47,7 +47,7 @@ def consumers(request: HttpRequest) -> HttpResponse:
     context = {
         "live": True,
         "wanted": wanted,
-        "silenced": snapshot.listing.silenced,
+        "silenced": snapshot.listing.report_error,
         **consumer_rows(states, watch().history, group.queues if group else [wanted or ALL_QUEUES]),
         **running_events(states, request.user, MAX_RUNNING),
         **_former_consumers(snapshot, watch().history),

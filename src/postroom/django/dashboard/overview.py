@@ -39,7 +39,7 @@ def overview(request: HttpRequest) -> HttpResponse:
     has_flows = any(group.is_flow for group in groups)
     totals = event_numbers(None, snapshot, links, has_flows)
     consumers = len({report.consumer for state in states for report in state.reports})
-    known = None if snapshot.listing.silenced else consumers
+    known = None if snapshot.listing.report_error else consumers
     context = {
         "live": True,
         "verdict": verdict(snapshot),

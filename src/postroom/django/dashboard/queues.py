@@ -76,7 +76,7 @@ def _show(request: HttpRequest, queue: str, refusal: str = "") -> HttpResponse:
         "form": request.POST,
         "releases": release_rows(history, queue),
         "by_name": [{"name": name, **outcome_numbers(its)} for name, its in by_name.items()],
-        "silenced": snapshot.listing.silenced,
+        "silenced": snapshot.listing.report_error,
         **consumer_rows(group.parts, history, group.queues),
         **running_events(group.parts, request.user, MAX_RUNNING),
         "has_flow": has_flows(queue, states),

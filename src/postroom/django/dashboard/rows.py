@@ -118,7 +118,7 @@ def queue_row(
 
 def _time_to_clear(queues: Sequence[ListedQueue]) -> str:
     """Returns the rounded estimate of when all these queues are empty. There is none while one is paused."""
-    seconds = max((each.clear or 0.0 for each in queues), default=0.0)
+    seconds = max((each.time_to_clear or 0.0 for each in queues), default=0.0)
     if seconds < 1 or any(each.figures_or_empty.paused for each in queues):
         return ""
     return format_duration(seconds if seconds < 120 else round(seconds / 60, 0) * 60)

@@ -12,7 +12,7 @@ from postroom.base.text.printable import safe
 from postroom.base.wire.reserved_names import BEAT_PREFIX
 from postroom.extend import Broker, PlannedSchedule
 from postroom.operate.health.schedule_attempts import latest_attempt_of_schedule
-from postroom.operate.health.schedule_list import has_schedule, name_of, run_schedule_now, search_schedules
+from postroom.operate.health.schedule_list import has_schedule, run_schedule_now, schedule_name, search_schedules
 
 from .events import error_text
 from .page import answer, may_change, may_see_payloads, page, record, shown
@@ -72,7 +72,7 @@ def _row(plan: PlannedSchedule, broker: Broker, queue_paused: bool, user: Any) -
     following = plan.next.timestamp() if plan.next else None
     return {
         "plan": plan,
-        "name": name_of(plan),
+        "name": schedule_name(plan),
         "origin": plan.origin or ("Celery beat" if plan.queue.startswith(BEAT_PREFIX) else "code"),
         "problem": plan.problem and shown(plan.problem, may_see_payloads(user, plan.queue)),
         "latest": plan.latest.timestamp() if plan.latest else None,

@@ -17,7 +17,7 @@ from postroom.extend import Broker
 from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
 from postroom.operate.health.listing import REPORT_TIMEOUT, QueueListing, list_queues
 from postroom.operate.health.metrics import MetricsReader
-from postroom.operate.health.problems import ProblemFinder, by_cause
+from postroom.operate.health.problems import ProblemFinder, combine_by_cause
 from postroom.operate.queue_names import known_queues, with_flow_queues
 
 from .background import Refreshed
@@ -120,7 +120,7 @@ class BrokerMonitor:
         return Snapshot(
             away,
             listed,
-            problems=[*first, *by_cause(problems)],
+            problems=[*first, *combine_by_cause(problems)],
             attempts=self.history.attempts_of_hour(),
             at=time.strftime("%H:%M:%S %Z"),
             not_checked="" if first or problems else self._finder.not_checked(),

@@ -41,7 +41,7 @@ class Findings(Struct):
     consumers: int = 0
 
 
-class Checker:
+class AlertChecker:
     """Reads the findings in a process that has imported the application."""
 
     def __init__(self) -> None:

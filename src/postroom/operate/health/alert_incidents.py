@@ -13,7 +13,7 @@ from postroom.base.problem import BACKLOGS, Problem
 
 from .queue_state import ALL_CONSUMERS
 
-CONFIRM: Final = 3
+CHECKS_TO_CONFIRM: Final = 3
 """The number of checks in a row that must find a problem, because a restart is no incident."""
 CONFIRM_SOONER: Final = {
     CheckState.DEAD_LETTERS: 1,
@@ -27,20 +27,25 @@ CONFIRM_SOONER: Final = {
     CheckState.MEMORY_GROWS: 2,
     CheckState.OPEN_TRANSACTION: 2,
 }
-RESOLVE: Final = 4
+CHECKS_TO_RESOLVE: Final = 4
 """The number of checks in a row without a problem, after which it is resolved. It is multiplied by ``DAMPING`` each
-time that the problem returns, up to ``HOUR``."""
+time that the problem returns, up to ``CHECKS_PER_HOUR``."""
 DAMPING: Final = 5
-HOUR: Final = 120
+CHECKS_PER_HOUR: Final = 120
 GROWTH: Final = 10
 MAX_ERRORS: Final = 50
 """The number of errors that an incident remembers. Further ones cause no alert."""
 STILL_FAILING: Final = 20.0
 """After an outage of a handler, it is reported as often failing only if its latest failure is at most this old."""
 
-NOTHING_KNOWN: Final = (CheckState.NO_BROKER, CheckState.NO_WRITES)
+BROKER_OUTAGE_STATES: Final = (CheckState.NO_BROKER, CheckState.NO_WRITES)
 """The states of the broker that hide most other problems, and cause others, such as queues without a consumer."""
-INDEPENDENT: Final = (*NOTHING_KNOWN, CheckState.DEAD_LETTERS, CheckState.DISK_FULL, CheckState.OPEN_TRANSACTION)
+INDEPENDENT: Final = (
+    *BROKER_OUTAGE_STATES,
+    CheckState.DEAD_LETTERS,
+    CheckState.DISK_FULL,
+    CheckState.OPEN_TRANSACTION,
+)
 """The states that are reported even then."""
 NOT_WORKING: Final = (
     CheckState.NO_CONSUMERS,
@@ -69,7 +74,7 @@ FOUND_IN: Final = {
 """The states that are hidden while a source cannot be read. A source that is not listed hides all."""
 
 
-class Reason(enum.StrEnum):
+class AlertReason(enum.StrEnum):
     """Why an alert is sent."""
 
     NEW = "new"
@@ -105,7 +110,7 @@ class Alert(Struct, frozen=True):
     """A problem to tell people of. ``errors`` are those that they have not been told of."""
 
     problem: Problem
-    reason: Reason = Reason.NEW
+    reason: AlertReason = AlertReason.NEW
     errors: Sequence[str] = ()
 
 
@@ -138,10 +143,10 @@ class IncidentChanges(Struct):
         return incidents
 
 
-def compare(known: Mapping[str, Incident], problems: Sequence[Problem], now: float) -> IncidentChanges:
+def update_incidents(known: Mapping[str, Incident], problems: Sequence[Problem], now: float) -> IncidentChanges:
     """Compares a check's problems with the ``known`` incidents of the previous check. Returns the updated incidents,
     the alerts that are due, and the incidents that are now resolved."""
-    if any(problem.state in NOTHING_KNOWN for problem in problems):
+    if any(problem.state in BROKER_OUTAGE_STATES for problem in problems):
         problems = [problem for problem in problems if problem.state in INDEPENDENT]
     result = IncidentChanges()
     for problem in problems:
@@ -157,9 +162,9 @@ def compare(known: Mapping[str, Incident], problems: Sequence[Problem], now: flo
         is_open = before.told or bool(before.undelivered)
         missed = 0 if is_open and any(_hides(each, before) for each in problems) else before.missed + 1
         incident = structs.replace(before, seen=0, missed=missed)
-        if is_open or (incident.returns and missed < HOUR):
+        if is_open or (incident.returns and missed < CHECKS_PER_HOUR):
             result.incidents[key] = incident
-        if is_open and missed >= min(RESOLVE * DAMPING**incident.returns, HOUR):
+        if is_open and missed >= min(CHECKS_TO_RESOLVE * DAMPING**incident.returns, CHECKS_PER_HOUR):
             result.resolved[key] = incident
     return result
 
@@ -175,7 +180,7 @@ def _seen(before: Incident | None, problem: Problem, now: float) -> Incident:
         incident.count = min(incident.count, problem.count)  # some were requeued or dropped
         if problem.count <= before.latest:
             incident.quiet += 1
-        elif before.quiet < HOUR:
+        elif before.quiet < CHECKS_PER_HOUR:
             incident.quiet = 0
         else:
             incident.latest = before.latest  # the growth stays new until it has been reported
@@ -195,14 +200,17 @@ def _alert(incident: Incident, problem: Problem) -> Alert | None:
     found = dict.fromkeys(filter(None, (problem.error, *problem.errors)))
     errors = [each for each in found if each not in incident.errors][: max(0, MAX_ERRORS - len(incident.errors))]
     if not incident.told:
-        confirmed = incident.undelivered or incident.seen >= CONFIRM_SOONER.get(problem.state, CONFIRM)
-        return Alert(problem, Reason.NEW, errors) if confirmed else None
+        confirmed = incident.undelivered or incident.seen >= CONFIRM_SOONER.get(problem.state, CHECKS_TO_CONFIRM)
+        return Alert(problem, AlertReason.NEW, errors) if confirmed else None
     reasons = (
-        (Reason.NEW_ERROR, bool(errors)),
-        (Reason.GROWN, problem.state is not CheckState.RETRYING and problem.count >= GROWTH * max(incident.count, 1)),
-        (Reason.CRITICAL, problem.level is Level.CRITICAL and not incident.critical),
-        (Reason.MORE, problem.count > incident.latest and incident.quiet >= HOUR),
-        (Reason.MORE_QUEUES, incident.spread >= CONFIRM),
+        (AlertReason.NEW_ERROR, bool(errors)),
+        (
+            AlertReason.GROWN,
+            problem.state is not CheckState.RETRYING and problem.count >= GROWTH * max(incident.count, 1),
+        ),
+        (AlertReason.CRITICAL, problem.level is Level.CRITICAL and not incident.critical),
+        (AlertReason.MORE, problem.count > incident.latest and incident.quiet >= CHECKS_PER_HOUR),
+        (AlertReason.MORE_QUEUES, incident.spread >= CHECKS_TO_CONFIRM),
     )
     return next((Alert(problem, reason, errors) for reason, applies in reasons if applies), None)
 
@@ -220,12 +228,12 @@ def _hides(problem: Problem, incident: Incident) -> bool:
     """Returns whether a check could not have found the incident, because of this problem."""
     if problem.state is CheckState.CANNOT_CHECK:
         return problem.subject not in FOUND_IN or incident.state in FOUND_IN[problem.subject]
-    if problem.state in NOTHING_KNOWN:
-        return incident.state not in NOTHING_KNOWN
+    if problem.state in BROKER_OUTAGE_STATES:
+        return incident.state not in BROKER_OUTAGE_STATES
     if problem.state is CheckState.NO_DATABASE:
         return incident.state in (*_OF_OUTBOXES, CheckState.OPEN_TRANSACTION)
     if problem.subject == ALL_CONSUMERS:
-        return incident.state not in (*NOTHING_KNOWN, *_OF_OUTBOXES, CheckState.DEAD_LETTERS)
+        return incident.state not in (*BROKER_OUTAGE_STATES, *_OF_OUTBOXES, CheckState.DEAD_LETTERS)
     if incident.subject in problem.queues:
         if incident.state == problem.state or (incident.state in BACKLOGS and problem.state in BACKLOGS):
             return True  # The queue's problem is part of this one now.

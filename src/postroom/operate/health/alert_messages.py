@@ -14,7 +14,7 @@ from postroom.base.settings import DJANGO
 from postroom.base.text.printable import safe
 from postroom.core.runtime import runtime
 
-from .alert_incidents import Alert, Incident, Reason
+from .alert_incidents import Alert, AlertReason, Incident
 
 MAX_LINES: Final = 20
 """The number of problems in the text, and of resolved ones. The JSON has all of them."""
@@ -47,7 +47,7 @@ class AlertMessage(Struct):
             return f"This is a test, and needs no action. {_where()}.\n{self._url('') or ''}".rstrip()
         problems = [
             f"{each['queue']}: {_without_middle(each['what'], max_length)} [{each['state']}]"
-            + ("" if each["reason"] == Reason.NEW else f" ({each['reason']})")
+            + ("" if each["reason"] == AlertReason.NEW else f" ({each['reason']})")
             + (f"; next: {each['next']}" if each["next"] else "")
             + (f"\n  {each['url']}" if each["url"] else "")
             for each in map(self._problem, self.alerts)
@@ -84,7 +84,7 @@ class AlertMessage(Struct):
 
     def _problem(self, alert: Alert) -> dict[str, Any]:
         problem, what = alert.problem, alert.problem.sentence()
-        if alert.reason is Reason.NEW_ERROR:
+        if alert.reason is AlertReason.NEW_ERROR:
             what += f"; new: {' | '.join(alert.errors)}"
         elif others := [error for error in alert.errors if error != problem.error]:
             what += f"; also: {' | '.join(others)}"

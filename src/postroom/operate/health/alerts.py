@@ -33,9 +33,9 @@ from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import TypedStream
 from postroom.errors import PostroomError
 
-from .alert_checker import Checker, Findings
+from .alert_checker import AlertChecker, Findings
 from .alert_delivery import send
-from .alert_incidents import NOTHING_KNOWN, Incident, compare
+from .alert_incidents import BROKER_OUTAGE_STATES, Incident, update_incidents
 from .alert_messages import AlertMessage
 from .problems.alerts import ALERTS_STREAM
 
@@ -73,7 +73,7 @@ class AlertRecord(Struct):
 
 async def send_alerts(broker: Broker, url: str) -> None:
     """Takes part in sending alerts to ``url`` until it is cancelled."""
-    watcher = Watcher(broker, url)
+    watcher = AlertSender(broker, url)
     in_background(watcher.run, "postroom-alerts")
     try:
         await asyncio.Event().wait()
@@ -82,14 +82,14 @@ async def send_alerts(broker: Broker, url: str) -> None:
             in_background(watcher.stop).result(RESIGN_TIMEOUT)
 
 
-class Watcher:
+class AlertSender:
     """One consumer's part in sending alerts."""
 
     def __init__(self, broker: Broker, url: str) -> None:
         self._broker = broker
         self._url = url
         self._name = new_id()
-        self._checker = Checker()
+        self._checker = AlertChecker()
         self._host_lock = HostLock(f"{broker.url} {url}")
         self._stopped = threading.Event()
         self._ticket = random.random()
@@ -206,10 +206,10 @@ class Watcher:
         self._dashboard_url = findings.dashboard_url or self._dashboard_url
         self._consumers = findings.consumers or self._consumers
         problems = [each for each in findings.problems if each.state is not CheckState.UNDELIVERED_ALERT]
-        if self._failures and not any(problem.state in NOTHING_KNOWN for problem in problems):
+        if self._failures and not any(problem.state in BROKER_OUTAGE_STATES for problem in problems):
             what = f"the stream {ALERTS_STREAM} cannot be used: {self._failure}"
             problems.append(Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", what, "postroom doctor"))
-        result = compare(self._incidents, problems, time.time())
+        result = update_incidents(self._incidents, problems, time.time())
         self._incidents, self._unshared = result.incidents, True
         if any(each.seen == 1 and not each.told and not each.undelivered for each in result.incidents.values()):
             self._checker.close()  # a new process must confirm it, because a reload may have removed the queue

@@ -13,15 +13,17 @@ from .listing import REPORT_TIMEOUT
 SHARED_REMEDY: Final = "give one of them the setting namespace"
 
 
-def describe(queue: str, seen: QueueObservation, judgement: Judgement, bounds: CheckThresholds) -> tuple[str, str]:
+def describe_state(
+    queue: str, seen: QueueObservation, judgement: Judgement, bounds: CheckThresholds
+) -> tuple[str, str]:
     """Returns a sentence about a queue's state, and the command that shows more or solves the problem."""
     waiting = pluralize(backlog(seen.ready, seen.reports), "job")
     seconds = f"{judgement.seconds or 0:,.0f} s"
     reports = [*seen.reports, *seen.stopping]
     running = checks.longest(reports)
-    at_work = f"; {how_long(running)}" if running else ""
+    at_work = f"; {describe_running(running)}" if running else ""
     occupant = main_occupant(reports)
-    obstacle = f", because {occupied_by(occupant)}" if occupant else at_work
+    obstacle = f", because {describe_occupant(occupant)}" if occupant else at_work
     if orphans := sum(report.orphans for report in reports):
         obstacle += f"; a disconnected worker may still be running {pluralize(orphans, 'task')}"
     show_running = f"postroom running {occupant.queue if occupant else queue}"
@@ -43,7 +45,7 @@ def describe(queue: str, seen: QueueObservation, judgement: Judgement, bounds: C
             failures = always_failing(seen.failures)
             attempts = sum(failure.attempts for failure in failures)
             what = f"every job fails: the last {attempts} attempts failed"
-            return f"{what}, the latest with {failures[0].error}", list_failures(queue, seen.dead, seen.delayed)
+            return f"{what}, the latest with {failures[0].error}", failures_command(queue, seen.dead, seen.delayed)
         case CheckState.NEEDS_NEWER_CODE:
             what = "jobs wait for newer code than its workers have, or a deploy has removed or moved their function"
             return what, f"postroom peek {queue} --delayed"
@@ -52,7 +54,7 @@ def describe(queue: str, seen: QueueObservation, judgement: Judgement, bounds: C
             return f"{sick.consumer} cannot run jobs: {sick.problem}", f"postroom queues {queue}"
         case CheckState.OTHER_PROJECT:
             other = next(filter(None, (stranger(seen.reports, each.project) for each in seen.reports)))
-            return shared_with(other), SHARED_REMEDY
+            return describe_other_project(other), SHARED_REMEDY
         case CheckState.NO_ANSWER:
             answered = f"{checks.answering(seen)} of {pluralize(seen.consumers, 'worker')} answered"
             others = "the others hang, or have lost the broker"
@@ -68,7 +70,7 @@ def describe(queue: str, seen: QueueObservation, judgement: Judgement, bounds: C
             return "its worker is stopping, and no other serves it", f"postroom queues {queue}"
         case CheckState.LONG_RUNNING if running is not None:
             where = next(each.consumer for each in reports if running in each.running)
-            return f"{how_long(running)}, in {where}", f"postroom running {queue}"
+            return f"{describe_running(running)}, in {where}", f"postroom running {queue}"
         case CheckState.STUCK | CheckState.LONG_RUNNING:
             return f"{waiting} waiting, and no progress for {seconds}{obstacle}", show_running
     if held_for := max((report.held_for for report in seen.reports), default=0.0):
@@ -77,25 +79,25 @@ def describe(queue: str, seen: QueueObservation, judgement: Judgement, bounds: C
     return f"{waiting} waiting{clear}, {pluralize(seen.consumers, 'worker')}{at_work}", ""
 
 
-def list_failures(queue: str, dead: int, delayed: int | None) -> str:
+def failures_command(queue: str, dead: int, delayed: int | None) -> str:
     """Returns the command that shows a queue's failed events: as retries, as dead letters or else in the history."""
     if delayed != 0:
         return f"postroom peek {queue} --delayed"
     return f"postroom dead list {queue}" if dead else f"postroom search --queue {queue} --outcome failed"
 
 
-def occupied_by(occupant: Occupant) -> str:
+def describe_occupant(occupant: Occupant) -> str:
     jobs = pluralize(occupant.events, "job")
-    return f"its pool is occupied by {jobs} of {occupant.queue}: {how_long(occupant.longest)}"
+    return f"its pool is occupied by {jobs} of {occupant.queue}: {describe_running(occupant.longest)}"
 
 
-def how_long(running: Running) -> str:
+def describe_running(running: Running) -> str:
     """Returns a phrase with a running event's id, its run time and its time limit."""
     limit = "without a time limit" if running.limit is None else f"of its {running.limit:,g} s"
     return f"{with_name(running.event, running.name)} has run for {running.seconds:,.0f} s {limit}"
 
 
-def shared_with(other: ConsumerReport) -> str:
+def describe_other_project(other: ConsumerReport) -> str:
     """Returns a sentence about a consumer of another project, which ``stranger`` has found."""
     code = ", ".join(other.project[:3]) + (" …" if len(other.project) > 3 else "")
     return (

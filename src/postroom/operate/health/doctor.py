@@ -31,10 +31,10 @@ from postroom.operate.events.outbox import OutboxState, read_outboxes
 from postroom.operate.import_application import load_application
 from postroom.operate.queue_names import known_queues
 
-from .check_texts import SHARED_REMEDY, how_long, shared_with
+from .check_texts import SHARED_REMEDY, describe_other_project, describe_running
 from .listing import ListedQueue, list_queues_in_broker
 from .problems import ProblemFinder
-from .queue_state import ALL_CONSUMERS, declared_bounds, is_abandoned, judge
+from .queue_state import ALL_CONSUMERS, declared_thresholds, is_abandoned, judge_queue
 from .service_checks import OUTBOX_BOUNDS
 
 SLOW = 2.0  # seconds for an answer of the broker
@@ -220,7 +220,7 @@ def _broker(current: Settings) -> Iterator[Finding]:
         yield Finding.ok("broker", f"{broker.url} answered in {1000 * took:.0f} ms")
     try:
         yield from diagnose_extensions(broker)
-        yield from queues(broker)
+        yield from diagnose_queues(broker)
     except PostroomError as error:
         yield Finding.problem("queues", str(error))
     finally:
@@ -234,7 +234,7 @@ def diagnose_extensions(broker: Broker | None) -> Iterator[Finding]:
         yield from extension.diagnose(broker)
 
 
-def queues(broker: Broker) -> Iterator[Finding]:
+def diagnose_queues(broker: Broker) -> Iterator[Finding]:
     """Checks every queue that is declared or exists, and yields the list of problems. Raises BrokerError."""
     names = known_queues(broker)
     if not names:
@@ -245,7 +245,7 @@ def queues(broker: Broker) -> Iterator[Finding]:
     finder = ProblemFinder(broker)
     found = [problem for problem in finder.find(listed) if not _is_reported(problem)]
     affected = {queue for problem in found for queue in (problem.subject, problem.queue, *problem.queues)}
-    bounds_of = declared_bounds()
+    bounds_of = declared_thresholds()
     for state in listed.queues:
         yield from _declared(state)
         yield from (_finding(problem, state) for problem in found if problem.subject == state.queue)
@@ -309,16 +309,16 @@ def _without_problem(state: ListedQueue, bounds: CheckThresholds) -> Iterator[Fi
     if state.error is not None:
         yield Finding.problem(about, state.error)
         return
-    found = judge(state, bounds)
+    found = judge_queue(state, bounds)
     # Another program's consumers answer no questions, so nothing else is known.
     if found := [each for each in found if each.state in (CheckState.PAUSED, CheckState.DEAD_LETTERS)]:
         yield from (Finding.warning(about, each.what, each.remedy) for each in found)
         return
     if state.queue in current().registry.assignments and (other := stranger(state.reports, packages())):
-        yield Finding.warning(about, shared_with(other), SHARED_REMEDY)
+        yield Finding.warning(about, describe_other_project(other), SHARED_REMEDY)
         return
     if figures is None:
         yield Finding.ok(about, "it does not exist yet; the first job or worker creates it")
     else:
-        at_work = f", {how_long(state.running)}" if state.running else ""
+        at_work = f", {describe_running(state.running)}" if state.running else ""
         yield Finding.ok(about, f"{figures.ready:,} ready, {pluralize(figures.consumers, 'worker')}{at_work}")

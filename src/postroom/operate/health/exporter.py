@@ -9,7 +9,7 @@ from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.operate.events.outbox import read_outboxes
 
-from .prometheus import broker_up, incomplete_text
+from .prometheus import format_broker_up, incomplete_text
 
 SCRAPE_TIMEOUT: Final = 8.0
 """Seconds in which a scrape is answered. Prometheus waits for 10 by default."""
@@ -40,7 +40,7 @@ class Exporter:
         if metrics.done():
             return metrics.result()
         is_up, previous = _has_succeeded(ping), self._metrics.recent_result()
-        if is_up and previous and previous.startswith(broker_up(True)):
+        if is_up and previous and previous.startswith(format_broker_up(True)):
             return previous
         return incomplete_text(is_up, outboxes.result() if _has_succeeded(outboxes) else [])
 

@@ -93,7 +93,7 @@ def figures_of_listed_queue(state: ListedQueue) -> QueueFigures:
         queue=state.queue,
         running=state.running,
         put_off=state.put_off,
-        time_to_clear=state.clear,
+        time_to_clear=state.time_to_clear,
         outbox=None if outbox is None else outbox.depth,
         outbox_oldest=outbox.age if outbox is not None and outbox.depth else None,
         waiting_flows=state.waiting_flows,

@@ -28,7 +28,7 @@ class ListedQueue(Struct):
     """One queue. ``figures``: None if the queue does not exist yet, or if the broker did not answer; then ``error``
     says why. Also None for a stream, which is listed if events for it wait in an outbox. ``outbox``: its events that
     wait there; None if unknown, or if there is no outbox. ``reports``: those of its consumers. ``waiting_flows``:
-    what ``with_flows`` has found. ``asked``: whether its consumers were asked for their reports."""
+    what ``add_flow_counts`` has found. ``asked``: whether its consumers were asked for their reports."""
 
     queue: str
     figures: Figures | None
@@ -38,7 +38,7 @@ class ListedQueue(Struct):
     waiting_flows: int = 0
     asked: bool = False
     former: list[FailureReport] = []  # the stored failures of earlier consumers, which the list of problems adds
-    sleeping_flows: int | None = 0  # what ``with_flows`` has found; None if the flows cannot be counted
+    sleeping_flows: int | None = 0  # what ``add_flow_counts`` has found; None if the flows cannot be counted
     backlog_age: float = 0.0  # by the stored metrics, which the list of problems adds
 
     @property
@@ -47,7 +47,7 @@ class ListedQueue(Struct):
         return [*(report.failures for report in self.reports), *self.former]
 
     @property
-    def seen(self) -> QueueObservation:
+    def observation(self) -> QueueObservation:
         """What ``policy.checks`` judges."""
         figures = self.figures_or_empty
         return QueueObservation(
@@ -66,10 +66,10 @@ class ListedQueue(Struct):
     @property
     def figures_or_empty(self) -> Figures:
         """``figures``, or those of a queue that does not exist yet."""
-        return self.figures or NOT_MADE
+        return self.figures or EMPTY_FIGURES
 
     @property
-    def clear(self) -> float | None:
+    def time_to_clear(self) -> float | None:
         """Seconds until the queue is empty, if nothing new comes; None if unknown."""
         if self.figures is None:
             return None
@@ -101,12 +101,12 @@ class ListedQueue(Struct):
 
 
 class QueueListing(Struct):
-    """The state of several queues. ``delayed``: their delayed events in total; None if unknown. ``silenced``: why the
+    """The state of several queues. ``delayed``: their delayed events in total; None if unknown. ``report_error``: why the
     consumers cannot be asked; empty if they can."""
 
     queues: list[ListedQueue]
     delayed: int | None
-    silenced: str = ""
+    report_error: str = ""
 
     @property
     def delayed_together(self) -> int | None:
@@ -143,7 +143,7 @@ def list_queues(
         none = None if any(outbox.error and not outbox.make for outbox in outboxes) else NOTHING_WAITING
         for state in listed.queues:
             state.outbox = waits.get(state.queue, none)
-    return with_flows(broker, listed) if flows else listed
+    return add_flow_counts(broker, listed) if flows else listed
 
 
 def _of_broker(
@@ -167,10 +167,10 @@ def _of_broker(
         )
     listed = list_queues_in_broker(broker, [name for name in names if not is_stream(name)], age, everyone=everyone)
     states = {state.queue: state for state in listed.queues}
-    return QueueListing([states.get(name) or ListedQueue(name, None) for name in names], delayed, listed.silenced)
+    return QueueListing([states.get(name) or ListedQueue(name, None) for name in names], delayed, listed.report_error)
 
 
-def with_flows(broker: Broker, listed: QueueListing) -> QueueListing:
+def add_flow_counts(broker: Broker, listed: QueueListing) -> QueueListing:
     """Sets ``waiting_flows`` of each queue in ``listed``, and returns ``listed``. Flows that wait for their steps or
     a notification have no event, so they are in no other number. If they cannot be counted, that is only logged."""
     if broker.results is None and not any(has_flow(state.queue) for state in listed.queues):
@@ -200,24 +200,26 @@ def list_queues_in_broker(
     answers = broker.all_figures(queues, age)
     expected = {}
     for queue, answer in answers.items():
-        figures = NOT_MADE if isinstance(answer, MissingQueue) else answer
+        figures = EMPTY_FIGURES if isinstance(answer, MissingQueue) else answer
         if not isinstance(figures, Figures):
             continue
         # A consumer that is stopping has events in hand, but is not counted.
         if everyone or figures.consumers or figures.in_hand or (queue in starting and not figures.paused):
             expected[queue] = figures.consumers
     by_queue: defaultdict[str, list[ConsumerReport]] = defaultdict(list)
-    silenced = ""
+    report_error = ""
     try:
         for report in broker.reports(expected, REPORT_TIMEOUT, everyone):
             by_queue[report.queue].append(report)
     except BrokerError as error:
-        silenced = str(error)
+        report_error = str(error)
     states = [_listed(queue, answer, by_queue[queue]) for queue, answer in answers.items()]
-    return QueueListing([structs.replace(state, asked=state.queue in expected) for state in states], None, silenced)
+    return QueueListing(
+        [structs.replace(state, asked=state.queue in expected) for state in states], None, report_error
+    )
 
 
-NOT_MADE: Final = Figures(0, None, None, 0, 0, None, paused=False)
+EMPTY_FIGURES: Final = Figures(0, None, None, 0, 0, None, paused=False)
 """The numbers of a queue that does not exist yet."""
 
 
@@ -233,7 +235,7 @@ def _listed(queue: str, answer: Figures | BrokerError, reports: list[ConsumerRep
     """Combines the broker's figures for a queue with its consumers' ``reports``, which fill the gaps."""
     if isinstance(answer, BrokerError) and not isinstance(answer, MissingQueue):
         return ListedQueue(queue, None, str(answer))
-    figures = answer if isinstance(answer, Figures) else NOT_MADE if reports else None
+    figures = answer if isinstance(answer, Figures) else EMPTY_FIGURES if reports else None
     if figures is not None:
         if reports and figures.rate is None:
             figures = structs.replace(figures, rate=sum(report.rate for report in reports))

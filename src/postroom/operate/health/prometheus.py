@@ -24,7 +24,7 @@ from postroom.operate.events.outbox import OutboxState, read_outboxes
 from . import service_checks
 from .listing import ListedQueue, QueueListing, list_queues
 from .metrics import MetricsReader
-from .problems import MANY_QUEUES, ProblemFinder, by_cause
+from .problems import MANY_QUEUES, ProblemFinder, combine_by_cause
 
 PROMETHEUS_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 """The content type."""
@@ -39,7 +39,7 @@ Samples = Iterable[tuple[Mapping[str, str], float | None]]
 
 
 def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinder) -> str:
-    """Returns all metrics in Prometheus's text format. While the broker is unavailable, only ``broker_up``, the
+    """Returns all metrics in Prometheus's text format. While the broker is unavailable, only ``format_broker_up``, the
     problems, the outboxes and live connections. Raises PostroomError if no queue is known."""
     outboxes = read_outboxes()
     try:
@@ -47,14 +47,14 @@ def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinde
     except BrokerError:
         listed = QueueListing([], None)
     up = listed.delayed is not None or any(state.figures for state in listed.queues)
-    parts = [broker_up(up)]
+    parts = [format_broker_up(up)]
     if up:
         parts += _now(listed)
     if up and history.wait(COUNTS_TIMEOUT):  # Prometheus would take incomplete counts for a reset
         queues = [state.queue for state in listed.queues if not is_stream(state.queue)]
         parts += [*_since_midnight(history.today(), queues), *_by_name(_counts_of_known_names(history))]
     # Users' rules select problems by the label queue, so a few queues with one cause each keep their series.
-    parts.append(problems(by_cause(finder.find_by_queue(listed if up else None), MANY_QUEUES)))
+    parts.append(format_problems(combine_by_cause(finder.find_by_queue(listed if up else None), MANY_QUEUES)))
     parts += _in_outboxes(outboxes)
     if settings().live_secret is not None:
         host, port = "127.0.0.1", settings().live_port
@@ -70,10 +70,10 @@ def incomplete_text(up: bool, outboxes: list[OutboxState]) -> str:
         problem = Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "metrics", "reading them takes too long")
     else:
         problem = Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", "it does not answer")
-    return "".join([broker_up(up), problems([problem]), *_in_outboxes(outboxes)])
+    return "".join([format_broker_up(up), format_problems([problem]), *_in_outboxes(outboxes)])
 
 
-def broker_up(up: bool) -> str:
+def format_broker_up(up: bool) -> str:
     """Returns the metric ``postroom_broker_up``, with which every text begins."""
     return _family("broker_up", "gauge", "1 if the broker answers, and 0 if not.", [({}, int(up))])
 
@@ -93,7 +93,9 @@ def _now(listed: QueueListing) -> Iterator[str]:
     yield gauge("dead_letters", "Dead letters.", lambda _, figures: figures.dead)
     yield gauge("waiting_flows", "Flows that wait for steps or a notification.", lambda state, _: state.waiting_flows)
     yield gauge("oldest_event_age_seconds", "Age of the oldest waiting job.", lambda _, figures: figures.oldest)
-    yield gauge("clear_seconds", "Time until the queue is empty, if nothing new comes.", lambda state, _: state.clear)
+    yield gauge(
+        "clear_seconds", "Time until the queue is empty, if nothing new comes.", lambda state, _: state.time_to_clear
+    )
     yield gauge(
         "longest_running_seconds",
         "Run time of the longest-running job; 0 if none is running.",
@@ -112,7 +114,7 @@ def _now(listed: QueueListing) -> Iterator[str]:
     yield _family("delayed_events", "gauge", "Jobs that are not due yet.", delayed)
 
 
-def problems(found: list[Problem]) -> str:
+def format_problems(found: list[Problem]) -> str:
     """Returns the metric ``postroom_problem``. Problems with the same labels share a sample."""
     kinds = dict.fromkeys((each.subject, each.state.value, each.level.name.lower()) for each in found)
     samples = [({"queue": subject, "state": state, "severity": level}, 1) for subject, state, level in kinds]

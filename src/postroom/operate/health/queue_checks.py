@@ -9,9 +9,9 @@ from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.brokers.base import Broker
 
-from .listing import ListedQueue, with_flows
-from .problems import ProblemFinder, by_cause, of_policies
-from .queue_state import BoundsOf, read, status_without_problem
+from .listing import ListedQueue, add_flow_counts
+from .problems import ProblemFinder, combine_by_cause, find_policy_problems
+from .queue_state import ThresholdLookup, list_checked_queues, status_without_problem
 from .service_checks import CheckResult, Measure
 
 _UNREADABLE: Final = {CheckState.NO_FIGURES, CheckState.NO_QUEUE}
@@ -57,13 +57,15 @@ REPORTED: Final = {
 REPORTED_WHILE_EVENTS_WAIT: Final = {"queues": {*_UNSERVED, CheckState.NO_ANSWER}}
 
 
-def check_queues(broker: Broker, what: str, queues: list[str], bounds_of: BoundsOf) -> CheckResult:
+def check_queues(broker: Broker, what: str, queues: list[str], bounds_of: ThresholdLookup) -> CheckResult:
     """Runs the check ``problems``, ``consumers``, ``queues`` or ``worker`` on these queues, or on all. Queues
     that are named each get their own lines. Raises BrokerError and UnknownQueue."""
-    listed = read(broker, queues)
+    listed = list_checked_queues(broker, queues)
     if what == "problems":
         finder = ProblemFinder(broker, bounds_of)
-        found = _about(queues, [*finder.of_queues(listed), *of_policies(broker)] if queues else finder.find(listed))
+        found = _about(
+            queues, [*finder.find_in_queues(listed), *find_policy_problems(broker)] if queues else finder.find(listed)
+        )
         gaps = finder.not_checked(all_queues=not queues)
         fine = "; ".join(filter(None, (f"no problems in {pluralize(len(listed.queues), 'queue')}", gaps)))
         return CheckResult(found, [Measure("problems", len(found))], fine)
@@ -73,9 +75,9 @@ def check_queues(broker: Broker, what: str, queues: list[str], bounds_of: Bounds
         return structs.replace(bounds, scales_to_zero=False) if what == "consumers" else bounds
 
     finder = ProblemFinder(broker, bounds_for_check, named=queues)
-    symptoms = [*finder.symptoms(with_flows(broker, listed)), *finder.of_missing_queues(listed)]
+    symptoms = [*finder.symptoms(add_flow_counts(broker, listed)), *finder.of_missing_queues(listed)]
     reported = [problem for problem in _about(queues, symptoms) if _is_reported(what, problem)]
-    result = CheckResult(reported if queues else by_cause(reported), [])
+    result = CheckResult(reported if queues else combine_by_cause(reported), [])
     subjects = {problem.subject for problem in reported}
     for state in listed.queues:
         bounds = bounds_of(state.queue)
@@ -110,7 +112,7 @@ def _measures(what: str, state: ListedQueue, bounds: CheckThresholds) -> list[Me
     if what == "queues":
         return [
             Measure(f"{queue} ready", figures.ready),
-            Measure(f"{queue} clear", state.clear, "s", bounds.steady),
+            Measure(f"{queue} clear", state.time_to_clear, "s", bounds.steady),
             Measure(f"{queue} dead", figures.dead),
         ]
     return [

@@ -18,7 +18,7 @@ from postroom.core.queues import registry
 from postroom.errors import BrokerError
 from postroom.operate.queue_names import OVERDUE_REMEDY, describe_overdue, known_queues, require_queue
 
-from .check_texts import describe
+from .check_texts import describe_state
 from .listing import ListedQueue, QueueListing, list_queues_in_broker
 
 SAMPLE_AGE: Final = 10.0
@@ -31,11 +31,11 @@ ALL_CONSUMERS = "all consumers"
 """A subject. Stored incidents and the labels of metrics contain it, so it must not be reworded."""
 """The subject of the status that says that no consumer can be asked."""
 
-BoundsOf = Callable[[str], CheckThresholds]
+ThresholdLookup = Callable[[str], CheckThresholds]
 """Returns the bounds of a queue."""
 
 
-def read(broker: Broker, queues: list[str]) -> QueueListing:
+def list_checked_queues(broker: Broker, queues: list[str]) -> QueueListing:
     """Returns the state of these queues, or of all that have a handler or are abandoned. Raises BrokerError if the
     broker cannot be reached, and UnknownQueue."""
     for queue in queues:
@@ -73,7 +73,7 @@ def overdue_problem(queue: str, count: int) -> Problem:
     )
 
 
-def judge(state: ListedQueue, bounds: CheckThresholds) -> list[Problem]:
+def judge_queue(state: ListedQueue, bounds: CheckThresholds) -> list[Problem]:
     """Returns the problems that a queue's figures and reports show, the worst first, without their causes."""
     if state.error is not None:
         return [
@@ -83,20 +83,20 @@ def judge(state: ListedQueue, bounds: CheckThresholds) -> list[Problem]:
         what = "it does not exist in the broker, so no worker serves it"
         command = f"postroom worker {state.queue}"
         return [Problem(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command, state.queue)]
-    return [_problem(state, judgement, bounds) for judgement in checks.judge(state.seen, bounds)]
+    return [_problem(state, judgement, bounds) for judgement in checks.judge(state.observation, bounds)]
 
 
 def status_without_problem(state: ListedQueue, bounds: CheckThresholds) -> Problem:
     """Returns what a check says of a queue in which it has found nothing."""
-    judgement = checks.waiting(state.seen, bounds)
+    judgement = checks.waiting(state.observation, bounds)
     if judgement.level:  # Another check reports that.
         judgement = Judgement(Level.OK, CheckState.FINE)
     return structs.replace(_problem(state, judgement, bounds), remedy="")
 
 
 def _problem(state: ListedQueue, judgement: Judgement, bounds: CheckThresholds) -> Problem:
-    seen = state.seen
-    what, command = describe(state.queue, seen, judgement, bounds)
+    seen = state.observation
+    what, command = describe_state(state.queue, seen, judgement, bounds)
     is_dead = judgement.state is CheckState.DEAD_LETTERS
     if state.waiting_flows and not is_dead:
         what += f"; {pluralize(state.waiting_flows, 'waiting flow')}"
@@ -110,7 +110,7 @@ def _problem(state: ListedQueue, judgement: Judgement, bounds: CheckThresholds) 
     return problem
 
 
-def declared_bounds() -> BoundsOf:
+def declared_thresholds() -> ThresholdLookup:
     """Returns the thresholds that the imported handlers declare, and the default ones for other queues. A dedicated
     queue may scale to zero, unless its consumer has a schedule to publish."""
     assignments = registry.assignments()

@@ -35,7 +35,7 @@ def list_schedules(broker: Broker) -> list[PlannedSchedule]:
 def search_schedules(broker: Broker, text: str, limit: int) -> tuple[list[PlannedSchedule], int]:
     """Returns the first schedules whose names contain ``text``, and how many there are in all. Broken ones come
     first, and the others by their next run. Raises as ``list_schedules``."""
-    plans = [plan for plan in _in_code(broker) if text.casefold() in name_of(plan).casefold()]
+    plans = [plan for plan in _in_code(broker) if text.casefold() in schedule_name(plan).casefold()]
     total = len(plans)
     for store in current().extensions.select(Extension.schedules):
         found, count = store.search_schedules(text, limit)
@@ -44,13 +44,13 @@ def search_schedules(broker: Broker, text: str, limit: int) -> tuple[list[Planne
     return sorted(plans, key=_urgency)[:limit], total
 
 
-def name_of(plan: PlannedSchedule) -> str:
+def schedule_name(plan: PlannedSchedule) -> str:
     return plan.name or plan.queue.removeprefix(BEAT_PREFIX)
 
 
 def _urgency(plan: PlannedSchedule) -> tuple[bool, float, str]:
     following = plan.next.timestamp() if plan.next else float("inf")
-    return not plan.problem, following, name_of(plan)
+    return not plan.problem, following, schedule_name(plan)
 
 
 def has_schedule(queue: str, name: str | None) -> bool:

@@ -5,7 +5,7 @@ import pytest
 from postroom.base.policy.checks import CheckThresholds
 from postroom.base.wire import headers as h
 from postroom.operate.health.listing import list_queues_in_broker
-from postroom.operate.health.queue_state import judge, status_without_problem
+from postroom.operate.health.queue_state import judge_queue, status_without_problem
 from testbed.waiting import PATIENCE
 
 APP = "tests.apps.refused"
@@ -62,7 +62,7 @@ def test_the_hold_of_a_queue_is_no_problem_and_outlives_its_consumer_until_a_res
     stage.until(lambda: "is held for" in stage.log(first) and stage.broker.figures(queue).ready == 3)
     (listed,) = list_queues_in_broker(stage.broker, [queue], starting=[queue]).queues
     assert HOUR - 300 < listed.held_for <= HOUR + 1
-    assert judge(listed, CheckThresholds()) == []
+    assert judge_queue(listed, CheckThresholds()) == []
     assert "Retry holds the queue" in status_without_problem(listed, CheckThresholds()).what
     if stage.broker.keeps_lines:
         assert stage.fork("-m", "postroom", "queues", "--app", APP, queue).wait(PATIENCE) == 0
@@ -111,7 +111,9 @@ def test_a_held_key_is_no_stall_and_outlives_its_consumer(anywhere):
 
     def is_seen_as_empty():
         (listed,) = list_queues_in_broker(stage.broker, ["by_key"]).queues
-        return any(report.emptied is not None for report in listed.reports) and not judge(listed, CheckThresholds())
+        return any(report.emptied is not None for report in listed.reports) and not judge_queue(
+            listed, CheckThresholds()
+        )
 
     stage.until(is_seen_as_empty)
     assert stage.ns("begin") == [0]

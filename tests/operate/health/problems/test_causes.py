@@ -10,10 +10,15 @@ from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import Problem
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.inspection import Figures
-from postroom.operate.health.alert_incidents import CONFIRM, RESOLVE, Reason, compare
+from postroom.operate.health.alert_incidents import (
+    CHECKS_TO_CONFIRM,
+    CHECKS_TO_RESOLVE,
+    AlertReason,
+    update_incidents,
+)
 from postroom.operate.health.listing import ListedQueue, QueueListing
 from postroom.operate.health.metrics import MetricsReader
-from postroom.operate.health.problems import MANY_QUEUES, ProblemFinder, by_cause
+from postroom.operate.health.problems import MANY_QUEUES, ProblemFinder, combine_by_cause
 from postroom.operate.health.prometheus import prometheus_text
 from postroom.operate.health.queue_checks import check_queues
 from testbed.waiting import PATIENCE
@@ -75,7 +80,7 @@ def test_different_causes_stay_apart():
     dead = problems_of(CheckState.DEAD_LETTERS, NAMES)
     broken = problems_of(CheckState.NOT_CONSUMING, NAMES[10:14])
     broken[2:] = [structs.replace(problem, what="it is different") for problem in broken[2:]]
-    found = by_cause([*outage, *bug, *dead, *broken])
+    found = combine_by_cause([*outage, *bug, *dead, *broken])
     assert [problem for problem in [*bug, *dead] if problem not in found] == []
     assert sorted(len(problem.queues) for problem in found if problem.queues) == [2, 2, MANY_QUEUES]
     assert len({problem.key for problem in found}) == len(found)
@@ -88,16 +93,18 @@ def test_alerts_follow_a_cause_as_it_spreads():
         nonlocal incidents
         told_of = []
         for _ in range(times):
-            comparison = compare(incidents, by_cause(problems_of(CheckState.NO_CONSUMERS, queues)), 0.0)
+            comparison = update_incidents(
+                incidents, combine_by_cause(problems_of(CheckState.NO_CONSUMERS, queues)), 0.0
+            )
             incidents = comparison.delivered()
             told_of += [alert.reason for alert in comparison.alerts] + list(comparison.resolved)
         return told_of
 
-    assert check(NAMES[:1], CONFIRM) == [Reason.NEW]
-    assert check(NAMES[:5], RESOLVE + 1) == [Reason.NEW], "the first queue is not resolved"
-    assert check(NAMES, CONFIRM - 1) + check(NAMES[:5], 1) == [], "a restart is no incident"
-    assert check(NAMES, CONFIRM + 2) == [Reason.MORE_QUEUES]
-    assert sorted(check([], RESOLVE)) == ["job00 no-consumers", "several queues no-consumers"]
+    assert check(NAMES[:1], CHECKS_TO_CONFIRM) == [AlertReason.NEW]
+    assert check(NAMES[:5], CHECKS_TO_RESOLVE + 1) == [AlertReason.NEW], "the first queue is not resolved"
+    assert check(NAMES, CHECKS_TO_CONFIRM - 1) + check(NAMES[:5], 1) == [], "a restart is no incident"
+    assert check(NAMES, CHECKS_TO_CONFIRM + 2) == [AlertReason.MORE_QUEUES]
+    assert sorted(check([], CHECKS_TO_RESOLVE)) == ["job00 no-consumers", "several queues no-consumers"]
 
 
 def test_jobs_that_never_ran_add_no_histogram_and_no_problem(broker):

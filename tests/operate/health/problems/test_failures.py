@@ -14,7 +14,7 @@ from tests.core.consumer.simulated import SimulatedStage
 
 def problems(stage: SimulatedStage, queue: str = "plain", stuck: float = 5.0) -> dict[CheckState, Problem]:
     finder = ProblemFinder(stage.broker, lambda _: CheckThresholds(stuck=stuck, dead=1000))
-    return {each.state: each for each in finder.of_queues(list_queues_in_broker(stage.broker, [queue]))}
+    return {each.state: each for each in finder.find_in_queues(list_queues_in_broker(stage.broker, [queue]))}
 
 
 def test_failures_outlive_their_consumer_until_an_event_succeeds(simulated: SimulatedStage) -> None:

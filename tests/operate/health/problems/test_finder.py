@@ -29,7 +29,7 @@ from postroom.errors import BrokerError
 from postroom.operate.events import audit
 from postroom.operate.health.listing import ListedQueue, QueueListing
 from postroom.operate.health.problems import ProblemFinder
-from postroom.operate.health.problems.failures import failing_often
+from postroom.operate.health.problems.failures import find_frequent_failures
 from testbed.waiting import PATIENCE
 from tests.base.policy.sample_reports import make_report
 
@@ -49,7 +49,7 @@ def found(broker: Broker, *queues: str, **report: Any) -> list[Problem]:
     states = [
         ListedQueue(it, figures, reports=[make_report(queue=it, **report)], asked=True) for it in queues or ["q"]
     ]
-    return ProblemFinder(broker).of_queues(QueueListing(states, 0))
+    return ProblemFinder(broker).find_in_queues(QueueListing(states, 0))
 
 
 def append(broker: Broker, stream: str, record: object) -> None:
@@ -110,7 +110,7 @@ def test_a_backlog_compares_rates_in_one_unit(broker: Broker) -> None:
 def test_frequent_failures_name_the_command_that_lists_them(delayed: int, command: str) -> None:
     failures = FailureReport(90.0, [], recent=RecentAttempts(100.0, 60, 40, 40, quiet=1.0))
     figures = Figures(ready=0, in_hand=0, delayed=delayed, dead=40, consumers=1, oldest=None, paused=False)
-    (problem,) = failing_often(ListedQueue("q", figures, reports=[make_report(failures=failures)]))
+    (problem,) = find_frequent_failures(ListedQueue("q", figures, reports=[make_report(failures=failures)]))
     assert problem.remedy == command
 
 
@@ -149,7 +149,7 @@ def test_a_queue_without_a_worker_is_a_problem_only_if_it_is_abandoned(
     assign_queue("q")(lambda _: None)
     figures = Figures(ready=4, in_hand=0, delayed=0, dead=3, consumers=0, oldest=60.0, paused=False)
     listed = QueueListing([ListedQueue("other", msgspec.structs.replace(figures, **changes))], 0)
-    states = [each.state for each in ProblemFinder(broker).of_queues(listed)]
+    states = [each.state for each in ProblemFinder(broker).find_in_queues(listed)]
     assert states == ([CheckState.NO_CONSUMERS] if is_problem else [])
 
 
@@ -169,5 +169,5 @@ def test_only_an_idle_dedicated_queue_needs_no_consumer(
 ) -> None:
     assign_queue("q", **options)(lambda _: None)
     figures = Figures(ready=int(bool(waited)), in_hand=0, delayed=0, dead=0, consumers=0, oldest=waited, paused=False)
-    problems = ProblemFinder(broker).of_queues(QueueListing([ListedQueue("q", figures, asked=True)], 0))
+    problems = ProblemFinder(broker).find_in_queues(QueueListing([ListedQueue("q", figures, asked=True)], 0))
     assert [each.state for each in problems] == ([CheckState.NO_CONSUMERS] if is_problem else [])

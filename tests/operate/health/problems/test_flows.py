@@ -9,7 +9,7 @@ from postroom.extensions.flows.waits import kind_of
 from postroom.extensions.results.flow_rows import find_flow_rows
 from postroom.extensions.results.states import FlowState
 from postroom.operate.events import flows
-from postroom.operate.health.problems.flows import waiting_too_long
+from postroom.operate.health.problems.flows import find_overdue_flows
 from tests.project import Project, eventually
 
 WORKERS = """
@@ -47,12 +47,12 @@ def test_flows_that_wait_far_longer_than_usual(local: Project, monkeypatch: pyte
         finally:
             consumer.kill()
             consumer.communicate()
-        assert waiting_too_long(broker, queues) == []
+        assert find_overdue_flows(broker, queues) == []
         now = time.time()
         monkeypatch.setattr(time, "time", lambda: now + 7200)
-        (problem,) = waiting_too_long(broker, queues)
+        (problem,) = find_overdue_flows(broker, queues)
         monkeypatch.setattr("postroom.operate.health.problems.flows.overdue_waits", lambda ages, _: ages[:3])
-        (partly,) = waiting_too_long(broker, queues)
+        (partly,) = find_overdue_flows(broker, queues)
     assert problem.what.startswith("4 flows waiting for the notification paid for up to 2 h")
     assert "more began" not in problem.what
     assert partly.what.endswith("; 1 more began to wait for it later")
@@ -85,7 +85,7 @@ def test_a_restarted_flow_without_a_timeout_is_idle(
             consumer.communicate()
         now = time.time()
         monkeypatch.setattr(time, "time", lambda: now + 7200)
-        assert len(waiting_too_long(broker, ["orders", "orders.signals"])) == reported
+        assert len(find_overdue_flows(broker, ["orders", "orders.signals"])) == reported
 
 
 @pytest.mark.medium

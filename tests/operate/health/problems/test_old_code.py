@@ -47,7 +47,7 @@ def test_a_failed_reload_is_a_problem_until_one_succeeds(simulated: SimulatedSta
         assert (problem.state, problem.level, problem.alerts) == (CheckState.OLD_CODE, Level.CRITICAL, True)
         assert f"pid {worker.pid}" in problem.what
         assert problem.error.startswith("ConnectionError: no route (brittle_ones.py, line ")
-    assert any("no route" in finding.what for finding in doctor.queues(simulated.broker))
+    assert any("no route" in finding.what for finding in doctor.diagnose_queues(simulated.broker))
     (simulated.folder / "away-sms").unlink()
     assert problems(simulated)
     reload(simulated, worker, "loaded the new code")

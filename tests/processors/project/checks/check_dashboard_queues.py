@@ -109,7 +109,7 @@ def test_the_backlog_and_the_failures_of_two_consumers(staff: Client) -> None:
 
 def test_a_paused_queue_has_no_time_to_clear(root: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     found(monkeypatch)
-    monkeypatch.setattr("postroom.operate.health.listing.ListedQueue.clear", 667.0)
+    monkeypatch.setattr("postroom.operate.health.listing.ListedQueue.time_to_clear", 667.0)
     delay("orders", 1, 0, {})
     assert "about 11 min to clear" in text(root, "/queues/")
     root.post("/queues/queue/orders/", {"pause": ""})

@@ -217,7 +217,7 @@ def test_one_that_is_wrong_does_not_stop_the_others(postroom: Any, caplog: pytes
 
 def test_one_that_is_broken_or_late_is_a_problem() -> None:
     def problems() -> dict[str, str]:
-        found = schedules.late_or_broken(schedules.read(broker()), {})
+        found = schedules.find_schedule_problems(schedules.read_schedules(broker()), {})
         return {each.subject: each.state.value for each in found}
 
     schedule()

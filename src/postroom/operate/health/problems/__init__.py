@@ -7,8 +7,8 @@ known. Growing memory is reported only on Linux, and not for executors that are 
 A shutdown counts as a cut-off only if the consumer itself ends the event.
 """
 
-from .causes import MANY_QUEUES, by_cause
+from .causes import MANY_QUEUES, combine_by_cause
 from .finder import ProblemFinder
-from .surroundings import of_policies
+from .infrastructure import find_policy_problems
 
-__all__ = ["MANY_QUEUES", "ProblemFinder", "by_cause", "of_policies"]
+__all__ = ["MANY_QUEUES", "ProblemFinder", "combine_by_cause", "find_policy_problems"]

@@ -23,7 +23,7 @@ class _PartialAlertRecord(Struct):
     delivery_error: str = ""
 
 
-def undelivered_alerts(broker: Broker) -> list[Problem]:
+def find_undelivered_alerts(broker: Broker) -> list[Problem]:
     """Returns a problem if the latest alert was not delivered. Raises BrokerError."""
     is_configured = settings().alerts is not None
     if not is_configured and not broker.polls_cheaply:

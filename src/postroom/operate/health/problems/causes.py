@@ -49,7 +49,7 @@ class _SharedCause(Struct, frozen=True):
 _ABSENT_WORKER: Final = _SharedCause("absent worker")
 
 
-def by_cause(problems: Iterable[Problem], min_queues: int = 2) -> list[Problem]:
+def combine_by_cause(problems: Iterable[Problem], min_queues: int = 2) -> list[Problem]:
     """Returns one problem for each cause, the worst first. Problems that fewer than ``min_queues`` queues share stay
     as they are."""
     combined: list[Problem] = []

@@ -22,7 +22,7 @@ MAX_AUDIT_SKEW: Final = 60.0
 """An entry that is this many seconds older than a pause belongs to an earlier one."""
 
 
-def of_controls(broker: Broker, states: Mapping[str, ListedQueue]) -> Iterator[Problem]:
+def find_control_problems(broker: Broker, states: Mapping[str, ListedQueue]) -> Iterator[Problem]:
     """Yields the problems of these queues. Raises BrokerError."""
     store = broker.controls
     if store is None:

@@ -27,15 +27,15 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.brokers.base import Broker
-from postroom.operate.health.check_texts import list_failures
+from postroom.operate.health.check_texts import failures_command
 from postroom.operate.health.listing import ListedQueue
 
-from .past import Past
+from .recent_metrics import RecentMetrics
 
 RETRY_SAMPLE: Final = 50
 """The number of delayed events among which retries are looked for."""
 
-OF_FAILURES: Final = frozenset({CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN})
+FAILURE_STATES: Final = frozenset({CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN})
 
 _PHRASES: Final = {
     "name": "in the job {}",
@@ -46,7 +46,7 @@ _PHRASES: Final = {
 }
 
 
-def with_stored_failures(state: ListedQueue, broker: Broker, past: Past) -> ListedQueue:
+def with_stored_failures(state: ListedQueue, broker: Broker, past: RecentMetrics) -> ListedQueue:
     """Returns the queue's state with the failures of consumers that no longer answer. Raises BrokerError."""
     state = structs.replace(state, former=past.failures(state.queue, [each.failures for each in state.reports]))
     has_succeeded = any(report.failures.consumed is not None for report in state.reports)
@@ -70,18 +70,18 @@ def _unrecorded(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iter
             yield RecentFailure(event.id, now - failed, h.number(event.headers, h.ATTEMPTS), exception, "retried")
 
 
-def failing_often(state: ListedQueue) -> Iterator[Problem]:
+def find_frequent_failures(state: ListedQueue) -> Iterator[Problem]:
     recent = together(state.failures)
     if often_failing(recent):
         attempts, queue = recent.consumed + recent.failed, state.queue
         what = f"{100 * recent.failed / attempts:.0f} % of its attempts fail"
         what += f": {recent.failed:,} of {attempts:,} in the last {format_duration(recent.seconds)}"
-        command = list_failures(queue, state.figures_or_empty.dead, state.figures_or_empty.delayed)
+        command = failures_command(queue, state.figures_or_empty.dead, state.figures_or_empty.delayed)
         problem = Problem(Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=recent.failed)
         yield with_errors(structs.replace(problem, quiet=recent.quiet), recent.errors)
 
 
-def retrying(state: ListedQueue) -> Iterator[Problem]:
+def find_endless_retries(state: ListedQueue) -> Iterator[Problem]:
     """Yields a problem if a job only ever raises ``Retry``, as it does while a partner's quota is used up."""
     jobs = endless_retries([report.failures for report in state.reports])
     if not jobs:
@@ -98,12 +98,12 @@ def retrying(state: ListedQueue) -> Iterator[Problem]:
     yield with_errors(problem, {retries.reason: retries.count for retries in jobs})
 
 
-def caught_steps(queue: str, past: Past, others: Sequence[Problem]) -> Iterator[Problem]:
+def find_caught_step_failures(queue: str, past: RecentMetrics, others: Sequence[Problem]) -> Iterator[Problem]:
     """Yields a problem if most flows catch the failure of one step, unless ``others`` has their failures already.
     The share of failed attempts misses that in a flow with many steps."""
     found = failing_step(past.ended_flows(queue))
     if found is None or any(
-        each.queue in (queue, steps_queue(queue)) and each.state in OF_FAILURES for each in others
+        each.queue in (queue, steps_queue(queue)) and each.state in FAILURE_STATES for each in others
     ):
         return
     step, failed, ended = found
@@ -125,11 +125,11 @@ def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[Minute
     what = f"{problem.what}; the failures are concentrated {where}"
     remedy = problem.remedy
     if "step" in common:  # a flow's delayed events may only sleep, and a caught failure leaves no retry
-        remedy = list_failures(state.queue, state.figures_or_empty.dead, delayed=0)
+        remedy = failures_command(state.queue, state.figures_or_empty.dead, delayed=0)
     return structs.replace(problem, what=what, remedy=remedy, common=tuple(common.items()))
 
 
-def expiring(state: ListedQueue) -> Iterator[Problem]:
+def find_expiries(state: ListedQueue) -> Iterator[Problem]:
     found = still_expiring(state.failures)
     if not found:
         return

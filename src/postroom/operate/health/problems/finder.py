@@ -22,15 +22,15 @@ from postroom.operate.health import queue_state, service_checks
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues_in_broker
 
 from . import failures, flows, queues, schedules
-from .alerts import undelivered_alerts
-from .causes import by_cause, worst_first
+from .alerts import find_undelivered_alerts
+from .causes import combine_by_cause, worst_first
 from .consequences import without_consequences
-from .controls import of_controls
-from .letters import Letters
-from .old_code import on_old_code
-from .overlooked import Overlooked
-from .past import Past
-from .surroundings import of_surroundings
+from .controls import find_control_problems
+from .dead_letters import DeadLetterSummaries
+from .infrastructure import find_infrastructure_problems
+from .old_code import find_old_code
+from .overlooked_events import OverlookedEventFinder
+from .recent_metrics import RecentMetrics
 
 MAX_AGE: Final = 15.0
 """Seconds for which what is known about schedules and flows is used again."""
@@ -55,15 +55,15 @@ class ProblemFinder:
     def __init__(
         self,
         broker: Broker,
-        bounds_of: queue_state.BoundsOf | None = None,
+        bounds_of: queue_state.ThresholdLookup | None = None,
         named: Collection[str] = (),
     ) -> None:
         self._named = named
         self._broker = broker
         self._bounds_of = bounds_of
-        self._past = Past(broker)
-        self._letters = Letters(broker)
-        self._overlooked = Overlooked(broker)
+        self._past = RecentMetrics(broker)
+        self._letters = DeadLetterSummaries(broker)
+        self._overlooked = OverlookedEventFinder(broker)
         self._schedules = _CachedValue[schedules.ScheduleSnapshot](MAX_AGE)
         self._flows = _CachedValue[list[Problem]](MAX_AGE)
         age = 0.0 if broker.polls_cheaply else MAX_REMOTE_AGE
@@ -75,15 +75,15 @@ class ProblemFinder:
     def find(self, listed: QueueListing | None = None) -> list[Problem]:
         """Returns all problems, one for each cause and the worst first. A source that cannot be read is a problem
         too, so this raises no PostroomError. Pass ``listed`` if you have just read the state of all queues."""
-        return by_cause(self.find_by_queue(listed))
+        return combine_by_cause(self.find_by_queue(listed))
 
     def find_by_queue(self, listed: QueueListing | None = None) -> list[Problem]:
         """Returns what ``find`` does, but each queue has its own problems, also if they share a cause."""
         found: list[Problem] = []
         try:
             if listed is None:
-                listed = queue_state.read(self._broker, [])
-            found += self.of_queues(listed)
+                listed = queue_state.list_checked_queues(self._broker, [])
+            found += self.find_in_queues(listed)
             found += self.of_missing_queues(listed)
             found += self._of_former_queues(listed)
         except PostroomError as error:
@@ -93,10 +93,10 @@ class ProblemFinder:
             found += [each for each in statuses if each.level]
         with _reading("surroundings", found):
             reports = [report for state in listed.queues for report in state.reports] if listed else []
-            found += self._surroundings.get(lambda: of_surroundings(self._broker, reports))
+            found += self._surroundings.get(lambda: find_infrastructure_problems(self._broker, reports))
         if listed is not None:
             with _reading("delivery of alerts", found):
-                found += self._alerts.get(lambda: undelivered_alerts(self._broker))
+                found += self._alerts.get(lambda: find_undelivered_alerts(self._broker))
         if any(each.state is CheckState.NO_WRITES for each in found):
             found = [each for each in found if each.state not in WITHOUT_WRITES]
         return worst_first(found)
@@ -120,7 +120,7 @@ class ProblemFinder:
             queue_state.overdue_problem(queue, count) for queue, count in overdue.items() if queue not in reported
         ]
 
-    def of_queues(self, listed: QueueListing) -> list[Problem]:
+    def find_in_queues(self, listed: QueueListing) -> list[Problem]:
         """Returns one problem for each cause in the queues and their consumers, unsorted. Raises BrokerError."""
         return without_consequences(self.symptoms(listed))
 
@@ -129,38 +129,42 @@ class ProblemFinder:
         else. Raises BrokerError."""
         states = self._complete(listed)
         found: list[Problem] = []
-        if listed.silenced:
+        if listed.report_error:
             subject = queue_state.ALL_CONSUMERS
-            found.append(Problem(Level.CRITICAL, CheckState.NO_ANSWER, subject, listed.silenced, "postroom doctor"))
+            found.append(
+                Problem(Level.CRITICAL, CheckState.NO_ANSWER, subject, listed.report_error, "postroom doctor")
+            )
         with _reading("metrics", found):
             self._metrics.get(self._past.update)
             for queue, state in states.items():
                 aged = structs.replace(state, backlog_age=self._past.backlog_age(queue, time.time()))
                 states[queue] = failures.with_stored_failures(aged, self._broker, self._past)
         with _reading("schedules", found):
-            found += schedules.late_or_broken(self._schedules.get(lambda: schedules.read(self._broker)), states)
+            found += schedules.find_schedule_problems(
+                self._schedules.get(lambda: schedules.read_schedules(self._broker)), states
+            )
         with _reading("flows", found):
-            found += self._flows.get(lambda: flows.waiting_too_long(self._broker, states))
+            found += self._flows.get(lambda: flows.find_overdue_flows(self._broker, states))
         with _reading("limits", found):
-            found += of_controls(self._broker, states)
+            found += find_control_problems(self._broker, states)
         pauses: dict[str, AuditEntry] = {}
         with _reading("audit log", found):
             pauses = latest_pauses(self._broker, [name for name, state in states.items() if _is_paused(state)])
         broken = {problem.subject for problem in found if problem.state is CheckState.SCHEDULE_BROKEN}
-        bounds_of = self._bounds_of or queue_state.declared_bounds()
+        bounds_of = self._bounds_of or queue_state.declared_thresholds()
         for queue, state in states.items():
             found += self._of_queue(
-                state, bounds_of(queue), bool(listed.silenced), pauses.get(queue), queue in broken
+                state, bounds_of(queue), bool(listed.report_error), pauses.get(queue), queue in broken
             )
         found += self._overlooked.find(states.values(), bounds_of)
         for state in listed.queues:
             if state.queue not in states:
-                found += queues.without_worker(state)
+                found += queues.find_abandoned_queue(state)
         self._letters.keep_only({each.queue for each in found if each.state is CheckState.DEAD_LETTERS})
         found = [self._with_culprits(each, states.get(each.subject)) for each in found]
-        found += [each for queue in states for each in failures.caught_steps(queue, self._past, found)]
-        found += on_old_code(list(states.values()))
-        return [*found, *queues.growing_memory(list(states.values()))]
+        found += [each for queue in states for each in failures.find_caught_step_failures(queue, self._past, found)]
+        found += find_old_code(list(states.values()))
+        return [*found, *queues.find_memory_growth(list(states.values()))]
 
     def not_checked(self, *, all_queues: bool = True) -> str:
         """Returns what the list cannot cover in this process, or an empty string. ``all_queues`` is False if only
@@ -189,7 +193,7 @@ class ProblemFinder:
         found: list[Problem] = []
         for queue, figures in self._broker.all_figures(sorted(names), queue_state.SAMPLE_AGE).items():
             if isinstance(figures, Figures):
-                found += queues.without_worker(ListedQueue(queue, figures))
+                found += queues.find_abandoned_queue(ListedQueue(queue, figures))
         return found
 
     def _complete(self, listed: QueueListing) -> dict[str, ListedQueue]:
@@ -204,13 +208,13 @@ class ProblemFinder:
         }
         idle = [state for state in states.values() if not (state.asked or state.error or _is_paused(state))]
         unasked = [state.queue for state in idle if state.queue in assigned]
-        if unasked and not listed.silenced:
+        if unasked and not listed.report_error:
             asked = list_queues_in_broker(self._broker, unasked, starting=unasked).queues
             states |= {state.queue: state for state in asked if state.reports}
         return states
 
     def _with_culprits(self, problem: Problem, state: ListedQueue | None) -> Problem:
-        if state is None or problem.state not in failures.OF_FAILURES:
+        if state is None or problem.state not in failures.FAILURE_STATES:
             return problem
         return failures.with_culprits(problem, state, self._past.minutes(state.queue))
 
@@ -220,26 +224,26 @@ class ProblemFinder:
         """Returns a queue's problems with their causes. Its failures are left out if its schedule ``is_broken``.
         ``silenced`` says that no consumer can be asked, and ``pause`` is the audit entry of the queue's pause."""
         queue, minutes, found = state.queue, self._past.minutes(state.queue), []
-        checked = queue_state.judge(state, bounds)
+        checked = queue_state.judge_queue(state, bounds)
         if silenced:
             checked = [problem for problem in checked if problem.state is not CheckState.NO_ANSWER]
         for problem in checked:
             if problem.state is CheckState.DEAD_LETTERS:
                 found.append(self._letters.explain(problem))
             elif problem.state is CheckState.PAUSED:
-                found.append(queues.with_pause(problem, state, pause))
+                found.append(queues.explain_pause(problem, state, pause))
             elif problem.state in BACKLOGS:
-                found.append(queues.with_cause(problem, self._broker, state, minutes))
+                found.append(queues.explain_backlog(problem, self._broker, state, minutes))
             elif not (problem.state is CheckState.FAILING and is_broken):
                 found.append(problem)
         kinds = {problem.state for problem in checked}
         if CheckState.FAILING not in kinds and not is_broken:
-            found += failures.failing_often(state)
-        found += failures.retrying(state)
+            found += failures.find_frequent_failures(state)
+        found += failures.find_endless_retries(state)
         if kinds.isdisjoint(BACKLOGS):
-            found += queues.slow(state, minutes)
-        found += [queues.with_slowdown(each, minutes) for each in failures.expiring(state)]
-        return [*found, *queues.cut_off(state, self._past.cut_offs(queue))]
+            found += queues.find_slowdown(state, minutes)
+        found += [queues.with_slowdown(each, minutes) for each in failures.find_expiries(state)]
+        return [*found, *queues.find_cut_offs(state, self._past.cut_offs(queue))]
 
 
 def _is_paused(state: ListedQueue) -> bool:

@@ -21,7 +21,7 @@ MAX_READ: Final = 2000
 """The number of a queue's waiting flows that are read: those that have waited longest."""
 
 
-def waiting_too_long(broker: Broker, queues: Collection[str]) -> list[Problem]:
+def find_overdue_flows(broker: Broker, queues: Collection[str]) -> list[Problem]:
     """Returns a problem for each of these queues whose flows wait far longer than usual for a step or a notification.
     Raises PostroomError."""
     with_flows = [queue for queue in queues if has_flows(queue, queues)]

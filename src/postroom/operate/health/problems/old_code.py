@@ -11,7 +11,7 @@ from postroom.base.problem import Problem, with_errors
 from postroom.operate.health.listing import ListedQueue
 
 
-def on_old_code(states: Sequence[ListedQueue]) -> Iterator[Problem]:
+def find_old_code(states: Sequence[ListedQueue]) -> Iterator[Problem]:
     """Yields one problem for all such consumers of these queues, because a bad release reaches them together."""
     consumers: dict[str, OldCode] = {}
     for state in states:

@@ -45,9 +45,9 @@ from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.core.history.attempt import values_of
 from postroom.core.runtime.runtime import current
 from postroom.operate.events.audit import AuditEntry
-from postroom.operate.health.check_texts import occupied_by
+from postroom.operate.health.check_texts import describe_occupant
 from postroom.operate.health.listing import ListedQueue
-from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY, is_abandoned, judge, level_without_worker
+from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY, is_abandoned, judge_queue, level_without_worker
 
 KEY_SAMPLE: Final = 200
 """The number of ready events whose keys and names are counted."""
@@ -57,18 +57,18 @@ BURST_OVER: Final = 10.0
 """The least seconds without a new event after which a burst counts as over."""
 
 
-def without_worker(state: ListedQueue) -> Iterator[Problem]:
+def find_abandoned_queue(state: ListedQueue) -> Iterator[Problem]:
     """Yields a problem if a queue for which the application has no handler is abandoned. Anything else about such a
     queue concerns the application that consumes it."""
     if not is_abandoned(state.figures):
         return
-    for problem in judge(state, CheckThresholds()):
+    for problem in judge_queue(state, CheckThresholds()):
         if problem.state is CheckState.NO_CONSUMERS:
             what = f"{problem.what}, and this application has no function for it in a module that workers import"
             yield structs.replace(problem, level=level_without_worker(state), what=what, remedy=WITHOUT_WORKER_REMEDY)
 
 
-def with_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None) -> Problem:
+def explain_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None) -> Problem:
     """Returns the problem of a paused queue with who has paused it and why, if the audit entry ``pause`` is known.
     Its state becomes ``OLD_PAUSE`` if the pause may have been forgotten."""
     assert state.figures is not None
@@ -83,7 +83,7 @@ def with_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None) -
     return structs.replace(problem, state=CheckState.OLD_PAUSE, what=problem.what + unknown)
 
 
-def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
+def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
     """Returns a backlog's problem with its causes, such as a flooding key, slower events, fewer consumers or more
     arrivals, and a remedy to match. ``minutes`` is the queue's recent past. Raises BrokerError."""
     assert state.figures is not None
@@ -112,7 +112,7 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
     command = f"postroom running {state.queue}" if found.slowdown else problem.remedy
     common = dict(_release_of(found.slowdown))
     if (occupant := main_occupant(reports)) and not any(report.limited for report in reports):
-        because.append(occupied_by(occupant))
+        because.append(describe_occupant(occupant))
         command, common["occupied_by"] = f"postroom running {occupant.queue}", occupant.queue
     if found.usual_rate is not None or not because:
         because.append(_past_burst(broker, state) or _arrivals(found, reports))
@@ -192,7 +192,7 @@ def _rates(*rates: float) -> list[str]:
     return [f"{60 * rate:,.0f}/min" if 60 * rate >= 10 else f"{60 * rate:.2g}/min" for rate in rates]
 
 
-def slow(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Problem]:
+def find_slowdown(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Problem]:
     queue = state.queue
     if found := much_slower(minutes, pooled(state.reports)[0], time.time()):
         command = f"postroom running {queue}"
@@ -227,7 +227,7 @@ def _slower(found: Slowdown) -> str:
     return f"it is slower {since}: its jobs take {mean} each, {times}"
 
 
-def cut_off(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator[Problem]:
+def find_cut_offs(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator[Problem]:
     found = cut_offs.repeated(recorded, state.reports, time.time())
     if not found:
         return
@@ -244,7 +244,7 @@ def cut_off(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator
     yield Problem(Level.WARNING, CheckState.CUT_OFF, queue, what, command, queue, count=len(found), since=found[0].at)
 
 
-def growing_memory(states: Sequence[ListedQueue]) -> Iterator[Problem]:
+def find_memory_growth(states: Sequence[ListedQueue]) -> Iterator[Problem]:
     """Yields a problem for executors whose memory keeps growing: one for each set of queues that they serve, about
     the executor that grows fastest."""
     served: dict[tuple[str, int], tuple[ConsumerReport, ExecutorReport, list[str]]] = {}

@@ -19,7 +19,7 @@ from postroom.core.consumer.schedules.schedule_publisher import ScheduleRecord, 
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
-from postroom.operate.health.check_texts import how_long
+from postroom.operate.health.check_texts import describe_running
 from postroom.operate.health.listing import ListedQueue
 
 PUBLISHER = "schedules"
@@ -35,7 +35,7 @@ class ScheduleSnapshot(Struct, frozen=True):
     others: list[PlannedSchedule]
 
 
-def read(broker: Broker) -> ScheduleSnapshot:
+def read_schedules(broker: Broker) -> ScheduleSnapshot:
     """Returns when each schedule in the code is next due according to its stream, and the schedules of extensions.
     Raises PostroomError."""
     at, due = datetime.now(UTC), {}
@@ -48,7 +48,7 @@ def read(broker: Broker) -> ScheduleSnapshot:
     return ScheduleSnapshot(at, due, [plan for each in extensions for plan in each.troubled_schedules()])
 
 
-def late_or_broken(schedules: ScheduleSnapshot, states: Mapping[str, ListedQueue]) -> Iterator[Problem]:
+def find_schedule_problems(schedules: ScheduleSnapshot, states: Mapping[str, ListedQueue]) -> Iterator[Problem]:
     paused = {queue for queue, state in states.items() if state.figures and state.figures.paused}
     in_code = [
         problem
@@ -96,7 +96,10 @@ def _late(subject: str, queue: str, schedule: str, overdue: float, state: Listed
     if overdue <= SCHEDULE_LATE:
         return
     if state is not None and state.running is not None:
-        because, command = f"its function is busy or hangs: {how_long(state.running)}", f"postroom running {queue}"
+        because, command = (
+            f"its function is busy or hangs: {describe_running(state.running)}",
+            f"postroom running {queue}",
+        )
     elif state is not None and not (state.figures and state.figures.consumers):
         because, command = f"no worker serves {queue}", f"postroom worker {queue}"
     else:

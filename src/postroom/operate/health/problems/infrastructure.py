@@ -33,7 +33,7 @@ LIVE_IN_USE: Final = 600.0
 OF_POLICIES: Final = frozenset({CheckState.HARMFUL_POLICY, CheckState.DELAYS_BLOCKED, CheckState.CANNOT_CHECK})
 
 
-def of_surroundings(broker: Broker, reports: Iterable[ConsumerReport] = ()) -> list[Problem]:
+def find_infrastructure_problems(broker: Broker, reports: Iterable[ConsumerReport] = ()) -> list[Problem]:
     """Returns the broker's hazards and the problems of the consumers' disks, the databases and the live server. It
     leaves out a broker or a database that cannot be reached, because other detectors report that."""
     hazards: list[Problem] = []
@@ -47,7 +47,7 @@ def of_surroundings(broker: Broker, reports: Iterable[ConsumerReport] = ()) -> l
     return [*_distinct(hazards), *live]
 
 
-def of_policies(broker: Broker) -> list[Problem]:
+def find_policy_problems(broker: Broker) -> list[Problem]:
     """Returns only the problems that the broker's policies cause. Raises BrokerError."""
     return _distinct(each for each in broker.hazards() if each.state in OF_POLICIES)
 

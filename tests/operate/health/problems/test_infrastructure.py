@@ -17,8 +17,8 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import open_transactions
 from postroom.live.server import LiveServer
-from postroom.operate.health.problems import surroundings
-from postroom.operate.health.problems.surroundings import of_surroundings
+from postroom.operate.health.problems import infrastructure as surroundings
+from postroom.operate.health.problems.infrastructure import find_infrastructure_problems
 from testbed.postgres import Postgres
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE, eventually
@@ -53,7 +53,7 @@ def test_the_disk_of_the_file(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, free: int, size: int, flags: int, levels: list[Level]
 ) -> None:
     disk_has(monkeypatch, free, size, flags)
-    assert [each.level for each in of_surroundings(broker)] == levels
+    assert [each.level for each in find_infrastructure_problems(broker)] == levels
 
 
 @pytest.mark.postgres
@@ -61,7 +61,7 @@ def test_the_disk_of_a_local_server(postgres_server: Postgres, monkeypatch: pyte
     postgres_server.create("low_disk")
     disk_has(monkeypatch, GIB, 20 * GIB)
     with closing(connect(postgres_server.address("low_disk"))) as broker:
-        (problem,) = of_surroundings(broker)
+        (problem,) = find_infrastructure_problems(broker)
     assert f"only 1,024 MiB (5%) are free on the disk of {postgres_server.folder.resolve()}/data" in problem.what
 
 
@@ -70,7 +70,7 @@ def test_consumers_on_one_host_have_one_disk(broker: Broker) -> None:
         ConsumerReport("c", "q", 1, 1, None, 0, 0, 0, None, None, disks=[Disk(host, "/srv", GIB, 20 * GIB)])
         for host in ("a", "a", "b")
     ]
-    assert [each.subject for each in of_surroundings(broker, reports)] == ["disk a:/srv", "disk b:/srv"]
+    assert [each.subject for each in find_infrastructure_problems(broker, reports)] == ["disk a:/srv", "disk b:/srv"]
 
 
 def test_a_file_that_stays_locked(broker: Broker, tmp_path: Path) -> None:
@@ -78,9 +78,9 @@ def test_a_file_that_stays_locked(broker: Broker, tmp_path: Path) -> None:
     broker._handle.timeout = 0.1  # type: ignore[attr-defined]
     with closing(sqlite3.connect(tmp_path / "postroom.db", isolation_level=None)) as forgotten:
         forgotten.execute("BEGIN IMMEDIATE")
-        (problem,) = of_surroundings(broker)
+        (problem,) = find_infrastructure_problems(broker)
     assert (problem.state, "is locked by another program" in problem.what) == (CheckState.NO_WRITES, True)
-    assert of_surroundings(broker) == []
+    assert find_infrastructure_problems(broker) == []
 
 
 @pytest.mark.slow
@@ -91,7 +91,10 @@ def test_an_alarm_of_rabbitmq(rabbit_node: RabbitNode, rabbit_vhost: str) -> Non
         assert broker.hazards() == []
         rabbit_node.set_memory("{absolute, 1000000}")
         try:
-            eventually(lambda: [each.state for each in of_surroundings(broker)] == [CheckState.NO_WRITES], "an alarm")
+            eventually(
+                lambda: [each.state for each in find_infrastructure_problems(broker)] == [CheckState.NO_WRITES],
+                "an alarm",
+            )
         finally:
             rabbit_node.set_memory("0.6")
         eventually(lambda: broker.hazards() == [], "the alarm ends")
@@ -113,25 +116,25 @@ def test_an_open_transaction_in_the_database_of_the_application(
     configure(outbox=f"{__name__}:open_database")
     with closing(database.connect()) as forgotten:
         forgotten.cursor().execute("INSERT INTO orders VALUES (1)")
-        (problem,) = of_surroundings(broker)
+        (problem,) = find_infrastructure_problems(broker)
     assert "its rows in orders stay locked" in problem.what
 
 
 def test_a_live_server_that_has_stopped(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     (port,) = free_ports(1)
     configure(live_url=f":{port}/live/")
-    assert of_surroundings(broker) == [], "the application has no live events"
+    assert find_infrastructure_problems(broker) == [], "the application has no live events"
     configure(live_url=f":{port}/live/", live_secret=SECRET)
-    assert [each.state for each in of_surroundings(broker)] == [CheckState.NO_LIVE_SERVER]
+    assert [each.state for each in find_infrastructure_problems(broker)] == [CheckState.NO_LIVE_SERVER]
 
     async def serve() -> None:
         serving = asyncio.create_task(LiveServer(broker, SECRET).run("127.0.0.1", port))
-        await asyncio.to_thread(eventually, lambda: not of_surroundings(broker), "a heartbeat")
+        await asyncio.to_thread(eventually, lambda: not find_infrastructure_problems(broker), "a heartbeat")
         serving.cancel()
         with suppress(asyncio.CancelledError):
             await asyncio.wait_for(serving, PATIENCE)
 
     asyncio.run(serve())
     monkeypatch.setattr(surroundings, "LIVE_SILENCE", 0.0)
-    (problem,) = of_surroundings(broker)
+    (problem,) = find_infrastructure_problems(broker)
     assert (problem.level, problem.what.rpartition(":")[2]) == (Level.CRITICAL, str(port))

@@ -36,7 +36,7 @@ class _StoredMetrics(Struct):
     cut_off: tuple[CutOff, ...] = ()
 
 
-class Past:
+class RecentMetrics:
     """The last ``PERIOD`` of ``metrics.stream``. Each ``update`` reads only the new entries."""
 
     def __init__(self, broker: Broker) -> None:

@@ -52,7 +52,7 @@ class _Summary(Struct):
         return SweepAction.KEEP
 
 
-class Letters:
+class DeadLetterSummaries:
     """Reads dead letters as seldom as possible: on RabbitMQ, nobody else can read or requeue them meanwhile."""
 
     def __init__(self, broker: Broker) -> None:

@@ -10,13 +10,13 @@ from postroom.base.policy.report import backlog
 from postroom.base.problem import Problem
 from postroom.brokers.base import Broker
 from postroom.operate.health.listing import ListedQueue, list_queues_in_broker
-from postroom.operate.health.queue_state import BoundsOf, level_without_worker
+from postroom.operate.health.queue_state import ThresholdLookup, level_without_worker
 
 CONFIRMATIONS: Final = 6
 CONFIRMATION_INTERVAL: Final = 0.5  # seconds; together they must outlast ``checks.JUST_EMPTIED``
 
 
-class Overlooked:
+class OverlookedEventFinder:
     """The count and the reports are not read at the same instant, so they also disagree about an event that has just
     arrived. A disagreement is therefore a problem only if it lasts through several further readings."""
 
@@ -24,7 +24,7 @@ class Overlooked:
         self._broker = broker
         self._confirmed: set[str] = set()
 
-    def find(self, states: Iterable[ListedQueue], bounds_of: BoundsOf) -> list[Problem]:
+    def find(self, states: Iterable[ListedQueue], bounds_of: ThresholdLookup) -> list[Problem]:
         """Returns a problem for each such queue. It takes a few seconds to confirm a new one. Raises BrokerError."""
         suspects = _suspects(states, bounds_of)
         known = [state for state in suspects if state.queue in self._confirmed]
@@ -39,8 +39,8 @@ class Overlooked:
         return [_problem(state) for state in known + new]
 
 
-def _suspects(states: Iterable[ListedQueue], bounds_of: BoundsOf) -> list[ListedQueue]:
-    return [state for state in states if is_overlooked(state.seen, bounds_of(state.queue))]
+def _suspects(states: Iterable[ListedQueue], bounds_of: ThresholdLookup) -> list[ListedQueue]:
+    return [state for state in states if is_overlooked(state.observation, bounds_of(state.queue))]
 
 
 def _problem(state: ListedQueue) -> Problem:
