@@ -28,7 +28,7 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
     from alembic import op
 
     from postroom.base.databases.dialect import vendor_of
-    from postroom.base.url import checked_namespace, namespace_of
+    from postroom.base.url import namespace_of, validate_namespace
     from postroom.extend import settings
     from postroom.operate.deploy.sql import schema_statements
 
@@ -36,7 +36,7 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
         url = settings().broker
         namespace = namespace_of(url) if url.startswith("postgres") else settings().namespace or ""
     vendor = vendor_of(op.get_context().dialect.name)
-    for statement in schema_statements(vendor, checked_namespace(namespace, "upgrade()") if broker else None, role):
+    for statement in schema_statements(vendor, validate_namespace(namespace, "upgrade()") if broker else None, role):
         op.execute(statement.replace(":", r"\:"))  # a colon would begin a parameter
 
 

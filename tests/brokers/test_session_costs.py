@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from postroom.base.policy.report import InHand
+from postroom.base.policy.report import HeldEventReport
 from postroom.brokers.postgresql import session_thread as postgresql
 from postroom.brokers.sqlite import liveness
 from postroom.brokers.sqlite import session_thread as sqlite
@@ -111,7 +111,7 @@ def test_a_question_about_an_event_wakes_only_its_holder(site, calls, fleet):
     queue, consumers = fleet
     broker = site.broker()
     broker.publish(queue, [event := message()], 0, 30)
-    progress = InHand(True, 1, "", None)
+    progress = HeldEventReport(True, 1, "", None)
     for consumer in consumers:
         consumer.answers[queue, event.id] = progress
     eventually(lambda: any(consumer.rest() for consumer in consumers))

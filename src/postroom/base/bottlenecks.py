@@ -47,7 +47,7 @@ _OTHER_REASONS: Final[dict[tuple[str, str], str]] = {
 """The reasons that differ for other queues. Only jobs, flows and Django's tasks are sized by the worker."""
 
 
-def held_back(reports: Iterable[ConsumerReport]) -> str:
+def describe_bottleneck(reports: Iterable[ConsumerReport]) -> str:
     """Returns a clause about the commonest bottleneck of these consumers, or "" if any of them has a free slot."""
     active = [report for report in reports if not report.stopping]
     if not active or any(report.bottleneck not in _REASONS for report in active):

@@ -12,10 +12,11 @@ from postroom.base.wire.error_info import ErrorInfo
 MAX_ERROR_LENGTH: Final = 1000
 MAX_TRACEBACK_LENGTH: Final = 16_384
 
-_OURS: Final = os.path.normpath(f"{__file__}/../..")
+_PACKAGE_FOLDER: Final = os.path.normpath(f"{__file__}/../..")
 """The folder of the package ``postroom``."""
 _AROUND_HANDLERS: Final = tuple(
-    f"{_OURS}/{part}" for part in ("core/executor/", "extensions/", "core/queues/middleware.py", "django/inbox.py")
+    f"{_PACKAGE_FOLDER}/{part}"
+    for part in ("core/executor/", "extensions/", "core/queues/middleware.py", "django/inbox.py")
 )
 
 
@@ -26,7 +27,7 @@ def sentence(error: BaseException) -> str:
 
 def info(error: BaseException) -> ErrorInfo:
     name = name_of(error)[: MAX_ERROR_LENGTH // 2]
-    return ErrorInfo(name, _cut(text(error), MAX_ERROR_LENGTH - len(name) - 2))
+    return ErrorInfo(name, _truncate(text(error), MAX_ERROR_LENGTH - len(name) - 2))
 
 
 def name_of(error: BaseException) -> str:
@@ -40,22 +41,22 @@ def name_of(error: BaseException) -> str:
 def text(error: BaseException) -> str:
     """Returns the exception's message, or a placeholder if ``str`` raises."""
     try:
-        return _cut(str(error), MAX_ERROR_LENGTH)
+        return _truncate(str(error), MAX_ERROR_LENGTH)
     except BaseException as broken:  # noqa: BLE001 - a __str__ of the user's may raise anything
         return f"(its text cannot be read: {type(broken).__name__})"
 
 
-def of_handler(error: BaseException) -> str:
+def handler_traceback(error: BaseException) -> str:
     """Returns the traceback of a handler's exception, without Postroom's frames around the handler."""
-    return _traceback(error, -50, lambda file: file.startswith(_AROUND_HANDLERS))
+    return _format_traceback(error, -50, lambda file: file.startswith(_AROUND_HANDLERS))
 
 
-def of_start(error: BaseException) -> str:
+def startup_traceback(error: BaseException) -> str:
     """Returns the traceback of a failed import or start, without the frames of Postroom and the import system."""
-    return _traceback(error, None, lambda file: file.startswith(_OURS) or "importlib" in file)
+    return _format_traceback(error, None, lambda file: file.startswith(_PACKAGE_FOLDER) or "importlib" in file)
 
 
-def _traceback(error: BaseException, limit: int | None, left_out: Callable[[str], bool]) -> str:
+def _format_traceback(error: BaseException, limit: int | None, left_out: Callable[[str], bool]) -> str:
     try:
         trace = tracebacks.TracebackException.from_exception(error, limit=limit, compact=True)
         each: tracebacks.TracebackException | None = trace
@@ -69,10 +70,10 @@ def _traceback(error: BaseException, limit: int | None, left_out: Callable[[str]
         ]
         lines = ["Traceback (most recent call last):\n", *tracebacks.format_list(frames)]
         lines.append(f"{type(error).__name__}: (it cannot be shown: reading it raised {type(broken).__name__})\n")
-    return _cut("".join(lines), MAX_TRACEBACK_LENGTH)
+    return _truncate("".join(lines), MAX_TRACEBACK_LENGTH)
 
 
-def _cut(text: str, limit: int) -> str:
+def _truncate(text: str, limit: int) -> str:
     """Truncates a text in the middle, and escapes characters that UTF-8 cannot encode."""
     return headers.without_middle(text, limit).encode("utf-8", "backslashreplace").decode()
 

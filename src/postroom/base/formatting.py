@@ -76,12 +76,12 @@ def format_progress(its: Progress | None) -> str:
     if its is None:
         return UNKNOWN
     numbers = " of ".join(
-        _number(each) for each in (its.done, its.total) if its.done is not None and each is not None
+        _format_number(each) for each in (its.done, its.total) if its.done is not None and each is not None
     )
     return ": ".join(filter(None, (numbers, first_line(its.text)))) or UNKNOWN
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:,.0f}" if value % 1 == 0 else f"{value:,.2f}"
 
 

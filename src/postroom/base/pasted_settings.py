@@ -38,27 +38,28 @@ OWN_FILE: Final = (
 )
 
 
-def trimmed(text: str) -> str:
+def strip_invisible(text: str) -> str:
     """Returns the text without surrounding white space, line ends and invisible characters."""
     while (shorter := text.strip().strip(_INVISIBLE)) != text:
         text = shorter
     return text
 
 
-def unquoted(text: str) -> str:
-    """Returns the text ``trimmed`` and without surrounding quotes, which ``docker run --env-file`` leaves in a
-    value."""
-    text = trimmed(text)
+def strip_quotes(text: str) -> str:
+    """Returns the text ``strip_invisible`` and without surrounding quotes, which ``docker run --env-file`` leaves in
+    a value."""
+    text = strip_invisible(text)
     while len(text) > 1 and text[0] + text[-1] in _QUOTES:
-        text = trimmed(text[1:-1])
+        text = strip_invisible(text[1:-1])
     return text
 
 
 def bare_url(text: str) -> str:
-    """Returns the URL ``unquoted``, without a leading ``NAME=`` or ``psql``, and with its scheme in lower case."""
-    text = unquoted(text)
+    """Returns the URL ``strip_quotes``, without a leading ``NAME=`` or ``psql``, and with its scheme in lower
+    case."""
+    text = strip_quotes(text)
     while ("=" in text or ": " in text or "psql" in text) and (before := re.match(_BEFORE_URL, text)):
-        text = unquoted(text[before.end() :])
+        text = strip_quotes(text[before.end() :])
     scheme, slashes, rest = text.partition("://")
     return f"{scheme.lower()}://{rest}" if slashes and scheme.replace("+", "").isalnum() else text
 
@@ -85,7 +86,7 @@ def broker_url(text: str, base: str) -> str:
     if "#" in url and "password=" not in url and re.search(_WITH_COMMENT, url):
         raise SettingsError("the URL is followed by a comment, which has become part of the setting: remove it")
     if url.startswith("sqlite:"):
-        return _of_sqlite(url, base)
+        return _resolve_sqlite_url(url, base)
     if re.search(r"\s(?:\w+=)?[\"']?(?:postgres|amqp)\w*://", re.sub(r"[;,]\s+", ";", url)):
         raise SettingsError(f"the URL {masked_url(url)!r} is followed by a second one: give only one")
     scheme, slashes, rest = url.partition("://")
@@ -106,7 +107,7 @@ def broker_url(text: str, base: str) -> str:
             "the broker URL has *** for its password, which str() of SQLAlchemy's URL hides: pass the URL itself, as "
             "in configure(broker=engine.url)"
         )
-    rest = _with_escaped_options(_with_all_hosts(scheme, rest))
+    rest = _with_escaped_options(_merge_hosts(scheme, rest))
     if is_jdbc and not re.search(r"(?i)[?&]sslmode=", rest):  # for JDBC, ssl=true also verifies the server
         rest = re.sub(r"(?i)(?<=[?&])ssl(?:=true|=)?(?=&|$)(?!.*@)", "sslmode=verify-full", rest)
     return f"{scheme}://{rest}"
@@ -128,7 +129,7 @@ def with_escaped_login(url: str) -> str:
     return f"{scheme}://{quote(unquote_to_bytes(parts[1].encode(errors='replace')), safe=':')}@{parts[2]}"
 
 
-def _of_sqlite(url: str, base: str) -> str:
+def _resolve_sqlite_url(url: str, base: str) -> str:
     from pathlib import Path
 
     path, has_options, _ = url.removeprefix("sqlite:").removeprefix("//").removeprefix("/").partition("?")
@@ -151,7 +152,7 @@ def _of_sqlite(url: str, base: str) -> str:
     return f"sqlite:///{file}"
 
 
-def _with_all_hosts(scheme: str, rest: str) -> str:
+def _merge_hosts(scheme: str, rest: str) -> str:
     """Merges Celery's list ``amqp://a/prod;amqp://b/prod`` into ``a,b/prod``. ``rest`` follows the first scheme.
     Raises SettingsError if the URLs differ in more than their hosts."""
     first, *others = re.split(r"\s*[;,]\s*(?:py)?(amqps?|postgres|postgresql)://", rest)

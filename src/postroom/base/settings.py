@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from postroom.errors import SettingsError
 
-from .pasted_settings import bare_url, unquoted, with_escaped_login
+from .pasted_settings import bare_url, strip_quotes, with_escaped_login
 from .url import masked, masked_url
 
 DEFAULT_BROKER = "sqlite:///postroom.db"
@@ -132,10 +132,10 @@ def default_grace(is_worker: bool) -> float:
 
 def names_database(broker: str) -> bool:
     """Returns whether the setting ``broker`` is ``database`` or ``database:NAME``, and not a URL."""
-    return unquoted(broker).partition(":")[0] == "database"
+    return strip_quotes(broker).partition(":")[0] == "database"
 
 
-def _secret(value: object, source: str) -> str:
+def _parse_live_secret(value: object, source: str) -> str:
     if not isinstance(value, str) or len(value) < MIN_SECRET_LENGTH:
         raise SettingsError(
             f"live_secret from {source} must be a text of {MIN_SECRET_LENGTH} characters or more that nobody can"
@@ -144,12 +144,12 @@ def _secret(value: object, source: str) -> str:
     return value
 
 
-def _encryption_keys(value: object, source: str) -> tuple[str, ...]:
+def _parse_encryption_keys(value: object, source: str) -> tuple[str, ...]:
     from importlib.util import find_spec
 
     listed = value if isinstance(value, list | tuple) else [value]
     texts = [key.decode(errors="replace") if isinstance(key, bytes) else str(key) for key in listed]
-    keys = tuple(unquoted(key) for text in texts for key in unquoted(text).replace(",", " ").split())
+    keys = tuple(strip_quotes(key) for text in texts for key in strip_quotes(text).replace(",", " ").split())
     if not all(re.fullmatch(r"[A-Za-z0-9_-]{43}=", key) for key in keys):
         raise SettingsError(
             f"encryption_keys from {source} must be Fernet keys, the newest first. This prints one: python -c "
@@ -160,7 +160,7 @@ def _encryption_keys(value: object, source: str) -> tuple[str, ...]:
     return keys
 
 
-def _origins(value: object, source: str) -> list[str]:
+def _parse_origins(value: object, source: str) -> list[str]:
     origins = value.split() if isinstance(value, str) else value
     if not isinstance(origins, list | tuple) or not all(
         isinstance(each, str) and each.startswith(("http://", "https://")) and each.count("/") == 2
@@ -172,7 +172,7 @@ def _origins(value: object, source: str) -> list[str]:
     return list(origins)
 
 
-def _alerts(value: object, source: str) -> str:
+def _parse_alerts(value: object, source: str) -> str:
     # A webhook's query may contain other URLs, but none of a mail server.
     if re.search(r"://(?:[^?]*[,;\s]['\"]?https?|.*[,;\s]['\"]?smtps?)://", str(value)):
         raise SettingsError(f"alerts from {source} has several URLs: give either one webhook or one mail server")
@@ -195,11 +195,11 @@ def _alerts(value: object, source: str) -> str:
     return url
 
 
-def _management(value: object, source: str) -> str:
+def _parse_management(value: object, source: str) -> str:
     return re.sub(r"/#/[^@]*\Z", "", bare_url(str(value)))  # a browser's address bar also has the page
 
 
-def _outbox(value: object, source: str) -> str:
+def _parse_outbox(value: object, source: str) -> str:
     if re.search(r"[/@=]", text := str(value)):
         raise SettingsError(
             f"outbox from {source} is {masked_url(bare_url(text))!r}: write module:function, which opens a connection"
@@ -208,7 +208,7 @@ def _outbox(value: object, source: str) -> str:
     return text
 
 
-def _dashboard_url(value: object, source: str) -> str:
+def _parse_dashboard_url(value: object, source: str) -> str:
     url = bare_url(str(value))
     scheme, _, rest = url.partition("://")
     is_plain = url.isprintable() and set(url).isdisjoint(" ?#") and masked(url) == url  # every alert contains it
@@ -220,13 +220,13 @@ def _dashboard_url(value: object, source: str) -> str:
     return url
 
 
-def _release(value: object, source: str) -> str:
+def _parse_release(value: object, source: str) -> str:
     text = "".join(character if character.isprintable() else "?" for character in str(value).strip())
     is_commit = len(text) == 40 and set(text) <= set("0123456789abcdef")
     return text[: 12 if is_commit else 100]
 
 
-def _history(value: object, source: str) -> str:
+def _parse_history(value: object, source: str) -> str:
     if value is False or str(value).lower() == HISTORY_OFF:
         return HISTORY_OFF
     text = str(value)
@@ -238,7 +238,7 @@ def _history(value: object, source: str) -> str:
     return text
 
 
-def _history_days(value: object, source: str) -> float:
+def _parse_history_days(value: object, source: str) -> float:
     with suppress(ValueError):
         days = value / timedelta(days=1) if isinstance(value, timedelta) else float(str(value))
         if 0 < days <= 3650:
@@ -256,7 +256,7 @@ def size_in_bytes(value: object) -> int | None:
     return None
 
 
-def _history_size(value: object, source: str) -> int:
+def _parse_history_size(value: object, source: str) -> int:
     size = size_in_bytes(value)
     if size is not None and size >= MIN_HISTORY_SIZE:
         return size
@@ -266,7 +266,7 @@ def _history_size(value: object, source: str) -> int:
     )
 
 
-def _worker(value: object, source: str) -> bool:
+def _parse_worker(value: object, source: str) -> bool:
     text = str(value).lower()
     if text in ("true", "1", "yes", "on"):
         return True
@@ -275,7 +275,7 @@ def _worker(value: object, source: str) -> bool:
     raise SettingsError(f"worker from {source} is {masked(repr(value)):.80}: give True for postroom worker, or False")
 
 
-def _programs(value: object, source: str) -> dict[str, list[str]]:
+def _parse_programs(value: object, source: str) -> dict[str, list[str]]:
     import shlex
 
     if not isinstance(value, Mapping):
@@ -298,19 +298,19 @@ def _programs(value: object, source: str) -> dict[str, list[str]]:
 
 
 PARSERS: Final[dict[str, Callable[[object, str], Any]]] = {
-    "worker": _worker,
-    "programs": _programs,
-    "encryption_keys": _encryption_keys,
-    "live_secret": _secret,
-    "live_origins": _origins,
-    "alerts": _alerts,
-    "management": _management,
-    "outbox": _outbox,
-    "release": _release,
-    "history": _history,
-    "history_days": _history_days,
-    "history_size": _history_size,
-    "dashboard_url": _dashboard_url,
+    "worker": _parse_worker,
+    "programs": _parse_programs,
+    "encryption_keys": _parse_encryption_keys,
+    "live_secret": _parse_live_secret,
+    "live_origins": _parse_origins,
+    "alerts": _parse_alerts,
+    "management": _parse_management,
+    "outbox": _parse_outbox,
+    "release": _parse_release,
+    "history": _parse_history,
+    "history_days": _parse_history_days,
+    "history_size": _parse_history_size,
+    "dashboard_url": _parse_dashboard_url,
 }
 """The functions that validate and convert a setting, given its value and source. All other settings are strings."""
 

@@ -51,7 +51,7 @@ def split(url: str) -> UrlParts:
     user, _, password = login.partition(":")
     place, _, query = place.partition("?")
     hosts, _, path = place.partition("/")
-    if not is_text(url):
+    if not is_utf8(url):
         raise SettingsError(f"the URL {masked(url)!a} holds bytes that are not UTF-8: write them with percent signs")
     if any(mark in user for mark in "/?#") or "#" in place + query:
         raise SettingsError(
@@ -61,10 +61,10 @@ def split(url: str) -> UrlParts:
     names = (login if re.match(r"\d+[/;]", password) else user) + place
     if re.search(r"(?i)(?:password|pwd)\s*=", names) or re.search(r"(?i)[;,?\s](?:password|pwd)\s*=", query):
         raise SettingsError(f"the URL {masked(url)!r} has misplaced options: write ?name=value&name=value")
-    return UrlParts(scheme, _decoded(user), _decoded(password), hosts, path, query)
+    return UrlParts(scheme, _percent_decode(user), _percent_decode(password), hosts, path, query)
 
 
-def _decoded(text: str) -> str:
+def _percent_decode(text: str) -> str:
     from urllib.parse import unquote  # SQLite does not need it
 
     try:
@@ -100,7 +100,7 @@ def masked(text: str) -> str:
     if slashless := re.search(r"(?i)(?:amqp|postgres|postgresql|http|smtp)s?:", text.partition("://")[0]):
         cuts.append(slashless.end())
     if end or "://" in text:
-        cuts += _wrong_ports(text, end + 1 if end else text.index("://") + 3)
+        cuts += _find_invalid_ports(text, end + 1 if end else text.index("://") + 3)
     if not cuts:
         return f"{text[:start]}***{text[end:]}" if start < end else text
     cut = min(cuts)
@@ -130,7 +130,7 @@ def _login_span(text: str) -> tuple[int, int]:
     return end, end
 
 
-def _wrong_ports(text: str, start: int) -> list[int]:
+def _find_invalid_ports(text: str, start: int) -> list[int]:
     """Returns where ports start that are not numbers. Such a port is probably a password without its ``@host``."""
     wrong = []
     for host in re.split(r"/|\?[A-Za-z_]+=", text[start:])[0].split(","):
@@ -170,10 +170,10 @@ def namespace_of(url: str) -> str:
     """Returns the namespace in the URL of a server, or an empty string. Raises SettingsError."""
     from urllib.parse import parse_qsl
 
-    return checked_namespace(dict(parse_qsl(split(url).query)).get("namespace", ""), "the broker URL")
+    return validate_namespace(dict(parse_qsl(split(url).query)).get("namespace", ""), "the broker URL")
 
 
-def checked_namespace(namespace: object, source: str) -> str:
+def validate_namespace(namespace: object, source: str) -> str:
     """Returns the namespace, which may be empty. Raises SettingsError, naming its ``source``, unless it is a string
     of up to 40 letters, digits, hyphens and underscores."""
     text = namespace if isinstance(namespace, str) else " "
@@ -192,6 +192,6 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def is_text(text: str) -> bool:
+def is_utf8(text: str) -> bool:
     """Returns whether the string is valid UTF-8. Arguments and environment variables may contain other bytes."""
     return text.encode(errors="ignore").decode() == text

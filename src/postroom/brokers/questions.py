@@ -6,7 +6,7 @@ from typing import ClassVar
 
 from msgspec import Struct
 
-from postroom.base.policy.report import ConsumerReport, InHand
+from postroom.base.policy.report import ConsumerReport, HeldEventReport
 from postroom.base.wire.reserved_names import records_starts
 from postroom.errors import BrokerError
 
@@ -68,7 +68,7 @@ def is_for_holder(question: CancelQuestion | StatusQuestion) -> bool:
 Question = CancelQuestion | StatusQuestion | list[str]
 """A list asks for the state of the handlers of these queues, or of all queues if it is empty."""
 
-Answer = list[ConsumerReport] | bool | InHand | None
+Answer = list[ConsumerReport] | bool | HeldEventReport | None
 """A consumer's answer: reports for a list of queues, whether it has cancelled the event for a ``CancelQuestion``, and
 the progress for a ``StatusQuestion``. None means that the consumer does not hold the event."""
 

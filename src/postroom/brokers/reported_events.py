@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from postroom.base.policy.overlap import RunState, UnfinishedEvents
-from postroom.base.policy.report import ConsumerReport, complete
+from postroom.base.policy.report import ConsumerReport, have_all_answered
 
 from .base import Broker
 from .interface.inspection import Figures, MissingQueue
@@ -71,7 +71,7 @@ def _ask(broker: Broker, consumers: Mapping[str, int]) -> dict[str, list[Consume
 
 
 def _have_all_answered(reports: list[ConsumerReport], queue: str, consumers: int) -> bool:
-    return not consumers or complete(reports, {queue: consumers})
+    return not consumers or have_all_answered(reports, {queue: consumers})
 
 
 def _names_all(report: ConsumerReport) -> bool:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from postroom.base.pasted_settings import trimmed
+from postroom.base.pasted_settings import strip_invisible
 from postroom.errors import SettingsError
 
 _OTHER_NAMES: Final = {
@@ -69,7 +69,7 @@ def _readings(secrets: str, text: str, name: str) -> list[str]:
         if not found:
             raise SettingsError(f'the secrets file {secrets} is JSON, but has no text under "{name}" or "password"')
         return [found[0], text.strip()]
-    numbered = enumerate(map(trimmed, re.split(r"\r\n|\r|\n", text)), 1)
+    numbered = enumerate(map(strip_invisible, re.split(r"\r\n|\r|\n", text)), 1)
     lines = {number: line for number, line in numbered if line and not line.startswith(("#", ";"))}
     values = _values(lines, name)
     if "[secrets]" in text:
@@ -115,7 +115,7 @@ def _values(lines: dict[int, str], name: str) -> dict[int, str]:
         if header := _HEADER.fullmatch(line):
             section = header[1].lower()
         elif section in ("secrets", "default") and (assignment := _ASSIGNMENT.fullmatch(line)):
-            found.setdefault(assignment[1].lower().replace("-", "_"), {})[number] = trimmed(assignment[2])
+            found.setdefault(assignment[1].lower().replace("-", "_"), {})[number] = strip_invisible(assignment[2])
     return next((found[each] for each in (name, *_OTHER_NAMES[name]) if each in found), {})
 
 

@@ -22,7 +22,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
 from postroom.base.finding import Finding
-from postroom.base.schedules.schedule_times import ScheduleTimes, Tick, schedule_of
+from postroom.base.schedules.schedule_times import ScheduleTimes, Tick, parse_schedule
 from postroom.base.signals import Drop
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX, celery_queue
@@ -191,7 +191,7 @@ def _schedule(app: Celery, entry: Mapping[str, Any]) -> ScheduleTimes:
     if _is_schedule(when):
         when = schedules.maybe_schedule(when, app=app)
     if type(when) is schedules.schedule:
-        return schedule_of(when.run_every, "latest")
+        return parse_schedule(when.run_every, "latest")
     if type(when) is not schedules.crontab:
         raise DeclarationError(f"{when!r} is neither a crontab nor an interval")
     if when.nowfun is not None:
@@ -201,7 +201,9 @@ def _schedule(app: Celery, entry: Mapping[str, Any]) -> ScheduleTimes:
     weekdays: tuple[int, ...] = ()
     if fields[2] != "*" and fields[4] != "*":  # Celery requires both days to match, and cron only one of them
         fields[4], weekdays = "*", tuple(sorted(when.day_of_week))
-    return schedule_of(ScheduleTimes(cron=" ".join(fields), timezone=str(app.timezone), weekdays=weekdays), "latest")
+    return parse_schedule(
+        ScheduleTimes(cron=" ".join(fields), timezone=str(app.timezone), weekdays=weekdays), "latest"
+    )
 
 
 def _is_schedule(when: object) -> bool:

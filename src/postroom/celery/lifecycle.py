@@ -28,7 +28,7 @@ from kombu.common import Broadcast
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.system import process_hooks
-from postroom.base.text.log_lines import Escaping, LineFormatter
+from postroom.base.text.log_lines import EscapingFormatter, LineFormatter
 from postroom.base.wire.reserved_names import celery_queue
 
 from . import bootsteps
@@ -206,7 +206,7 @@ class Lifecycle:
                 handler.setFormatter(ours)
             else:
                 handler.formatter.use_color = False  # its colours could not be told from those in a task's error
-                handler.setFormatter(Escaping(handler.formatter))
+                handler.setFormatter(EscapingFormatter(handler.formatter))
 
 
 def _non_daemon_threads() -> set[threading.Thread]:

@@ -76,11 +76,11 @@ def _configure_log() -> None:
     ``postroom.management``, which are not fatal, are shown."""
     import logging  # --help does without
 
-    from postroom.base.text.log_lines import Escaping
+    from postroom.base.text.log_lines import EscapingFormatter
 
     logging.getLogger("postroom").addHandler(logging.NullHandler())
     handler = logging.StreamHandler()
-    handler.setFormatter(Escaping(logging.Formatter("postroom: %(message)s")))
+    handler.setFormatter(EscapingFormatter(logging.Formatter("postroom: %(message)s")))
     logging.getLogger("postroom.management").handlers[:] = [handler]
 
 

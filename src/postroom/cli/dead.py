@@ -26,7 +26,7 @@ from postroom.base.formatting import (
     pluralize,
     prefix_with_name,
 )
-from postroom.base.policy.error_groups import in_step
+from postroom.base.policy.error_groups import prefix_with_step
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
 from postroom.base.wire.letter import Letter
@@ -170,7 +170,7 @@ def _list_groups(broker: Broker, args: Any, chooser: LetterChooser) -> int:
 
 
 def _reason(its: Letter) -> str:
-    return prefix_with_name(its.name, first_line(in_step(its.step, its.reason)))
+    return prefix_with_name(its.name, first_line(prefix_with_step(its.step, its.reason)))
 
 
 def _show(broker: Broker, args: Any) -> int:

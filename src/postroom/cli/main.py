@@ -15,9 +15,9 @@ from types import ModuleType
 from typing import Any
 
 from postroom.base.system.windows import IS_WINDOWS, NEEDS_WSL
-from postroom.base.text.guesses import command_hint, wrong_flag
+from postroom.base.text.guesses import command_hint, wrong_flag_message
 from postroom.base.text.printable import json_escaped, safe_record, show
-from postroom.base.url import is_text, masked
+from postroom.base.url import is_utf8, masked
 from postroom.errors import PostroomError, did_you_mean
 
 from .errors import UsageError
@@ -65,10 +65,10 @@ def _dispatch(words: list[str], provided: dict[str, object]) -> int:
         return _complain(f"there is no command {words[0]!r}{command_hint(words[0], VERBS)}", 2)
     if IS_WINDOWS:
         return _complain(NEEDS_WSL, 1)
-    if name in ("worker", "process_queue") and (wrong := wrong_flag(words, name)):
+    if name in ("worker", "process_queue") and (wrong := wrong_flag_message(words, name)):
         return _complain(wrong, 2)
     for word in words:
-        if not is_text(word):
+        if not is_utf8(word):
             wrong = f"the argument {masked(word)!a} is not valid UTF-8: correct it, or your terminal's locale"
             return _complain(wrong, _usage_status(name))
     verb = verb_module(name)

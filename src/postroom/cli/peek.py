@@ -18,7 +18,7 @@ from postroom.base.formatting import (
     truncate,
     with_name,
 )
-from postroom.base.policy.failures import places
+from postroom.base.policy.failures import traceback_locations
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import event_of
@@ -65,7 +65,7 @@ def _show_delayed(args: Any, events: list[tuple[float, Message]]) -> None:
         tracebacks: dict[tuple[str, ...], str] = {}
         for _, each in events:
             if traceback := h.text(each.headers, h.TRACEBACK).rstrip():
-                tracebacks.setdefault(places(traceback), f"\n{safe(each.id)}\n{safe_lines(traceback)}")
+                tracebacks.setdefault(traceback_locations(traceback), f"\n{safe(each.id)}\n{safe_lines(traceback)}")
         for traceback in tracebacks.values():
             show(traceback)
 

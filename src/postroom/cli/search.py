@@ -20,7 +20,7 @@ from postroom.base.formatting import (
     truncate,
     with_name,
 )
-from postroom.base.policy.error_groups import in_step, raised
+from postroom.base.policy.error_groups import extract_exception, prefix_with_step
 from postroom.base.text.printable import json_line, safe, show
 from postroom.base.text.state_words import word
 from postroom.base.wire.message import Message
@@ -116,7 +116,10 @@ def hit_fields(hit: SearchHit) -> dict[str, Any]:
 
 
 def _row(hit: SearchHit) -> list[str]:
-    error = truncate(first_line(hit.error and in_step(hit.step, raised(hit.error))), MAX_ERROR_LENGTH) or UNKNOWN
+    error = (
+        truncate(first_line(hit.error and prefix_with_step(hit.step, extract_exception(hit.error))), MAX_ERROR_LENGTH)
+        or UNKNOWN
+    )
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
     content = fields or UNKNOWN if hit.body is None else truncate(format_payload(hit.body), 300)
     return [state_of(hit), safe(hit.queue), with_name(hit.id, hit.name), format_time(hit.at), error, content]

@@ -108,9 +108,9 @@ def _doubtful_schedules() -> Iterator[CheckMessage]:
     for name, assignment in assignments().items():
         if assignment.schedule is None:
             continue
-        from postroom.base.schedules.schedule_doubts import doubt
+        from postroom.base.schedules.schedule_doubts import find_doubt
 
-        found = doubt(assignment.schedule)
+        found = find_doubt(assignment.schedule)
         if found:
             yield Warning(
                 f"Check the schedule of queue {name!r}. {found.what}.",

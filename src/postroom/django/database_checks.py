@@ -8,7 +8,7 @@ from django.apps import apps
 from django.core.checks import CheckMessage, Warning
 from django.db import connections, router
 
-from postroom.base.policy.checks import unrelayed
+from postroom.base.policy.checks import is_unrelayed
 from postroom.extend import OutboxSource
 from postroom.operate.events.outbox import read_outbox
 
@@ -61,7 +61,7 @@ def _unrelayed(alias: str) -> Iterator[CheckMessage]:
     if alias not in used:
         return
     outbox = read_outbox(OutboxSource(alias, lambda: on_this_connection(alias), used[alias]))
-    if outbox is not None and unrelayed(outbox.age(), outbox.relays):
+    if outbox is not None and is_unrelayed(outbox.age(), outbox.relays):
         waiting = sum(each.depth for each in outbox.waiting.values())
         yield Warning(
             f"{waiting:,} {'job waits' if waiting == 1 else 'jobs wait'} in the outbox of {alias!r}, the oldest "

@@ -17,7 +17,7 @@ from typing import Any
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
-from postroom.base.databases.connections import ConnectionTarget, row_count, set_for_now
+from postroom.base.databases.connections import ConnectionTarget, override_attributes, row_count
 from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import MissingTables
 from postroom.base.wire.message import Message
@@ -355,7 +355,7 @@ def opened(alias: str) -> OutboxDatabase:
     except DatabaseError as error:
         raise OutboxError(f"the outbox in database {alias!r}: {error}") from error
     # psycopg cannot prepare several statements in one string, so switch that off.
-    restore = set_for_now(connection.connection, {"prepare_threshold": None})
+    restore = override_attributes(connection.connection, {"prepare_threshold": None})
 
     def close() -> None:
         restore()

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from django.conf import settings
 
-from postroom.base.pasted_settings import trimmed
+from postroom.base.pasted_settings import strip_invisible
 from postroom.base.settings import SETTINGS
 from postroom.errors import SettingsError, did_you_mean
 from postroom.extend import ApplicationDatabase, current
@@ -32,5 +32,5 @@ def _live(given: Mapping[str, object]) -> dict[str, object]:
     itself, which ``postroom run`` starts; otherwise the web server proxies them."""
     if given.get("LIVE_AUDIENCES") is None and not current().configuration.is_overridden("live_audiences"):
         return {}
-    url = trimmed(str(given.get("LIVE_URL") or "")) or (":8001/live/" if settings.DEBUG else "/live/")
+    url = strip_invisible(str(given.get("LIVE_URL") or "")) or (":8001/live/" if settings.DEBUG else "/live/")
     return {"LIVE_URL": url, "LIVE_SECRET": given.get("LIVE_SECRET") or settings.SECRET_KEY}

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from postroom.base.pasted_settings import trimmed
+from postroom.base.pasted_settings import strip_invisible
 from postroom.base.wire.message import check_id
 from postroom.errors import PostroomError
 
@@ -89,7 +89,7 @@ def issue(
     now = time.time() if since is None else since
     claims = Claims(str(user), names, now, now + lifetime, queues, session)
     payload = _text(zlib.compress(msgspec.json.encode(claims), 9))
-    key = secret if secret in _keys(secret) else trimmed(secret)
+    key = secret if secret in _keys(secret) else strip_invisible(secret)
     token = f"{payload}.{_text(_signature(key, payload))}"
     if len(token) > MAX_TOKEN_LENGTH:
         raise PostroomError(
@@ -102,7 +102,7 @@ def issue(
 def binding_cookie(secret: str, user: str, session: str) -> tuple[str, str]:
     """Returns the name and the value of the cookie that the bound tokens of a login need. It grants nothing alone.
     Each user has another name, because tabs with bearer tokens may belong to different users."""
-    value = _signature(trimmed(secret), msgspec.json.encode([user, session]).decode(), "cookie")
+    value = _signature(strip_invisible(secret), msgspec.json.encode([user, session]).decode(), "cookie")
     return f"{COOKIE}_{zlib.crc32(user.encode()):08x}", _text(value[:16])
 
 
@@ -131,7 +131,7 @@ def check(secret: str, token: str, cookie: Callable[[str], str | None] = lambda 
 
 
 def _keys(secret: str) -> list[str]:
-    return [trimmed(secret) + ending for ending in _SECRET_ENDINGS]
+    return [strip_invisible(secret) + ending for ending in _SECRET_ENDINGS]
 
 
 def _signature(secret: str, payload: str, purpose: str = "token") -> bytes:

@@ -8,7 +8,7 @@ from weakref import WeakSet
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
-from postroom.base.databases.dialect import code_of
+from postroom.base.databases.dialect import error_code
 from postroom.errors import PostroomError
 from postroom.extend import current
 
@@ -68,7 +68,7 @@ def make_tables(source: Engine | Connection) -> None:
     try:
         create_tables(source)
     except DBAPIError as error:
-        if code_of(error) not in _NOT_ALLOWED:
+        if error_code(error) not in _NOT_ALLOWED:
             raise
         raise PostroomError(
             "the application's database lacks Postroom's tables, and its user may not create them: print the SQL "

@@ -3,7 +3,7 @@
 from typing import Any
 
 from postroom.base.policy.checks import QueueObservation
-from postroom.base.policy.report import ConsumerReport, Running
+from postroom.base.policy.report import ConsumerReport, RunningEventReport
 
 
 def make_report(**other: Any) -> ConsumerReport:
@@ -28,8 +28,8 @@ def make_observation(ready: int = 0, *reports: ConsumerReport, **other: Any) -> 
     return QueueObservation(ready=ready, reports=reports, **{**usual, **other})
 
 
-def make_running(seconds: float, limit: float | None) -> Running:
-    return Running("01J", seconds, limit, 4711)
+def make_running(seconds: float, limit: float | None) -> RunningEventReport:
+    return RunningEventReport("01J", seconds, limit, 4711)
 
 
 NEW_CONSUMER: dict[str, Any] = {"up": 2.0, "mean": None, "quiet": None, "emptied": None, "done": 0}

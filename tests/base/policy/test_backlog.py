@@ -2,7 +2,7 @@ from typing import Any
 
 import pytest
 
-from postroom.base.policy.backlog import Causes, Minute, causes, much_slower
+from postroom.base.policy.backlog import BacklogCauses, Minute, find_backlog_causes, find_severe_slowdown
 from postroom.base.policy.report import KeyShare
 from tests.base.policy.sample_reports import make_report
 
@@ -21,11 +21,13 @@ def minutes(*phases: tuple[int, int, float, int, str]) -> list[Minute]:
 HEALTHY = (3, 300, 0.1, 1, "v1")
 
 
-def explained(ready: int, past: list[Minute], *keys: KeyShare, **report: Any) -> Causes:
-    return causes(ready, None, [make_report(**{"emptied": 120.0, "release": "v1", **report})], keys, past, NOW)
+def explained(ready: int, past: list[Minute], *keys: KeyShare, **report: Any) -> BacklogCauses:
+    return find_backlog_causes(
+        ready, None, [make_report(**{"emptied": 120.0, "release": "v1", **report})], keys, past, NOW
+    )
 
 
-def named(found: Causes) -> set[str]:
+def named(found: BacklogCauses) -> set[str]:
     return {name for name in ("flood", "slowdown", "usual_consumers", "usual_rate") if getattr(found, name)}
 
 
@@ -84,6 +86,6 @@ def test_one_key(events: int, total: int, floods: bool) -> None:
     ],
 )
 def test_much_slower(phases: list[Any], is_problem: bool) -> None:
-    assert (much_slower(minutes(*phases), None, NOW) is not None) is is_problem
-    assert much_slower(minutes(*phases), None, NOW + 600) is None
-    assert much_slower(minutes(*phases), 0.1, NOW) is None
+    assert (find_severe_slowdown(minutes(*phases), None, NOW) is not None) is is_problem
+    assert find_severe_slowdown(minutes(*phases), None, NOW + 600) is None
+    assert find_severe_slowdown(minutes(*phases), 0.1, NOW) is None

@@ -51,14 +51,14 @@ def test_jobs_that_have_not_connected_yet_do_not_raise_the_budget_for_ever():
 
 @pytest.mark.parametrize("connections", range(1, 40))
 def test_a_given_number_of_connections_includes_the_reserve(connections):
-    limits = budgets.given_limits(connections)
+    limits = budgets.fixed_limits(connections)
     assert 1 <= limits.growth <= limits.long <= limits.first <= limits.urgent == connections
     assert limits.growth < limits.long or connections == 1
 
 
 def test_threads_stay_within_half_of_what_the_system_allows():
-    assert budgets.most_threads(None) == budgets.most_threads(60_000) == budgets.THREADS
-    assert budgets.most_threads(256).urgent == pytest.approx(128)
+    assert budgets.max_thread_limits(None) == budgets.max_thread_limits(60_000) == budgets.THREADS
+    assert budgets.max_thread_limits(256).urgent == pytest.approx(128)
 
 
 def test_a_worker_that_lags_starts_fewer_jobs_beside_its_long_ones_and_recovers():

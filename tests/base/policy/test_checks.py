@@ -7,7 +7,7 @@ import pytest
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level, QueueObservation
 from postroom.base.policy.failures import FailureReport, RecentFailure
-from postroom.base.policy.report import KeyBacklog, KeyShare, Limited
+from postroom.base.policy.report import KeyBacklog, KeyShare, LimitReport
 from tests.base.policy.sample_reports import NEW_CONSUMER, make_observation, make_report, make_running
 
 STOPPING = (make_report(stopping=True),)
@@ -136,7 +136,7 @@ FAILING = {"failures": FailureReport(9.0, [RecentFailure(event, 5.0, 1, "ValueEr
     ],
 )
 def test_waiting(figures: QueueObservation, level: Level, state: CheckState) -> None:
-    judgement = checks.waiting(figures, CheckThresholds())
+    judgement = checks.judge_backlog(figures, CheckThresholds())
     assert (judgement.level, judgement.state) == (level, state)
 
 
@@ -240,7 +240,7 @@ def test_waiting(figures: QueueObservation, level: Level, state: CheckState) -> 
     ],
 )
 def test_working(figures: QueueObservation, level: Level, state: CheckState) -> None:
-    judgement = checks.working(figures, CheckThresholds())
+    judgement = checks.judge_consumers(figures, CheckThresholds())
     assert (judgement.level, judgement.state) == (level, state)
 
 
@@ -292,21 +292,21 @@ def test_what_is_not_known_is_worse_than_a_warning() -> None:
     ],
 )
 def test_an_outbox(age: float | None, relays: int, level: Level, state: CheckState) -> None:
-    judged = checks.outbox(age, relays, (30.0, 120.0))
+    judged = checks.judge_outbox(age, relays, (30.0, 120.0))
     assert (judged.level, judged.state, judged.seconds) == (level, state, age)
 
 
 def test_an_outbox_that_nobody_empties() -> None:
-    assert checks.unrelayed(61.0, 0)
-    assert not checks.unrelayed(61.0, 1)
-    assert not checks.unrelayed(59.0, 0)
-    assert not checks.unrelayed(None, 0)
+    assert checks.is_unrelayed(61.0, 0)
+    assert not checks.is_unrelayed(61.0, 1)
+    assert not checks.is_unrelayed(59.0, 0)
+    assert not checks.is_unrelayed(None, 0)
 
 
 @pytest.mark.parametrize("consumers", [0, 1])
 def test_a_restart_does_not_make_an_old_backlog_fine(consumers: int) -> None:
     new = make_report(up=1.0, mean=None, quiet=None, emptied=None)
-    found = checks.waiting(QueueObservation(40, consumers, 0, False, [new], oldest=600.0), CheckThresholds())
+    found = checks.judge_backlog(QueueObservation(40, consumers, 0, False, [new], oldest=600.0), CheckThresholds())
     assert (found.level, found.state) == (Level.WARNING, CheckState.STARTING)
 
 
@@ -336,7 +336,7 @@ IDLE: dict[str, Any] = {"in_hand": 0, "emptied": 0.5}
             make_observation(5, make_report(**IDLE, busiest=KeyShare("a", 1, 1))), False, id="behind their key"
         ),
         pytest.param(
-            make_observation(5, make_report(**IDLE, limited=Limited(0, 60.0, 1, None))), False, id="limited"
+            make_observation(5, make_report(**IDLE, limited=LimitReport(0, 60.0, 1, None))), False, id="limited"
         ),
     ],
 )

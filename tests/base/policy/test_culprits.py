@@ -3,14 +3,14 @@
 import pytest
 
 from postroom.base.policy.backlog import Minute
-from postroom.base.policy.culprits import in_common
-from postroom.base.policy.failures import FailureReport, Failures, Origin
+from postroom.base.policy.culprits import find_common_traits
+from postroom.base.policy.failures import FailureReport, FailureTracker, Origin
 
 
 def report(
     failed: int, consumed: int, host: str = "a", pid: int = 1, release: str = "v1", step: str = ""
 ) -> FailureReport:
-    failures = Failures(Origin(host, pid))
+    failures = FailureTracker(Origin(host, pid))
     failures.consumed(1.0, consumed)
     for event in range(failed):
         failures.failed(1.0, str(event), "OSError", step=step)
@@ -28,23 +28,23 @@ def report(
     ],
 )
 def test_a_place_is_named_only_if_attempts_succeed_elsewhere(other: FailureReport, common: dict[str, str]) -> None:
-    assert in_common([report(20, 20), other], []) == common
+    assert find_common_traits([report(20, 20), other], []) == common
 
 
 def test_a_step_is_named_only_if_it_has_most_failures() -> None:
-    assert in_common([report(9, 0, step="pay"), report(1, 0, step="ship")], []) == {"step": "pay"}
-    assert in_common([report(5, 0, step="pay"), report(5, 0, step="ship")], []) == {}
+    assert find_common_traits([report(9, 0, step="pay"), report(1, 0, step="ship")], []) == {"step": "pay"}
+    assert find_common_traits([report(5, 0, step="pay"), report(5, 0, step="ship")], []) == {}
 
 
 def test_a_release_is_named_only_if_the_failures_began_with_it() -> None:
     failing, healthy = [report(20, 20)], Minute(0, 50, release="v0")
-    assert in_common(failing, [healthy]) == {"release": "v1"}
-    assert in_common(failing, [Minute(0, 50, release="v0", failed=50)]) == {}
-    assert in_common(failing, [healthy, Minute(60, 50, release="v1"), Minute(120, 50, release="v1")]) == {}
+    assert find_common_traits(failing, [healthy]) == {"release": "v1"}
+    assert find_common_traits(failing, [Minute(0, 50, release="v0", failed=50)]) == {}
+    assert find_common_traits(failing, [healthy, Minute(60, 50, release="v1"), Minute(120, 50, release="v1")]) == {}
 
 
 @pytest.mark.parametrize("host", ["a", "b"])
 def test_a_consumer_is_not_blamed_because_its_predecessor_succeeded(host: str) -> None:
-    predecessor = Failures(Origin(host, 2))
+    predecessor = FailureTracker(Origin(host, 2))
     predecessor.consumed(0.0, 100)
-    assert in_common([report(20, 20), predecessor.report(60.0, "v1")], []) == {}
+    assert find_common_traits([report(20, 20), predecessor.report(60.0, "v1")], []) == {}

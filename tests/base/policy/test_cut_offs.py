@@ -1,7 +1,7 @@
 import pytest
 
-from postroom.base.policy.cut_offs import CutOff, repeated
-from postroom.base.policy.report import Running
+from postroom.base.policy.cut_offs import CutOff, find_repeated_cut_offs
+from postroom.base.policy.report import RunningEventReport
 from tests.base.policy.sample_reports import make_report
 
 
@@ -19,11 +19,11 @@ def cut(*events: tuple[str, float]) -> list[CutOff]:
     ],
 )
 def test_how_often(recorded: list[CutOff], times: int) -> None:
-    assert len(repeated(recorded, [make_report(grace=8.0)], 1000)) == times
+    assert len(find_repeated_cut_offs(recorded, [make_report(grace=8.0)], 1000)) == times
 
 
 def test_it_ends_with_the_event_or_with_a_longer_grace() -> None:
-    recorded, running = cut(("a", 900), ("a", 990)), [Running("a", 500, None, 1)]
-    assert repeated(recorded, [make_report(grace=8.0, running=running)], 1500)
-    assert not repeated(recorded, [make_report(grace=8.0)], 1500)
-    assert not repeated(recorded, [make_report(grace=300.0, running=running)], 1000)
+    recorded, running = cut(("a", 900), ("a", 990)), [RunningEventReport("a", 500, None, 1)]
+    assert find_repeated_cut_offs(recorded, [make_report(grace=8.0, running=running)], 1500)
+    assert not find_repeated_cut_offs(recorded, [make_report(grace=8.0)], 1500)
+    assert not find_repeated_cut_offs(recorded, [make_report(grace=300.0, running=running)], 1000)

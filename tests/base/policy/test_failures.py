@@ -2,15 +2,15 @@
 
 import pytest
 
-from postroom.base.policy.failures import Failures, always_failing, endless_retries, needs_newer_code
+from postroom.base.policy.failures import FailureTracker, endless_retries, find_constant_failures, needs_newer_code
 
 
-def _of(now: float, *consumers: Failures) -> list[tuple[str, int]]:
-    return [(each.event, each.attempts) for each in always_failing([its.report(now) for its in consumers])]
+def _of(now: float, *consumers: FailureTracker) -> list[tuple[str, int]]:
+    return [(each.event, each.attempts) for each in find_constant_failures([its.report(now) for its in consumers])]
 
 
 def test_three_different_events_in_a_row() -> None:
-    consumer = Failures()
+    consumer = FailureTracker()
     consumer.consumed(10.0)
     for now, event in enumerate("abab", 11):
         consumer.failed(now, event, "ValueError")
@@ -22,7 +22,7 @@ def test_three_different_events_in_a_row() -> None:
 
 
 def test_a_single_bad_event_among_good_ones() -> None:
-    consumer = Failures()
+    consumer = FailureTracker()
     consumer.consumed(0.0)
     for now in range(1, 100):
         consumer.failed(now, "bad", "ValueError")
@@ -30,7 +30,7 @@ def test_a_single_bad_event_among_good_ones() -> None:
 
 
 def test_the_first_event_of_a_new_worker() -> None:
-    consumer = Failures()
+    consumer = FailureTracker()
     consumer.failed(1.0, "a", "ValueError")
     consumer.failed(2.0, "a", "ValueError")
     assert _of(3.0, consumer) == []
@@ -39,7 +39,7 @@ def test_the_first_event_of_a_new_worker() -> None:
 
 
 def test_several_consumers_are_judged_together() -> None:
-    one, other = Failures(), Failures()
+    one, other = FailureTracker(), FailureTracker()
     for now, event in enumerate("abc", 10):
         (one if event == "b" else other).failed(now, event, "ValueError")
     assert _of(20.0, one) == []
@@ -49,7 +49,7 @@ def test_several_consumers_are_judged_together() -> None:
 
 
 def test_a_retried_event_is_gone_after_an_hour() -> None:
-    consumer = Failures()
+    consumer = FailureTracker()
     for event in "abc":
         consumer.failed(0.0, event, "ValueError", fate="retried")
     assert _of(3599.0, consumer)
@@ -57,7 +57,7 @@ def test_a_retried_event_is_gone_after_an_hour() -> None:
 
 
 def test_events_that_need_newer_code_come_back_or_have_found_it() -> None:
-    new, old = Failures(), Failures()
+    new, old = FailureTracker(), FailureTracker()
     assert not needs_newer_code([old.report(0.0)])
     old.newer(0.0)
     assert needs_newer_code([new.report(599.0), old.report(599.0)])
@@ -65,7 +65,7 @@ def test_events_that_need_newer_code_come_back_or_have_found_it() -> None:
 
 
 def _retrying(events, every, seconds):
-    consumer = Failures()
+    consumer = FailureTracker()
     for now in range(0, seconds + 1, every):
         for event in range(events):
             consumer.retried(now, str(event), "summarize", "the API answers 429", every)

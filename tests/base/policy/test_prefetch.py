@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.base.policy.prefetch import ThroughputTally, ahead, held, smooth
+from postroom.base.policy.prefetch import ThroughputTally, ahead_count, prefetch_count, update_mean
 
 
 @pytest.mark.parametrize(
@@ -21,29 +21,29 @@ from postroom.base.policy.prefetch import ThroughputTally, ahead, held, smooth
     ],
 )
 def test_about_one_second_of_work_is_held(mean: float | None, slots: int, expected: int) -> None:
-    assert held(mean, slots) == expected
+    assert prefetch_count(mean, slots) == expected
 
 
 @pytest.mark.parametrize(
     ("mean", "most"), [(None, 0), (60.0, 0), (0.051, 0), (0.05, 1), (0.001, 50), (0.0002, 250), (0.0, 500)]
 )
 def test_fifty_milliseconds_are_handed_ahead(mean: float | None, most: int) -> None:
-    assert ahead(mean) == most
+    assert ahead_count(mean) == most
 
 
 def test_each_slot_gets_work_ahead_unless_events_are_long() -> None:
-    assert (ahead(0.1, 50), ahead(1.0, 50)) == (25, 0)
+    assert (ahead_count(0.1, 50), ahead_count(1.0, 50)) == (25, 0)
 
 
 def test_one_slow_event_stops_hoarding_and_many_fast_ones_begin_it_again() -> None:
-    mean = smooth(None, 0.1, 100)
+    mean = update_mean(None, 0.1, 100)
     assert mean == pytest.approx(0.001)
-    assert held(mean, 1) == 500
-    mean = smooth(mean, 60.0, 1)
-    assert held(mean, 1) == 1
+    assert prefetch_count(mean, 1) == 500
+    mean = update_mean(mean, 60.0, 1)
+    assert prefetch_count(mean, 1) == 1
     for _ in range(20):
-        mean = smooth(mean, 0.1, 100)
-    assert held(mean, 1) == 500
+        mean = update_mean(mean, 0.1, 100)
+    assert prefetch_count(mean, 1) == 500
 
 
 def test_a_tally_forgets() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.base.policy.report import ConsumerReport, KeyShare, Limited, backlog, pooled, time_to_clear
+from postroom.base.policy.report import ConsumerReport, KeyShare, LimitReport, backlog, pooled_capacity, time_to_clear
 from tests.base.policy.sample_reports import NEW_CONSUMER, make_report, make_running
 
 
@@ -23,25 +23,25 @@ def test_time_to_clear(ready: int, reports: list[ConsumerReport], seconds: float
 @pytest.mark.parametrize(
     ("limited", "seconds"),
     [
-        pytest.param(Limited(0, 0.6, 990, None), 600.0, id="100 a minute"),
-        pytest.param(Limited(1, 0.0, 0, None), 1.0, id="one at a time, on all consumers"),
-        pytest.param(Limited(1, 0.0, 990, 800), 80.0, id="one at a time of a customer with 800"),
-        pytest.param(Limited(0, 1.0, 990, 300), 300.0, id="one a second of each customer"),
+        pytest.param(LimitReport(0, 0.6, 990, None), 600.0, id="100 a minute"),
+        pytest.param(LimitReport(1, 0.0, 0, None), 1.0, id="one at a time, on all consumers"),
+        pytest.param(LimitReport(1, 0.0, 990, 800), 80.0, id="one at a time of a customer with 800"),
+        pytest.param(LimitReport(0, 1.0, 990, 300), 300.0, id="one a second of each customer"),
     ],
 )
-def test_limits_decide_how_long_a_queue_takes(limited: Limited, seconds: float) -> None:
+def test_limits_decide_how_long_a_queue_takes(limited: LimitReport, seconds: float) -> None:
     """Two consumers with one slot each. Events take 0.1 s."""
     assert time_to_clear(10, [make_report(limited=limited), make_report(**NEW_CONSUMER)]) == seconds
 
 
 def test_consumers_of_different_speed() -> None:
     quick, slow, new = make_report(mean=0.1), make_report(mean=1.0), make_report(**NEW_CONSUMER)
-    mean, slots = pooled([quick, slow])
+    mean, slots = pooled_capacity([quick, slow])
     assert mean is not None
     assert slots / mean == pytest.approx(11)  # events a second
-    mean, slots = pooled([quick, new])
+    mean, slots = pooled_capacity([quick, new])
     assert (mean, slots) == (0.1, 2)
-    assert pooled([new]) == (None, 1)
+    assert pooled_capacity([new]) == (None, 1)
     assert backlog(5, [make_report(in_hand=3), make_report(in_hand=0)]) == 7
 
 

@@ -17,10 +17,10 @@ from postroom.base.policy.verdict import (
     Verdict,
     after_crash,
     after_failure,
+    bury_oversized,
+    mark_suspect,
     reply_to_burial,
     reply_to_failure,
-    suspected,
-    too_large,
 )
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
@@ -204,13 +204,13 @@ def test_what_a_worker_buries_was_an_attempt() -> None:
 
 
 def test_too_large() -> None:
-    verdict = too_large(message(), 1, NOW)
+    verdict = bury_oversized(message(), 1, NOW)
     assert isinstance(verdict, BuryVerdict)
     assert verdict.headers[h.REASON] == "it is 2 bytes, the queue's max_bytes is 1"
 
 
 def test_a_suspect_is_marked_and_nothing_counted() -> None:
-    verdict = suspected(message())
+    verdict = mark_suspect(message())
     assert isinstance(verdict, RescheduleVerdict)
     assert (verdict.delay, verdict.headers[h.SUSPECT]) == (0.0, True)
     assert h.ATTEMPTS not in verdict.headers

@@ -11,7 +11,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from postroom import Queue, Tick, assign_queue, cron
-from postroom.base.schedules.schedule_doubts import doubt
+from postroom.base.schedules.schedule_doubts import find_doubt
 from postroom.base.schedules.schedule_times import ScheduleTimes
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
@@ -240,15 +240,15 @@ def test_a_released_expression_keeps_the_name_by_which_consumers_agree(expressio
 )
 def test_a_doubt_names_a_clear_spelling_of_the_same_times(every: Any, said: str, same: str) -> None:
     schedule, start = declared(every), berlin("2027-01-01 00:00")
-    assert said in str(doubt(schedule))
-    assert f'"{same}"' in str(doubt(schedule))
+    assert said in str(find_doubt(schedule))
+    assert f'"{same}"' in str(find_doubt(schedule))
     assert times(cron(same), start, 30) == times(schedule, start, 30)
-    assert doubt(cron(same)) is None
+    assert find_doubt(cron(same)) is None
 
 
 @pytest.mark.parametrize("expression", ["*/10 * * * * *", "0 */5 * * * *", "0 30 7 * * *", "0 0 7 ? * mon#2"])
 def test_six_fields_that_are_clear(expression: str) -> None:
-    assert doubt(declared(cron(expression))) is None
+    assert find_doubt(declared(cron(expression))) is None
 
 
 def test_doctor_reports_a_doubt() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from postroom.base.policy.key_rules import KeyRules, Throttle
-from postroom.base.policy.report import ConsumerReport, InHand, KeyBacklog
+from postroom.base.policy.report import ConsumerReport, HeldEventReport, KeyBacklog
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker
@@ -31,7 +31,7 @@ class Consumer:
         self.rewinds = 0
         self.reports: list[ConsumerReport] = []  # what it tells when it is asked how it goes
         self.cancelled: list[tuple[str, str, str]] = []
-        self.answers: dict[tuple[str, str], bool | InHand] = {}  # what it says about an event that it has
+        self.answers: dict[tuple[str, str], bool | HeldEventReport] = {}  # what it says about an event that it has
         self._paused: list[str] = []
         self._resumed: list[str] = []
         self._loop = asyncio.new_event_loop()

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from postroom.base.policy.report import ConsumerReport, InHand
+from postroom.base.policy.report import ConsumerReport, HeldEventReport
 from postroom.base.wire import headers as past
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
@@ -451,7 +451,7 @@ def test_an_event_is_found_wherever_it_is(site: Site, broker: Broker, queue: str
     assert broker.find(queue, "unknown") is None
     assert broker.find(new_queue(), held.id) is None
 
-    says = InHand(True, 2, "ValueError: no", Progress(3, 10, "page 3"))
+    says = HeldEventReport(True, 2, "ValueError: no", Progress(3, 10, "page 3"))
     consumer.answers = {(queue, held.id): says}
     assert broker.look_in_hand(queue, held.id) == says
     assert broker.look_in_hand(queue, delayed.id) is None

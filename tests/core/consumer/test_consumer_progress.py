@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.base.policy.report import Running
+from postroom.base.policy.report import RunningEventReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
@@ -11,7 +11,7 @@ from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
 
 
-def running(stage: Stage, queue: str) -> list[Running]:
+def running(stage: Stage, queue: str) -> list[RunningEventReport]:
     return [each for report in stage.broker.reports({queue: 1}, 5) for each in report.running]
 
 

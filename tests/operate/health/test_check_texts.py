@@ -1,6 +1,6 @@
 import pytest
 
-from postroom.base.policy.checks import CheckThresholds, QueueObservation, waiting
+from postroom.base.policy.checks import CheckThresholds, QueueObservation, judge_backlog
 from postroom.base.policy.failures import FailureReport, RecentFailure
 from postroom.base.policy.report import ConsumerReport
 from postroom.operate.health.check_texts import describe_state
@@ -14,4 +14,4 @@ def test_the_errors_of_a_worker_that_always_fails(delayed: int | None, dead: int
     failures = FailureReport(9.0, [RecentFailure(event, 5.0, 1, "ValueError") for event in "abc"])
     report = ConsumerReport("c", "q", 60.0, 1, None, 0.0, 0, 0, None, None, failures=failures)
     seen = QueueObservation(0, 1, dead, False, [report], delayed=delayed)
-    assert describe_state("q", seen, waiting(seen, CheckThresholds()), CheckThresholds())[1] == command
+    assert describe_state("q", seen, judge_backlog(seen, CheckThresholds()), CheckThresholds())[1] == command

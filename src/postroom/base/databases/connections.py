@@ -101,7 +101,7 @@ def is_in_transaction(connection: Any) -> bool | None:
         return False
 
 
-def set_for_now(connection: Any, attributes: dict[str, Any]) -> Callable[[], None]:
+def override_attributes(connection: Any, attributes: dict[str, Any]) -> Callable[[], None]:
     """Sets each of the ``attributes`` that the connection has, and skips the others. Returns a function that restores
     the previous values."""
     before = {name: getattr(connection, name) for name in attributes if hasattr(connection, name)}

@@ -26,7 +26,7 @@ SQLALCHEMY_VENDORS = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "
 OWN_STATEMENT: Final = "postroom_statement"
 """The execution option by which listeners of SQLAlchemy recognise Postroom's own statements."""
 
-_MISSING = {"postgresql": "42P01", "mysql": 1146}
+_MISSING_TABLE_CODES = {"postgresql": "42P01", "mysql": 1146}
 
 NOW = {
     "postgresql": "EXTRACT(EPOCH FROM clock_timestamp())::float",
@@ -52,7 +52,7 @@ _TYPES: Final = {
 }
 
 _NAMES: Final = ", ".join(f"'{table}'" for table in TABLES)
-_EXISTING: Final = {
+_LIST_TABLES: Final = {
     # Within a transaction, to_regclass may answer from a cache, and miss a table that has just been created.
     "postgresql": f"SELECT relname FROM pg_class WHERE relname IN ({_NAMES}) AND pg_table_is_visible(oid)",  # noqa: S608
     "mysql": "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()",
@@ -77,7 +77,7 @@ class Dialect(Struct, frozen=True):
             return False
         if self.vendor == "sqlite":
             return "no such table" in str(error)
-        return code_of(error) == _MISSING[self.vendor]
+        return error_code(error) == _MISSING_TABLE_CODES[self.vendor]
 
     def create_tables(self, execute: Callable[[str], Sequence[Any]]) -> None:
         """Creates the tables that are missing. If none is, this costs one query, and needs no privilege and no lock.
@@ -94,7 +94,7 @@ class Dialect(Struct, frozen=True):
 
     def missing_tables(self, execute: Callable[[str], Sequence[Any]]) -> list[str]:
         """Returns the names of Postroom's tables that the database lacks."""
-        existing = {name for (name,) in execute(_EXISTING[self.vendor])}
+        existing = {name for (name,) in execute(_LIST_TABLES[self.vendor])}
         return [table for table in TABLES if table not in existing]
 
     def create_statements(self, tables: Iterable[str] = TABLES) -> list[str]:
@@ -111,7 +111,7 @@ class Dialect(Struct, frozen=True):
         return result
 
 
-def code_of(error: BaseException) -> object:
+def error_code(error: BaseException) -> object:
     """Returns the code of a driver's or Django's error, or None: an SQLSTATE from PostgreSQL, a number from MariaDB,
     MySQL and SQLite. Unlike the message, the code does not depend on the server's language."""
     cause = error.__cause__ or error

@@ -110,7 +110,9 @@ class ResultsThread:
         until = time.monotonic() + STATEMENT_TIMEOUT
         while True:
             answered = gate()
-            request = _QueryRequest(Query(*statement, changes, epoch=self._epoch), _check(check), answered.open)
+            request = _QueryRequest(
+                Query(*statement, changes, epoch=self._epoch), _make_check_query(check), answered.open
+            )
             self._thread.put(request)
             if not answered.wait(2 * STATEMENT_TIMEOUT):
                 raise BrokerError(f"the table of results was busy for {2 * STATEMENT_TIMEOUT:g} s: try again later")
@@ -125,7 +127,7 @@ class ResultsThread:
         while True:
             answered = asyncio.Event()
             query = Query(*statement, changes, epoch=self._epoch)
-            request = _QueryRequest(query, _check(check), answered.set, asyncio.get_running_loop())
+            request = _QueryRequest(query, _make_check_query(check), answered.set, asyncio.get_running_loop())
             self._thread.put(request)
             await answered.wait()
             if not request.query.locked or time.monotonic() >= until:
@@ -154,7 +156,7 @@ class ResultsThread:
             _answer(batch)
 
 
-def _check(statement: Statement | None) -> Query | None:
+def _make_check_query(statement: Statement | None) -> Query | None:
     return None if statement is None else Query(*statement, changes=False, after_commit=True)
 
 

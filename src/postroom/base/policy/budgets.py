@@ -140,7 +140,7 @@ class Budget:
         return math.floor(amount / cost + 1e-6)
 
 
-def most_threads(allowed: int | None) -> BudgetLimits:
+def max_thread_limits(allowed: int | None) -> BudgetLimits:
     """Returns the highest limits for plain jobs, if the system allows so many threads and processes. Half of these
     are left to the jobs' subprocesses and to other programs."""
     if allowed is None or allowed / 2 >= THREADS.urgent:
@@ -186,7 +186,7 @@ def server_limits(running: int, running_long: int, limit: int, free: int) -> Bud
     jobs use it, of which ``running_long`` are long. A limit of 0 means that it has refused a connection."""
     if not limit:
         return BudgetLimits(*(max(least, running * 3 // 4) for least in LAST_CONNECTIONS))
-    floors = _least_connections(running_long, free / limit)
+    floors = _min_connections(running_long, free / limit)
     limits = []
     for share, least in zip(CONNECTION_SHARES, floors, strict=True):
         spare = share * limit - (limit - free)
@@ -200,7 +200,7 @@ def server_limits(running: int, running_long: int, limit: int, free: int) -> Bud
     return BudgetLimits(growth, long, first, urgent)
 
 
-def _least_connections(running_long: int, free_share: float) -> BudgetLimits:
+def _min_connections(running_long: int, free_share: float) -> BudgetLimits:
     """Jobs that hang do not give their connections back when other clients need more. So the reserve lies on top."""
     if free_share <= URGENT_JOBS_SHARE:
         return LAST_CONNECTIONS
@@ -218,7 +218,7 @@ def pooler_limits(running_long: int, busy: int) -> BudgetLimits:
     return BudgetLimits(growth, *(limit + waiting for limit in reserve))
 
 
-def given_limits(jobs: int) -> BudgetLimits:
+def fixed_limits(jobs: int) -> BudgetLimits:
     """Returns limits for so many jobs, including the reserve."""
     growth = max(1, jobs * 4 // 5)
     first = min(jobs, max(growth + 1, jobs - 1))

@@ -5,16 +5,33 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from .failures import MANY, FailureReport, RecentFailure, always_failing, fails_intermittently, needs_newer_code
-from .report import ConsumerReport, Running, backlog, main_occupant, pooled, stranger, time_to_clear
+from .failures import (
+    MANY_FAILURES,
+    FailureReport,
+    RecentFailure,
+    fails_intermittently,
+    find_constant_failures,
+    needs_newer_code,
+)
+from .report import (
+    ConsumerReport,
+    RunningEventReport,
+    backlog,
+    find_other_project,
+    main_occupant,
+    pooled_capacity,
+    time_to_clear,
+)
 
-LONG = 3600.0  # seconds that an event without a time limit may run before it causes a warning
-ABANDONED = 10.0  # seconds after which events without a consumer are a problem, although no handler is known
-SCALE_UP = 60.0  # seconds for which an event may wait for the first consumer of a queue that scales to zero
-UNPROVEN = 60.0  # seconds after which new consumers that have finished none of the waiting events cause a warning
-CROWDED_OUT = 60.0  # seconds without progress after which a pool that other queues occupy causes a warning
+LONG_RUNNING_AFTER = 3600.0  # seconds that an event without a time limit may run before it causes a warning
+ABANDONED_AFTER = 10.0  # seconds after which events without a consumer are a problem, although no handler is known
+SCALE_UP_SECONDS = 60.0  # seconds for which an event may wait for the first consumer of a queue that scales to zero
+UNPROVEN_AFTER = (
+    60.0  # seconds after which new consumers that have finished none of the waiting events cause a warning
+)
+CROWDED_OUT_AFTER = 60.0  # seconds without progress after which a pool that other queues occupy causes a warning
 JUST_EMPTIED = 1.5  # seconds; a consumer checks every second whether its queues are empty
-UNRELAYED = 60.0  # seconds after which an event should have left its outbox, which it normally does at once
+UNRELAYED_AFTER = 60.0  # seconds after which an event should have left its outbox, which it normally does at once
 
 
 class Level(enum.IntEnum):
@@ -127,7 +144,7 @@ def judge(seen: QueueObservation, bounds: CheckThresholds) -> list[Judgement]:
     """Returns everything that is wrong with a queue, the worst first and each state once. The dead letters are a
     matter of their own, and come last."""
     found: dict[CheckState, Judgement] = {}
-    for judgement in (working(seen, bounds), waiting(seen, bounds)):
+    for judgement in (judge_consumers(seen, bounds), judge_backlog(seen, bounds)):
         if judgement.level:
             found.setdefault(judgement.state, judgement)
     ordered = sorted(found.values(), key=lambda judgement: -SEVERITY.index(judgement.level))
@@ -136,78 +153,85 @@ def judge(seen: QueueObservation, bounds: CheckThresholds) -> list[Judgement]:
     return ordered
 
 
-def abandoned(ready: int, oldest: float | None, consumers: int, paused: bool) -> bool:
+def is_abandoned(ready: int, oldest: float | None, consumers: int, paused: bool) -> bool:
     """Returns whether old events wait in a queue that is not paused and has no consumer. ``oldest`` is the age of the
     oldest one. If the broker does not know it, every event counts as old."""
-    return ready > 0 and consumers == 0 and not paused and (oldest is None or oldest > ABANDONED)
+    return ready > 0 and consumers == 0 and not paused and (oldest is None or oldest > ABANDONED_AFTER)
 
 
-def waiting(seen: QueueObservation, bounds: CheckThresholds) -> Judgement:
+def judge_backlog(seen: QueueObservation, bounds: CheckThresholds) -> Judgement:
     """Judges whether the queue's backlog will be drained within ``bounds``. A queue that is paused, failing, stuck or
     without consumers, or whose consumers do not answer, gets that state instead."""
     events = backlog(seen.ready, seen.reports)
     if seen.paused:
         return Judgement(Level.WARNING if events else Level.OK, CheckState.PAUSED)
-    if broken := failing(seen):
+    if broken := judge_failures(seen):
         return broken
     if events == 0 or _is_held(seen) or _is_scaled_to_zero(seen, bounds):
-        return _fine(seen, 0.0)
-    if _deserted(seen):
-        found = _unconsumed(seen)
-        return _starting(seen, bounds, found.seconds or 0.0) if found.state is CheckState.STARTING else found
+        return _judge_healthy(seen, 0.0)
+    if _lacks_consumers(seen):
+        found = _judge_unconsumed(seen)
+        return _judge_starting(seen, bounds, found.seconds or 0.0) if found.state is CheckState.STARTING else found
     if not seen.reports:
         return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER)
-    still = motionless(seen.reports)
-    if still > _stuck_after(seen.reports, bounds):
+    still = seconds_without_progress(seen.reports)
+    if still > _stuck_threshold(seen.reports, bounds):
         return Judgement(Level.CRITICAL, CheckState.STUCK, still)
     seconds = time_to_clear(seen.ready, seen.reports)
-    silent = answering(seen) < seen.consumers
+    silent = count_answers(seen) < seen.consumers
     if seconds is None:
-        return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER) if silent else _starting(seen, bounds, still)
-    state, (warn, critical) = _bound(seen, bounds)
+        return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER) if silent else _judge_starting(seen, bounds, still)
+    state, (warn, critical) = _backlog_thresholds(seen, bounds)
     if seconds > critical:
         return Judgement(Level.CRITICAL, state, seconds)
     if seconds > warn:
         return Judgement(Level.WARNING, state, seconds)
     if silent:
         return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER, seconds)
-    if still > CROWDED_OUT and main_occupant(seen.reports) and not any(report.limited for report in seen.reports):
+    if (
+        still > CROWDED_OUT_AFTER
+        and main_occupant(seen.reports)
+        and not any(report.limited for report in seen.reports)
+    ):
         return Judgement(Level.WARNING, CheckState.LONG_RUNNING, still)
-    return _fine(seen, seconds)
+    return _judge_healthy(seen, seconds)
 
 
-def working(seen: QueueObservation, bounds: CheckThresholds) -> Judgement:
+def judge_consumers(seen: QueueObservation, bounds: CheckThresholds) -> Judgement:
     """Judges whether the queue's consumers answer and make progress. Also warns of a pause, a long-running event and
     consumers of different projects. An idle consumer of an empty queue is fine."""
     if seen.paused:
         return Judgement(Level.WARNING, CheckState.PAUSED)
     if _is_scaled_to_zero(seen, bounds):
-        return failing(seen) or _fine(seen)
-    if _deserted(seen) and not _is_held(seen):
-        return _unconsumed(seen)
+        return judge_failures(seen) or _judge_healthy(seen)
+    if _lacks_consumers(seen) and not _is_held(seen):
+        return _judge_unconsumed(seen)
     if any(report.problem for report in seen.reports):
         return Judgement(Level.CRITICAL, CheckState.NOT_CONSUMING)
-    if answering(seen) < seen.consumers:
+    if count_answers(seen) < seen.consumers:
         return Judgement(Level.CRITICAL, CheckState.NO_ANSWER)
-    if broken := failing(seen):
+    if broken := judge_failures(seen):
         return broken
-    still = motionless(seen.reports)
-    if backlog(seen.ready, seen.reports) and still > _stuck_after(seen.reports, bounds):
+    still = seconds_without_progress(seen.reports)
+    if backlog(seen.ready, seen.reports) and still > _stuck_threshold(seen.reports, bounds):
         return Judgement(Level.CRITICAL, CheckState.STUCK, still)
-    running = longest([*seen.reports, *seen.stopping])
-    if running is not None and running.seconds > long_after(running.limit, pooled(seen.reports)[0]):
+    running = longest_running([*seen.reports, *seen.stopping])
+    if running is not None and running.seconds > long_running_threshold(
+        running.limit, pooled_capacity(seen.reports)[0]
+    ):
         return Judgement(Level.WARNING, CheckState.LONG_RUNNING, running.seconds)
-    if any(stranger(seen.reports, report.project) for report in seen.reports):
+    if any(find_other_project(seen.reports, report.project) for report in seen.reports):
         return Judgement(Level.WARNING, CheckState.OTHER_PROJECT)
-    return _fine(seen)
+    return _judge_healthy(seen)
 
 
 def is_overlooked(seen: QueueObservation, bounds: CheckThresholds) -> bool:
     """Returns whether the broker has events that could start, although every consumer finds the queue empty.
-    ``waiting`` and ``working`` take that for progress. It may be true for a moment, so the caller must confirm it."""
+    ``judge_backlog`` and ``judge_consumers`` take that for progress. It may be true for a moment, so the caller must
+    confirm it."""
     if seen.paused or seen.stopping or not 0 < seen.consumers <= len(seen.reports):
         return False
-    if seen.oldest is not None and seen.oldest <= _stuck_after(seen.reports, bounds):
+    if seen.oldest is not None and seen.oldest <= _stuck_threshold(seen.reports, bounds):
         return False
     return backlog(seen.ready, seen.reports) > 0 and all(_finds_empty(report) for report in seen.reports)
 
@@ -221,14 +245,14 @@ def _finds_empty(report: ConsumerReport) -> bool:
     return report.emptied is not None and report.emptied < JUST_EMPTIED
 
 
-def failing(seen: QueueObservation) -> Judgement | None:
+def judge_failures(seen: QueueObservation) -> Judgement | None:
     """Returns FAILING if every event fails, unless the failed events are gone or one has just succeeded. Fewer than
-    ``MANY`` failed events only warn, because the events themselves may be bad."""
-    failures = always_failing(seen.failures)
+    ``MANY_FAILURES`` failed events only warn, because the events themselves may be bad."""
+    failures = find_constant_failures(seen.failures)
     if are_gone(failures, seen) or fails_intermittently(seen.failures):
         return None
     return Judgement(
-        Level.CRITICAL if len(failures) >= MANY else Level.WARNING, CheckState.FAILING, failures[0].seconds
+        Level.CRITICAL if len(failures) >= MANY_FAILURES else Level.WARNING, CheckState.FAILING, failures[0].seconds
     )
 
 
@@ -242,24 +266,24 @@ def are_gone(failures: Sequence[RecentFailure], seen: QueueObservation) -> bool:
     )
 
 
-def answering(seen: QueueObservation) -> int:
+def count_answers(seen: QueueObservation) -> int:
     """Returns how many consumers answered, including stopping ones, which RabbitMQ counts until they exit."""
     return len(seen.reports) + len(seen.stopping)
 
 
-def longest(reports: Sequence[ConsumerReport]) -> Running | None:
+def longest_running(reports: Sequence[ConsumerReport]) -> RunningEventReport | None:
     """Returns the event that has been running longest, if any."""
     running = [each for report in reports for each in report.running]
     return max(running, key=lambda event: event.seconds, default=None)
 
 
-def long_after(limit: float | None, mean: float | None) -> float:
+def long_running_threshold(limit: float | None, mean: float | None) -> float:
     """Returns the seconds after which an event counts as long-running: half of its time limit or, without a limit,
     the greater of an hour and three times the recent ``mean``."""
-    return max(LONG, 3 * (mean or 0.0)) if limit is None else limit / 2
+    return max(LONG_RUNNING_AFTER, 3 * (mean or 0.0)) if limit is None else limit / 2
 
 
-def outbox(age: float | None, relays: int | None, late: tuple[float, float]) -> Judgement:
+def judge_outbox(age: float | None, relays: int | None, late: tuple[float, float]) -> Judgement:
     """Judges whether an outbox has a relay, and whether events leave it promptly, however many there are. ``age`` is
     the seconds that the oldest has waited, or None if it is empty. ``relays`` is the number of running relays, or
     None if none is needed. ``late`` is the (warning, critical) threshold for ``age``."""
@@ -272,23 +296,24 @@ def outbox(age: float | None, relays: int | None, late: tuple[float, float]) -> 
     return Judgement(Level.OK, CheckState.FINE, age)
 
 
-def unrelayed(age: float | None, relays: int | None) -> bool:
-    """Returns whether events are stuck in an outbox because no relay runs. The arguments are those of ``outbox``."""
-    return relays == 0 and age is not None and age > UNRELAYED
+def is_unrelayed(age: float | None, relays: int | None) -> bool:
+    """Returns whether events are stuck in an outbox because no relay runs. The arguments are those of
+    ``judge_outbox``."""
+    return relays == 0 and age is not None and age > UNRELAYED_AFTER
 
 
-def motionless(reports: Sequence[ConsumerReport]) -> float:
+def seconds_without_progress(reports: Sequence[ConsumerReport]) -> float:
     """Returns the seconds since any of these consumers finished an event or found the queue empty. If none ever did,
     returns the longest uptime."""
     moved = [age for report in reports for age in (report.quiet, report.emptied) if age is not None]
     return min(moved) if moved else max((report.up for report in reports), default=0.0)
 
 
-def _stuck_after(reports: Sequence[ConsumerReport], bounds: CheckThresholds) -> float:
+def _stuck_threshold(reports: Sequence[ConsumerReport], bounds: CheckThresholds) -> float:
     """Returns the seconds without a finished event after which the queue counts as stuck. Slow events and a low rate
     limit extend that time."""
     intervals = [report.limited.interval for report in reports if report.limited]
-    return max(bounds.stuck, 3 * (pooled(reports)[0] or 0.0), 3 * max(intervals, default=0.0))
+    return max(bounds.stuck, 3 * (pooled_capacity(reports)[0] or 0.0), 3 * max(intervals, default=0.0))
 
 
 def _is_held(seen: QueueObservation) -> bool:
@@ -297,34 +322,34 @@ def _is_held(seen: QueueObservation) -> bool:
     return bool(seen.reports) and all(report.held_for for report in seen.reports)
 
 
-def _deserted(seen: QueueObservation) -> bool:
+def _lacks_consumers(seen: QueueObservation) -> bool:
     """Returns whether the queue has no consumer, or only consumers that are shutting down."""
     return seen.consumers == 0 or (not seen.reports and len(seen.stopping) >= seen.consumers)
 
 
 def _is_scaled_to_zero(seen: QueueObservation, bounds: CheckThresholds) -> bool:
     """Returns whether the queue is without consumers by design: it is idle, or its autoscaler still has time."""
-    is_early = not seen.ready or (seen.oldest is not None and seen.oldest < SCALE_UP)
-    return bounds.scales_to_zero and _deserted(seen) and not seen.reports and is_early
+    is_early = not seen.ready or (seen.oldest is not None and seen.oldest < SCALE_UP_SECONDS)
+    return bounds.scales_to_zero and _lacks_consumers(seen) and not seen.reports and is_early
 
 
-def _fine(seen: QueueObservation, seconds: float | None = None) -> Judgement:
+def _judge_healthy(seen: QueueObservation, seconds: float | None = None) -> Judgement:
     """Returns FINE, or a warning if events wait for newer code."""
     if needs_newer_code([report.failures for report in seen.reports]):
         return Judgement(Level.WARNING, CheckState.NEEDS_NEWER_CODE)
     return Judgement(Level.OK, CheckState.FINE, seconds)
 
 
-def _starting(seen: QueueObservation, bounds: CheckThresholds, seconds: float) -> Judgement:
+def _judge_starting(seen: QueueObservation, bounds: CheckThresholds, seconds: float) -> Judgement:
     """Judges a backlog whose consumers have finished nothing in their first ``seconds``. It is too early to call the
     queue stuck, but it may have been before a restart, which does not show that it works."""
     if any(report.limited and seconds < report.limited.interval for report in seen.reports):
         return Judgement(Level.OK, CheckState.STARTING, seconds)  # Its rate may have allowed no start yet.
-    is_doubtful = seconds > UNPROVEN or (seen.oldest or 0.0) > bounds.stuck
+    is_doubtful = seconds > UNPROVEN_AFTER or (seen.oldest or 0.0) > bounds.stuck
     return Judgement(Level.WARNING if is_doubtful else Level.OK, CheckState.STARTING, seconds)
 
 
-def _unconsumed(seen: QueueObservation) -> Judgement:
+def _judge_unconsumed(seen: QueueObservation) -> Judgement:
     """Judges a queue without an active consumer: its consumers are broken, starting, stopping or absent."""
     if any(report.problem for report in seen.reports):
         return Judgement(Level.CRITICAL, CheckState.NOT_CONSUMING)
@@ -335,7 +360,7 @@ def _unconsumed(seen: QueueObservation) -> Judgement:
     return Judgement(Level.CRITICAL, CheckState.NO_CONSUMERS)
 
 
-def _bound(seen: QueueObservation, bounds: CheckThresholds) -> tuple[CheckState, tuple[float, float]]:
+def _backlog_thresholds(seen: QueueObservation, bounds: CheckThresholds) -> tuple[CheckState, tuple[float, float]]:
     emptied = [report.emptied for report in seen.reports if report.emptied is not None]
     since = min(emptied) if emptied else max(seen.backlog_age, *(report.up for report in seen.reports))
     if since > bounds.steady_after:

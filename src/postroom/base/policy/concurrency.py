@@ -20,7 +20,7 @@ BASE: Final = 8
 """The rule allows fewer jobs only below a lower ceiling. Other systems run about as many by default."""
 DEFAULT_CEILING: Final = 64
 """It is below the limits that common clients have by default, such as the 100 connections of httpx."""
-AS_FAST: Final = 1.4
+TOLERANCE: Final = 1.4
 """The limit rises after a round that costs at most so many times the usual. After any other it falls by a quarter,
 or by half if the round costs twice the usual."""
 RESTART_PERIOD: Final = 300.0
@@ -69,7 +69,7 @@ class _LimitStep(Struct):
         if is_strict:
             usual_failures = max(0.0, usual_failures - 2 * math.sqrt(usual_failures))
         expected = self.successes * usual_failures / max(1, sum(step.successes for step in lower))
-        return self.failures - AS_FAST * expected - 3 * math.sqrt(expected)
+        return self.failures - TOLERANCE * expected - 3 * math.sqrt(expected)
 
 
 class ConcurrencyLimit:
@@ -185,7 +185,7 @@ class ConcurrencyLimit:
         cost = ended.typical_seconds
         usual = self._usual_cost or cost
         between = math.sqrt(usual * cost)
-        if cost <= AS_FAST * usual:
+        if cost <= TOLERANCE * usual:
             self._usual_cost = min(usual, between)
             if ended.was_full and not self._mostly_fails:
                 self._grow(now)

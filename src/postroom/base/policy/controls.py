@@ -67,7 +67,7 @@ def decode_controls(messages: Iterable[Message]) -> list[Control]:
     return [control for message in messages for control in msgspec.json.decode(message.body, type=list[Control])]
 
 
-def interval_of(rate: object) -> float | None:
+def parse_rate(rate: object) -> float | None:
     """Returns the seconds between two starts at a rate such as ``"100/m"``, or None if it is not a valid rate."""
     parts = _RATE.fullmatch(rate) if isinstance(rate, str) else None
     if parts is None or int(parts[1]) == 0:
@@ -88,7 +88,7 @@ def new_controls(
         raise PostroomError(f"queue {queue!r}: there is nothing to change; give a limit, a rate or a pause")
     controls: dict[Setting, Control] = {}
     for given, value in values.items():
-        number = _number_of(queue, given, value)
+        number = _parse_value(queue, given, value)
         if key is not None:
             _check_setting_of_key(queue, rules, given)
             controls[given] = Control(queue, key, given, number, rules.key_fields, now)
@@ -125,7 +125,7 @@ def _setting_of_queue(queue: str, rules: KeyRules, given: Setting) -> Setting:
     return TOTALS.get(given, given)
 
 
-def _number_of(queue: str, setting: Setting, value: object) -> float | None:
+def _parse_value(queue: str, setting: Setting, value: object) -> float | None:
     if value is None:
         return None
     if setting is Setting.PAUSED:
@@ -133,7 +133,7 @@ def _number_of(queue: str, setting: Setting, value: object) -> float | None:
             return 1.0 if value else None
         advice = "give True or False"
     elif setting in (Setting.RATE, Setting.TOTAL_RATE):
-        if (interval := interval_of(value)) is not None:
+        if (interval := parse_rate(value)) is not None:
             return interval
         advice = f"write {RATE_EXAMPLES}"
     else:

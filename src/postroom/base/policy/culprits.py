@@ -5,9 +5,17 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from .backlog import Minute
-from .failures import MIN_EVENTS, MIN_FAILURES, OFTEN, EndedFlows, FailureReport, last_success, together
+from .failures import (
+    HIGH_FAILURE_SHARE,
+    MIN_EVENTS,
+    MIN_FAILURES,
+    EndedFlows,
+    FailureReport,
+    seconds_since_success,
+    sum_recent_attempts,
+)
 
-MOST: Final = 0.7
+DOMINANT_SHARE: Final = 0.7
 """The share of the failures from which they count as having something in common."""
 CONTRAST: Final = 4.0
 """The factor by which attempts must fail more often in one place than elsewhere."""
@@ -19,10 +27,10 @@ _PLACES: Final[dict[str, Callable[[FailureReport], str]]] = {
 }
 
 
-def in_common(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> dict[str, str]:
+def find_common_traits(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> dict[str, str]:
     """Returns the ``name``, ``step``, ``release``, ``host`` or ``consumer`` that most recent failures share. The last
     three are named only if attempts succeed elsewhere, or did under the previous release in ``minutes``."""
-    recent = together(reports)
+    recent = sum_recent_attempts(reports)
     places = {kind: _worst_place(reports, place_of) for kind, place_of in _PLACES.items()}
     for kind in ("host", "consumer"):
         if places[kind] and not _others_succeed_meanwhile(reports, _PLACES[kind], places[kind]):
@@ -31,11 +39,11 @@ def in_common(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> di
         del places["consumer"]
     elif not places["consumer"]:
         places["release"] = _new_release(reports, minutes)
-    found = {"name": dominant(recent.names), "step": dominant(recent.steps), **places}
+    found = {"name": dominant_key(recent.names), "step": dominant_key(recent.steps), **places}
     return {kind: value for kind, value in found.items() if value}
 
 
-def failing_step(records: Sequence[EndedFlows]) -> tuple[str, int, int] | None:
+def find_failing_step(records: Sequence[EndedFlows]) -> tuple[str, int, int] | None:
     """Returns a step that has failed in most of the latest flows, with the number of these and of all, or None.
     ``records`` begin with the oldest."""
     ended, failed = 0, Counter[str]()
@@ -44,14 +52,15 @@ def failing_step(records: Sequence[EndedFlows]) -> tuple[str, int, int] | None:
         failed.update(record.failed_in)
         if ended >= MIN_FAILURES:
             return next(
-                ((step, count, ended) for step, count in failed.most_common(1) if count >= MOST * ended), None
+                ((step, count, ended) for step, count in failed.most_common(1) if count >= DOMINANT_SHARE * ended),
+                None,
             )
     return None
 
 
-def dominant(counts: Mapping[str, int]) -> str:
-    """Returns the key that has at least the share ``MOST`` of the total, or an empty string."""
-    least = MOST * sum(counts.values())
+def dominant_key(counts: Mapping[str, int]) -> str:
+    """Returns the key that has at least the share ``DOMINANT_SHARE`` of the total, or an empty string."""
+    least = DOMINANT_SHARE * sum(counts.values())
     return next((key for key, count in counts.items() if count and count >= least), "")
 
 
@@ -61,7 +70,7 @@ def _worst_place(reports: Sequence[FailureReport], place_of: Callable[[FailureRe
     for report in reports:
         failed[place_of(report)] += report.recent.failed
         attempts[place_of(report)] += report.recent.failed + report.recent.consumed
-    place = dominant(failed)
+    place = dominant_key(failed)
     if not place:
         return ""
     expected_elsewhere = (attempts.total() - attempts[place]) * failed[place] / attempts[place]
@@ -74,9 +83,9 @@ def _others_succeed_meanwhile(
 ) -> bool:
     """Returns whether an attempt has succeeded elsewhere since the middle of this place's recent attempts. The
     successes of a predecessor may only show that the fault had not begun."""
-    here = together([report for report in reports if place_of(report) == place])
+    here = sum_recent_attempts([report for report in reports if place_of(report) == place])
     elsewhere = [report for report in reports if place_of(report) != place]
-    return last_success(elsewhere) <= (here.seconds + here.quiet) / 2
+    return seconds_since_success(elsewhere) <= (here.seconds + here.quiet) / 2
 
 
 def _new_release(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> str:
@@ -92,4 +101,4 @@ def _new_release(reports: Sequence[FailureReport], minutes: Sequence[Minute]) ->
 
 
 def _is_healthy(minute: Minute) -> bool:
-    return CONTRAST * minute.failed < OFTEN * (minute.consumed + minute.failed)
+    return CONTRAST * minute.failed < HIGH_FAILURE_SHARE * (minute.consumed + minute.failed)

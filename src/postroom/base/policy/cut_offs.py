@@ -8,13 +8,13 @@ from msgspec import Struct
 
 from .report import ConsumerReport
 
-SAME_EVENT: Final = 2
+MIN_EVENT_CUT_OFFS: Final = 2
 """The number of shutdowns that must have cut off one event."""
-SAME_JOB: Final = 3
+MIN_JOB_CUT_OFFS: Final = 3
 """The number of deploys that must have cut off different events with the same queue and name."""
-ONE_DEPLOY: Final = 30.0
+DEPLOY_SECONDS: Final = 30.0
 """Seconds within which the shutdowns of several consumers count as one deploy."""
-LASTS: Final = 180.0
+PROBLEM_SECONDS: Final = 180.0
 """Seconds for which the problem lasts after the latest shutdown, unless the event still runs."""
 
 
@@ -31,7 +31,7 @@ class CutOff(Struct, frozen=True):
     limit: float | None
 
 
-def repeated(cut_offs: Sequence[CutOff], reports: Sequence[ConsumerReport], now: float) -> list[CutOff]:
+def find_repeated_cut_offs(cut_offs: Sequence[CutOff], reports: Sequence[ConsumerReport], now: float) -> list[CutOff]:
     """Returns the cut-offs of the event or the job of a queue that deploys keep cutting off, oldest first. Returns an
     empty list if there is none, or if the queue's consumers have a longer grace period now."""
     graces = [report.grace or 0.0 for report in reports if not report.stopping]
@@ -41,8 +41,10 @@ def repeated(cut_offs: Sequence[CutOff], reports: Sequence[ConsumerReport], now:
     for each in sorted(cut_offs, key=lambda each: each.at):
         if each.grace >= min(graces, default=0.0):
             by_event[each.event].append(each)
-            if not by_name[each.name] or each.at - by_name[each.name][-1].at > ONE_DEPLOY:
+            if not by_name[each.name] or each.at - by_name[each.name][-1].at > DEPLOY_SECONDS:
                 by_name[each.name].append(each)
-    found = [its for its in by_event.values() if len(its) >= SAME_EVENT]
-    found += [its for its in by_name.values() if len(its) >= SAME_JOB]
-    return max((its for its in found if now - its[-1].at < LASTS or its[-1].event in running), key=len, default=[])
+    found = [its for its in by_event.values() if len(its) >= MIN_EVENT_CUT_OFFS]
+    found += [its for its in by_name.values() if len(its) >= MIN_JOB_CUT_OFFS]
+    return max(
+        (its for its in found if now - its[-1].at < PROBLEM_SECONDS or its[-1].event in running), key=len, default=[]
+    )

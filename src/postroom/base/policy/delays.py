@@ -10,7 +10,7 @@ BLOCKING_PAUSE: Final = 180.0
 IDLE_PAUSE: Final = 3600.0
 """How long a queue may be paused while nothing waits."""
 MIN_FLOW_WAIT: Final = 120.0
-FAR_LONGER: Final = 10.0
+OVERDUE_FACTOR: Final = 10.0
 MIN_WAITS: Final = 10
 """The number of finished waits that say what is usual."""
 MIN_FLOWS: Final = 3
@@ -34,5 +34,5 @@ def usual_wait(finished: Sequence[float]) -> float | None:
 def overdue_waits(ages: Sequence[float], usual: float) -> list[float]:
     """Returns the ages of the waits that last far longer than ``usual``. Returns an empty list if there are fewer
     than ``MIN_FLOWS`` of them and none exceeds ``SINGLE_FLOW_WAIT``."""
-    overdue = [age for age in ages if age > max(MIN_FLOW_WAIT, FAR_LONGER * usual)]
+    overdue = [age for age in ages if age > max(MIN_FLOW_WAIT, OVERDUE_FACTOR * usual)]
     return overdue if len(overdue) >= MIN_FLOWS or max(overdue, default=0.0) > SINGLE_FLOW_WAIT else []

@@ -31,29 +31,29 @@ def signature(error: str, step: str = "") -> str:
     """Returns an error, or the reason of a dead letter, with "…" in the place of everything that varies from event to
     event: ids, numbers, names, paths and quoted texts. Recognized status and error codes stay. Errors with the same
     signature belong to one group. It begins with the ``step`` of a flow that has failed, if there is one."""
-    error = raised(error, step)[:MAX_LENGTH]
+    error = extract_exception(error, step)[:MAX_LENGTH]
     end = found.end() if (found := re.match(_CLASS, error)) else 0
     message = re.sub(_OPEN_QUOTE, "…", without_identifiers(error[end:], "…"))
-    return in_step(step, error[:end] + re.sub(_LIST, "…", message))
+    return prefix_with_step(step, error[:end] + re.sub(_LIST, "…", message))
 
 
-def example(error: str, step: str = "") -> str:
+def error_example(error: str, step: str = "") -> str:
     """Returns the beginning of an error, with the values that its ``signature`` leaves out."""
-    return in_step(step, raised(error))[:MAX_EXAMPLE_LENGTH]
+    return prefix_with_step(step, extract_exception(error))[:MAX_EXAMPLE_LENGTH]
 
 
-def in_step(step: str, error: str) -> str:
+def prefix_with_step(step: str, error: str) -> str:
     """Returns the name of a failed step followed by its own exception. Without a step, returns ``error``."""
-    return ": ".join(filter(None, (f"step {step}", raised(error, step)))) if step else error
+    return ": ".join(filter(None, (f"step {step}", extract_exception(error, step)))) if step else error
 
 
 def failed_step(reason: str) -> str:
     """Returns the step whose StepFailed a reason quotes, or an empty string. A dead flow stores only its reason."""
-    found = re.match(_STEP_FAILED, raised(reason))
+    found = re.match(_STEP_FAILED, extract_exception(reason))
     return found[1][1:-1] if found else ""
 
 
-def raised(reason: str, step: str = "") -> str:
+def extract_exception(reason: str, step: str = "") -> str:
     """Returns the exception that a dead letter's reason quotes, or else the whole reason. If the failed ``step``
     is known, the StepFailed around its exception is left out."""
     burial = re.match(_BURIAL, reason)

@@ -7,31 +7,32 @@ from typing import Final, Literal
 
 from msgspec import Struct, structs
 
-from .error_groups import example, signature
+from .error_groups import error_example, signature
 from .retry import MAX_NEWER_CODE_DELAY
 
-MANY: Final = 3
+MANY_FAILURES: Final = 3
 """The number of failures that implicates the handler: of different events, or of one if it has never succeeded."""
 FORGET_AFTER: Final = 3600.0
 """Seconds after which a retried event that has not failed again must be gone, because no retry waits longer."""
-CODE_FOUND: Final = 2 * MAX_NEWER_CODE_DELAY
+NEWER_CODE_FOUND_AFTER: Final = 2 * MAX_NEWER_CODE_DELAY
 """Seconds after which we assume that an event which needed newer code has been consumed elsewhere."""
 
-BUCKET: Final = 10.0
+BUCKET_SECONDS: Final = 10.0
 WINDOW: Final = 120.0
-SAMPLE: Final = 50
-"""The share of failures is that of the last ``WINDOW`` seconds, or in a quiet queue of ``SAMPLE`` attempts."""
-OFTEN: Final = 0.15
+SAMPLE_SIZE: Final = 50
+"""The share of failures is that of the last ``WINDOW`` seconds, or in a quiet queue of ``SAMPLE_SIZE`` attempts."""
+HIGH_FAILURE_SHARE: Final = 0.15
 MIN_FAILURES: Final = 8
 MIN_EVENTS: Final = 5
-"""A handler fails often if the share ``OFTEN`` of its attempts fail, and these are enough failures and events."""
+"""A handler fails often if the share ``HIGH_FAILURE_SHARE`` of its attempts fail, and these are enough failures and
+events."""
 RECOVERED_AFTER: Final = 300.0
 RECOVERED_BY: Final = 50
 """The seconds with only successes, or the consecutive successes, after which a handler no longer fails often."""
 JUST_SUCCEEDED: Final = 10.0
 """Seconds after a success in which a handler that fails often is not said to fail with every event."""
 MAX_ERRORS: Final = 20
-ENDLESS_RETRIES: Final = ((60.0, 150, MANY), (300.0, 10, MANY), (3600.0, 10, 1))
+ENDLESS_RETRIES: Final = ((60.0, 150, MANY_FAILURES), (300.0, 10, MANY_FAILURES), (3600.0, 10, 1))
 """The seconds, retries and different events from which ``Retry`` without any success is a problem. A job that polls
 for a result asks for a few retries of one event, and stays below each of them."""
 RETRY_GRACE: Final = 120.0
@@ -41,7 +42,7 @@ Fate = Literal["", "retried", "buried"]
 """What has become of a failed event. It is empty for a request, for a step that its flow catches, and if unknown."""
 
 
-def places(traceback: str) -> tuple[str, ...]:
+def traceback_locations(traceback: str) -> tuple[str, ...]:
     """Returns the file and line entries of a traceback. They identify a failure even if its message varies."""
     return tuple(line for line in traceback.splitlines() if 'File "' in line)
 
@@ -128,7 +129,7 @@ class _Bucket(Struct):
     failed: int = 0
 
 
-class Failures:
+class FailureTracker:
     """Tracks a queue's failures in one consumer. All times must come from the same clock."""
 
     def __init__(self, origin: Origin | None = None) -> None:
@@ -138,7 +139,7 @@ class Failures:
         self._consumed: float | None = None
         self._latest: dict[str, tuple[float, int, str, Fate]] = {}  # since the last success
         self._newer: float | None = None
-        self._buckets: deque[_Bucket] = deque(maxlen=SAMPLE)  # only those with attempts
+        self._buckets: deque[_Bucket] = deque(maxlen=SAMPLE_SIZE)  # only those with attempts
         self._errors: deque[_FailureSample] = deque(maxlen=100)
         self._streak = 0
         self._retries: dict[str, _RetryStreak] = {}  # by the events' name
@@ -158,7 +159,7 @@ class Failures:
         streak.retries.seconds = now - streak.began
         streak.retries.count += 1
         streak.retries.reason = reason[:300]
-        if len(streak.retries.events) < MANY:
+        if len(streak.retries.events) < MANY_FAILURES:
             streak.retries.events.add(event)
 
     def end_retries(self, names: Iterable[str]) -> None:
@@ -176,10 +177,10 @@ class Failures:
         self, now: float, event: str, error: str, message: str = "", fate: Fate = "", name: str = "", step: str = ""
     ) -> None:
         """Records a failed attempt. ``error`` is as in ``RecentFailure``, and ``message`` is the whole error. Only
-        the latest ``MANY`` events are kept."""
+        the latest ``MANY_FAILURES`` events are kept."""
         attempts = self._latest.pop(event, (now, 0, "", ""))[1]
         self._latest[event] = now, attempts + 1, error, fate
-        if len(self._latest) > MANY:
+        if len(self._latest) > MANY_FAILURES:
             del self._latest[next(iter(self._latest))]
         self._bucket(now).failed += 1
         self._errors.append(_FailureSample(now, event, (message or error)[:300], name, step))
@@ -211,14 +212,14 @@ class Failures:
         return Expiries(dict(self._expired), quiet) if self._expired and not _is_over(quiet, consumed) else None
 
     def _bucket(self, now: float) -> _Bucket:
-        if not self._buckets or now - self._buckets[-1].began >= BUCKET:
+        if not self._buckets or now - self._buckets[-1].began >= BUCKET_SECONDS:
             self._buckets.append(_Bucket(now))
         return self._buckets[-1]
 
     def _recent(self, now: float) -> RecentAttempts:
         total = _Bucket(now)
         for bucket in reversed(self._buckets):
-            if now - bucket.began > (FORGET_AFTER if total.consumed + total.failed < SAMPLE else WINDOW):
+            if now - bucket.began > (FORGET_AFTER if total.consumed + total.failed < SAMPLE_SIZE else WINDOW):
                 break
             total = _Bucket(bucket.began, total.consumed + bucket.consumed, total.failed + bucket.failed)
         failures = [each for each in self._errors if each.at >= total.began]
@@ -230,7 +231,7 @@ class Failures:
             failed=total.failed,
             events=len({each.event for each in failures}),
             errors=errors,
-            examples={group: example(latest[group].error, latest[group].step) for group in errors},
+            examples={group: error_example(latest[group].error, latest[group].step) for group in errors},
             quiet=now - self._errors[-1].at if self._errors else FORGET_AFTER,
             streak=self._streak,
             names=_most_frequent([Counter(each.name for each in failures)]),
@@ -242,7 +243,7 @@ class FailureReport(Struct, frozen=True, omit_defaults=True):
     """A consumer's recent failures in one queue."""
 
     consumed: float | None = None  # seconds since the last success; None if there was none
-    latest: list[RecentFailure] = []  # at most ``MANY`` events that have failed since then, oldest first
+    latest: list[RecentFailure] = []  # at most ``MANY_FAILURES`` events that have failed since then, oldest first
     newer: float | None = None  # seconds since an event last needed newer code; None if none did
     recent: RecentAttempts = RecentAttempts()
     expiries: Expiries | None = None
@@ -256,7 +257,7 @@ class FailureReport(Struct, frozen=True, omit_defaults=True):
         return not (self.latest or self.recent.failed or self.expiries)
 
 
-def to_store(report: FailureReport) -> FailureReport:
+def strip_for_storage(report: FailureReport) -> FailureReport:
     """Returns the part of a report that must outlive its consumer. It has no error messages, because ``erase`` cannot
     reach the stream that stores it."""
     if report.is_clean:
@@ -266,12 +267,12 @@ def to_store(report: FailureReport) -> FailureReport:
     )
 
 
-def remainder(stored: FailureReport, age: float, succeeded: float, successes: int) -> FailureReport:
+def age_report(stored: FailureReport, age: float, succeeded: float, successes: int) -> FailureReport:
     """Returns what still holds of a report that was stored ``age`` seconds ago. ``succeeded`` is the seconds since
     the queue's latest success in any consumer, and ``successes`` is their number since the report."""
     latest = [structs.replace(each, seconds=each.seconds + age) for each in stored.latest]
     recent = structs.replace(stored.recent, seconds=stored.recent.seconds + age, quiet=stored.recent.quiet + age)
-    is_outdated = successes >= SAMPLE or recent.quiet > FORGET_AFTER or _is_over(recent.quiet, succeeded)
+    is_outdated = successes >= SAMPLE_SIZE or recent.quiet > FORGET_AFTER or _is_over(recent.quiet, succeeded)
     expiries = stored.expiries and structs.replace(stored.expiries, quiet=stored.expiries.quiet + age)
     return structs.replace(
         stored,
@@ -282,14 +283,14 @@ def remainder(stored: FailureReport, age: float, succeeded: float, successes: in
     )
 
 
-def last_success(reports: Sequence[FailureReport]) -> float:
+def seconds_since_success(reports: Sequence[FailureReport]) -> float:
     """Returns the seconds since any of these consumers succeeded, or infinity."""
     return min((report.consumed for report in reports if report.consumed is not None), default=math.inf)
 
 
-def still_expiring(reports: Sequence[FailureReport]) -> list[Expiries]:
+def current_expiries(reports: Sequence[FailureReport]) -> list[Expiries]:
     """Returns the consumers' expiries, except those from which the queue has recovered."""
-    succeeded = last_success(reports)
+    succeeded = seconds_since_success(reports)
     return [each.expiries for each in reports if each.expiries and not _is_over(each.expiries.quiet, succeeded)]
 
 
@@ -310,20 +311,24 @@ def _reaches(retries: Retries, seconds: float, count: int, events: int) -> bool:
 
 def needs_newer_code(reports: Sequence[FailureReport]) -> bool:
     """Returns whether any consumer of the queue has recently met an event that needs newer code."""
-    return any(report.newer is not None and report.newer < CODE_FOUND for report in reports)
+    return any(report.newer is not None and report.newer < NEWER_CODE_FOUND_AFTER for report in reports)
 
 
-def always_failing(reports: Sequence[FailureReport]) -> list[RecentFailure]:
+def find_constant_failures(reports: Sequence[FailureReport]) -> list[RecentFailure]:
     """Returns the latest failures, newest first, if the reports of a queue's consumers show that its handler fails
     for every event. Otherwise returns an empty list."""
-    failures = since_success(reports)
+    failures = failures_since_success(reports)
     never = all(report.consumed is None for report in reports)
-    return failures if len(failures) >= MANY or (never and sum(each.attempts for each in failures) >= MANY) else []
+    return (
+        failures
+        if len(failures) >= MANY_FAILURES or (never and sum(each.attempts for each in failures) >= MANY_FAILURES)
+        else []
+    )
 
 
-def since_success(reports: Sequence[FailureReport]) -> list[RecentFailure]:
+def failures_since_success(reports: Sequence[FailureReport]) -> list[RecentFailure]:
     """Returns the events that have failed since any consumer of the queue last succeeded, newest first."""
-    since = last_success(reports)
+    since = seconds_since_success(reports)
     attempts: defaultdict[str, int] = defaultdict(int)
     latest: dict[str, RecentFailure] = {}
     for failure in sorted((each for report in reports for each in report.latest), key=lambda each: each.seconds):
@@ -333,7 +338,7 @@ def since_success(reports: Sequence[FailureReport]) -> list[RecentFailure]:
     return [structs.replace(failure, attempts=attempts[event]) for event, failure in latest.items()]
 
 
-def together(reports: Sequence[FailureReport]) -> RecentAttempts:
+def sum_recent_attempts(reports: Sequence[FailureReport]) -> RecentAttempts:
     """Adds up the recent attempts of a queue's consumers."""
     recent = [report.recent for report in reports]
     return RecentAttempts(
@@ -349,18 +354,18 @@ def together(reports: Sequence[FailureReport]) -> RecentAttempts:
     )
 
 
-def often_failing(recent: RecentAttempts) -> bool:
+def is_often_failing(recent: RecentAttempts) -> bool:
     """Returns whether a high share of attempts fail, for enough different events, while others succeed. Returns False
     once the handler has recovered."""
     if (recent.quiet > RECOVERED_AFTER and recent.streak) or recent.streak >= RECOVERED_BY or not recent.consumed:
         return False
-    is_high = recent.failed >= OFTEN * (recent.consumed + recent.failed)
+    is_high = recent.failed >= HIGH_FAILURE_SHARE * (recent.consumed + recent.failed)
     return is_high and recent.failed >= MIN_FAILURES and recent.events >= MIN_EVENTS
 
 
 def fails_intermittently(reports: Sequence[FailureReport]) -> bool:
     """Returns whether a handler fails often but has just succeeded, so that a few failures in a row are no outage."""
-    return last_success(reports) < JUST_SUCCEEDED and often_failing(together(reports))
+    return seconds_since_success(reports) < JUST_SUCCEEDED and is_often_failing(sum_recent_attempts(reports))
 
 
 def _is_over(quiet: float, succeeded: float) -> bool:

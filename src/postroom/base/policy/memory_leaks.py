@@ -10,11 +10,11 @@ PERIODS: Final = 5
 """The number of consecutive periods that are compared. Memory must grow from each to the next."""
 SCALES: Final = ((6, 30e6), (60, 60e6), (360, 120e6))
 """The samples in a period, and the bytes that all periods must add. The longer periods find slow leaks."""
-EVEN: Final = 0.3
+MIN_PERIOD_SHARE: Final = 0.3
 """The fraction of the average growth that each period must add. Loading a library or a model is a single step."""
-SUSTAINED: Final = 0.6
+MIN_LATER_SHARE: Final = 0.6
 """The later half must add this fraction of what the earlier half has added. A cache that fills grows ever less."""
-RISING: Final = 5e6
+RISING_BYTES: Final = 5e6
 """The bytes within a minute from which it is worth finding out which queue's events coincide with the growth."""
 MAX_GLIMPSES: Final = 1200
 
@@ -39,7 +39,9 @@ class MemoryTrend:
     def is_rising(self) -> bool:
         """Whether memory keeps growing, or has just grown noticeably. If so, call ``glimpse`` many times a second."""
         minute = self._latest(int(60 / INTERVAL))
-        return bool(self.growth) or (len(minute) > 6 and minute[-1][1] - minute[len(minute) // 2][1] > RISING / 2)
+        return bool(self.growth) or (
+            len(minute) > 6 and minute[-1][1] - minute[len(minute) // 2][1] > RISING_BYTES / 2
+        )
 
     def glimpse(self, grown: int, active: Counter[str]) -> None:
         """Records the bytes added since the last glimpse, and the events of each queue that have run meanwhile."""
@@ -61,9 +63,9 @@ class MemoryTrend:
         floors = [min(size for _, size in period) for period in periods]  # what garbage collection does not free
         steps = [after - before for before, after in pairwise(floors)]
         total, half = sum(steps), len(steps) // 2
-        if total < least or min(steps) < EVEN * total / len(steps):
+        if total < least or min(steps) < MIN_PERIOD_SHARE * total / len(steps):
             return 0.0
-        if sum(steps[half:]) < SUSTAINED * sum(steps[:half]):
+        if sum(steps[half:]) < MIN_LATER_SHARE * sum(steps[:half]):
             return 0.0
         return total / (periods[-1][0][0] - periods[0][0][0])
 

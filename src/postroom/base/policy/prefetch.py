@@ -15,7 +15,7 @@ MAX_AHEAD = 500
 HALF_LIFE = 15.0
 
 
-def held(mean: float | None, slots: int) -> int:
+def prefetch_count(mean: float | None, slots: int) -> int:
     """Returns the prefetch for this many slots, given an event's ``mean`` run time in seconds.
 
     That is about one second of work, at most 500 events, and at least one for each slot. So slow events spread over
@@ -27,7 +27,7 @@ def held(mean: float | None, slots: int) -> int:
     return max(slots, min(MAX_HELD, wanted))
 
 
-def ahead(mean: float | None, slots: int = 1) -> int:
+def ahead_count(mean: float | None, slots: int = 1) -> int:
     """Returns how many events an executor gets beyond its ``slots``: about 50 ms of work for each. So the executor
     never waits for the consumer, and few events wait behind a slow one."""
     if mean is None or mean > MAX_MEAN_AHEAD:
@@ -35,7 +35,7 @@ def ahead(mean: float | None, slots: int = 1) -> int:
     return min(MAX_AHEAD, int(AHEAD_SECONDS * slots / max(mean, 1e-6)))
 
 
-def followers(mean: float | None) -> int:
+def follower_count(mean: float | None) -> int:
     """Returns how many events of a key a consumer gets behind one that may start: about a quarter of a second of
     work. So the wait for the broker between two such runs hardly counts."""
     if mean is None or mean > MAX_MEAN_AHEAD:
@@ -43,15 +43,15 @@ def followers(mean: float | None) -> int:
     return min(MAX_AHEAD, int(FOLLOWER_SECONDS / max(mean, 1e-6)))
 
 
-def recorded_ahead(mean: float | None, slots: int, note_seconds: float) -> int:
-    """Returns ``ahead`` for a queue whose starts are recorded. These are fewer events, because a killed consumer
-    would leave them in doubt: about 10 ms of work, or more if the executor would otherwise wait for the
+def recorded_ahead_count(mean: float | None, slots: int, note_seconds: float) -> int:
+    """Returns ``ahead_count`` for a queue whose starts are recorded. These are fewer events, because a killed
+    consumer would leave them in doubt: about 10 ms of work, or more if the executor would otherwise wait for the
     ``note_seconds`` in which the broker records a start."""
     share = min(1.0, max(RECORDED_SHARE, 5 * note_seconds / AHEAD_SECONDS))
-    return math.ceil(ahead(mean, slots) * share)
+    return math.ceil(ahead_count(mean, slots) * share)
 
 
-def smooth(mean: float | None, seconds: float, events: int) -> float:
+def update_mean(mean: float | None, seconds: float, events: int) -> float:
     """Returns the moving average of the run time, after ``events`` more took ``seconds`` in total. It rises fast and
     falls slowly, so that one slow event already lowers the prefetch. A delay of a few milliseconds on a busy machine
     does not count as slow."""

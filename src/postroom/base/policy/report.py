@@ -49,7 +49,7 @@ class Bottleneck(StrEnum):
     """Too few of its jobs have ended to know how much memory they need."""
 
 
-class Running(Struct, frozen=True):
+class RunningEventReport(Struct, frozen=True):
     """A running event in a consumer's report. A batch is represented by its first event."""
 
     event: str
@@ -66,10 +66,10 @@ class Occupant(Struct, frozen=True):
 
     queue: str
     events: int
-    longest: Running
+    longest: RunningEventReport
 
 
-class InHand(Struct, frozen=True):
+class HeldEventReport(Struct, frozen=True):
     """A consumer's answer about an event that it holds. ``running`` is true once the handler has started. ``attempt``
     counts from 1. ``error`` is the error of the previous attempt, if any."""
 
@@ -79,7 +79,7 @@ class InHand(Struct, frozen=True):
     progress: Progress | None
 
 
-class Limited(Struct, frozen=True):
+class LimitReport(Struct, frozen=True):
     """The state of a queue's limits in one consumer. Of several limits, it has those that delay the backlog most."""
 
     at_once: int  # the concurrency limit; 0 for none
@@ -210,10 +210,10 @@ class ConsumerReport(Struct, frozen=True):
     quiet: float | None  # the time since it last finished an event
     emptied: float | None  # the time since it last found the queue empty
     problem: str = ""  # why it cannot consume
-    running: list[Running] = []  # longest first, at most ``MAX_RUNNING``
+    running: list[RunningEventReport] = []  # longest first, at most ``MAX_RUNNING``
     stopping: bool = False  # it is shutting down, and takes no new events
     executors: int = 0  # how many can take events of this queue
-    limited: Limited | None = None  # None if the queue has no limits
+    limited: LimitReport | None = None  # None if the queue has no limits
     failures: FailureReport = FailureReport()
     project: list[str] = []  # see ``queues.project``; empty if unknown
     release: str = ""  # the setting ``release``
@@ -250,7 +250,7 @@ class ConsumerReport(Struct, frozen=True):
         return max(0, self.in_hand - self.started)
 
 
-def complete(reports: Sequence[ConsumerReport], expected: Mapping[str, int]) -> bool:
+def have_all_answered(reports: Sequence[ConsumerReport], expected: Mapping[str, int]) -> bool:
     """Returns whether all expected consumers have answered. ``expected`` counts each queue's consumers, without the
     stopping ones. Where it is 0, any one answer is enough."""
     staying = Counter(report.queue for report in reports if not report.stopping)
@@ -258,7 +258,7 @@ def complete(reports: Sequence[ConsumerReport], expected: Mapping[str, int]) -> 
     return all(staying[queue] >= count if count else queue in heard for queue, count in expected.items())
 
 
-def busiest(keys: Counter[str]) -> KeyShare | None:
+def most_frequent_key(keys: Counter[str]) -> KeyShare | None:
     """Returns the most frequent key with its share, or None if there is no key or the empty key, which stands for
     events without one, is the most frequent."""
     return next((KeyShare(key, events, keys.total()) for key, events in keys.most_common(1) if key), None)
@@ -276,7 +276,7 @@ def main_occupant(reports: Sequence[ConsumerReport]) -> Occupant | None:
     return Occupant(main.queue, events[main.queue], main.longest)
 
 
-def stranger(reports: Sequence[ConsumerReport], project: Collection[str]) -> ConsumerReport | None:
+def find_other_project(reports: Sequence[ConsumerReport], project: Collection[str]) -> ConsumerReport | None:
     """Returns the first report whose project has no name in common with ``project``, or None. An empty project is
     unknown, and is never taken for another one."""
     others = (report for report in reports if report.project and project)
@@ -289,7 +289,7 @@ def time_to_clear(ready: int, reports: Sequence[ConsumerReport]) -> float | None
     events = backlog(ready, reports)
     if events == 0:
         return 0.0
-    mean, slots = pooled([report for report in reports if not report.stopping])
+    mean, slots = pooled_capacity([report for report in reports if not report.stopping])
     if mean is None:
         return None
     seconds = events * mean / slots
@@ -311,10 +311,10 @@ def busy_keys(reports: Sequence[ConsumerReport]) -> list[BusyKey]:
     return next((report.keys.busiest for report in reports if report.keys), [])
 
 
-def binding_limit(ready: int, reports: Sequence[ConsumerReport]) -> Limited | None:
+def binding_limit(ready: int, reports: Sequence[ConsumerReport]) -> LimitReport | None:
     """Returns the queue's limits if they hold its backlog back, so that further consumers would not help."""
     limited = next((report.limited for report in reports if report.limited), None)
-    mean, slots = pooled(reports)
+    mean, slots = pooled_capacity(reports)
     if limited is None or mean is None:
         return None
     events = backlog(ready, reports)
@@ -326,15 +326,15 @@ def backlog(ready: int, reports: Sequence[ConsumerReport]) -> int:
     Those behind a retry or a hold of their key do not count, because no consumer could start them."""
     blocked = max((report.keys.blocked for report in reports if report.keys), default=0)
     prefetched = sum(max(0, report.in_hand - report.slots) for report in reports)
-    return max(0, ready - blocked) + put_off(reports) + prefetched
+    return max(0, ready - blocked) + count_postponed(reports) + prefetched
 
 
-def put_off(reports: Sequence[ConsumerReport]) -> int:
+def count_postponed(reports: Sequence[ConsumerReport]) -> int:
     """Returns the number of events that the queue's limits have postponed."""
     return sum(report.limited.put_off for report in reports if report.limited)
 
 
-def pooled(reports: Sequence[ConsumerReport]) -> tuple[float | None, int]:
+def pooled_capacity(reports: Sequence[ConsumerReport]) -> tuple[float | None, int]:
     """Returns an event's mean run time over all consumers, and their total number of slots. A consumer that has not
     finished an event yet is assumed to be as fast as the others."""
     known = [report for report in reports if report.mean is not None]

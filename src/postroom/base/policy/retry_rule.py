@@ -33,7 +33,7 @@ class RetryRule(Struct, frozen=True):
 
 def rule_for(error: BaseException, rules: Mapping[type[Exception], RetryRule]) -> RetryRule:
     """Returns the rule for the exception's class or its nearest base class, or else an empty rule."""
-    return next((rules[kind] for kind in type(error).__mro__ if kind in rules), _NONE)
+    return next((rules[kind] for kind in type(error).__mro__ if kind in rules), _EMPTY_RULE)
 
 
-_NONE = RetryRule()
+_EMPTY_RULE = RetryRule()

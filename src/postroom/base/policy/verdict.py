@@ -95,7 +95,7 @@ class FailureKind(StrEnum):
         return self in (FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.CANCELLED, FailureKind.EXPIRED)
 
 
-class Unrecorded(StrEnum):
+class UnrecordedEnding(StrEnum):
     """The values of the header ``UNRECORDED``: how an event has ended that its extensions do not know of yet."""
 
     FAILED = "failed"
@@ -154,19 +154,21 @@ def after_failure(message: Message, failed: FailedAttempt, limits: RetryOptions,
     if failed.kind is FailureKind.RETRY and failed.max_attempts is None:
         return _after_uncounted_retry(message, failed, limits, moment)
     if failed.kind is FailureKind.NEWER:
-        return _until_newer_code(message, failed.error, limits, moment)
+        return _wait_for_newer_code(message, failed.error, limits, moment)
     headers = {name: value for name, value in message.headers.items() if name != h.FAILED_STEP}
     if failed.step:
         headers[h.FAILED_STEP] = failed.step
     if failed.kind is FailureKind.UNDECODABLE:
-        return buried(headers, f"its payload does not fit the queue: {failed.error}", "", moment)
+        return make_burial(headers, f"its payload does not fit the queue: {failed.error}", "", moment)
     attempts = h.number(headers, h.ATTEMPTS) + 1
     if failed.kind is FailureKind.BURY:
         headers = h.rescheduled(headers, attempts=attempts)
-        return buried(headers, f"the handler buried it: {failed.error}", failed.traceback, moment)
+        return make_burial(headers, f"the handler buried it: {failed.error}", failed.traceback, moment)
 
     first_failed = h.moment(headers, h.FIRST_FAILED) or moment.now
-    headers = _cleared(h.rescheduled(headers, attempts=attempts, first_failed=first_failed, last_error=failed.error))
+    headers = _remove_obsolete(
+        h.rescheduled(headers, attempts=attempts, first_failed=first_failed, last_error=failed.error)
+    )
     headers[h.TRACEBACK] = h.without_middle(failed.traceback, MAX_TRACEBACK_LENGTH)
     max_attempts = limits.max_attempts if failed.max_attempts is None else failed.max_attempts
     if attempts >= max_attempts:
@@ -174,7 +176,7 @@ def after_failure(message: Message, failed: FailedAttempt, limits: RetryOptions,
             reason = f"all {attempts} attempts failed, the last with {failed.error}"
         else:
             reason = f"it failed: {failed.error}"
-        return buried(headers, reason, failed.traceback, moment)
+        return make_burial(headers, reason, failed.traceback, moment)
     if failed.kind is FailureKind.RETRY:
         return _retry(message, headers, failed.after, limits, moment)
     first_delay = limits.backoff if failed.backoff is None else failed.backoff
@@ -193,10 +195,10 @@ def _after_uncounted_retry(message: Message, failed: FailedAttempt, limits: Retr
     # The reason for the retry must not hide the error of a real failure.
     if failed.steps is None and not has_failed_before:
         headers[h.LAST_ERROR] = failed.error
-    return _retry(message, _cleared(headers), failed.after, limits, moment)
+    return _retry(message, _remove_obsolete(headers), failed.after, limits, moment)
 
 
-def why_newer(headers: Headers, known: int | None) -> str:
+def newer_code_reason(headers: Headers, known: int | None) -> str:
     """Returns why only newer code can read an event, or an empty string. ``known`` is the version of its payload that
     this code has, or None if it lacks the event's job."""
     if known is None:
@@ -208,18 +210,18 @@ def why_newer(headers: Headers, known: int | None) -> str:
     return ""
 
 
-def _until_newer_code(message: Message, error: str, limits: RetryOptions, moment: Moment) -> Verdict:
+def _wait_for_newer_code(message: Message, error: str, limits: RetryOptions, moment: Moment) -> Verdict:
     """Postpones an event that needs newer code, without counting an attempt. Buries it after a day."""
     since = h.moment(message.headers, h.NEWER_SINCE) or moment.now
     waited = max(0.0, moment.now - since)
-    headers = _cleared(h.rescheduled(message.headers, last_error=f"waits for newer code: {error}"))
+    headers = _remove_obsolete(h.rescheduled(message.headers, last_error=f"waits for newer code: {error}"))
     headers.pop(h.TRACEBACK, None)
     headers.pop(h.FAILED_STEP, None)
     if waited >= NEWER_CODE_TIMEOUT:
-        return buried(headers, f"no worker with newer code came within a day: {error}", "", moment)
+        return make_burial(headers, f"no worker with newer code came within a day: {error}", "", moment)
     headers[h.NEWER_SINCE] = since
     if limits.in_place and not limits.in_lines:
-        headers = _of_same_generation(message, headers)
+        headers = _keep_generation(message, headers)
     return RescheduleVerdict(headers, newer_code_delay(waited, moment.chance))
 
 
@@ -229,10 +231,10 @@ def _retry(message: Message, headers: Headers, delay: float, limits: RetryOption
     if not limits.in_place or limits.in_lines:
         return RescheduleVerdict(headers, delay)
     held = {h.HELD: moment.now, **headers}
-    return RescheduleVerdict(_of_same_generation(message, held), delay)
+    return RescheduleVerdict(_keep_generation(message, held), delay)
 
 
-def _cleared(headers: Headers) -> Headers:
+def _remove_obsolete(headers: Headers) -> Headers:
     """Removes the headers that an outcome makes obsolete."""
     headers.pop(h.EXHAUSTED, None)
     headers.pop(h.SUSPECT, None)
@@ -251,7 +253,7 @@ def after_crash(message: Message, cause: ExitCause, limits: RetryOptions, moment
     headers = h.rescheduled(
         message.headers, attempts=attempts, crashes=lost_executors, first_failed=first_failed, last_error=error
     )
-    headers = _cleared(headers)  # From now on, its crashes mark the event as a suspect.
+    headers = _remove_obsolete(headers)  # From now on, its crashes mark the event as a suspect.
     headers.pop(h.TRACEBACK, None)
     headers.pop(h.FAILED_STEP, None)
     headers[h.LAST_CRASH] = attempts
@@ -275,10 +277,10 @@ def after_crash(message: Message, cause: ExitCause, limits: RetryOptions, moment
     reports_last_crash = limits.handles_last_crash or h.STEP_OPTIONS in message.headers
     if reports_last_crash and h.EXHAUSTED not in message.headers:
         return RescheduleVerdict(headers | {h.EXHAUSTED: exhausted_limit}, 0.0)
-    return buried(headers, reason, "", moment)
+    return make_burial(headers, reason, "", moment)
 
 
-def _of_same_generation(message: Message, headers: Headers) -> Headers:
+def _keep_generation(message: Message, headers: Headers) -> Headers:
     if h.GENERATION in message.headers:
         headers[h.GENERATION] = message.headers[h.GENERATION]
     else:
@@ -286,42 +288,42 @@ def _of_same_generation(message: Message, headers: Headers) -> Headers:
     return headers
 
 
-def too_large(message: Message, max_bytes: int, moment: Moment) -> Verdict:
+def bury_oversized(message: Message, max_bytes: int, moment: Moment) -> Verdict:
     """Returns the verdict that buries an event because its body has more than ``max_bytes``."""
     size = len(message.body)
-    return buried(message.headers, f"it is {size} bytes, the queue's max_bytes is {max_bytes}", "", moment)
+    return make_burial(message.headers, f"it is {size} bytes, the queue's max_bytes is {max_bytes}", "", moment)
 
 
-def suspected(message: Message, delay: float = 0.0) -> RescheduleVerdict:
+def mark_suspect(message: Message, delay: float = 0.0) -> RescheduleVerdict:
     """Returns the verdict that marks an event as a suspect, so that it runs in isolation. No attempt is counted."""
     return RescheduleVerdict(h.rescheduled(message.headers, suspect=True), delay)
 
 
-def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> BuryVerdict:
+def make_burial(headers: Headers, reason: str, traceback: str, moment: Moment) -> BuryVerdict:
     """Returns the verdict that buries an event, with the reason, traceback, time and host in its headers."""
     kept = h.without_request(headers)
     return BuryVerdict(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
 
 
-def unrecorded(burial: BuryVerdict, ending: Unrecorded) -> BuryVerdict:
+def mark_unrecorded(burial: BuryVerdict, ending: UnrecordedEnding) -> BuryVerdict:
     """Returns the burial of an event whose extension must first record the ``ending``."""
     return BuryVerdict(burial.headers | {h.UNRECORDED: ending.value})
 
 
-def cancelled_unseen(headers: Headers, now: float) -> Headers:
+def cancellation_headers(headers: Headers, now: float) -> Headers:
     """Returns the headers with which a consumer records that an event was cancelled, instead of running it."""
-    ending: Headers = {h.DIED: now, h.REASON: "it was cancelled", h.UNRECORDED: Unrecorded.DISCARDED.value}
+    ending: Headers = {h.DIED: now, h.REASON: "it was cancelled", h.UNRECORDED: UnrecordedEnding.DISCARDED.value}
     return {**headers, **ending, h.BURYING: True}
 
 
-def recorded(burial: BuryVerdict) -> AckVerdict | BuryVerdict:
-    """Returns what is left to do of an ``unrecorded`` burial, once the ending has been recorded."""
-    if burial.headers[h.UNRECORDED] in (Unrecorded.DISCARDED, Unrecorded.REPLACED):
+def after_recording(burial: BuryVerdict) -> AckVerdict | BuryVerdict:
+    """Returns what is left to do of an ``mark_unrecorded`` burial, once the ending has been recorded."""
+    if burial.headers[h.UNRECORDED] in (UnrecordedEnding.DISCARDED, UnrecordedEnding.REPLACED):
         return AckVerdict()
     return BuryVerdict({name: value for name, value in burial.headers.items() if name != h.UNRECORDED})
 
 
-def burial_postponed(burial: BuryVerdict, now: float) -> RescheduleVerdict:
+def postpone_burial(burial: BuryVerdict, now: float) -> RescheduleVerdict:
     """Returns the verdict that reschedules an event whose burial could not be recorded, marked as ``BURYING``. The
     delay is the time since the first try, within ``BURIAL_BACKOFF``."""
     first_try = h.moment(burial.headers, h.DIED) or now
@@ -330,8 +332,8 @@ def burial_postponed(burial: BuryVerdict, now: float) -> RescheduleVerdict:
     return RescheduleVerdict(h.rescheduled(burial.headers, burying=True), delay)
 
 
-def burial_resumed(headers: Headers) -> BuryVerdict:
-    """Returns the verdict that buries an event which has returned after ``burial_postponed``."""
+def resume_burial(headers: Headers) -> BuryVerdict:
+    """Returns the verdict that buries an event which has returned after ``postpone_burial``."""
     return BuryVerdict({name: value for name, value in headers.items() if name != h.BURYING})
 
 

@@ -28,7 +28,7 @@ _NAMES: Final[tuple[list[str], ...]] = ([], [], [], [], _MONTHS, WEEKDAYS)
 _DAY, _WEEKDAY = 3, 5
 
 
-def standard(expression: str) -> str:
+def normalize_cron(expression: str) -> str:
     """Returns an equivalent expression for cronsim, which checks the rest. Raises DeclarationError.
 
     An expression that cronsim accepts is returned unchanged, with its white space: consumers recognise a running
@@ -60,12 +60,13 @@ def standard(expression: str) -> str:
                 " second: if the last one is the year, leave it out"
             )
     fields = [
-        ",".join(_unwrapped(term, place) for term in field.split(",")) for place, field in enumerate(fields, first)
+        ",".join(_expand_wrapping_range(term, place) for term in field.split(","))
+        for place, field in enumerate(fields, first)
     ]
     return expression if fields == expression.split() else " ".join(fields)
 
 
-def _unwrapped(term: str, place: int) -> str:
+def _expand_wrapping_range(term: str, place: int) -> str:
     """Returns a range that wraps around, such as ``fri-mon`` or ``22-2``, as a comma-separated list. Other terms are
     unchanged. ``place`` is the field's index, from 0 for the second to 5 for the weekday."""
     found = _RANGE.fullmatch(term)

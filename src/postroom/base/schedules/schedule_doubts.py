@@ -23,14 +23,15 @@ class Doubt(Struct, frozen=True):
         return f"{self.what}. {self.advice}."
 
 
-def doubt(schedule: ScheduleTimes) -> Doubt | None:
+def find_doubt(schedule: ScheduleTimes) -> Doubt | None:
     """Returns why a schedule is easily misread, or None. Each doubt names a spelling that has the same times and
     raises no doubt."""
     if not schedule.cron:
         if schedule.seconds != WEEK:
             return None
         return Doubt(
-            f"An interval of 7 days is due on Thursdays at 00:00 UTC, whenever it was started: {_next(schedule)}",
+            f"An interval of 7 days is due on Thursdays at 00:00 UTC, whenever it was started: "
+            f"{_describe_next_times(schedule)}",
             'Name the day with a cron expression, such as "0 0 * * mon", or "0 0 * * thu" in UTC to keep these times',
         )
     fields = schedule.cron.split()
@@ -42,13 +43,15 @@ def doubt(schedule: ScheduleTimes) -> Doubt | None:
         shorter = " ".join(fields[:5])
         same = " ".join(fields[1:] if second == "0" else [second, minute, "0-23", *fields[3:]])
         return Doubt(
-            f'"{given}" has six fields, so it begins with the second and runs every hour: {_next(schedule)}',
+            f'"{given}" has six fields, so it begins with the second and runs every hour: {_describe_next_times(schedule)}',
             f'If it should begin with minute and hour, write "{shorter}". To keep these times, write "{same}"',
         )
     if "?" in fields and re.search(r"(?<![#/])[1-7]", weekday):
-        ours, theirs = (" ".join([*fields[:5], _renamed(weekday, sunday)]).replace("?", "*") for sunday in (0, 1))
+        ours, theirs = (
+            " ".join([*fields[:5], _name_weekdays(weekday, sunday)]).replace("?", "*") for sunday in (0, 1)
+        )
         return Doubt(
-            f'In "{given}" weekday 1 is Monday, although it is Sunday in Quartz: {_next(schedule)}',
+            f'In "{given}" weekday 1 is Monday, although it is Sunday in Quartz: {_describe_next_times(schedule)}',
             f'If it comes from Quartz, write "{theirs}". To keep these times, write "{ours}"',
         )
     return None
@@ -58,7 +61,7 @@ def _could_be_hours(field: str) -> bool:
     return bool(_NUMBERS.fullmatch(field)) and max(map(int, re.split("[,-]", field))) < 24
 
 
-def _renamed(weekday: str, sunday: int) -> str:
+def _name_weekdays(weekday: str, sunday: int) -> str:
     """Replaces the numbers of weekdays by names, if Sunday has the number ``sunday``. ``L`` needs a number."""
 
     def name(found: re.Match[str]) -> str:
@@ -68,7 +71,7 @@ def _renamed(weekday: str, sunday: int) -> str:
     return re.sub(r"(?<![#/0-9])0*([0-7])([lL]?)", name, weekday)
 
 
-def _next(schedule: ScheduleTimes) -> str:
+def _describe_next_times(schedule: ScheduleTimes) -> str:
     times = [schedule.after(datetime.now(UTC))]
     while len(times) < 3:
         times.append(schedule.after(times[-1]))

@@ -11,7 +11,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
 
-from .schedule_times import ScheduleTimes, cron, schedule_of
+from .schedule_times import ScheduleTimes, cron, parse_schedule
 
 
 def with_schedule(headers: Headers, schedule: ScheduleTimes, *, may_pile_up: bool) -> Headers:
@@ -29,7 +29,7 @@ def until_next_run(headers: Headers, now: float) -> float:
     expression, _, timezone = h.text(headers, h.SCHEDULE).rpartition(" ")
     every = h.moment(headers, h.SCHEDULE) or cron(expression, timezone)
     try:
-        schedule = schedule_of(every, "latest")
+        schedule = parse_schedule(every, "latest")
     except DeclarationError:  # Other programs may write anything.
         return math.inf
     return schedule.after(datetime.fromtimestamp(now, UTC)).timestamp() - now

@@ -164,12 +164,12 @@ def cron(expression: str, timezone: "str | tzinfo | None" = None) -> ScheduleTim
     return ScheduleTimes(cron=expression, timezone=str(timezone).strip())
 
 
-def schedule_of(every: "str | float | timedelta | ScheduleTimes", missed: Missed) -> ScheduleTimes:
+def parse_schedule(every: "str | float | timedelta | ScheduleTimes", missed: Missed) -> ScheduleTimes:
     """Converts the options ``every`` and ``missed`` of ``assign_queue`` to a schedule. Raises DeclarationError."""
     if missed not in ("latest", "all", "none"):
         raise DeclarationError(f'missed={missed!r}: give "latest", "all" or "none"')
     if isinstance(every, ScheduleTimes):
-        return structs.replace(_checked(every), missed=missed)
+        return structs.replace(_validate(every), missed=missed)
     interval = _INTERVAL.fullmatch(every.strip()) if isinstance(every, str) else None
     if interval is not None:
         seconds = float(interval[1]) * UNIT_SECONDS[interval[2]]
@@ -185,7 +185,7 @@ def schedule_of(every: "str | float | timedelta | ScheduleTimes", missed: Missed
 
 
 def from_printed(text: str) -> ScheduleTimes | str:
-    """Converts ``str(schedule)`` to what ``schedule_of`` takes, and returns any other text unchanged. Raises
+    """Converts ``str(schedule)`` to what ``parse_schedule`` takes, and returns any other text unchanged. Raises
     DeclarationError."""
     printed = _PRINTED_CRON.fullmatch(text.strip())
     if printed is None:
@@ -225,12 +225,12 @@ def _zone_names() -> dict[str, str]:
     return {name.lower(): name for name in available_timezones()}
 
 
-def _checked(given: ScheduleTimes) -> ScheduleTimes:
+def _validate(given: ScheduleTimes) -> ScheduleTimes:
     """Validates the schedule's expression and time zone, and returns the schedule with the expression in the standard
     form. Raises DeclarationError, also if the schedule is never due."""
     from cronsim import CronSimError
 
-    from .cron_forms import standard
+    from .cron_forms import normalize_cron
 
     if not isinstance(given.cron, str):
         raise DeclarationError(f'cron({given.cron!r}): write a text such as "0 7 * * mon"')
@@ -239,7 +239,7 @@ def _checked(given: ScheduleTimes) -> ScheduleTimes:
             f"a cron expression has at most {MAX_CRON_LENGTH:,} characters, not {len(given.cron):,}: use ranges such"
             ' as "9-17" and steps such as "*/5"'
         )
-    schedule = given if given.seconds else structs.replace(given, cron=standard(given.cron))
+    schedule = given if given.seconds else structs.replace(given, cron=normalize_cron(given.cron))
     schedule = structs.replace(schedule, timezone=check_timezone(schedule.timezone))
     try:
         schedule.after(datetime.now(UTC))

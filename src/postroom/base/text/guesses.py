@@ -140,7 +140,7 @@ VARIABLES: Final = _by_guess(
 """The environment variables."""
 
 
-def no_method(job: str, method: str) -> str:
+def missing_method_message(job: str, method: str) -> str:
     """Returns the error message for calling one of ``METHODS`` on ``job``, with what to write instead."""
     return f"{job} has no method {method}: write {METHODS[method].format(job=job)}"
 
@@ -151,7 +151,7 @@ def spelling_of_option(name: str) -> str | None:
     return OPTIONS.get(name.removeprefix("_"))
 
 
-def our_option(name: str) -> str | None:
+def equivalent_option(name: str) -> str | None:
     """Returns the name of Postroom's option for a guessed one, or None if there is no single equivalent."""
     found = re.fullmatch(r"@?\w+\((\w+)=[^(]+\)", spelling_of_option(name) or "")
     return found[1] if found else None
@@ -166,7 +166,7 @@ def caveat(name: str) -> str:
 def option_hint(name: str, known: Collection[str]) -> str:
     """Returns the end of the error message for an unknown option: Postroom's equivalent, or a similar name among
     ``known``, the options that are valid in its place."""
-    ours, spelling = our_option(name), spelling_of_option(name)
+    ours, spelling = equivalent_option(name), spelling_of_option(name)
     if ours == "group":
         return f": write {spelling} to choose the job's workers, or @job(queue=…) to share a Queue's limits"
     if ours in known:
@@ -187,7 +187,7 @@ def command_hint(word: str, known: Collection[str]) -> str:
     return f": write {COMMANDS[word]}" if word in COMMANDS else did_you_mean(word.replace("-", "_"), list(known))
 
 
-def wrong_flag(words: Iterable[str], verb: str = "process_queue") -> str | None:
+def wrong_flag_message(words: Iterable[str], verb: str = "process_queue") -> str | None:
     """Returns the error for the first of ``FLAGS`` among the arguments of a consumer, if there is one."""
     flags = (word.partition("=")[0] for word in words)
     return next((f"{verb} has no option {flag}: write {FLAGS[flag]}" for flag in flags if flag in FLAGS), None)

@@ -13,7 +13,7 @@ _NAME: Final = rf"""
     (?!(?:an?|the|no|not|is|was|has|had|does|did|can|cannot|could|may|must|with|and|or|in|of|for|to|on|at|by|from|id
          |already|unknown|invalid|\w{{4,}}(?:ed|ing|tion))(?![\w.@-]*\w))
     {_WORD}(?-i:[ ][A-Z][^\W\d_A-Z]+\b)*"""
-_THING: Final = r"""
+_ENTITY: Final = r"""
     (?:account|article|bucket|channel|coupon|invoice|order|organi[sz]ation|page|post|product|project|repository|room
       |sku|team|workspace)"""
 _PART: Final = rf"""(?ix)
@@ -39,8 +39,8 @@ _PART: Final = rf"""(?ix)
       # An ordinary word is an identifier only where the sentence says so: "user ada", "team blue not found".
     | (?P<label>
         \b(?:user(?:name)?|customer|member|tenant|owner|author|slug|named|called|(?:[a-z]+_)?id)(?:\ |=|:\ )
-      | \b(?:unknown|no\ such)\ {_THING}:?[ ]
-      | \b{_THING}\ (?=\d|(?-i:[A-Z][A-Z\d]{{3}})|\S+\ (?:(?:was\ )?not\ found|does\ not\ exist|already\ exists))
+      | \b(?:unknown|no\ such)\ {_ENTITY}:?[ ]
+      | \b{_ENTITY}\ (?=\d|(?-i:[A-Z][A-Z\d]{{3}})|\S+\ (?:(?:was\ )?not\ found|does\ not\ exist|already\ exists))
       ){_NAME}
     | (?P<word>{_WORD})
 """
@@ -60,20 +60,20 @@ def without_identifiers(message: str, placeholder: str) -> str:
     Recognized status and error codes stay. The caller limits the message's length."""
 
     def replace(part: re.Match[str]) -> str:
-        if part["code"] or (part["word"] and not _compiled(_IDENTIFIER).search(part["word"])):
+        if part["code"] or (part["word"] and not _compile(_IDENTIFIER).search(part["word"])):
             return part[0]
         return f"{part['site']}{part['host']}/{placeholder}" if part["site"] else (part["label"] or "") + placeholder
 
-    return _compiled(_PART).sub(replace, message)
+    return _compile(_PART).sub(replace, message)
 
 
 def codes_in(message: str) -> list[str]:
     """Returns the status codes, error codes and names of columns or attributes in the message, with their labels."""
-    return [part["code"] for part in _compiled(_PART).finditer(message) if part["code"]]
+    return [part["code"] for part in _compile(_PART).finditer(message) if part["code"]]
 
 
 @cache
-def _compiled(pattern: str) -> re.Pattern[str]:
+def _compile(pattern: str) -> re.Pattern[str]:
     """Compiles a pattern at its first use, with HTTP's codes for ``<STATUS>``, and with their phrases too for
     ``<PHRASE>``. Every process imports this module, and few of them need it."""
     from http import HTTPStatus

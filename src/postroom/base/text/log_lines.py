@@ -45,7 +45,7 @@ class LineFormatter(logging.Formatter):
         return safe_record("\n".join(filter(None, (f"{time} {level} {text}", exception, stack))))
 
 
-class Escaping(logging.Formatter):
+class EscapingFormatter(logging.Formatter):
     """Escapes and indents what another formatter returns, so that a user's text cannot forge a record."""
 
     def __init__(self, formatter: logging.Formatter) -> None:

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from postroom.base.policy.report import ConsumerReport, InHand, complete
+from postroom.base.policy.report import ConsumerReport, HeldEventReport, have_all_answered
 from postroom.base.wire.states import CancelOutcome
 from postroom.brokers.merged_reports import ACCEPTS_MERGED, expanded
 from postroom.brokers.questions import (
@@ -44,16 +44,16 @@ class ConsumerQuestions(ABC):
             for report in expanded(answer) if isinstance(answer, list) else ():
                 if report.queue in expected:
                     found[consumer, report.consumer, report.queue] = report
-            return not everyone and complete(list(found.values()), expected)
+            return not everyone and have_all_answered(list(found.values()), expected)
 
         if expected:
             self.ask([ACCEPTS_MERGED, *expected], seconds, take)
         return list(found.values())
 
-    def look_in_hand(self, queue: str, event_id: str) -> InHand | None:
+    def look_in_hand(self, queue: str, event_id: str) -> HeldEventReport | None:
         """Returns an event's progress from the consumer that holds it, or None if no consumer reports it within
         ``ANSWER_TIMEOUT``. Raises BrokerError."""
-        return self._first_answer(StatusQuestion(queue, event_id), InHand)
+        return self._first_answer(StatusQuestion(queue, event_id), HeldEventReport)
 
     def cancel_in_hand(self, queue: str, event_id: str, how: CancelMode = CancelMode.ANY) -> CancelOutcome:
         """Asks the consumer that holds an event to cancel it. The outcome is ``UNCONFIRMED`` if no consumer reports

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from postroom.base.policy.report import KeyBacklog
-from postroom.base.policy.urgent import most_urgent
+from postroom.base.policy.urgent import urgent_quota
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
@@ -301,7 +301,7 @@ class MemorySession(HoldingSession):
         if not room:
             most = state.beyond - sum(h.urgent(event.message.headers) for event in held.values())
         elif urgent:
-            most = max(most_urgent(state.taken, room), room - (len(queue.ready) - urgent))
+            most = max(urgent_quota(state.taken, room), room - (len(queue.ready) - urgent))
             state.taken += room
         else:
             most = 0

@@ -18,7 +18,7 @@ import psycopg
 from msgspec import Struct, field
 from psycopg import errors
 
-from postroom.base.policy.urgent import most_urgent
+from postroom.base.policy.urgent import urgent_quota
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
@@ -622,7 +622,7 @@ def _shares(subscription: PostgreSQLSubscription) -> Iterable[tuple[Lane, int]]:
     urgent = [lane for lane in lanes if lane.urgent]
     if not urgent or len(urgent) == len(lanes):
         return _divided(lanes, free, subscription.limit)
-    for_urgent = most_urgent(subscription.taken, free)
+    for_urgent = urgent_quota(subscription.taken, free)
     subscription.taken += free
     others = [lane for lane in lanes if not lane.urgent]
     return [

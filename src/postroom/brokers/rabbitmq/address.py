@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl, unquote
 
 from msgspec import Struct
 
-from postroom.base.url import checked_namespace, masked, split, unknown_option
+from postroom.base.url import masked, split, unknown_option, validate_namespace
 from postroom.brokers import secrets_file
 from postroom.errors import SettingsError
 
@@ -87,7 +87,7 @@ def parse(url: str) -> Address:
         vhost=unquote(parts.path) or "/",
         tls=options if scheme == "amqps" else None,
         heartbeat=int(heartbeat),
-        namespace=checked_namespace(options.get("namespace", ""), "the broker URL"),
+        namespace=validate_namespace(options.get("namespace", ""), "the broker URL"),
     )
 
 

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from postroom.base.policy.key_rules import KeyRules
-from postroom.base.policy.verdict import cancelled_unseen
+from postroom.base.policy.verdict import cancellation_headers
 from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
@@ -255,7 +255,7 @@ class RabbitMQSession(Session):
                 continue
             log.info("%s %s is deleted: it was cancelled while it waited", delivery.queue, message.id)
             if h.STEP in message.headers or records_starts(delivery.queue):
-                message.headers = cancelled_unseen(message.headers, time.time())
+                message.headers = cancellation_headers(message.headers, time.time())
             else:
                 gone.append(delivery)
         self.ack(gone)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from operator import methodcaller
 
-from postroom.base.policy.urgent import most_urgent
+from postroom.base.policy.urgent import urgent_quota
 from postroom.base.wire.headers import KEY
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
@@ -264,7 +264,7 @@ class SQLiteTurn:
         if subscription.urgent:
             urgent = limit or subscription.beyond - subscription.held_urgent
             if limit and not subscription.empty:
-                urgent = most_urgent(subscription.taken, limit)
+                urgent = urgent_quota(subscription.taken, limit)
                 subscription.taken += limit
             claimed = self._claim_from(subscription, URGENT, urgent)
             subscription.urgent = claimed == urgent

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from postroom.base.policy.report import ConsumerReport, InHand
+from postroom.base.policy.report import ConsumerReport, HeldEventReport
 from postroom.brokers.merged_reports import ACCEPTS_MERGED
 from postroom.brokers.questions import Answer, Question, event_question
 
@@ -14,7 +14,9 @@ MAX_LIST_LENGTH: Final = 300
 """A question whose list of queues has more characters asks about all queues instead."""
 
 _reports: Final = msgspec.json.Decoder(ConsumerReport)
-_of_an_event: "Final[msgspec.json.Decoder[bool | InHand | None]]" = msgspec.json.Decoder(bool | InHand | None)
+_of_an_event: "Final[msgspec.json.Decoder[bool | HeldEventReport | None]]" = msgspec.json.Decoder(
+    bool | HeldEventReport | None
+)
 
 
 def fields(question: Question) -> tuple[str, str, str]:

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from postroom.base.policy import prefetch
-from postroom.base.policy.failures import Failures, Origin
+from postroom.base.policy.failures import FailureTracker, Origin
 from postroom.base.wire import headers as h
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.options import DEFAULT_TIMEOUT
@@ -81,7 +81,7 @@ class QueueState:
         self.former: ExecutorProcess | None = None  # the blocked executor that it has left; its events there count
         self.pool: ServingPool | None = None
         self.cannot_start = ""  # why no executor can start, as last logged
-        self.failures = Failures(origin)
+        self.failures = FailureTracker(origin)
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
         self.gate = gate_for(self)
         self.recovery = recovery_for(self)

@@ -5,7 +5,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Final
 
-from postroom.base.policy.verdict import Unrecorded
+from postroom.base.policy.verdict import UnrecordedEnding
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
 from postroom.core.queues import registry
@@ -17,9 +17,9 @@ from postroom.core.runtime.runtime import broker, current
 from .lifespans import Lifespans
 
 _CAUSES: Final[dict[object, Cause]] = {
-    Unrecorded.CANCELLED: Cause.STOPPED,
-    Unrecorded.DISCARDED: Cause.ABORTED,
-    Unrecorded.REPLACED: Cause.REPLACED,
+    UnrecordedEnding.CANCELLED: Cause.STOPPED,
+    UnrecordedEnding.DISCARDED: Cause.ABORTED,
+    UnrecordedEnding.REPLACED: Cause.REPLACED,
 }
 
 

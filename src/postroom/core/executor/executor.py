@@ -97,7 +97,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
         channel.send(StartFailed(str(error)))
         return
     except (Exception, SystemExit) as error:  # noqa: BLE001 - an import may raise anything; the consumer logs it
-        channel.send(StartFailed(exception_text.of_start(error)))
+        channel.send(StartFailed(exception_text.startup_traceback(error)))
         return
     work(channel, declared, start, log)
 
@@ -305,7 +305,7 @@ def announce(moment: ConsumerMoment) -> list[str]:
         try:
             extension.on_consumer(moment)
         except Exception as error:  # noqa: BLE001 - the consumer logs it
-            errors.append(exception_text.of_start(error))
+            errors.append(exception_text.startup_traceback(error))
     return errors
 
 
@@ -372,7 +372,7 @@ def _started(
                 errors = burial.record(message.queue, message.item)
             else:
                 errors = burial.notify(message.queue, message.item, lifespans, message.crashed)
-            channel.send(HooksDone([exception_text.of_start(error) for error in errors]))
+            channel.send(HooksDone([exception_text.startup_traceback(error) for error in errors]))
             continue
         assert isinstance(message, Serve)
         try:
@@ -380,7 +380,7 @@ def _started(
                 stops.enter_context(around_serving(message.queues, message.index))
             lifespans.start()
         except BaseException as error:  # noqa: BLE001 - a start may raise anything, CancelledError too
-            channel.send(StartFailed(exception_text.of_start(error)))
+            channel.send(StartFailed(exception_text.startup_traceback(error)))
             break
         reasons, assignments = {}, registry.assignments()
         for name in message.queues:
@@ -396,7 +396,7 @@ def _started(
             except PostroomError as error:
                 reasons[name] = str(error)
             except (Exception, SystemExit) as error:  # noqa: BLE001 - a start may raise anything
-                reasons[name] = exception_text.of_start(error)
+                reasons[name] = exception_text.startup_traceback(error)
         log.starting = ""
         channel.send(Starting(""))
         if not reasons:

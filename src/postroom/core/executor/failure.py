@@ -66,7 +66,7 @@ def failure(
             after = Retry(after=error.after).after
         elif rule.drop and kind is FailureKind.FAILED:
             kind = FailureKind.DROP
-        trace = exception_text.of_handler(error) if _needs_traceback(error, kind, rule) else ""
+        trace = exception_text.handler_traceback(error) if _needs_traceback(error, kind, rule) else ""
         failed = Failed(
             kind,
             info,

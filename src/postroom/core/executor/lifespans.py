@@ -73,7 +73,7 @@ class Lifespans:
     def _ended(self, name: str, ended: "Future[None]") -> None:
         if self._closing:
             return
-        why = "" if (error := ended.exception()) is None else exception_text.of_start(error)
+        why = "" if (error := ended.exception()) is None else exception_text.startup_traceback(error)
         try:
             record = f"postroom: the lifespan {name} has ended early, so its executor exits\n{why}"
             print(safe_record(record), file=sys.stderr)

@@ -13,7 +13,7 @@ from threading import Event
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NoReturn
 
-from postroom.base.policy.verdict import FailureKind, is_acknowledged, why_newer
+from postroom.base.policy.verdict import FailureKind, is_acknowledged, newer_code_reason
 from postroom.base.signals import Retry
 from postroom.base.system.interruption import raise_if_missed
 from postroom.base.system.threads import off_the_loop
@@ -262,7 +262,7 @@ class QueueRunner:
         headers = item.headers
         assignment = self._assignment_of_job(headers) if self._assignment.jobs else self._assignment
         if h.VERSION in headers and h.number(headers, h.VERSION, 1) > assignment.route.version:
-            raise Undecodable(why_newer(headers, assignment.route.version), FailureKind.NEWER)
+            raise Undecodable(newer_code_reason(headers, assignment.route.version), FailureKind.NEWER)
         try:
             return assignment.decode(item, self.clock)
         except BadBody as error:
@@ -274,7 +274,7 @@ class QueueRunner:
             raise Undecodable(f"jobs share the queue, and it has no header {h.NAME}", FailureKind.UNDECODABLE)
         assignment = self._assignment.jobs.get(name)
         if assignment is None:
-            raise Undecodable(why_newer(headers, None), FailureKind.NEWER)
+            raise Undecodable(newer_code_reason(headers, None), FailureKind.NEWER)
         return assignment
 
     def stop(self) -> None:

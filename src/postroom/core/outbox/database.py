@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from msgspec import Struct
 
-from postroom.base.databases.connections import ConnectionTarget, row_count, set_for_now
+from postroom.base.databases.connections import ConnectionTarget, override_attributes, row_count
 from postroom.base.databases.dialect import NOW, Dialect, dialect_of
 from postroom.base.databases.tables import OUTBOX, RELAY, MissingTables
 from postroom.base.system.threads import sleep
@@ -404,13 +404,13 @@ def _to_autocommit(connection: Any, dialect: Dialect) -> Callable[[], None]:
         if connection.in_transaction and getattr(connection, "autocommit", None) is not False:
             raise OutboxError("it is in a transaction of the application's, which this would commit")
         # From Python 3.12 on autocommit may count in place of isolation_level.
-        return set_for_now(connection, {"isolation_level": None, "autocommit": True})
+        return override_attributes(connection, {"isolation_level": None, "autocommit": True})
     if callable(connection.autocommit):  # MySQLdb's and PyMySQL's
         before = connection.get_autocommit()
         connection.autocommit(True)
         return lambda: connection.autocommit(before)
     # Prepared statements are turned off, because a pooler may run each transaction on another connection.
-    return set_for_now(connection, {"prepare_threshold": None, "autocommit": True})
+    return override_attributes(connection, {"prepare_threshold": None, "autocommit": True})
 
 
 def _deletion(vendor: str, numbers: list[str]) -> str:

@@ -10,7 +10,7 @@ from msgspec import UNSET, Struct, UnsetType, structs
 
 from postroom.base.policy.key_rules import KeyRules
 from postroom.base.policy.retry_rule import RetryRule
-from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, Tick, schedule_of
+from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, Tick, parse_schedule
 from postroom.base.system.annotations import signature, type_hint, unreadable_annotations, without_metadata
 from postroom.base.system.durations import Duration
 from postroom.base.text.advice import DeclaredBy
@@ -326,7 +326,7 @@ def accepts_ticks(payload: Any) -> bool:
 
 def _schedule(queue: Queue[Any], every: "str | float | timedelta | ScheduleTimes", missed: Missed) -> ScheduleTimes:
     try:
-        schedule = schedule_of(every, missed)
+        schedule = parse_schedule(every, missed)
     except DeclarationError as error:
         raise DeclarationError(f"queue {queue.name!r}: {error}") from None
     if not accepts_ticks(queue.payload):

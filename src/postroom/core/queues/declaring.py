@@ -129,12 +129,17 @@ def declares(what: Api) -> Callable[[F], F]:
 def _hint(what: Api, option: str, value: object) -> str | None:
     """Returns advice to append to the error for an option that the declaring function ``what`` lacks, or None if
     nothing is known about the option."""
-    from postroom.base.text.guesses import caveat, option_hint, our_option, spelling_of_option  # for mistakes only
+    from postroom.base.text.guesses import (  # for mistakes only
+        caveat,
+        equivalent_option,
+        option_hint,
+        spelling_of_option,
+    )
 
     definition = OPTIONS.get(option)
     if definition is not None and what in definition.refusals:
         return f": {definition.refusals[what]}"
-    ours, own = our_option(option) or option, _options[what]
+    ours, own = equivalent_option(option) or option, _options[what]
     if ours == "name" and "queue" in own:
         return f": give the name first, as in @{what}({value!r:.80})"
     other = next((other for other, its in _options.items() if ours in its), None)

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from postroom.base.policy.controls import RATE_EXAMPLES, interval_of
+from postroom.base.policy.controls import RATE_EXAMPLES, parse_rate
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.system.durations import in_seconds
 from postroom.base.wire.headers import MAX_PRIORITY
@@ -128,7 +128,7 @@ def thresholds(label: str, value: Any) -> tuple[float, float]:
 
 
 def rate(label: str, value: Any) -> Any:
-    if interval_of(value) is None:
+    if parse_rate(value) is None:
         raise DeclarationError(f"{label} is {value!r}; write {RATE_EXAMPLES}")
     return value
 

@@ -24,7 +24,7 @@ from typing import (
     overload,
 )
 
-from postroom.base.policy.controls import interval_of
+from postroom.base.policy.controls import parse_rate
 from postroom.base.policy.key_rules import UNLIMITED, Keep, StartLimits, Throttle, Uniqueness
 from postroom.base.system.annotations import mark_coroutine_function
 from postroom.base.wire import headers as h
@@ -535,5 +535,5 @@ def _version_of(event: Message) -> int:
 
 
 def _make_limits(limit: int | None, rate: str | None) -> StartLimits:
-    interval = None if rate is None else interval_of(rate)
+    interval = None if rate is None else parse_rate(rate)
     return StartLimits(limit or 0, interval or 0.0)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
 
-from postroom.base.pasted_settings import as_text, bare_url, broker_url, trimmed, unquoted
+from postroom.base.pasted_settings import as_text, bare_url, broker_url, strip_invisible, strip_quotes
 from postroom.base.settings import (
     DEFAULT_BROKER,
     DJANGO,
@@ -26,7 +26,7 @@ from postroom.base.settings import (
     names_database,
 )
 from postroom.base.system.durations import in_seconds
-from postroom.base.url import checked_namespace, in_namespace
+from postroom.base.url import in_namespace, validate_namespace
 from postroom.errors import NAME_THE_URL, SettingsError, did_you_mean
 
 from . import parent
@@ -78,7 +78,7 @@ class Configuration:
             if name not in SETTINGS:
                 raise SettingsError(f"unknown setting {name!r} in {source}{did_you_mean(name, SETTINGS)}")
         self._note_replacement(settings, source)
-        self._configured, self._base_dir, self._configured_by = settings, trimmed(os.fspath(base_dir)), source
+        self._configured, self._base_dir, self._configured_by = settings, strip_invisible(os.fspath(base_dir)), source
         self.database = database or self.database
         self.version = next(_versions)
         self.tell_children()
@@ -158,7 +158,7 @@ class Configuration:
         if names_database(broker):
             database = broker
             broker, for_tests = self.url_of_database(broker)
-        namespace = checked_namespace(values.get("namespace", ""), sources["namespace"])
+        namespace = validate_namespace(values.get("namespace", ""), sources["namespace"])
         secrets = values.get("secrets") if database is None else None  # its login is the framework's
         if secrets is not None and not isinstance(secrets, str | os.PathLike):
             raise SettingsError(f"secrets from {sources['secrets']} must be the path of a file, not {type(secrets)}")
@@ -250,7 +250,7 @@ class Configuration:
                 'the broker "database" is that of a Django project, or the one passed to postroom.sqlalchemy.bind(); '
                 f"without either, write postgresql://user@host/database. {NAME_THE_URL}"
             )
-        return self.database.broker_url(unquoted(broker).partition(":")[2])
+        return self.database.broker_url(strip_quotes(broker).partition(":")[2])
 
     def _broker(self) -> tuple[str, str]:
         """Returns the setting ``broker`` and its source, which may be the parent process."""
@@ -371,7 +371,7 @@ class Configuration:
         """Warns if an SQLite file has the white space after the URL in its name. Releases 0.1 and 0.2
         created such files."""
         url = str(next((value for value, _ in self._candidates("broker") if value), ""))
-        if url.startswith("sqlite:///") and url != trimmed(url):
+        if url.startswith("sqlite:///") and url != strip_invisible(url):
             import warnings
             from pathlib import Path
 
@@ -401,7 +401,10 @@ class Configuration:
             yield os.environ.get(variable), f"environment ({variable})"
         yield self._configured.get(name), self._configured_by
         if name == "app" and self.database is None:
-            yield unquoted(os.environ.get("POSTROOM_CELERY", "")).partition(":")[0], "environment (POSTROOM_CELERY)"
+            yield (
+                strip_quotes(os.environ.get("POSTROOM_CELERY", "")).partition(":")[0],
+                "environment (POSTROOM_CELERY)",
+            )
         for variable in RELEASE_VARIABLES if name == "release" else ():
             yield os.environ.get(variable), f"environment ({variable})"
 
@@ -430,10 +433,10 @@ def _cleaned(name: str, value: object) -> object:
     if isinstance(value, str):
         if name == "live_secret":
             # ``live.token`` ignores its white space, but needs it for processes of releases 0.1 and 0.2.
-            return value if trimmed(value) else ""
-        return bare_url(value) if name in ("broker", "history") else unquoted(value)
+            return value if strip_invisible(value) else ""
+        return bare_url(value) if name in ("broker", "history") else strip_quotes(value)
     if isinstance(value, list | tuple) and name == "live_origins":
         return [_cleaned(name, each) for each in value]
     if isinstance(value, Mapping):  # the quotes of a command belong to its words
-        return {key: trimmed(each) if isinstance(each, str) else each for key, each in value.items()}
+        return {key: strip_invisible(each) if isinstance(each, str) else each for key, each in value.items()}
     return value

@@ -9,8 +9,8 @@ from django.http import HttpRequest, HttpResponse
 from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, format_names, format_progress, format_rate
-from postroom.base.policy.checks import long_after
-from postroom.base.policy.report import ConsumerReport, Running
+from postroom.base.policy.checks import long_running_threshold
+from postroom.base.policy.report import ConsumerReport, RunningEventReport
 from postroom.base.text.printable import safe_lines
 from postroom.errors import PostroomError
 from postroom.extend import owning_queue
@@ -167,11 +167,11 @@ def _megabytes(size: float | None) -> str:
     return UNKNOWN if size is None else f"{size / 1e6:,.0f} MB"
 
 
-def _is_late(its: Running, report: ConsumerReport) -> bool:
-    return its.seconds > long_after(its.limit, report.mean)
+def _is_late(its: RunningEventReport, report: ConsumerReport) -> bool:
+    return its.seconds > long_running_threshold(its.limit, report.mean)
 
 
-def _running_event(its: Running, report: ConsumerReport, user: Any) -> dict[str, Any]:
+def _running_event(its: RunningEventReport, report: ConsumerReport, user: Any) -> dict[str, Any]:
     """Describes a running event. Its payload, progress text and stack need the permission to see payloads."""
     payloads = may_see_payloads(user, report.queue)
     reported = its.progress

@@ -9,7 +9,7 @@ from django.shortcuts import redirect
 from django.urls import reverse
 
 from postroom.base.formatting import pluralize
-from postroom.base.policy.error_groups import in_step, raised
+from postroom.base.policy.error_groups import extract_exception, prefix_with_step
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
@@ -65,9 +65,9 @@ def _group_row(group: LetterGroup, payloads: bool) -> tuple[LetterGroup, str, Di
 def _reason(group: LetterGroup, payloads: bool) -> str:
     reason, step = group.latest.reason, group.latest.step
     if step:
-        return in_step(safe(step), error_text(raised(reason, step), payloads))
+        return prefix_with_step(safe(step), error_text(extract_exception(reason, step), payloads))
     if payloads and group.latest.attempts <= 1:
-        reason = raised(reason)
+        reason = extract_exception(reason)
     return shown(reason, payloads)
 
 

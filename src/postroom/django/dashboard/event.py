@@ -8,7 +8,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 
 from postroom.base.formatting import format_time
-from postroom.base.policy.error_groups import in_step, raised
+from postroom.base.policy.error_groups import extract_exception, prefix_with_step
 from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
@@ -40,7 +40,7 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     }
     if now is not None:
         which = urlencode({"queue": queue, "id": its.id})
-        context["error"] = now.error and in_step(now.step, error_text(now.error, payloads))
+        context["error"] = now.error and prefix_with_step(now.step, error_text(now.error, payloads))
         context["state"] = state_of(now)
         context["group"] = now.state == "dead" and error_group_id(now.error, now.name, now.step)
         context["actions"] = [
@@ -62,7 +62,7 @@ def _attempt_rows(its: EventStory, payloads: bool) -> list[dict[str, Any]]:
     rows = []
     for each in its.attempts:
         row = {name: getattr(each, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}
-        row["step"], row["error"] = each.step, error_text(raised(each.error, each.step), payloads)
+        row["step"], row["error"] = each.step, error_text(extract_exception(each.error, each.step), payloads)
         if payloads:
             row["traceback"] = safe_lines(each.traceback.rstrip())
             row["log"] = safe_lines(

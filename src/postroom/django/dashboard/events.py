@@ -8,7 +8,7 @@ import msgspec
 from msgspec import structs
 
 from postroom.base.formatting import first_line, format_payload, truncate
-from postroom.base.policy.error_groups import in_step, raised
+from postroom.base.policy.error_groups import extract_exception, prefix_with_step
 from postroom.base.text.printable import safe, safe_json, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.error_info import ErrorInfo
@@ -43,8 +43,10 @@ def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
     row["flow"] = hit.id if hit.state == "flow" else hit.timer_of
     row["step"] = "" if is_step or hit.error else safe(hit.step)
     row["step_of"] = safe(h.text(hit.headers, h.STEP).split(" ", 4)[-1])
-    error = error_text(raised(hit.error, hit.step), payloads)
-    row["error"] = truncate(in_step(safe(hit.step), error) if hit.error and not is_step else error, PREVIEW_LENGTH)
+    error = error_text(extract_exception(hit.error, hit.step), payloads)
+    row["error"] = truncate(
+        prefix_with_step(safe(hit.step), error) if hit.error and not is_step else error, PREVIEW_LENGTH
+    )
     if payloads:
         if hit.body is None and hit.fields:  # the history has only the fields of ``search_by``
             fields = ", ".join(f"{path}={text}" for path, text in hit.fields.items())
@@ -56,8 +58,8 @@ def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
 def error_text(error: str, payloads: bool) -> str:
     """Returns an error's first line, or at most its type if the user may not see payloads."""
     if payloads:
-        return first_line(raised(error))
-    info = ErrorInfo.from_stored(raised(error))
+        return first_line(extract_exception(error))
+    info = ErrorInfo.from_stored(extract_exception(error))
     return info.type if info.message and info.type.rpartition(".")[2][:1].isupper() else ""
 
 

@@ -8,7 +8,7 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from msgspec import structs
 
-from postroom.base.policy.error_groups import failed_step, in_step, raised
+from postroom.base.policy.error_groups import extract_exception, failed_step, prefix_with_step
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.states import CancelOutcome
@@ -194,7 +194,9 @@ def _permitted(its: FlowDetails, payloads: bool) -> FlowDetails:
     if event is not None:
         event = structs.replace(event, error=shown(event.error, False), traceback="", progress=None)
     reason, step = its.flow.error, failed_step(its.flow.error)
-    error = in_step(step, error_text(raised(reason, step), False)) if step else shown(reason, False)
+    error = (
+        prefix_with_step(step, error_text(extract_exception(reason, step), False)) if step else shown(reason, False)
+    )
     flow = structs.replace(its.flow, error=error)
     return structs.replace(its, flow=flow, steps=steps, event=event)
 

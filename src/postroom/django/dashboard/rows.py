@@ -10,7 +10,7 @@ from django.urls import reverse
 from django.utils.html import format_html_join
 from msgspec import structs
 
-from postroom.base.bottlenecks import held_back
+from postroom.base.bottlenecks import describe_bottleneck
 from postroom.base.formatting import format_count, format_duration, pluralize
 from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
@@ -108,7 +108,7 @@ def queue_row(
         "chart": sparkline(activity),
         "slower": slower_since(history, queue),
         "clear": _time_to_clear(behind),
-        "held_back": held_back(report for part in behind for report in part.reports),
+        "held_back": describe_bottleneck(report for part in behind for report in part.reports),
         "dropped": sum(each.dropped for each in activity.intervals),
         "prefetched": sum(report.prefetched for part in parts for report in part.reports),
         "postponed": pluralize(postponed, "postponed job") if postponed else "",

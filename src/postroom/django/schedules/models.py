@@ -7,8 +7,8 @@ from django.core.exceptions import ValidationError
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models, router, transaction
 
-from postroom.base.schedules.schedule_doubts import Doubt, doubt
-from postroom.base.schedules.schedule_times import ScheduleTimes, check_timezone, cron, schedule_of
+from postroom.base.schedules.schedule_doubts import Doubt, find_doubt
+from postroom.base.schedules.schedule_times import ScheduleTimes, check_timezone, cron, parse_schedule
 from postroom.base.wire.message import Content
 from postroom.base.wire.tick_ids import tick_id
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
@@ -68,7 +68,7 @@ class Schedule(models.Model):
 
     def times(self) -> ScheduleTimes:
         """Returns the times at which this schedule is due. Raises DeclarationError."""
-        return schedule_of(cron(self.every, self.timezone) if self._is_cron() else self.every, self.missed)
+        return parse_schedule(cron(self.every, self.timezone) if self._is_cron() else self.every, self.missed)
 
     def _is_cron(self) -> bool:
         return len(self.every.split()) > 2 or self.every.lstrip().startswith("@")
@@ -76,7 +76,7 @@ class Schedule(models.Model):
     def doubt(self) -> Doubt | None:
         """Returns why its times are probably not the intended ones. None if they are clear, or invalid."""
         try:
-            return doubt(self.times())
+            return find_doubt(self.times())
         except DeclarationError:
             return None
 

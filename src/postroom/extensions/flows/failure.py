@@ -58,7 +58,7 @@ def failure_of(error: BaseException) -> FinalFailure:
     if isinstance(error, Bury) and error.__cause__ is not None:
         error = error.__cause__
     info = exception_text.info(error)
-    return FinalFailure(info.type, info.message, exception_text.of_handler(error))
+    return FinalFailure(info.type, info.message, exception_text.handler_traceback(error))
 
 
 def is_last(

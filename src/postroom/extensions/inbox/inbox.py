@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
-from postroom.base.databases.dialect import NOW, Dialect, code_of
+from postroom.base.databases.dialect import NOW, Dialect, error_code
 from postroom.base.signals import Retry
 
 from .cleanup import Execute
@@ -110,7 +110,7 @@ class SQLInbox(ABC):
             try:
                 return self._in_transaction(lambda execute: self._record(execute, ids, begin, optimistic))  # noqa: B023
             except self._dialect.error as error:
-                code = code_of(error)
+                code = error_code(error)
                 if code == _DUPLICATE_KEY and optimistic and not begun:
                     optimistic = False
                     continue
@@ -192,7 +192,7 @@ class SQLInbox(ABC):
             self._prepare_commit()
             return bool(execute(_FINISH, (self._queue, run), True))
         except self._dialect.error as error:
-            if code_of(error) != _ABORTED:
+            if error_code(error) != _ABORTED:
                 raise
             return False
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypedDict, 
 from msgspec import structs
 
 from postroom.base.system.annotations import mark_coroutine_function
-from postroom.base.text.guesses import METHODS, no_method, option_hint
+from postroom.base.text.guesses import METHODS, missing_method_message, option_hint
 from postroom.base.wire.message import Header, Message
 from postroom.errors import PostroomError, WrongPayload
 from postroom.extend import PublishOptions, asend, in_callers_transaction, refuse_async, send
@@ -190,4 +190,4 @@ def check_names(what: str, options: Mapping[str, Any], names: Collection[str], e
 
 
 def _refuse_method(name: str, method: str, /, *args: Any, **kwargs: Any) -> NoReturn:
-    raise AttributeError(no_method(name, method))
+    raise AttributeError(missing_method_message(name, method))

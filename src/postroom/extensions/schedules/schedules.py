@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, from_printed, schedule_of
+from postroom.base.schedules.schedule_times import Missed, ScheduleTimes, from_printed, parse_schedule
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import parse, to_json
@@ -214,7 +214,7 @@ class Schedules:
     def _times(self, every: Every, missed: Missed) -> ScheduleTimes:
         if isinstance(every, str):
             every = from_printed(every)
-        times = schedule_of(every, missed)
+        times = parse_schedule(every, missed)
         shortest = self._min_interval
         if shortest is not None and times.has_gap_below(shortest.seconds, datetime.now(UTC)):
             raise DeclarationError(f"the schedule {str(times)!r} is due too often: it may run at most {shortest}")
@@ -224,7 +224,7 @@ class Schedules:
 def _interval(min_interval: str | float | timedelta) -> ScheduleTimes:
     advice = f'min_interval={min_interval!r}: give 0.1 seconds to a year, such as "15m"'
     try:
-        interval = schedule_of(min_interval, "latest")
+        interval = parse_schedule(min_interval, "latest")
     except DeclarationError:
         raise DeclarationError(advice) from None
     if interval.cron:

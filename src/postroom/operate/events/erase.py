@@ -14,7 +14,7 @@ from typing import Final
 
 from postroom.base.databases.tables import MissingTables
 from postroom.base.formatting import pluralize
-from postroom.base.policy.report import complete
+from postroom.base.policy.report import have_all_answered
 from postroom.base.text.matching import Value
 from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_message
@@ -221,7 +221,7 @@ class _CoreStores:
         most ``RECORDER_TIMEOUT``. Notes in ``Erasure.left`` if one does not answer or does not catch up."""
         deadline = time.monotonic() + RECORDER_TIMEOUT
         reports = self._broker.reports(consumers, ANSWER_TIMEOUT)
-        all_answer = complete(reports, {queue: number for queue, number in consumers.items() if number})
+        all_answer = have_all_answered(reports, {queue: number for queue, number in consumers.items() if number})
         if not all_answer:
             self._erasure.left.append(
                 f"A worker does not answer, or runs with --in-process, and may yet write to the history: {AGAIN}."

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.formatting import first_line, format_duration, format_progress, format_time
-from postroom.base.policy.error_groups import in_step, raised
+from postroom.base.policy.error_groups import extract_exception, prefix_with_step
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
@@ -77,7 +77,7 @@ class FlowEvent(Struct, frozen=True):
     @property
     def where(self) -> str:
         """Where it is, or why it is dead, in words."""
-        error = first_line(in_step(self.step, self.error))
+        error = first_line(prefix_with_step(self.step, self.error))
         match self.state:
             case EventState.DEAD:
                 return error
@@ -152,7 +152,7 @@ def _steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[FlowStep
     steps = list(map(_shown, timeline(stored, flow.id, record, flow.state == "dead")))
     if event is None or not event.step:
         return steps
-    error = raised(event.error, event.step)
+    error = extract_exception(event.error, event.step)
     for index, step in enumerate(steps):
         if step.failed and not step.error:
             steps[index] = structs.replace(step, error=error)

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.formatting import first_line, format_time
-from postroom.base.policy.error_groups import failed_step, in_step, raised
+from postroom.base.policy.error_groups import extract_exception, failed_step, prefix_with_step
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.printable import safe
 from postroom.base.wire.flow_queues import QueueRole
@@ -258,4 +258,4 @@ def what(flow: Flow) -> str:
         return f"{'after ' if flow.state == 'running' else ''}step {safe(flow.step)}"
     if flow.state in ("waiting", "sleeping"):
         return FLOW_IS_RESUMING
-    return first_line(in_step(failed_step(flow.error), raised(flow.error)))
+    return first_line(prefix_with_step(failed_step(flow.error), extract_exception(flow.error)))

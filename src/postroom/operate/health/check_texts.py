@@ -5,8 +5,15 @@ from typing import Final
 from postroom.base.formatting import format_duration, pluralize, with_name
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, CheckThresholds, Judgement, Level, QueueObservation
-from postroom.base.policy.failures import always_failing
-from postroom.base.policy.report import ConsumerReport, Occupant, Running, backlog, main_occupant, stranger
+from postroom.base.policy.failures import find_constant_failures
+from postroom.base.policy.report import (
+    ConsumerReport,
+    Occupant,
+    RunningEventReport,
+    backlog,
+    find_other_project,
+    main_occupant,
+)
 
 from .listing import REPORT_TIMEOUT
 
@@ -20,7 +27,7 @@ def describe_state(
     waiting = pluralize(backlog(seen.ready, seen.reports), "job")
     seconds = f"{judgement.seconds or 0:,.0f} s"
     reports = [*seen.reports, *seen.stopping]
-    running = checks.longest(reports)
+    running = checks.longest_running(reports)
     at_work = f"; {describe_running(running)}" if running else ""
     occupant = main_occupant(reports)
     obstacle = f", because {describe_occupant(occupant)}" if occupant else at_work
@@ -42,7 +49,7 @@ def describe_state(
             more = f"postroom worker {queue}"
             return f"{waiting} waiting need about {seconds} to clear, above {limit:,.0f} s ({when})", more
         case CheckState.FAILING:
-            failures = always_failing(seen.failures)
+            failures = find_constant_failures(seen.failures)
             attempts = sum(failure.attempts for failure in failures)
             what = f"every job fails: the last {attempts} attempts failed"
             return f"{what}, the latest with {failures[0].error}", failures_command(queue, seen.dead, seen.delayed)
@@ -53,10 +60,10 @@ def describe_state(
             sick = next(report for report in seen.reports if report.problem)
             return f"{sick.consumer} cannot run jobs: {sick.problem}", f"postroom queues {queue}"
         case CheckState.OTHER_PROJECT:
-            other = next(filter(None, (stranger(seen.reports, each.project) for each in seen.reports)))
+            other = next(filter(None, (find_other_project(seen.reports, each.project) for each in seen.reports)))
             return describe_other_project(other), SHARED_REMEDY
         case CheckState.NO_ANSWER:
-            answered = f"{checks.answering(seen)} of {pluralize(seen.consumers, 'worker')} answered"
+            answered = f"{checks.count_answers(seen)} of {pluralize(seen.consumers, 'worker')} answered"
             others = "the others hang, or have lost the broker"
             return (
                 f"{waiting} waiting, and {answered} within {REPORT_TIMEOUT:g} s: {others}",
@@ -91,14 +98,14 @@ def describe_occupant(occupant: Occupant) -> str:
     return f"its pool is occupied by {jobs} of {occupant.queue}: {describe_running(occupant.longest)}"
 
 
-def describe_running(running: Running) -> str:
+def describe_running(running: RunningEventReport) -> str:
     """Returns a phrase with a running event's id, its run time and its time limit."""
     limit = "without a time limit" if running.limit is None else f"of its {running.limit:,g} s"
     return f"{with_name(running.event, running.name)} has run for {running.seconds:,.0f} s {limit}"
 
 
 def describe_other_project(other: ConsumerReport) -> str:
-    """Returns a sentence about a consumer of another project, which ``stranger`` has found."""
+    """Returns a sentence about a consumer of another project, which ``find_other_project`` has found."""
     code = ", ".join(other.project[:3]) + (" …" if len(other.project) > 3 else "")
     return (
         f"another project's workers serve it too, so each gets jobs of the other: {other.consumer},"

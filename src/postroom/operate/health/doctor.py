@@ -11,9 +11,9 @@ from postroom.base.finding import Finding
 from postroom.base.formatting import pluralize
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
-from postroom.base.policy.report import stranger
+from postroom.base.policy.report import find_other_project
 from postroom.base.problem import Problem
-from postroom.base.schedules.schedule_doubts import doubt
+from postroom.base.schedules.schedule_doubts import find_doubt
 from postroom.base.settings import DJANGO, SETTINGS, Settings
 from postroom.base.url import masked
 from postroom.base.version import VERSION
@@ -119,7 +119,7 @@ def _settings(current: Settings) -> Iterator[Finding]:
 
 def _schedules() -> Iterator[Finding]:
     for name, assignment in registry.assignments().items():
-        if assignment.schedule is not None and (found := doubt(assignment.schedule)):
+        if assignment.schedule is not None and (found := find_doubt(assignment.schedule)):
             yield Finding.warning(f"schedule {name}", found.what, found.advice)
 
 
@@ -159,7 +159,7 @@ def _outbox(outbox: OutboxState, about: str) -> Finding:
         )
     depth, age = sum(each.depth for each in outbox.waiting.values()), outbox.age()
     what = "it is empty" if age is None else f"{pluralize(depth, 'job')} waiting, the oldest for {age:,.0f} s"
-    severity = checks.outbox(age, outbox.relays, OUTBOX_BOUNDS).level
+    severity = checks.judge_outbox(age, outbox.relays, OUTBOX_BOUNDS).level
     level = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
         return level(about, what, "postroom worker: workers empty it; if one runs, its log says why not")
@@ -314,7 +314,7 @@ def _without_problem(state: ListedQueue, bounds: CheckThresholds) -> Iterator[Fi
     if found := [each for each in found if each.state in (CheckState.PAUSED, CheckState.DEAD_LETTERS)]:
         yield from (Finding.warning(about, each.what, each.remedy) for each in found)
         return
-    if state.queue in current().registry.assignments and (other := stranger(state.reports, packages())):
+    if state.queue in current().registry.assignments and (other := find_other_project(state.reports, packages())):
         yield Finding.warning(about, describe_other_project(other), SHARED_REMEDY)
         return
     if figures is None:

@@ -2,7 +2,7 @@
 
 from msgspec import Struct, structs
 
-from postroom.base.policy.report import Running
+from postroom.base.policy.report import RunningEventReport
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
@@ -38,7 +38,7 @@ class QueueFigures(Struct, frozen=True):
     queue: str
     ready: int
     in_hand: int | None
-    running: Running | None
+    running: RunningEventReport | None
     consumers: int
     delayed: int | None
     put_off: int

@@ -7,9 +7,9 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.formatting import first_line
-from postroom.base.policy.checks import QueueObservation, longest
+from postroom.base.policy.checks import QueueObservation, longest_running
 from postroom.base.policy.failures import FailureReport
-from postroom.base.policy.report import ConsumerReport, Running, put_off, time_to_clear
+from postroom.base.policy.report import ConsumerReport, RunningEventReport, count_postponed, time_to_clear
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, MissingQueue
@@ -90,14 +90,14 @@ class ListedQueue(Struct):
         return _paused_by_key(self.reports)
 
     @property
-    def running(self) -> Running | None:
+    def running(self) -> RunningEventReport | None:
         """The event that has run for longest."""
-        return longest(self.reports)
+        return longest_running(self.reports)
 
     @property
     def put_off(self) -> int:
         """Events that the queue's limits have postponed."""
-        return put_off(self.reports)
+        return count_postponed(self.reports)
 
 
 class QueueListing(Struct):
@@ -247,8 +247,10 @@ def _listed(queue: str, answer: Figures | BrokerError, reports: list[ConsumerRep
             ready, delayed = figures.ready - debounced, (figures.delayed or 0) + debounced
             oldest = _oldest_due(figures.oldest, reports) if ready else None
             figures = structs.replace(figures, ready=ready, delayed=delayed, oldest=oldest)
-        if figures.delayed is not None and figures.delayed < put_off(reports):
-            reports = [_with_fewer_postponed(report, figures.delayed / put_off(reports)) for report in reports]
+        if figures.delayed is not None and figures.delayed < count_postponed(reports):
+            reports = [
+                _with_fewer_postponed(report, figures.delayed / count_postponed(reports)) for report in reports
+            ]
         figures = _without_age_of_paused(figures, reports)
     return ListedQueue(queue, figures, reports=reports)
 

@@ -8,7 +8,7 @@ from msgspec import structs
 from postroom.base.formatting import pluralize
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, CheckThresholds, Judgement, Level
-from postroom.base.policy.failures import together
+from postroom.base.policy.failures import sum_recent_attempts
 from postroom.base.policy.report import backlog, main_occupant
 from postroom.base.problem import Problem, with_errors
 from postroom.base.wire.stream import is_stream
@@ -55,7 +55,7 @@ def list_checked_queues(broker: Broker, queues: list[str]) -> QueueListing:
 
 def is_abandoned(figures: Figures | BrokerError | None) -> bool:
     """Returns whether old events wait for no consumer, which is a problem even if the queue has no known handler."""
-    return isinstance(figures, Figures) and checks.abandoned(
+    return isinstance(figures, Figures) and checks.is_abandoned(
         figures.ready, figures.oldest, figures.consumers, figures.paused
     )
 
@@ -88,7 +88,7 @@ def judge_queue(state: ListedQueue, bounds: CheckThresholds) -> list[Problem]:
 
 def status_without_problem(state: ListedQueue, bounds: CheckThresholds) -> Problem:
     """Returns what a check says of a queue in which it has found nothing."""
-    judgement = checks.waiting(state.observation, bounds)
+    judgement = checks.judge_backlog(state.observation, bounds)
     if judgement.level:  # Another check reports that.
         judgement = Judgement(Level.OK, CheckState.FINE)
     return structs.replace(_problem(state, judgement, bounds), remedy="")
@@ -103,7 +103,7 @@ def _problem(state: ListedQueue, judgement: Judgement, bounds: CheckThresholds) 
     count = seen.dead if is_dead else backlog(seen.ready, state.reports)
     problem = Problem(judgement.level, judgement.state, state.queue, what, command, state.queue, count=count)
     if is_dead or judgement.state is CheckState.FAILING:
-        return with_errors(problem, together(state.failures).errors)
+        return with_errors(problem, sum_recent_attempts(state.failures).errors)
     is_blocked = judgement.state in (CheckState.STUCK, CheckState.STARTING, CheckState.LONG_RUNNING)
     if is_blocked and (occupant := main_occupant(state.reports)):
         return structs.replace(problem, common=(("occupied_by", occupant.queue),))

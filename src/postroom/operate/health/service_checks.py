@@ -100,7 +100,7 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
     waiting = [backlog for name, backlog in outbox.waiting.items() if not queues or name in queues]
     for backlog in waiting:
         waited = backlog.age
-        judged = checks.outbox(waited, outbox.relays, late)
+        judged = checks.judge_outbox(waited, outbox.relays, late)
         bound = late[judged.level is Level.CRITICAL and judged.state is CheckState.OUTBOX_LATE]
         what = f"{pluralize(backlog.depth, 'job')} in the {about}, the oldest for {waited:,.0f} s"
         if waited > bound:
@@ -112,7 +112,7 @@ def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]
             judged.level, judged.state, backlog.queue, what, command if judged.level else "", count=backlog.depth
         )
     if not waiting:
-        judged = checks.outbox(None, outbox.relays, late)
+        judged = checks.judge_outbox(None, outbox.relays, late)
         if judged.level:
             what = "nothing waits, but no relay runs that would forward the jobs of a killed process"
             yield Problem(judged.level, judged.state, about, what, "postroom worker")

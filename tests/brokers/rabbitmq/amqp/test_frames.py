@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from pika import frame, spec
 from pika.channel import ContentFrameAssembler
 
-from postroom.base.policy.verdict import Moment, buried
+from postroom.base.policy.verdict import Moment, make_burial
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq import messages
@@ -233,7 +233,7 @@ def test_whatever_arrives_can_be_buried(
     received, _, _ = messages.decode(properties, b"")
     again, _, _ = messages.decode(messages.encode_shortened(received, received.headers), b"")
     assert again.id == received.id
-    letter = buried(received.headers, "the reason", "", Moment(0.0, "host", 0.0))
+    letter = make_burial(received.headers, "the reason", "", Moment(0.0, "host", 0.0))
     assert messages.decode(messages.encode_shortened(received, letter.headers), b"")[0].headers[h.REASON]
 
 

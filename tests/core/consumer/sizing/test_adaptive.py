@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from postroom import DeclarationError, assign_queue, job
-from postroom.base.bottlenecks import held_back
+from postroom.base.bottlenecks import describe_bottleneck
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.wire import headers as h
 from soaks.simulator import programs
@@ -58,7 +58,7 @@ def seconds_until_start(stage, queue, urgent=False):
 
 
 def bottleneck(stage, queue):
-    return held_back(report for report in stage.broker.reports({queue: 1}, 1.0) if report.queue == queue)
+    return describe_bottleneck(report for report in stage.broker.reports({queue: 1}, 1.0) if report.queue == queue)
 
 
 @pytest.mark.medium

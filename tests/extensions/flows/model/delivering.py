@@ -14,7 +14,7 @@ from functools import cache
 
 from postroom import Retry
 from postroom.base.policy.blame import ExitCause, ExitKind
-from postroom.base.policy.report import ConsumerReport, Running
+from postroom.base.policy.report import ConsumerReport, RunningEventReport
 from postroom.base.wire import headers as h
 from postroom.brokers.memory import MemorySession
 from postroom.brokers.memory.lines import QueuedEvent
@@ -129,7 +129,9 @@ class WatchedSession(Session):
         deliveries = [event.delivery for event in self.consumer._in_flight.running()]
         return [
             ConsumerReport(str(id(self)), queue, 0.0, 1, None, 0.0, 0, 1, None, None, running=[running])
-            for queue, running in ((its.queue, Running(its.message.id, 0.0, None, 0)) for its in deliveries)
+            for queue, running in (
+                (its.queue, RunningEventReport(its.message.id, 0.0, None, 0)) for its in deliveries
+            )
         ]
 
     async def bury(self, delivery, headers):

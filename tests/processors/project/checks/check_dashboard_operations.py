@@ -16,7 +16,7 @@ from django.test import Client
 
 from postroom import assign_queue, job, queue_json_publish
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.policy.report import ConsumerReport, ExecutorReport, Running
+from postroom.base.policy.report import ConsumerReport, ExecutorReport, RunningEventReport
 from postroom.base.problem import Problem
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire import headers as h
@@ -145,7 +145,7 @@ def test_consumers_show_their_memory_release_and_events(
     root: Client, staff: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def report(queue: str, seconds: float, stack: str) -> ConsumerReport:
-        running = [Running(f"of-{queue}", seconds, 60, 7, stack, Progress(1, 4, "ada@example.com"))]
+        running = [RunningEventReport(f"of-{queue}", seconds, 60, 7, stack, Progress(1, 4, "ada@example.com"))]
         its = ConsumerReport(
             "consumer all (pid 6) on web-1", queue, 99, 1, None, 0, 0, 1, None, None, running=running
         )

@@ -16,7 +16,7 @@ import asyncio
 import time
 from collections.abc import Mapping
 
-from postroom.base.policy.verdict import why_newer
+from postroom.base.policy.verdict import newer_code_reason
 from postroom.base.wire import headers as h
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
@@ -185,4 +185,4 @@ def _why_newer(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:
     if not name or h.has_expired(headers, time.time()):
         return ""
     known_version = jobs[name].version if name in jobs else None
-    return why_newer(headers, known_version)
+    return newer_code_reason(headers, known_version)

@@ -1,12 +1,12 @@
 """Chooses what the ``ConsumerLog`` says about the outcome of an attempt, and adds that outcome to its queue's
-``Failures``."""
+``FailureTracker``."""
 
 import time
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from typing import Final
 
-from postroom.base.policy.failures import Failures, Fate
+from postroom.base.policy.failures import FailureTracker, Fate
 from postroom.base.policy.verdict import AckVerdict, BuryVerdict, FailureKind, RescheduleVerdict, Verdict
 from postroom.base.wire import headers as h
 from postroom.brokers.session import Delivery
@@ -116,7 +116,7 @@ class OutcomeLog:
         failures = self._failures_of(delivery)
         failures.failed(time.monotonic(), delivery.message.id, error_type, message, fate, job_name, step)
 
-    def _failures_of(self, delivery: Delivery) -> Failures:
+    def _failures_of(self, delivery: Delivery) -> FailureTracker:
         """Returns the failures of the event's queue for an update, which the next record of the metrics stores."""
         failures = self._queues[delivery.queue].failures
         self._log.metrics.failures[delivery.queue] = failures
@@ -124,7 +124,7 @@ class OutcomeLog:
 
 
 def _error_type(failed: Failed) -> str:
-    """Returns the name under which ``Failures`` counts this failure."""
+    """Returns the name under which ``FailureTracker`` counts this failure."""
     if failed.kind in _NO_EXCEPTIONS:
         return _NO_EXCEPTIONS[failed.kind]
     if failed.steps is not None and failed.steps.error_type:

@@ -21,7 +21,7 @@ from postroom.base.policy.verdict import (
     Moment,
     RescheduleVerdict,
     RetryOptions,
-    Unrecorded,
+    UnrecordedEnding,
     Verdict,
 )
 from postroom.base.schedules.schedule_header import until_next_run
@@ -189,19 +189,19 @@ class Settlement:
         reason = cancellation_reason(stage, failed)
         headers = event.delivery.message.headers
         traceback = "" if failed is None else failed.traceback
-        burial = policy.buried(headers, reason, traceback, self.moment())
+        burial = policy.make_burial(headers, reason, traceback, self.moment())
         verdict: Verdict
         if cancelled.bury:
             verdict = burial
-            ending = Unrecorded.CANCELLED
+            ending = UnrecordedEnding.CANCELLED
             self._log.verdict(event.delivery, burial)
         else:
             verdict = AckVerdict()
-            ending = Unrecorded.DISCARDED
+            ending = UnrecordedEnding.DISCARDED
             self._log.cancelled(event.delivery, reason)
         may_have_started = event.is_start_recorded or h.CRASHES in headers
         if may_have_started and self._is_unrecorded(event, failed):
-            verdict = policy.unrecorded(burial, ending)
+            verdict = policy.mark_unrecorded(burial, ending)
         self._carry_out(event, verdict, error_reply("EventCancelled", reason))
 
     def _failed(self, event: InFlightEvent, failed: Failed) -> None:
@@ -211,7 +211,7 @@ class Settlement:
         verdict = policy.after_failure(event.delivery.message, failed, self.retry_options(event), self.moment())
         self._outcomes.failed(event.delivery, failed, verdict)
         if isinstance(verdict, BuryVerdict) and self._is_unrecorded(event, failed):
-            verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
+            verdict = policy.mark_unrecorded(verdict, UnrecordedEnding.FAILED)
         self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.info, verdict))
 
     def settle_crash(self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None) -> None:
@@ -227,7 +227,7 @@ class Settlement:
         else:
             self._log.verdict(event.delivery, verdict, seconds, error=error)
         if isinstance(verdict, BuryVerdict) and self._is_unrecorded(event):
-            verdict = policy.unrecorded(verdict, Unrecorded.FAILED)
+            verdict = policy.mark_unrecorded(verdict, UnrecordedEnding.FAILED)
         self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
 
     def _is_unrecorded(self, event: InFlightEvent, failed: Failed | None = None) -> bool:
@@ -279,13 +279,13 @@ class Settlement:
 
     def bury_oversized(self, event: InFlightEvent, max_bytes: int) -> None:
         """Buries an event that exceeds its queue's ``max_bytes``."""
-        verdict = policy.too_large(event.delivery.message, max_bytes, self.moment())
+        verdict = policy.bury_oversized(event.delivery.message, max_bytes, self.moment())
         self._log.verdict(event.delivery, verdict)
         self._carry_out(event, verdict, policy.reply_to_burial("TooLarge", verdict))
 
     def resume_burial(self, event: InFlightEvent) -> None:
         """Buries an event whose burial was postponed, without running it again."""
-        self._carry_out(event, policy.burial_resumed(event.delivery.message.headers))
+        self._carry_out(event, policy.resume_burial(event.delivery.message.headers))
 
     def postpone_for_newer_code(self, event: InFlightEvent, reason: str) -> None:
         """Postpones an event that only newer code can read, as if an executor had found that out."""
@@ -315,8 +315,8 @@ class Settlement:
         headers = event.delivery.message.headers
         verdict: Verdict = AckVerdict()
         if self._hooks.stores_endings(event.delivery.queue, headers):
-            burial = policy.buried(headers, reason, "", self.moment())
-            verdict = policy.unrecorded(burial, Unrecorded.REPLACED)
+            burial = policy.make_burial(headers, reason, "", self.moment())
+            verdict = policy.mark_unrecorded(burial, UnrecordedEnding.REPLACED)
         self._carry_out(event, verdict)
 
     def give_id(self, event: InFlightEvent) -> None:
@@ -326,7 +326,7 @@ class Settlement:
     def mark_suspect(self, event: InFlightEvent, delay: float = 0.0) -> None:
         """Replaces a suspect by a copy with a header that marks it. The copy's redeliveries are counted from zero."""
         self._queues[event.delivery.queue].suspects.forget(event)
-        self._carry_out(event, policy.suspected(event.delivery.message, delay))
+        self._carry_out(event, policy.mark_suspect(event.delivery.message, delay))
 
     def postpone(self, event: InFlightEvent, delay: float) -> None:
         """Reschedules an unstarted event for ``delay`` seconds later, without counting an attempt."""
@@ -404,7 +404,7 @@ class Settlement:
         if problem:
             self._postpone_burial(event, verdict, problem)
         else:
-            self._carry_out(event, policy.recorded(verdict))
+            self._carry_out(event, policy.after_recording(verdict))
 
     async def _replace(self, event: InFlightEvent, verdict: RescheduleVerdict | BuryVerdict) -> None:
         """Reschedules or buries the event. A burial calls its hooks first, and is postponed if it cannot be recorded.
@@ -423,11 +423,11 @@ class Settlement:
             log.exception("%s cannot be put back, so it is buried without its headers", describe_event(delivery))
             reason = f"it could not be put back: {type(error).__name__}: {error}"
             hooks_have_run = isinstance(verdict, BuryVerdict)
-            verdict = policy.buried({}, reason, "", self.moment())
+            verdict = policy.make_burial({}, reason, "", self.moment())
             self._log.verdict(delivery, verdict)
             try:
                 # The hooks need the event's own headers, which say who waits for it.
-                headers = policy.buried(delivery.message.headers, reason, "", self.moment()).headers
+                headers = policy.make_burial(delivery.message.headers, reason, "", self.moment()).headers
                 if not hooks_have_run:
                     await self._require_burial_record(delivery, headers)
                 is_stored = await self._store(delivery, verdict)
@@ -478,7 +478,7 @@ class Settlement:
     def _postpone_burial(self, event: InFlightEvent, verdict: BuryVerdict, problem: str) -> None:
         """Logs the ``problem``, and reschedules the event so that its burial is tried again later. It waits like a
         retry, and so occupies no part of its queue's prefetch."""
-        later = policy.burial_postponed(verdict, self.moment().now)
+        later = policy.postpone_burial(verdict, self.moment().now)
         text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
         log.error(text, describe_event(event.delivery), format_run_time(later.delay), problem)
         self._outcomes.count_failure(event.delivery, "a burial that cannot be recorded")

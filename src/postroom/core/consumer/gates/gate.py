@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
 from postroom.base.policy import prefetch
-from postroom.base.policy.report import KeyBacklog, KeyShare, Limited
+from postroom.base.policy.report import KeyBacklog, KeyShare, LimitReport
 from postroom.base.policy.verdict import RescheduleVerdict
 from postroom.brokers.session import KeyDemand
 from postroom.core.consumer.state.capacity import Capacity
@@ -166,7 +166,7 @@ class Gate:
         queue = self._queue
         if queue.declaration.kind.is_batch:
             return min(MAX_BATCH_PREFETCH, queue.declaration.batch_size * (queue.capacity.slots + 1))
-        held = prefetch.held(queue.timing.mean, queue.capacity.slots)
+        held = prefetch.prefetch_count(queue.timing.mean, queue.capacity.slots)
         return max(held, queue.capacity.least_prefetch) + undecided
 
     def room_for_retries(self) -> int:
@@ -195,7 +195,7 @@ class Gate:
         """Returns whether events await a retry in this consumer, and the gate holds fewer than ``prefetch``."""
         return False
 
-    def limited(self, backlog: KeyBacklog | None) -> Limited | None:
+    def limited(self, backlog: KeyBacklog | None) -> LimitReport | None:
         """Returns the state of the queue's limit and rate, if it has any."""
         return None
 

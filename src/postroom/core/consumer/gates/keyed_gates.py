@@ -7,7 +7,7 @@ from typing import Final
 
 from postroom.base.policy import prefetch
 from postroom.base.policy.key_rules import TENANT, Throttle
-from postroom.base.policy.report import KeyBacklog, KeyShare, Limited, busiest
+from postroom.base.policy.report import KeyBacklog, KeyShare, LimitReport, most_frequent_key
 from postroom.base.policy.verdict import RescheduleVerdict
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
@@ -184,7 +184,7 @@ class KeyedGate(Gate):
             return KeyDemand(rules, slots)
         if queue.declaration.prefetch is not None:
             return KeyDemand(rules, queue.capacity.slots, queue.declaration.prefetch, is_strict=True)
-        followers = prefetch.followers(queue.timing.mean)
+        followers = prefetch.follower_count(queue.timing.mean)
         announced = 0 if self.demand is None else self.demand.followers
         if announced // 2 < followers < 2 * announced:  # A small change is not worth a request to the broker.
             followers = announced
@@ -200,16 +200,16 @@ class KeyedGate(Gate):
             return False
         return self._order.by_key().total() < prefetch
 
-    def limited(self, backlog: KeyBacklog | None) -> Limited | None:
+    def limited(self, backlog: KeyBacklog | None) -> LimitReport | None:
         return None if self._limits is None else self._limits.limited(self._queue.waiting)
 
     def busiest(self, backlog: KeyBacklog | None) -> KeyShare | None:
         if backlog is not None and (keys := backlog.open_keys) and keys[0].key:
             return KeyShare(keys[0].key, keys[0].waiting, max(keys[0].waiting, backlog.waiting - backlog.paused))
         if self._limits is not None:
-            return busiest(self._limits.by_key(self._queue.waiting))
+            return most_frequent_key(self._limits.by_key(self._queue.waiting))
         if self._order is not None:
-            return busiest(self._order.by_key())
+            return most_frequent_key(self._order.by_key())
         return None
 
 
@@ -240,20 +240,20 @@ class BrokerLines(KeyedGate):
         # Events that wait here are ahead of other tenants and priorities, and would use up a rate before they start.
         if self.has_rate:
             return queue.capacity.least_prefetch + undecided
-        ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead(queue.timing.mean, queue.capacity.slots))
+        ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead_count(queue.timing.mean, queue.capacity.slots))
         return queue.capacity.least_prefetch + ahead + undecided
 
-    def limited(self, backlog: KeyBacklog | None) -> Limited | None:
+    def limited(self, backlog: KeyBacklog | None) -> LimitReport | None:
         """Returns the limits in force under which the backlog takes longest: the queue's, or those of a busy key."""
         declared, rules = super().limited(backlog), self._declaration.keys
         if backlog is None or backlog.total is None or rules is None:
             return declared
-        candidates = [Limited(backlog.total.at_once, backlog.total.interval, put_off=0, most=None)]
+        candidates = [LimitReport(backlog.total.at_once, backlog.total.interval, put_off=0, most=None)]
         is_by_key = declared is not None and declared.most is not None
         for key in backlog.open_keys:
             # The keys of order_by and unique_by run one event at a time, which is not reported as a limit.
             if key.limits is not None and (is_by_key or rules.key_level == TENANT or key.limits.interval):
-                candidates.append(Limited(key.limits.at_once, key.limits.interval, put_off=0, most=key.waiting))
+                candidates.append(LimitReport(key.limits.at_once, key.limits.interval, put_off=0, most=key.waiting))
         if declared is not None and is_by_key and not backlog.open_keys:
             candidates.append(declared)
         events, mean = max(0, backlog.waiting - backlog.blocked), self._queue.timing.mean or 0.0
@@ -293,5 +293,5 @@ class LocalKeys(KeyedGate):
             return self._limits.prefetch(queue.capacity.slots)
         if self._order is not None:
             # A consumer that holds an event holds its key. So hold few, and leave keys for others.
-            return queue.capacity.least_prefetch + prefetch.ahead(queue.timing.mean) + self.room_for_retries()
+            return queue.capacity.least_prefetch + prefetch.ahead_count(queue.timing.mean) + self.room_for_retries()
         return super().prefetch(undecided)

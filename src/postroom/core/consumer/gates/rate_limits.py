@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from postroom.base.policy.key_rules import LimitedLines, StartLimits, Throttle
-from postroom.base.policy.report import Limited
+from postroom.base.policy.report import LimitReport
 from postroom.base.wire import headers as h
 from postroom.brokers.lines.lines import START_TOLERANCE
 from postroom.core.consumer.state.in_flight import InFlightEvent
@@ -175,12 +175,12 @@ class RateLimits:
         self._forget_returned(time.monotonic())
         return len(self._put_off)
 
-    def limited(self, waiting: Iterable[InFlightEvent]) -> Limited:
+    def limited(self, waiting: Iterable[InFlightEvent]) -> LimitReport:
         """Returns the state of the limits for the consumer's status report."""
         put_off, most = self.put_off, None
         if self.throttle.by_key:
             most = max(self.by_key(waiting).values(), default=0)
-        return Limited(self.throttle.at_once, self.throttle.interval, put_off, most)
+        return LimitReport(self.throttle.at_once, self.throttle.interval, put_off, most)
 
     def by_key(self, waiting: Iterable[InFlightEvent]) -> Counter[str]:
         """Counts the waiting and the postponed events of each key."""

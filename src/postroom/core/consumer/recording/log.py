@@ -13,7 +13,7 @@ from msgspec import structs
 
 from postroom.base.formatting import format_names
 from postroom.base.policy.blame import ExitCause
-from postroom.base.policy.failures import places
+from postroom.base.policy.failures import traceback_locations
 from postroom.base.policy.report import HistoryProgress
 from postroom.base.policy.verdict import AckVerdict, BuryVerdict, Verdict
 from postroom.base.settings import HISTORY_OFF
@@ -290,7 +290,7 @@ class ConsumerLog:
         if not traceback:
             return ""
         now = time.monotonic()
-        kind = (delivery.queue, hash(places(traceback)))
+        kind = (delivery.queue, hash(traceback_locations(traceback)))
         logged_at = self._tracebacks.get(kind, float("-inf"))
         if now - logged_at < TRACEBACK_INTERVAL:
             return ""

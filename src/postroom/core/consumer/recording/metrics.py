@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from postroom.base.policy.failures import MAX_ERRORS, EndedFlows, Failures, to_store
+from postroom.base.policy.failures import MAX_ERRORS, EndedFlows, FailureTracker, strip_for_storage
 from postroom.base.policy.report import ConsumerReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
@@ -55,7 +55,7 @@ class Metrics:
     def __init__(self) -> None:
         self.counts: defaultdict[str, Counts] = defaultdict(Counts)
         self._named: defaultdict[str, dict[str, Outcomes]] = defaultdict(dict)
-        self.failures: dict[str, Failures] = {}  # of the queues with attempts since the last record
+        self.failures: dict[str, FailureTracker] = {}  # of the queues with attempts since the last record
         self._timings: defaultdict[str, Timings] = defaultdict(Timings)
         self._flows: dict[str, EndedFlows] = {}
         # Executors, by the queues that they serve.
@@ -127,7 +127,7 @@ class Metrics:
         taken = self.counts, dict(self._named)
         self.counts, self._named = defaultdict(Counts), defaultdict(dict)
         as_of = time.monotonic() - (time.time() - now)  # readers count the ages in a report from the record's time
-        failures = {queue: to_store(its.report(as_of, self.release)) for queue, its in self.failures.items()}
+        failures = {queue: strip_for_storage(its.report(as_of, self.release)) for queue, its in self.failures.items()}
         self.failures = {}
         flows, self._flows = self._flows, {}
         timings, self._timings = self._timings, defaultdict(Timings)

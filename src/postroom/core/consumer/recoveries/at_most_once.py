@@ -101,7 +101,7 @@ class AtMostOnce(Recovery):
     # Starts
 
     def events_ahead(self, slots: int) -> int:
-        return prefetch.recorded_ahead(self._queue.timing.mean, slots, self._recording_seconds)
+        return prefetch.recorded_ahead_count(self._queue.timing.mean, slots, self._recording_seconds)
 
     def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
         """Calls ``not_sent`` instead if the recording fails, or the executor is stopping by then."""

@@ -65,7 +65,7 @@ class Isolation(Recovery):
         return True
 
     def events_ahead(self, slots: int) -> int:
-        return prefetch.ahead(self._queue.timing.mean, slots)
+        return prefetch.ahead_count(self._queue.timing.mean, slots)
 
     def must_mark(self, event: InFlightEvent) -> bool:
         if self._queue.gate.keeps_place(event):

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Collection
 from typing import Final
 
-from postroom.base.policy.report import ConsumerReport, stranger
+from postroom.base.policy.report import ConsumerReport, find_other_project
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
@@ -29,7 +29,7 @@ async def look_for_other_projects(broker: Broker, queues: Collection[str], proje
     for report in reports:
         by_queue.setdefault(report.queue, []).append(report)
     for queue, its_reports in by_queue.items():
-        other = stranger(its_reports, project)
+        other = find_other_project(its_reports, project)
         if other is not None:
             log.warning(
                 "%s is also served by another project, so each gets jobs of the other: %s. Give one of them the"

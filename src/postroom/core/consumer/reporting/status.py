@@ -10,15 +10,15 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.policy.checks import long_after
+from postroom.base.policy.checks import long_running_threshold
 from postroom.base.policy.report import (
     MAX_RUNNING,
     ConsumerReport,
     ExecutorReport,
     KeyShare,
     Occupant,
-    Running,
-    busiest,
+    RunningEventReport,
+    most_frequent_key,
 )
 from postroom.base.system import disks
 from postroom.base.wire.encryption import masked_json
@@ -155,21 +155,21 @@ class StatusReporter:
     def _busy_slots(self, queue: QueueState) -> int:
         return sum(executor.workload.slots.get(queue.name, 0) for executor in self._executors.all)
 
-    def _running(self) -> dict[str, list[Running]]:
+    def _running(self) -> dict[str, list[RunningEventReport]]:
         """Returns the running events by queue, including those in the quarantine and in executors with old code."""
-        found: dict[str, list[Running]] = {}
+        found: dict[str, list[RunningEventReport]] = {}
         for executor in self._executors.all:
             for busy in executor.workload.busy() if executor.ready else ():
                 stack = executor.stacks.latest.get(busy.event, "") if self._runs_long(busy) else ""
                 message, progress = busy.event.delivery.message, busy.event.progress
                 name = name_of(message.headers)
-                its = Running(message.id, busy.seconds, busy.limit, executor.pid, stack, progress, name)
+                its = RunningEventReport(message.id, busy.seconds, busy.limit, executor.pid, stack, progress, name)
                 found.setdefault(busy.queue.name, []).append(its)
         return found
 
     def _runs_long(self, busy: BusySlot) -> bool:
         mean = self._queues[busy.queue.name].timing.tally.mean
-        return busy.seconds > min(STACK_AFTER, long_after(busy.limit, mean))
+        return busy.seconds > min(STACK_AFTER, long_running_threshold(busy.limit, mean))
 
     def _has_room(self, queue: QueueState) -> bool:
         if self._holds.seconds_left(queue):  # Its events are not due, like delayed ones.
@@ -196,7 +196,7 @@ class StatusReporter:
         self,
         queue: QueueState,
         now: float,
-        by_queue: Mapping[str, list[Running]],
+        by_queue: Mapping[str, list[RunningEventReport]],
         processes: Mapping[ExecutorProcess, ExecutorReport],
     ) -> ConsumerReport:
         pool = [report for executor, report in processes.items() if queue.name in executor.workload.queues]
@@ -254,7 +254,7 @@ class StatusReporter:
         return queue.capacity.bottleneck if self._in_hand(queue) >= queue.capacity.slots else ""
 
     def _occupants(
-        self, queue: QueueState, pool: list[ExecutorReport], running: Mapping[str, list[Running]]
+        self, queue: QueueState, pool: list[ExecutorReport], running: Mapping[str, list[RunningEventReport]]
     ) -> list[Occupant]:
         """Returns the queues whose running events share threads, or an event loop, with this queue."""
         key = frozenset(executor.pid for executor in pool), queue.declaration.kind.is_async
@@ -263,7 +263,7 @@ class StatusReporter:
         return self._occupants_of[key]
 
     def _find_occupants(
-        self, pool: frozenset[int], is_async: bool, running: Mapping[str, list[Running]]
+        self, pool: frozenset[int], is_async: bool, running: Mapping[str, list[RunningEventReport]]
     ) -> list[Occupant]:
         found = []
         for name, events in running.items():
@@ -273,9 +273,9 @@ class StatusReporter:
                 found.append(Occupant(name, len(in_pool), structs.replace(longest, stack="", progress=None)))
         return sorted(found, key=lambda each: (-each.events, -each.longest.seconds))[:MAX_OCCUPANTS]
 
-    def _commonest_name(self, queue: QueueState, running: list[Running]) -> KeyShare | None:
+    def _commonest_name(self, queue: QueueState, running: list[RunningEventReport]) -> KeyShare | None:
         waiting = (name_of(event.delivery.message.headers) for event in islice(queue.waiting, MAX_RUNNING))
-        return busiest(Counter([*waiting, *(each.name for each in running)]))
+        return most_frequent_key(Counter([*waiting, *(each.name for each in running)]))
 
     def _batched(self, queue: QueueState) -> int:
         batches = (

@@ -29,7 +29,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.policy.overlap import RunState, must_wait
-from postroom.base.schedules.schedule_doubts import doubt
+from postroom.base.schedules.schedule_doubts import find_doubt
 from postroom.base.schedules.schedule_header import with_schedule
 from postroom.base.schedules.schedule_times import ScheduleTimes, Tick
 from postroom.base.wire.message import Headers, Message
@@ -174,7 +174,7 @@ class ScheduledQueue:
 
     async def run(self) -> None:
         """Publishes events as they become due, until the task is cancelled. Starts over after an error."""
-        if found := doubt(self._schedule):
+        if found := find_doubt(self._schedule):
             log.warning("%s: check its schedule. %s", self._queue, found)
         while True:
             try:

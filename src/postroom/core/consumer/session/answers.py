@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Mapping
 
 from msgspec import structs
 
-from postroom.base.policy.report import ConsumerReport, InHand
+from postroom.base.policy.report import ConsumerReport, HeldEventReport
 from postroom.base.wire import headers as h
 from postroom.brokers.merged_reports import ACCEPTS_MERGED, merged
 from postroom.brokers.questions import WANTS_IDS, Answer, CancelMode, CancelQuestion, Question, StatusQuestion
@@ -50,14 +50,14 @@ class QuestionResponder:
     def _list_unfinished(self, queue: str) -> list[str]:
         return self._in_flight.ids_in(queue) + self._settlement.delayed_ticks.ids_in(queue)
 
-    def _find_status(self, queue: str, event_id: str) -> InHand | None:
+    def _find_status(self, queue: str, event_id: str) -> HeldEventReport | None:
         for event in self._in_flight.find(queue, event_id):
             headers = event.delivery.message.headers
             unstarted = self._executors is not None and self._executors.has_not_started(event)
             running = event.state is not InFlightState.WAITING and not unstarted and not event.delivery.is_duplicate
             running |= event in self._queues[queue].recovery.undecided
             attempt, error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
-            return InHand(running, attempt, error, event.progress)
+            return HeldEventReport(running, attempt, error, event.progress)
         return None
 
     def _cancel(self, queue: str, event_id: str, how: CancelMode) -> bool | None:

@@ -20,7 +20,7 @@ class PoolBudgets:
 
     def __init__(self, cores: int) -> None:
         self._cores = cores
-        self._most_threads = budgets.most_threads(container.max_threads())
+        self._most_threads = budgets.max_thread_limits(container.max_threads())
         self._thread_budget = Budget(Bottleneck.THREADS, self._most_threads)
         self._task_budget = Budget(Bottleneck.THREADS, budgets.TASKS)
         self._process_budget = Budget(Bottleneck.PROCESSES, budgets.process_limits(self._cores))

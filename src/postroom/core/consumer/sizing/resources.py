@@ -50,7 +50,7 @@ class Resources:
         self._connections = Budget(Bottleneck.CONNECTIONS)
         self._files = Budget(Bottleneck.OPEN_FILES)
         if flags.open_files is not None:
-            self._files.limits = budgets.given_limits(flags.open_files // budgets.FILES_PER_JOB)
+            self._files.limits = budgets.fixed_limits(flags.open_files // budgets.FILES_PER_JOB)
         self._flags = flags
         self._database = DatabaseKind.NONE
         self._capacity = math.inf  # the available bytes, plus those that running jobs use
@@ -74,7 +74,7 @@ class Resources:
         self._connections.bottleneck = Bottleneck.UNBOUND if is_guess else Bottleneck.CONNECTIONS
         if given or database in (DatabaseKind.OTHER, DatabaseKind.UNBOUND):
             self._most_kept = given or budgets.ASSUMED_CONNECTIONS
-            self._connections.limits = budgets.given_limits(given or budgets.ASSUMED_CONNECTIONS)
+            self._connections.limits = budgets.fixed_limits(given or budgets.ASSUMED_CONNECTIONS)
         elif database is DatabaseKind.POSTGRESQL:
             self._connections.limits = budgets.FEW_CONNECTIONS
         else:

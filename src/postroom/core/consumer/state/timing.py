@@ -15,5 +15,5 @@ class Timing:
 
     def add(self, seconds: float, events: int) -> None:
         """Counts a number of ``events`` that took ``seconds`` in total."""
-        self.mean = prefetch.smooth(self.mean, seconds, events)
+        self.mean = prefetch.update_mean(self.mean, seconds, events)
         self.tally.add(time.monotonic(), seconds, events)

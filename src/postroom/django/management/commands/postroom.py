@@ -6,7 +6,7 @@ from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from postroom.base.settings import DJANGO
-from postroom.base.text.guesses import command_hint, wrong_flag
+from postroom.base.text.guesses import command_hint, wrong_flag_message
 from postroom.cli.main import main
 from postroom.cli.verbs import VERBS, by_manage
 from postroom.django.management.commands import process_queue
@@ -40,7 +40,7 @@ class Command(BaseCommand):
         if name not in (*VERBS, "help"):
             raise CommandError(f"there is no command {name!r}{by_manage(command_hint(name, VERBS))}", returncode=2)
         if name == "process_queue":
-            if wrong := wrong_flag(words):
+            if wrong := wrong_flag_message(words):
                 raise CommandError(wrong, returncode=2)
             call_command(process_queue.Command(), *words)  # by name, it might be the project's own
             return

@@ -3,7 +3,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
-from postroom.base.text.guesses import wrong_flag
+from postroom.base.text.guesses import wrong_flag_message
 from postroom.cli import process_queue
 from postroom.cli.main import add_broker_argument
 from postroom.django.management.options import add_skip_checks
@@ -24,7 +24,7 @@ class Command(BaseCommand):
         process_queue.add_arguments(parser)
 
     def run_from_argv(self, argv: list[str]) -> None:
-        if wrong := wrong_flag(argv[2:]):
+        if wrong := wrong_flag_message(argv[2:]):
             self.stderr.write(wrong)
             raise SystemExit(2)
         super().run_from_argv(argv)

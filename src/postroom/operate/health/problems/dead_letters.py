@@ -7,8 +7,8 @@ from typing import Final
 from msgspec import Struct, field, structs
 
 from postroom.base.formatting import first_line
-from postroom.base.policy.culprits import dominant
-from postroom.base.policy.error_groups import example, signature
+from postroom.base.policy.culprits import dominant_key
+from postroom.base.policy.error_groups import error_example, signature
 from postroom.base.policy.failures import MAX_ERRORS
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
@@ -44,7 +44,7 @@ class _Summary(Struct):
         reason = h.text(letter.headers, h.REASON)
         group = signature(reason, step)
         self.errors[group] += 1
-        self.examples[group] = example(reason, step)
+        self.examples[group] = error_example(reason, step)
         self.steps[step] += 1
         if name := h.name_of(letter.headers):
             self.names[name] += 1
@@ -75,7 +75,7 @@ class DeadLetterSummaries:
             if (most := max(summary.errors.values())) > 1:
                 what += f", one of them {most:,} times"
         unnamed = summary.errors.total() - summary.names.total()
-        shared = ("name", dominant({**summary.names, "": unnamed})), ("step", dominant(summary.steps))
+        shared = ("name", dominant_key({**summary.names, "": unnamed})), ("step", dominant_key(summary.steps))
         common = tuple((kind, value) for kind, value in shared if value)
         return with_errors(structs.replace(problem, what=what, since=summary.first, common=common), summary.errors)
 

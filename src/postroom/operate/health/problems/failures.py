@@ -10,16 +10,16 @@ from msgspec import structs
 from postroom.base.formatting import format_duration, pluralize
 from postroom.base.policy.backlog import Minute
 from postroom.base.policy.checks import CheckState, Level
-from postroom.base.policy.culprits import dominant, failing_step, in_common
+from postroom.base.policy.culprits import dominant_key, find_common_traits, find_failing_step
 from postroom.base.policy.failures import (
-    MANY,
+    MANY_FAILURES,
     FailureReport,
     RecentFailure,
+    current_expiries,
     endless_retries,
-    often_failing,
-    since_success,
-    still_expiring,
-    together,
+    failures_since_success,
+    is_often_failing,
+    sum_recent_attempts,
 )
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
@@ -50,12 +50,12 @@ def with_stored_failures(state: ListedQueue, broker: Broker, past: RecentMetrics
     """Returns the queue's state with the failures of consumers that no longer answer. Raises BrokerError."""
     state = structs.replace(state, former=past.failures(state.queue, [each.failures for each in state.reports]))
     has_succeeded = any(report.failures.consumed is not None for report in state.reports)
-    if has_succeeded or len(since_success(state.failures)) >= MANY:
+    if has_succeeded or len(failures_since_success(state.failures)) >= MANY_FAILURES:
         return state
     if not (broker.shows_events and state.figures and state.figures.delayed):
         return state
     unrecorded = sorted(_unrecorded(state, broker, past.succeeded_at(state.queue)), key=lambda each: -each.seconds)
-    return structs.replace(state, former=[*state.former, FailureReport(latest=unrecorded[-MANY:])])
+    return structs.replace(state, former=[*state.former, FailureReport(latest=unrecorded[-MANY_FAILURES:])])
 
 
 def _unrecorded(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iterator[RecentFailure]:
@@ -71,8 +71,8 @@ def _unrecorded(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iter
 
 
 def find_frequent_failures(state: ListedQueue) -> Iterator[Problem]:
-    recent = together(state.failures)
-    if often_failing(recent):
+    recent = sum_recent_attempts(state.failures)
+    if is_often_failing(recent):
         attempts, queue = recent.consumed + recent.failed, state.queue
         what = f"{100 * recent.failed / attempts:.0f} % of its attempts fail"
         what += f": {recent.failed:,} of {attempts:,} in the last {format_duration(recent.seconds)}"
@@ -101,7 +101,7 @@ def find_endless_retries(state: ListedQueue) -> Iterator[Problem]:
 def find_caught_step_failures(queue: str, past: RecentMetrics, others: Sequence[Problem]) -> Iterator[Problem]:
     """Yields a problem if most flows catch the failure of one step, unless ``others`` has their failures already.
     The share of failed attempts misses that in a flow with many steps."""
-    found = failing_step(past.ended_flows(queue))
+    found = find_failing_step(past.ended_flows(queue))
     if found is None or any(
         each.queue in (queue, steps_queue(queue)) and each.state in FAILURE_STATES for each in others
     ):
@@ -116,7 +116,7 @@ def find_caught_step_failures(queue: str, past: RecentMetrics, others: Sequence[
 
 def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
     """Returns a problem of failing attempts with what they have in common."""
-    common = in_common(state.failures, minutes)
+    common = find_common_traits(state.failures, minutes)
     if common.get("name") == state.queue:
         del common["name"]
     if not common:
@@ -130,11 +130,11 @@ def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[Minute
 
 
 def find_expiries(state: ListedQueue) -> Iterator[Problem]:
-    found = still_expiring(state.failures)
+    found = current_expiries(state.failures)
     if not found:
         return
     names: Counter[str] = sum((Counter(each.names) for each in found), Counter())
-    queue, name, count = state.queue, dominant(names), names.total()
+    queue, name, count = state.queue, dominant_key(names), names.total()
     quiet = min(expiries.quiet for expiries in found)
     what = f"{pluralize(count, 'job')} expired without having run, the latest {format_duration(quiet)} ago"
     if name and name != queue:

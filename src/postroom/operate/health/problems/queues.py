@@ -8,20 +8,20 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.bottlenecks import held_back
+from postroom.base.bottlenecks import describe_bottleneck
 from postroom.base.formatting import format_duration, format_rate, pluralize, truncate, with_name
 from postroom.base.policy import cut_offs
 from postroom.base.policy.backlog import (
-    FLOOD,
+    FLOOD_SHARE,
     MIN_FLOOD,
-    RECENT,
-    SLOW,
-    Causes,
+    MIN_SLOW_MEAN,
+    RECENT_SECONDS,
+    BacklogCauses,
     Minute,
     Slowdown,
-    causes,
-    much_slower,
-    slowdown,
+    find_backlog_causes,
+    find_severe_slowdown,
+    find_slowdown,
 )
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.policy.delays import is_old_pause
@@ -29,11 +29,11 @@ from postroom.base.policy.report import (
     ConsumerReport,
     ExecutorReport,
     KeyShare,
-    Limited,
+    LimitReport,
     binding_limit,
-    busiest,
     main_occupant,
-    pooled,
+    most_frequent_key,
+    pooled_capacity,
 )
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
@@ -94,11 +94,11 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
     names = [report.commonest_name for report in reports]
     if broker.shows_events:  # elsewhere, looking at events counts as delivering them
         sample = broker.peek(state.queue, KEY_SAMPLE)
-        names = [busiest(Counter(h.name_of(each.headers) for each in sample))] if sample else names
+        names = [most_frequent_key(Counter(h.name_of(each.headers) for each in sample))] if sample else names
         keys = [report.busiest for report in reports if report.busiest and (report.limited or report.keys)]
         if not state.paused_by_key:  # Otherwise the sample may have only events that are no backlog.
             keys += filter(None, _busiest(sample, fields))
-    found = causes(state.figures.ready, state.figures.oldest, reports, keys, minutes, time.time())
+    found = find_backlog_causes(state.figures.ready, state.figures.oldest, reports, keys, minutes, time.time())
     because, private = [], ""
     if found.flood:
         because.append(
@@ -118,13 +118,13 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
         because.append(_past_burst(broker, state) or _arrivals(found, reports))
     what = f"{problem.what}, because {', and '.join(because)}"
     name = max(filter(None, names), key=lambda each: each.events, default=None)
-    if name and name.key != state.queue and name.events >= max(MIN_FLOOD, FLOOD * name.total):
+    if name and name.key != state.queue and name.events >= max(MIN_FLOOD, FLOOD_SHARE * name.total):
         what += f"; {name.events:,} of the next {name.total:,} jobs are {safe(name.key)}"
         common["name"] = name.key
     if (limited := binding_limit(state.figures.ready, reports)) is not None:
         what += f"; more workers would not help, because it is limited to {_limits(limited)}"
         command = f"postroom running {state.queue}"
-    elif not occupant and (bottleneck := held_back(reports)):
+    elif not occupant and (bottleneck := describe_bottleneck(reports)):
         what += f"; {bottleneck}"
     if found.flood:
         command = f"postroom peek {state.queue}{' --delayed' if state.put_off > state.figures.ready else ''}"
@@ -133,7 +133,7 @@ def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minute
     )
 
 
-def _limits(limited: Limited) -> str:
+def _limits(limited: LimitReport) -> str:
     limits = []
     if limited.at_once:
         limits.append(f"{limited.at_once:,} at a time")
@@ -163,7 +163,7 @@ def _past_burst(broker: Broker, state: ListedQueue) -> str:
     return f"they were enqueued in a burst of {duration}, which ended {format_duration(quiet)} ago"
 
 
-def _arrivals(found: Causes, reports: Sequence[ConsumerReport]) -> str:
+def _arrivals(found: BacklogCauses, reports: Sequence[ConsumerReport]) -> str:
     period = f"in the last {format_duration(time.time() - found.since)}"
     if found.usual_rate is not None:
         arriving, usual = _rates(found.arriving, found.usual_rate)
@@ -179,10 +179,10 @@ def _release_of(slowdown: Slowdown | None) -> tuple[tuple[str, str], ...]:
 
 def _busiest(events: Sequence[Message], fields: Sequence[str]) -> Iterator[KeyShare | None]:
     """Yields the most frequent key of these events, and the most frequent value of each of these fields."""
-    yield busiest(Counter(h.key(each.headers) or h.key(each.headers, h.LIMIT_KEY) or "" for each in events))
+    yield most_frequent_key(Counter(h.key(each.headers) or h.key(each.headers, h.LIMIT_KEY) or "" for each in events))
     values = [values_of(each.body, fields) for each in events]
     for path in fields:
-        yield busiest(Counter(f"{path}={its[path][0]}" if its.get(path) else "" for its in values))
+        yield most_frequent_key(Counter(f"{path}={its[path][0]}" if its.get(path) else "" for its in values))
 
 
 def _rates(*rates: float) -> list[str]:
@@ -194,7 +194,7 @@ def _rates(*rates: float) -> list[str]:
 
 def find_slowdown(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Problem]:
     queue = state.queue
-    if found := much_slower(minutes, pooled(state.reports)[0], time.time()):
+    if found := find_severe_slowdown(minutes, pooled_capacity(state.reports)[0], time.time()):
         command = f"postroom running {queue}"
         yield Problem(
             Level.WARNING,
@@ -211,9 +211,9 @@ def find_slowdown(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Pro
 def with_slowdown(problem: Problem, minutes: Sequence[Minute]) -> Problem:
     """Returns the problem of expired events with the queue's slowdown, if that may have made them wait. It does
     not use the consumers' mean run time, which the expired events lower."""
-    if not minutes or time.time() - minutes[-1].began > RECENT or minutes[-1].mean < SLOW:
+    if not minutes or time.time() - minutes[-1].began > RECENT_SECONDS or minutes[-1].mean < MIN_SLOW_MEAN:
         return problem
-    found = slowdown(minutes, minutes[-1].mean, minutes[-1].release)
+    found = find_slowdown(minutes, minutes[-1].mean, minutes[-1].release)
     if found is None:
         return problem
     what = f"{problem.what}; {_slower(found)}"
@@ -228,7 +228,7 @@ def _slower(found: Slowdown) -> str:
 
 
 def find_cut_offs(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator[Problem]:
-    found = cut_offs.repeated(recorded, state.reports, time.time())
+    found = cut_offs.find_repeated_cut_offs(recorded, state.reports, time.time())
     if not found:
         return
     queue, latest, longest = state.queue, found[-1], max(each.seconds for each in found)

@@ -9,9 +9,16 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.base.policy.backlog import RECENT, Minute
+from postroom.base.policy.backlog import RECENT_SECONDS, Minute
 from postroom.base.policy.cut_offs import CutOff
-from postroom.base.policy.failures import MIN_FAILURES, EndedFlows, FailureReport, Origin, last_success, remainder
+from postroom.base.policy.failures import (
+    MIN_FAILURES,
+    EndedFlows,
+    FailureReport,
+    Origin,
+    age_report,
+    seconds_since_success,
+)
 from postroom.brokers.base import Broker
 from postroom.brokers.typed_stream import DecodedEntry, TypedStream
 from postroom.core.consumer.recording.metrics import APPEND_INTERVAL
@@ -63,7 +70,7 @@ class RecentMetrics:
     def backlog_age(self, queue: str, now: float) -> float:
         """Returns the seconds for which all records of the queue have had ready events, or 0 if none is recent."""
         first, last = self._backlogs.get(queue, (now, now))
-        return now - first if now - last <= RECENT else 0.0
+        return now - first if now - last <= RECENT_SECONDS else 0.0
 
     def cut_offs(self, queue: str) -> list[CutOff]:
         return [each for each in self._cut_offs if each.queue == queue]
@@ -71,12 +78,12 @@ class RecentMetrics:
     def failures(self, queue: str, live: Sequence[FailureReport]) -> list[FailureReport]:
         """Returns what still holds of the failures that consumers other than the ``live`` ones have stored."""
         now, found = time.time(), []
-        succeeded = min(now - self._succeeded[queue], last_success(live))
+        succeeded = min(now - self._succeeded[queue], seconds_since_success(live))
         for origin, (at, stored) in self._failures[queue].items():
             if all(each.origin != origin for each in live):
                 recorded = sum(minute.consumed for minute in self.minutes(queue) if minute.began > at)
-                reported = sum(each.recent.consumed for each in live if last_success([each]) < now - at)
-                found.append(remainder(stored, max(0.0, now - at), succeeded, max(recorded, reported)))
+                reported = sum(each.recent.consumed for each in live if seconds_since_success([each]) < now - at)
+                found.append(age_report(stored, max(0.0, now - at), succeeded, max(recorded, reported)))
         return [each for each in found if not each.is_clean]
 
     def ended_flows(self, queue: str) -> list[EndedFlows]:

@@ -10,7 +10,7 @@ from postroom.base.formatting import first_line, format_duration
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import SCHEDULE_LATE
 from postroom.base.policy.error_groups import signature
-from postroom.base.policy.failures import MANY, since_success, together
+from postroom.base.policy.failures import MANY_FAILURES, failures_since_success, sum_recent_attempts
 from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
@@ -76,16 +76,18 @@ def find_schedule_problems(schedules: ScheduleSnapshot, states: Mapping[str, Lis
 def _in_code(state: ListedQueue, schedule: str, schedules: ScheduleSnapshot) -> Iterator[Problem]:
     queue, reports = state.queue, state.failures
     failures = [
-        each for each in since_success(reports) if each.fate != "buried" or (state.figures and state.figures.dead)
+        each
+        for each in failures_since_success(reports)
+        if each.fate != "buried" or (state.figures and state.figures.dead)
     ]
-    if (attempts := sum(failure.attempts for failure in failures)) >= MANY:
+    if (attempts := sum(failure.attempts for failure in failures)) >= MANY_FAILURES:
         what = f"its schedule ({schedule}) is broken: the last {attempts} attempts failed"
         what += f", the latest with {failures[0].error}"
         command = (
             f"postroom dead list {queue}" if failures[0].fate == "buried" else f"postroom peek {queue} --delayed"
         )
         problem = Problem(Level.CRITICAL, CheckState.SCHEDULE_BROKEN, queue, what, command, queue, count=attempts)
-        yield with_errors(problem, together(reports).errors)
+        yield with_errors(problem, sum_recent_attempts(reports).errors)
         return
     unpublished = (schedules.at - schedules.due.get(queue, schedules.at)).total_seconds()
     unstarted = (state.figures.oldest or 0.0) if state.figures else 0.0
