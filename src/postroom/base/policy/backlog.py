@@ -82,7 +82,7 @@ def find_backlog_causes(
     floods = [each for each in keys if each.events >= max(MIN_FLOOD, FLOOD_SHARE * each.total)]
     flood = max(floods, key=lambda each: each.events, default=None)
     mean = pooled_capacity(reports)[0]
-    slower = None if mean is None else find_slowdown(minutes, mean, min(reports, key=lambda each: each.up).release)
+    slower = None if mean is None else measure_slowdown(minutes, mean, min(reports, key=lambda each: each.up).release)
     counts = sorted(len(minute.consumers) for minute in before[-10:])
     consumers = counts[(len(counts) - 1) // 2] if len(counts) > 1 else 0  # the median, because a deploy doubles them
     fewer = consumers if consumers > len(reports) else None
@@ -100,7 +100,7 @@ def find_backlog_causes(
     return BacklogCauses(now - lasted, arriving, finishing, flood, slower, fewer, rate if more else None)
 
 
-def find_slowdown(minutes: Sequence[Minute], mean: float, release: str) -> Slowdown | None:
+def measure_slowdown(minutes: Sequence[Minute], mean: float, release: str) -> Slowdown | None:
     """Returns the slowdown if the current ``mean`` run time is at least ``SLOWDOWN_FACTOR`` times what was usual
     before it rose. Returns None otherwise, or if too few events ran before. ``release`` is the one that runs now."""
     before, slow = _split_at_slowdown(minutes, mean)
@@ -129,7 +129,7 @@ def find_severe_slowdown(minutes: Sequence[Minute], mean: float | None, now: flo
     as_slow = [minute for minute in before if _is_as_slow(minute, latest.mean)]
     if _count_events(before) < 10 * MIN_SAMPLE or _count_events(as_slow) >= MIN_SAMPLE:
         return None
-    found = find_slowdown(minutes, latest.mean, latest.release)
+    found = measure_slowdown(minutes, latest.mean, latest.release)
     return (
         found
         if found is not None and min(found.mean, mean or found.mean) >= SEVERE_SLOWDOWN_FACTOR * found.usual

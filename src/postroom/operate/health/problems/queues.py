@@ -21,7 +21,7 @@ from postroom.base.policy.backlog import (
     Slowdown,
     find_backlog_causes,
     find_severe_slowdown,
-    find_slowdown,
+    measure_slowdown,
 )
 from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.policy.delays import is_old_pause
@@ -213,7 +213,7 @@ def with_slowdown(problem: Problem, minutes: Sequence[Minute]) -> Problem:
     not use the consumers' mean run time, which the expired events lower."""
     if not minutes or time.time() - minutes[-1].began > RECENT_SECONDS or minutes[-1].mean < MIN_SLOW_MEAN:
         return problem
-    found = find_slowdown(minutes, minutes[-1].mean, minutes[-1].release)
+    found = measure_slowdown(minutes, minutes[-1].mean, minutes[-1].release)
     if found is None:
         return problem
     what = f"{problem.what}; {_slower(found)}"
