@@ -13,7 +13,7 @@ from postroom.base.wire.message import Message
 from postroom.brokers.segments import GapRow
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
-from postroom.operate.events.search import ATTEMPT_OUTCOMES
+from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES
 from testbed.waiting import PATIENCE
 from tests.cli.test_dashboard import APP, Dashboard, stage
 

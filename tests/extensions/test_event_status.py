@@ -30,7 +30,7 @@ from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
 from postroom.extensions.event_status import State
-from postroom.operate.events.search import SEARCH_STATES
+from postroom.operate.events.state_filter import SEARCH_STATES
 from postroom.testing.room import Room
 
 

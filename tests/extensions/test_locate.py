@@ -110,14 +110,14 @@ finally:
     consumer.wait()
 
 from postroom.core.runtime.runtime import broker
-from postroom.operate.events.words import state_of
+from postroom.operate.events.words import hit_phase
 from postroom.operate.events.story import event_story
 
 answers = []
 for job, ending, event_id in events:
     story = event_story(broker(), job.queue.name, event_id, 5.0)
     answer = {"ending": ending, "status": job.status(event_id).outcome, "story": story.outcome}
-    answer["word"] = state_of(story.now)
+    answer["word"] = hit_phase(story.now)
     if job is kept:
         try:
             answer["result"] = job.result(event_id, timeout=0)

@@ -19,7 +19,7 @@ from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.queues.roles import role_of
 from postroom.errors import PostroomError
 from postroom.operate.events.story import EventStory, find_event_story
-from postroom.operate.events.words import describe_closure, state_of
+from postroom.operate.events.words import describe_closure, hit_phase
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
@@ -77,7 +77,7 @@ def _page(story: EventStory) -> str:
         "id": story.id,
         "queue": story.queue,
         "name": now.name,
-        "state": f"{state_of(now)}, {now.time_label} {format_time(now.at)}",
+        "state": f"{hit_phase(now)}, {now.time_label} {format_time(now.at)}",
         "blocked": describe_closure(story.closure),
         "error": first_line(now.error),
         "enqueued": format_time(story.published) if story.published else "",

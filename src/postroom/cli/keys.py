@@ -50,7 +50,7 @@ def show_closures(broker: Broker, queue: str) -> None:
         state = "paused" if until == math.inf else "held"
         show(safe(typed(f"the whole queue is still {state}; to resume: postroom resume {queue}")))
     states = {pause.key: "paused" for pause in limits.paused_keys(store, queue)}
-    states |= dict.fromkeys(limits.holds_of(store, queue), "held")
+    states |= dict.fromkeys(limits.read_holds(store, queue), "held")
     for key, state in list(states.items())[:MAX_NAMED]:
         show(safe(f"key {key!r} is still {state}; to resume: ") + resume_command(queue, key))
     if len(states) > MAX_NAMED:

@@ -27,15 +27,11 @@ from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 from postroom.operate.events.actions import SEARCH_ACTIONS, apply_action, select_events
-from postroom.operate.events.search import (
-    ATTEMPT_OUTCOMES,
-    SEARCH_STATES,
-    SearchHit,
-    SearchQuery,
-    SearchResult,
-    search_events,
-)
-from postroom.operate.events.words import state_of
+from postroom.operate.events.hits import SearchHit
+from postroom.operate.events.query import SearchQuery, SearchResult
+from postroom.operate.events.search import search_events
+from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES, SEARCH_STATES
+from postroom.operate.events.words import hit_phase
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
@@ -122,7 +118,7 @@ def _row(hit: SearchHit) -> list[str]:
     )
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
     content = fields or UNKNOWN if hit.body is None else truncate(format_payload(hit.body), 300)
-    return [state_of(hit), safe(hit.queue), with_name(hit.id, hit.name), format_time(hit.at), error, content]
+    return [hit_phase(hit), safe(hit.queue), with_name(hit.id, hit.name), format_time(hit.at), error, content]
 
 
 def _show(result: SearchResult, args: Any, nothing: str) -> None:

@@ -72,7 +72,7 @@ class LimitChange(Struct, frozen=True):
         return self.what.replace(" a key of ", f" the key {key!r} of ", 1)
 
 
-def rules_of(store: ControlStore, queue: str) -> KeyRules | None:
+def find_rules(store: ControlStore, queue: str) -> KeyRules | None:
     """Returns the rules that the application declares, or else those by which workers have last served the queue."""
     assignment = registry.assignments().get(queue)
     return stored_rules(store, queue) if assignment is None else assignment.key_rules
@@ -89,7 +89,7 @@ def require_controls(broker: Broker, queue: str) -> ControlStore:
 
 def find_key(store: ControlStore, queue: str, text: str) -> str:
     """Returns the key for what an operator has typed: a value of the key's field, or a key as it is listed."""
-    rules = rules_of(store, queue)
+    rules = find_rules(store, queue)
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -122,9 +122,9 @@ def parse_values(texts: Mapping[str, str | None]) -> dict[Setting, object]:
 
 def read_limits(store: ControlStore, queue: str, most: int, key: str | None = None) -> QueueLimits:
     """Returns a queue's limits, with those of one ``key`` or of at most ``most`` keys. Raises BrokerError."""
-    rules, now = rules_of(store, queue), store.now()
+    rules, now = find_rules(store, queue), store.now()
     if key is None:
-        holds = holds_of(store, queue)
+        holds = read_holds(store, queue)
         changed = store.of_queue(queue, len(Setting) * (most + 1))
         names = [control.key for control in store.pauses(queue, most + 1)]
         names = list(dict.fromkeys([*names, *holds, *(control.key for control in changed if not control.is_total)]))
@@ -167,11 +167,11 @@ def describe_limit(declared: object, changed: object = None) -> str:
 
 def paused_keys(store: ControlStore, queue: str) -> list[Control]:
     """Returns up to ``PAGE_SIZE`` pauses that are in force, the oldest first."""
-    rules = rules_of(store, queue)
+    rules = find_rules(store, queue)
     return [pause for pause in store.pauses(queue, PAGE_SIZE) if not _is_unused(pause, rules)]
 
 
-def holds_of(store: ControlStore, queue: str) -> dict[str, float]:
+def read_holds(store: ControlStore, queue: str) -> dict[str, float]:
     """Returns the held keys of a queue and of its flow's steps, each with the time at which its hold ends."""
     holds: dict[str, float] = {}
     for part in _parts(store, queue):
@@ -182,7 +182,7 @@ def holds_of(store: ControlStore, queue: str) -> dict[str, float]:
 
 def unused_controls(store: ControlStore, queue: str) -> list[Control]:
     """Returns up to ``PAGE_SIZE`` controls that have no effect, because the queue's declaration has changed."""
-    rules = rules_of(store, queue)
+    rules = find_rules(store, queue)
     if rules is not None and (found := store.with_other_fields(queue, rules.key_fields, PAGE_SIZE)):
         return found
     return [control for control in store.of_queue(queue, PAGE_SIZE) if _is_unused(control, rules)]
@@ -202,7 +202,7 @@ def change_limits(
     store: ControlStore, queue: str, key: str | None, values: Mapping[Setting, object]
 ) -> list[LimitChange]:
     """Gives a key, or the queue, all of these values, or raises PostroomError and changes nothing."""
-    rules = rules_of(store, queue)
+    rules = find_rules(store, queue)
     stored = {control.setting: control for control in store.of_keys(queue, [key or ""])}
     # What is stored can always be removed, even if the queue's present rules would refuse it.
     controls, remaining = [], dict(values)
@@ -231,12 +231,14 @@ def _with_steps(store: ControlStore, queue: str, controls: list[Control]) -> lis
 def _parts(store: ControlStore, queue: str) -> list[str]:
     """Returns the queue, and that of its parallel steps if it is a flow with keys."""
     steps = steps_queue(queue)
-    has_steps = role_of(steps) is QueueRole.STEPS and (rules_of(store, steps) is not None or steps in store.queues())
+    has_steps = role_of(steps) is QueueRole.STEPS and (
+        find_rules(store, steps) is not None or steps in store.queues()
+    )
     return [queue, steps] if has_steps else [queue]
 
 
 def _closed_until(store: ControlStore, queue: str, key: str) -> float:
-    with_rules = ((part, rules_of(store, part)) for part in _parts(store, queue))
+    with_rules = ((part, find_rules(store, part)) for part in _parts(store, queue))
     return max((closed_until(store, part, rules, key) for part, rules in with_rules if rules), default=0.0)
 
 

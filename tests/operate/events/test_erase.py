@@ -29,8 +29,9 @@ from postroom.errors import BrokerError
 from postroom.extensions.results.searched_rows import scan_rows
 from postroom.operate.events.contents import in_attempt
 from postroom.operate.events.erase import erase_value
-from postroom.operate.events.search import SearchQuery, search_events
-from postroom.operate.events.words import state_of
+from postroom.operate.events.query import SearchQuery
+from postroom.operate.events.search import search_events
+from postroom.operate.events.words import hit_phase
 from postroom.testing.room import Room
 from testbed.waiting import PATIENCE
 from tests.project import PATIENT_FLUSH, Project
@@ -239,7 +240,7 @@ def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None
             queue_json_publish("shop", [customer, dies], event_id=f"order-{customer}-{dies}")
     postroom.drain(raises=False)
     hits = search_events(broker(), SearchQuery(PEOPLE[0]), 9, PATIENCE).hits
-    assert [(hit.id, state_of(hit)) for hit in hits] == [("order-0-1", "dead"), ("order-0-0", "waiting")]
+    assert [(hit.id, hit_phase(hit)) for hit in hits] == [("order-0-1", "dead"), ("order-0-0", "waiting")]
     report = erase_value(broker(), Value(PEOPLE[0]), delete=True)
     assert report.counts == {"results and checkpoints of lookups": 1, "unfinished flows of shop": 2}
     assert any("1 flow of shop must end first" in each for each in report.left)

@@ -231,7 +231,10 @@ def test_a_flow_runs_again_from_a_step(postroom: Room, state: str) -> None:
     assert before.state == state
     first, second = [name for name in steps(event) if "note" in name][:2]
     rewind_flow("shop", event, second)
-    assert (flows.what(found(event)), set(steps(event))) == ("about to continue", {"wait_for address", first})
+    assert (flows.describe_situation(found(event)), set(steps(event))) == (
+        "about to continue",
+        {"wait_for address", first},
+    )
     assert broker().figures("shop").dead == 0
     with pytest.raises(PostroomError, match="moved on in the meantime"):
         flows.rewind_to_step(broker(), "shop", event, first, before.since)

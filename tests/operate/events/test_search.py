@@ -19,9 +19,10 @@ from postroom.core.history.store import store_of
 from postroom.extensions.results.results import require_results
 from postroom.extensions.results.states import ResultState
 from postroom.operate.events import actions
-from postroom.operate.events.search import SearchQuery, search_events
+from postroom.operate.events.query import SearchQuery
+from postroom.operate.events.search import search_events
 from postroom.operate.events.story import event_story
-from postroom.operate.events.words import state_of
+from postroom.operate.events.words import hit_phase
 from testbed.waiting import PATIENCE
 from tests.project import Project, eventually
 
@@ -161,7 +162,7 @@ def record(broker: Broker, event_id: str, *outcomes: str, order: str = "") -> No
 
 
 def labels(broker: Broker, text: str) -> list[str]:
-    return [state_of(hit) for hit in search_events(broker, SearchQuery(text), 9, PATIENCE).hits]
+    return [hit_phase(hit) for hit in search_events(broker, SearchQuery(text), 9, PATIENCE).hits]
 
 
 @pytest.mark.parametrize("stored", ["4711", "#4711"])
@@ -260,7 +261,7 @@ def test_running_events_that_a_consumer_does_not_name_are_listed_with_a_note(loc
 
     def found(state: str) -> tuple[list[str], bool]:
         result = search_events(broker, SearchQuery(queue="crowded", states=(state,)), 200, PATIENCE)
-        return sorted(state_of(hit) for hit in result.hits), "at most 100" in "".join(result.gaps)
+        return sorted(hit_phase(hit) for hit in result.hits), "at most 100" in "".join(result.gaps)
 
     try:
         eventually(lambda: len(list(local.folder.glob("started-*"))) == 120, consumer)

@@ -13,9 +13,9 @@ from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
 from postroom.operate.events.dead import error_group_id
-from postroom.operate.events.search import SearchQuery
+from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.story import EventStory, event_story
-from postroom.operate.events.words import describe_closure, state_of
+from postroom.operate.events.words import describe_closure, hit_phase
 
 from .events import error_text, hit_rows, whole_payload
 from .page import answer, may_see_payloads, page
@@ -41,7 +41,7 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     if now is not None:
         which = urlencode({"queue": queue, "id": its.id})
         context["error"] = now.error and prefix_with_step(now.step, error_text(now.error, payloads))
-        context["state"] = state_of(now)
+        context["state"] = hit_phase(now)
         context["group"] = now.state == "dead" and error_group_id(now.error, now.name, now.step)
         context["actions"] = [
             (name, f"{reverse('postroom:action', args=[name])}?{which}")

@@ -16,8 +16,8 @@ from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
 from postroom.extend import role_of
 from postroom.operate.events.dead import dead_letter_details, is_editable
-from postroom.operate.events.search import SearchHit
-from postroom.operate.events.words import state_of
+from postroom.operate.events.hits import SearchHit
+from postroom.operate.events.words import hit_phase
 
 from .calls import call_of
 
@@ -37,7 +37,7 @@ def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
         name: getattr(hit, name) for name in ("queue", "id", "state", "at", "attempt", "seconds", "host", "timer_of")
     }
     is_step = role_of(hit.queue) is QueueRole.STEPS
-    row["word"] = state_of(hit)
+    row["word"] = hit_phase(hit)
     row["time_label"] = "failed" if hit.state == "dead" else hit.time_label
     row["call"] = call_of(hit.queue, hit.name or (hit.step if is_step else ""), hit.body, payloads)
     row["flow"] = hit.id if hit.state == "flow" else hit.timer_of

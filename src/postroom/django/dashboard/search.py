@@ -21,15 +21,11 @@ from postroom.errors import PostroomError
 from postroom.extend import current, owning_queue
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies, apply_action, select_events
 from postroom.operate.events.contents import FINGERPRINT_SIZE
-from postroom.operate.events.search import (
-    ATTEMPT_OUTCOMES,
-    SEARCH_STATES,
-    SearchHit,
-    SearchQuery,
-    SearchResult,
-    search_events,
-)
-from postroom.operate.events.words import state_of
+from postroom.operate.events.hits import SearchHit
+from postroom.operate.events.query import SearchQuery, SearchResult
+from postroom.operate.events.search import search_events
+from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES, SEARCH_STATES
+from postroom.operate.events.words import hit_phase
 from postroom.operate.queue_names import known_queues, require_queue
 
 from .calls import call_of
@@ -153,7 +149,7 @@ def _query(request: HttpRequest, given: Mapping[str, str], by_prefix: bool = Fal
 
 def _is_in(state: str, hit: SearchHit) -> bool:
     """Returns whether a hit of the query for ``?state`` belongs to that state."""
-    return state not in DELAYS or state_of(hit) == state
+    return state not in DELAYS or hit_phase(hit) == state
 
 
 def _suggestions(query: SearchQuery, found: SearchResult) -> dict[str, list[str]]:
@@ -177,7 +173,7 @@ def _suggestions(query: SearchQuery, found: SearchResult) -> dict[str, list[str]
 def _number(found: SearchResult, state: str) -> str:
     """Returns the number of hits in a state or in all, with a plus if there may be more."""
     if state in DELAYS:  # the search counts them together, so only the listed ones can be told apart
-        listed = [state_of(hit) for hit in found.hits if hit.state == "delayed"]
+        listed = [hit_phase(hit) for hit in found.hits if hit.state == "delayed"]
         number, more = listed.count(state), "delayed" in found.more or found.counts["delayed"] > len(listed)
         if more and not number:
             return "?"

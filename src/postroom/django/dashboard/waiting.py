@@ -11,7 +11,8 @@ from postroom.base.text.printable import safe
 from postroom.base.wire.states import CancelOutcome
 from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
-from postroom.operate.events.search import SearchQuery, search_events
+from postroom.operate.events.query import SearchQuery
+from postroom.operate.events.search import search_events
 from postroom.operate.queue_names import require_queue
 
 from .events import hit_rows

@@ -23,8 +23,10 @@ from postroom.operate.queue_names import known_queues_with
 
 from . import dead
 from .cancel import cancel_waiting_event, cancel_waiting_events
-from .contents import mark
-from .search import SearchHit, SearchQuery, SearchResult, flow_mark, search_events
+from .contents import event_fingerprint
+from .hits import SearchHit, flow_fingerprint
+from .query import SearchQuery, SearchResult
+from .search import search_events
 
 
 class BulkAction(Struct, frozen=True):
@@ -134,7 +136,7 @@ def _drop(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
 
 
 def _is_marked(queue: str, marks: Collection[bytes], message: Message) -> bool:
-    return mark(queue, message) in marks
+    return event_fingerprint(queue, message) in marks
 
 
 def _waiting(broker: Broker, queue: str, marks: Collection[bytes], with_flows: bool) -> list[str]:
@@ -148,7 +150,7 @@ def _waiting(broker: Broker, queue: str, marks: Collection[bytes], with_flows: b
 
     browse = partial(broker.browse, queue, visit=visit)
     if with_flows and (stored := find_results(broker, queue)):
-        ids |= dict.fromkeys(each.event for each in scan_rows(stored.table, queue) if flow_mark(each) in marks)
+        ids |= dict.fromkeys(each.event for each in scan_rows(stored.table, queue) if flow_fingerprint(each) in marks)
     for state in (EventState.DELAYED, EventState.READY):
         if len(ids) < len(marks):
             browse(state)

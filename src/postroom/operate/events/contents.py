@@ -36,10 +36,10 @@ def _in_payload(value: Value, payload: bytes) -> bool:
     # The recorder truncates a long payload, and fields can only be found in valid JSON.
     if not value.path or len(payload) < MAX_PAYLOAD_BYTES or value.clue.encode() not in payload.lower():
         return False
-    return value.in_json(_completed(payload.decode(errors="ignore")).encode())
+    return value.in_json(_complete_json(payload.decode(errors="ignore")).encode())
 
 
-def _completed(text: str) -> str:
+def _complete_json(text: str) -> str:
     """Turns truncated JSON into valid JSON. A value that was cut must not match as a whole, so such a number is
     dropped, and such a string gets a trailing underscore."""
     closers: list[str] = []
@@ -66,7 +66,7 @@ def _in_step(value: Value, step: RecordedStep) -> bool:
     return any(map(value.in_text, texts))
 
 
-def mark(queue: str, message: Message) -> bytes:
+def event_fingerprint(queue: str, message: Message) -> bytes:
     """Returns a fingerprint of an event. It differs after another attempt, and for a later event with the same id."""
     past = h.number(message.headers, h.GENERATION), h.moment(message.headers, h.DIED)
     identity = ascii((queue, message.id, message.published, past)).encode()

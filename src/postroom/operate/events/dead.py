@@ -31,7 +31,7 @@ from postroom.extensions.results.results import find_results
 from postroom.operate.queue_names import known_queues
 
 from .abbreviations import abbreviates, names_another_event
-from .contents import mark
+from .contents import event_fingerprint
 
 LetterChooser = Callable[[Message], bool]
 Progress = Callable[[int], None]
@@ -225,10 +225,10 @@ def pin_dead_letters(
 
     def look(_: str, message: Message) -> None:
         if choose(message):
-            marks[mark("", message)] += 1
+            marks[event_fingerprint("", message)] += 1
 
     sweep(broker, queues, look, progress)
-    return lambda message: mark("", message) in marks and choose(message), marks.total()
+    return lambda message: event_fingerprint("", message) in marks and choose(message), marks.total()
 
 
 def queues_with_dead_letters(broker: Broker) -> list[str]:
@@ -286,17 +286,17 @@ def requeue_dead_letters(
     broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress = lambda _: None
 ) -> int:
     """Requeues the chosen letters of these queues, and returns how many. Raises BrokerError."""
-    return move(broker, queues, choose, SweepAction.REQUEUE, progress)
+    return apply_to_dead_letters(broker, queues, choose, SweepAction.REQUEUE, progress)
 
 
 def drop_dead_letters(
     broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress = lambda _: None
 ) -> int:
     """Deletes the chosen letters of these queues, and returns how many. Raises BrokerError."""
-    return move(broker, queues, choose, SweepAction.DROP, progress)
+    return apply_to_dead_letters(broker, queues, choose, SweepAction.DROP, progress)
 
 
-def move(
+def apply_to_dead_letters(
     broker: Broker, queues: Iterable[str], choose: LetterChooser, action: SweepAction, progress: Progress
 ) -> int:
     """Requeues or drops the chosen letters of these queues. Returns how many. Raises BrokerError."""

@@ -17,7 +17,9 @@ from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
 
 from .find_arguments import ArgumentFilter
-from .search import SearchHit, SearchQuery, outbox_gaps, search_events
+from .hits import SearchHit
+from .query import SearchQuery
+from .search import outbox_gaps, search_events
 
 log = logging.getLogger("postroom")
 

@@ -16,7 +16,7 @@ from postroom.core.queues.queue import Route
 from postroom.errors import PostroomError
 
 from .find_annotations import annotations_at, as_annotated, fields_in
-from .search import SearchHit
+from .hits import SearchHit
 
 _MISSING: Final = object()
 

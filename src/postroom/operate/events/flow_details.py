@@ -23,7 +23,7 @@ from postroom.extensions.flows.timeline import MAX_STEPS, failed_steps, timeline
 from postroom.extensions.results.flow_rows import require_flow_rows
 from postroom.extensions.results.results import ResultRow
 
-from .flows import REWINDABLE, STATES, UNFINISHED_FLOW_STATES, Flow, StateName, find_flow, what
+from .flows import REWINDABLE, STATES, UNFINISHED_FLOW_STATES, Flow, StateName, describe_situation, find_flow
 
 CLOCK_TOLERANCE: Final = 1.0
 """Seconds by which the time of a flow's end may be later than the record of its last attempt."""
@@ -107,7 +107,7 @@ class FlowDetails(Struct, frozen=True):
     @property
     def situation(self) -> str:
         """Where the flow's event is or, if it has none, what the flow waits for, in words."""
-        return self.event.where if self.event else what(self.flow)
+        return self.event.where if self.event else describe_situation(self.flow)
 
     @property
     def checkpoints(self) -> list[FlowStep]:

@@ -184,7 +184,7 @@ def flow_queue_of_signals(queue: str) -> str:
     return owning_queue(queue) if role_of(queue) is QueueRole.SIGNALS else ""
 
 
-def timed_flow(queue: str, message: Message) -> str:
+def flow_id_of_timer(queue: str, message: Message) -> str:
     """Returns the flow's id if this event is the timer that ends a flow's wait, and otherwise an empty string."""
     if not flow_queue_of_signals(queue) or not message.id.startswith(TIMER_PREFIX):
         return ""
@@ -200,14 +200,14 @@ def flows_by_state(
     """Returns up to ``most`` flows for each of these states, those that entered it earliest first."""
     stored = require_flow_rows(broker, queue)
     return [
-        _flow(stored, queue, event, row)
+        _flow_from_row(stored, queue, event, row)
         for state, name in STATES.items()
         if name in states
         for event, row in stored.flows(state, most)
     ]
 
 
-def _flow(stored: FlowRows, queue: str, event: str, row: ResultRow) -> Flow:
+def _flow_from_row(stored: FlowRows, queue: str, event: str, row: ResultRow) -> Flow:
     record = stored_in(row).record
     flow = Flow(queue, event, STATES[FlowState(row.state)], row.at)
     flow.cancelling, flow.turn = bool(record.cancellation), record.turn
@@ -231,7 +231,7 @@ def find_flow(broker: Broker, queue: str, beginning: str) -> Flow | None:
     stored = require_flow_rows(broker, queue)
     row = stored.one(beginning)
     if row is not None:
-        return _flow(stored, queue, beginning, row)
+        return _flow_from_row(stored, queue, beginning, row)
     candidates = stored.beginning_with(beginning, MAX_CANDIDATES)
     ids = [flow_id for flow_id in candidates if abbreviates(beginning, flow_id)]
     if not ids or names_another_event(broker, queue, beginning, ids[0]):
@@ -243,11 +243,11 @@ def find_flow(broker: Broker, queue: str, beginning: str) -> Flow | None:
 
 
 def summarize_flow(flow: Flow) -> str:
-    """Returns the text of ``what`` for a list of flows, preceded by a note if the flow is being cancelled."""
-    return "; ".join(filter(None, (FLOW_IS_CANCELLING if flow.cancelling else "", what(flow))))
+    """Describes the situation for a list of flows, preceded by a note if the flow is being cancelled."""
+    return "; ".join(filter(None, (FLOW_IS_CANCELLING if flow.cancelling else "", describe_situation(flow))))
 
 
-def what(flow: Flow) -> str:
+def describe_situation(flow: Flow) -> str:
     """Describes what the flow waits for, how far it is, or why it is dead."""
     if flow.notification:
         deadline = "" if flow.until is None else f", until {format_time(flow.until, zone=True)}"

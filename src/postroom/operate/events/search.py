@@ -12,17 +12,14 @@ from functools import partial
 from itertools import product
 from typing import Any, Final
 
-from msgspec import Struct, field
-
 from postroom.base.formatting import format_time, pluralize
 from postroom.base.policy.report import MAX_RUNNING
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import steps_queue
-from postroom.base.wire.message import Headers, Message, time_in_id
-from postroom.base.wire.retries import awaits_retry
+from postroom.base.wire.message import Message, time_in_id
 from postroom.base.wire.searched_fields import in_message
-from postroom.base.wire.states import EventState, Outcome
+from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import MAX_PEEKED, Figures, InspectedEvent, MissingQueue
 from postroom.core.history.attempt import RecordedAttempt
@@ -38,14 +35,11 @@ from postroom.operate.queue_names import known_queues_with
 
 from . import flows
 from .abbreviations import abbreviates
-from .contents import in_attempt, mark
+from .contents import in_attempt
+from .hits import SearchHit, event_hit, finished_hit, flow_fingerprint
 from .outbox import read_outboxes
+from .query import SearchQuery, SearchResult
 
-SEARCH_STATES: Final = tuple(
-    map(str, (EventState.READY, EventState.DELAYED, EventState.RUNNING, "finished", EventState.DEAD, "flow"))
-)
-"""What a search can find: events in these states, the history's finished attempts, and flows without an event."""
-ATTEMPT_OUTCOMES: Final = ("consumed", "failed", "retried", "buried", "dropped", "interrupted")
 MIN_PREFIX_LENGTH: Final = 6
 """A shorter text is not taken for the beginning of an id."""
 MIN_READ: Final = 500
@@ -57,84 +51,6 @@ RECENT: Final = 2000
 MAX_GAPS: Final = 4
 REPORT_TIMEOUT: Final = 0.4
 """Seconds in which consumers must say which events they run."""
-
-
-class SearchQuery(Struct, frozen=True):
-    """What to find. An empty field allows everything.
-
-    ``text`` is an id or its beginning, or a value as ``matching.Value`` finds it with ``words``. ``event`` is a whole
-    id, and ``parent`` that of the publishing event. ``name`` may contain ``*``. ``outcome`` and ``release`` select
-    among finished attempts, and ``before`` is the ``cursor`` of their previous page. In a queue that is not
-    ``readable``, the text is only compared with ids and names, so that a search reveals nothing about its payloads.
-    """
-
-    text: str = ""
-    queue: str = ""
-    states: tuple[str, ...] = SEARCH_STATES
-    name: str = ""
-    outcome: str = ""
-    event: str = ""
-    parent: str = ""
-    release: str = ""
-    before: str = ""
-    readable: Callable[[str], bool] = lambda queue: True
-    any_prefix: bool = False
-    """Whether a text of any length counts as the beginning of an id."""
-
-
-class SearchHit(Struct):
-    """An event that was found. ``state`` is one of ``SEARCH_STATES``, and ``detail`` is a finished attempt's outcome
-    or a flow's state. ``at`` is when it was published, is due, ended or was buried, in seconds since the epoch.
-    ``body`` is None if the payload is not known. ``mark`` is its fingerprint, or empty if no action applies to it."""
-
-    queue: str
-    id: str
-    state: str
-    at: float | None
-    name: str = ""
-    attempt: int = 1
-    error: str = ""
-    body: bytes | None = None
-    detail: str = ""
-    fields: dict[str, str] = {}
-    seconds: float | None = None
-    host: str = ""
-    published: float | None = None
-    headers: Headers = {}
-    mark: bytes = b""
-    timer_of: str = ""
-    """The id of the flow whose wait this event ends, if it is a timer."""
-    failed: bool = False
-    """Whether a delayed event has failed or was postponed. Otherwise it was published with a delay."""
-    step: str = ""
-    """The step of a flow in which the event has failed, or at which its attempt has ended."""
-    ending: str = ""
-    """How its flow has ended, if it has in this attempt."""
-    is_cancelled: bool = False
-
-    @property
-    def time_label(self) -> str:
-        """The word that says what ``at`` is."""
-        words: dict[str, str] = {
-            EventState.READY: "enqueued",
-            EventState.DELAYED: "due",
-            "finished": "ended",
-            EventState.DEAD: "died",
-        }
-        return words.get(self.state, "started" if self.state == EventState.RUNNING else "changed")
-
-
-class SearchResult(Struct):
-    """``hits`` has the first hits of each state, and ``counts`` how many were found. ``more`` has the states with
-    more hits than were counted. ``gaps`` has a sentence for each part that was not searched: while there is one, the
-    absence of a hit proves nothing. ``timed_out``: more time would close a gap."""
-
-    hits: list[SearchHit] = []
-    counts: Counter[str] = field(default_factory=Counter)
-    more: set[str] = set()
-    gaps: list[str] = []
-    timed_out: bool = False
-    cursor: str = ""
 
 
 def search_events(
@@ -249,7 +165,7 @@ class _EventSearch:
                 hit = SearchHit(
                     kept.queue, kept.event, "flow", kept.row.at, name, body=event.body or None, detail=state
                 )
-                hit.mark = flow_mark(kept)
+                hit.mark = flow_fingerprint(kept)
                 self._add(hit)
 
     def queues(self) -> None:
@@ -309,9 +225,9 @@ class _EventSearch:
             read += wanted or event.state is EventState.IN_HAND
             if event.state is EventState.IN_HAND:
                 if matches(event.message):
-                    held[queue, event.message.id] = hit_of(queue, event)
+                    held[queue, event.message.id] = event_hit(queue, event)
             elif wanted and matches(event.message):
-                self._add(hit_of(queue, event))
+                self._add(event_hit(queue, event))
             if not wanted and read >= size:  # all that are in hand
                 return True
             if self._is_list and read >= max(self._limit, MIN_READ):
@@ -526,37 +442,6 @@ class _EventSearch:
         self.result.timed_out = True
 
 
-def hit_of(queue: str, event: InspectedEvent) -> SearchHit:
-    message, headers = event.message, event.message.headers
-    state = EventState.RUNNING if event.state is EventState.IN_HAND else event.state
-    hit = SearchHit(
-        queue, message.id, state, message.published, h.name_of(headers), body=message.body, headers=headers
-    )
-    hit.attempt, hit.error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
-    hit.published = message.published
-    hit.step = h.step_of(headers)
-    hit.timer_of = flows.timed_flow(queue, message)
-    if not hit.timer_of:  # without its timer, a flow's wait would never time out
-        hit.mark = mark(queue, message)
-    if event.state is EventState.DELAYED:
-        hit.at, hit.failed = time.time() + event.due, awaits_retry(message)
-    elif event.state is EventState.DEAD:
-        hit.at, hit.error = h.moment(headers, h.DIED), h.text(headers, h.REASON)
-        hit.attempt, hit.host = max(1, hit.attempt - 1), h.text(headers, h.HOST)
-    return hit
-
-
-def finished_hit(attempt: RecordedAttempt) -> SearchHit:
-    hit = SearchHit(
-        attempt.queue, attempt.id, "finished", attempt.ended, attempt.name, attempt.attempt, attempt.error
-    )
-    hit.body, hit.detail, hit.seconds, hit.host = attempt.payload, attempt.outcome, attempt.seconds, attempt.host
-    hit.step, hit.ending = attempt.step, attempt.ending
-    hit.is_cancelled = attempt.final == Outcome.CANCELLED
-    hit.fields = {path: ", ".join(values) for path, values in attempt.fields.items()}
-    return hit
-
-
 def history_gaps(
     broker: Broker, queues: list[str] | None, since: float | None, knows_start: bool = False
 ) -> list[str]:
@@ -587,11 +472,3 @@ def history_gaps(
 
 def _listed(queues: list[str]) -> str:
     return ", ".join(queues[:3]) + (f" and {pluralize(len(queues) - 3, 'more queue')}" if len(queues) > 3 else "")
-
-
-def flow_mark(kept: SearchedRow) -> bytes:
-    """Returns the fingerprint of a flow that can be cancelled, or empty bytes if it has ended or is dead."""
-    if not kept.is_unfinished_flow or kept.row.state == FlowState.DEAD:
-        return b""
-    started = starting_event(kept)
-    return mark(kept.queue, Message(f"flow {kept.event}", b"", {}, started.published if started else 0.0))

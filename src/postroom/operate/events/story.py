@@ -22,17 +22,10 @@ from postroom.extensions.results.outcomes import stored_outcome
 from postroom.operate.queue_names import known_queues
 
 from .abbreviations import abbreviates
-from .search import (
-    SEARCH_STATES,
-    SearchHit,
-    SearchQuery,
-    SearchResult,
-    finished_hit,
-    history_gaps,
-    hit_of,
-    outbox_gaps,
-    search_events,
-)
+from .hits import SearchHit, event_hit, finished_hit
+from .query import SearchQuery, SearchResult
+from .search import history_gaps, outbox_gaps, search_events
+from .state_filter import SEARCH_STATES
 
 MAX_ATTEMPTS: Final = 100
 MAX_CHILDREN: Final = 50
@@ -103,7 +96,7 @@ def _unfinished_hits(broker: Broker, story: EventStory, facts: EventFacts, secon
     is_flow = facts.stored is not None and facts.stored.is_flow
     found = facts.found
     if found is not None and found.state is not EventState.IN_HAND and not is_flow:
-        return [hit_of(story.queue, found)]
+        return [event_hit(story.queue, found)]
     if facts.outcome is not None and not is_flow:
         return []
     states = tuple(state for state in SEARCH_STATES if state != "finished")
@@ -111,7 +104,7 @@ def _unfinished_hits(broker: Broker, story: EventStory, facts: EventFacts, secon
     if result.hits or found is None:
         story.gaps += [] if result.hits else result.gaps
         return result.hits
-    return [hit_of(story.queue, found)]
+    return [event_hit(story.queue, found)]
 
 
 def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: list[SearchHit]) -> None:

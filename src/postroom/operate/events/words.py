@@ -12,7 +12,7 @@ from postroom.base.wire.states import EventState
 from postroom.core.queues.roles import role_of
 
 if TYPE_CHECKING:
-    from .search import SearchHit
+    from .hits import SearchHit
 
 
 def describe_closure(closure: Closure | None) -> str:
@@ -25,7 +25,7 @@ def describe_closure(closure: Closure | None) -> str:
     return f"{subject} is held for another {format_duration(closure.seconds)}"
 
 
-def state_of(hit: "SearchHit") -> str:
+def hit_phase(hit: "SearchHit") -> str:
     """Returns the word for the state of an event that was found. For a delayed event, it says why the event waits."""
     if hit.is_cancelled:
         return "cancelled"

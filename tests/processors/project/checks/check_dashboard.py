@@ -26,7 +26,7 @@ from postroom.core.consumer.recording.metrics_records import (
 )
 from postroom.core.runtime.runtime import broker, current
 from postroom.django.dashboard.watch import watch
-from postroom.operate.events.dead import move
+from postroom.operate.events.dead import apply_to_dead_letters
 from testbed.waiting import PATIENCE, eventually
 
 orders = Queue("orders", str, max_attempts=1)
@@ -180,7 +180,10 @@ def test_many_letters_are_moved_after_the_answer(
     bury(postroom, *["unknown"] * 500)
     (error,) = errors(root)
     answered = threading.Event()
-    monkeypatch.setattr("postroom.operate.events.dead.move", lambda *which: answered.wait(PATIENCE) and move(*which))
+    monkeypatch.setattr(
+        "postroom.operate.events.dead.apply_to_dead_letters",
+        lambda *which: answered.wait(PATIENCE) and apply_to_dead_letters(*which),
+    )
     monkeypatch.setattr("postroom.django.dashboard.dead_pages.MOVE_TIMEOUT", 0)
     assert "The rest are still being processed" in root.post(error, {"requeue": "all"}, follow=True).content.decode()
     answered.set()
