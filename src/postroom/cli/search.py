@@ -30,7 +30,7 @@ from postroom.operate.events.actions import SEARCH_ACTIONS, apply_action, select
 from postroom.operate.events.hits import SearchHit
 from postroom.operate.events.query import SearchQuery, SearchResult
 from postroom.operate.events.search import search_events
-from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES, SEARCH_STATES
+from postroom.operate.events.state_filter import OUTCOME_CHOICES, SEARCH_STATES, STATE_CHOICES, history_states
 from postroom.operate.events.words import hit_phase
 from postroom.operate.queue_names import require_queue
 
@@ -42,14 +42,18 @@ from .output import table
 
 MAX_SELECTED = 1_000_000
 MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows the full error
-OUTCOMES = {word(outcome): outcome for outcome in ATTEMPT_OUTCOMES}
-"""The stored outcomes by their words. ``--outcome`` accepts both."""
 
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("text", metavar="TEXT", nargs="?", default="", help="what to find; omit it to list jobs")
     parser.add_argument("--queue", metavar="Q", default="", help="only in this queue, and a flow's parallel steps")
-    parser.add_argument("--state", choices=SEARCH_STATES, action="append", help="only in this state; can be repeated")
+    parser.add_argument(
+        "--state",
+        choices=STATE_CHOICES,
+        metavar="STATE",
+        action="append",
+        help="only in this state, such as scheduled, retrying or succeeded; can be repeated",
+    )
     parser.add_argument(
         "--name",
         metavar="NAME",
@@ -59,7 +63,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "--outcome",
         type=word,
-        choices=list(OUTCOMES),
+        choices=OUTCOME_CHOICES,
         help="only finished attempts with this outcome; failed includes dead",
     )
     parser.add_argument("--release", metavar="NAME", default="", help="only finished attempts of this release")
@@ -84,13 +88,15 @@ def run(args: Any) -> int:
     status 1 if the user does not confirm the action."""
     if args.action and not (args.text.strip() or args.queue or args.name):
         raise UsageError(f"which jobs? --{args.action} needs a TEXT, --queue Q or --name NAME")
-    if (args.outcome or args.release) and args.state and "finished" not in args.state:
+    if (args.outcome or args.release) and args.state and not history_states(args.state):
         raise UsageError("--outcome and --release find only finished attempts: leave them out, or leave out --state")
     broker = broker_for(args)
     if args.queue:
         require_queue(broker, args.queue)
-    states = ("finished",) if args.outcome or args.release else tuple(args.state or SEARCH_STATES)
-    outcome = OUTCOMES.get(args.outcome, "")
+    states = tuple(args.state or SEARCH_STATES)
+    if args.outcome or args.release:
+        states = history_states(states)
+    outcome = args.outcome or ""
     query = SearchQuery(args.text.strip(), args.queue, states, args.name, outcome, release=args.release)
     if args.action:
         return _act(broker, query, args)

@@ -1,19 +1,19 @@
 """``event_status``: where an event is, and what became of it."""
 
-from typing import Any, Final, Literal, cast
+from typing import Any, Literal, cast
 
 from msgspec import structs
 
 from postroom.base.policy.report import BlockedBy
 from postroom.base.system.threads import refuse_on_a_loop
-from postroom.base.wire import headers as h
+from postroom.base.text.state_words import phase_for_state
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
-from postroom.base.wire.retries import is_retry
-from postroom.base.wire.states import EventState
+from postroom.base.wire.retries import delayed_phase
+from postroom.base.wire.states import EventState, Outcome, Phase
 from postroom.extend import QueueLike, Route, broker, find_route
 
 from .locate import EventFacts, find_closure, locate
@@ -21,7 +21,7 @@ from .locate import EventFacts, find_closure, locate
 State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unknown"]
 """The values of ``EventState`` as plain text, which is their public type. An event in hand is ready or running."""
 
-Phase = Literal[
+PhaseName = Literal[
     "scheduled",
     "ready",
     "running",
@@ -34,9 +34,7 @@ Phase = Literal[
     "dropped",
     "unknown",
 ]
-
-_PHASES: Final = {"delayed": "scheduled", "failed": "dead"}
-"""The states and outcomes for which the dashboard has another word."""
+"""The values of ``Phase`` that a status can have, as plain text, which is their public type."""
 
 
 class EventStatus(ResponseStruct, frozen=True):
@@ -69,16 +67,23 @@ class EventStatus(ResponseStruct, frozen=True):
     progress: Progress | None = None
     result: Any = None
     outcome: Literal["succeeded", "failed", "cancelled", "dropped"] | None = None
-    phase: Phase = "unknown"
+    phase: PhaseName = "unknown"
     blocked_by: BlockedBy | None = None
     blocked_for: float | None = None
 
     def __post_init__(self) -> None:
-        if self.outcome is None and self.state in ("done", "dead"):
-            structs.force_setattr(self, "outcome", "succeeded" if self.state == "done" else "failed")
-        if self.phase == "unknown":
-            known = self.outcome or self.state
-            structs.force_setattr(self, "phase", _PHASES.get(known, known))
+        if self.outcome is None:
+            if self.state == EventState.DONE:
+                structs.force_setattr(self, "outcome", Outcome.SUCCEEDED.value)
+            elif self.state == EventState.DEAD:
+                structs.force_setattr(self, "outcome", Outcome.FAILED.value)
+        if self.phase == Phase.UNKNOWN:
+            structs.force_setattr(self, "phase", self._implied_phase().value)
+
+    def _implied_phase(self) -> Phase:
+        if self.outcome == Outcome.FAILED:
+            return Phase.DEAD
+        return phase_for_state(self.outcome or self.state)
 
 
 JobStatus = EventStatus
@@ -97,22 +102,24 @@ def event_status(queue: QueueLike, event_id: str) -> EventStatus:
         PostroomError: The call would block a running event loop.
     """
     refuse_on_a_loop("event_status", "aevent_status")
-    return _status(find_route(queue), event_id)
+    return _read_status(find_route(queue), event_id)
 
 
 async def aevent_status(queue: QueueLike, event_id: str) -> EventStatus:
     """Returns the status like ``event_status``, from async code."""
     import asyncio
 
-    return await asyncio.to_thread(_status, find_route(queue), event_id)
+    return await asyncio.to_thread(_read_status, find_route(queue), event_id)
 
 
-def _status(declared: Route[Any], event_id: str) -> EventStatus:
-    queue, event_id = declared.name, id_for_job(declared.job, event_id)
+def _read_status(route: Route[Any], event_id: str) -> EventStatus:
+    queue = route.name
+    event_id = id_for_job(route.job, event_id)
     if not may_be_id(queue, event_id):
         return EventStatus("unknown")
     facts = locate(broker(), queue, event_id)
-    result, error = None, facts.error
+    result = None
+    error = facts.error
     if facts.state is EventState.DONE and facts.stored is not None:
         try:
             result = parse(masked_json(facts.stored.row.body))
@@ -120,18 +127,25 @@ def _status(declared: Route[Any], event_id: str) -> EventStatus:
             error = f"its result cannot be read: {problem}"
     state = cast("State", facts.state.value)
     outcome: Any = None if facts.outcome is None else facts.outcome.value
-    status = EventStatus(state, facts.attempt, error, facts.due, facts.progress, result, outcome)
-    if (closure := find_closure(broker(), queue, event_id, facts)) is not None:
+    status = EventStatus(
+        state,
+        attempt=facts.attempt,
+        error=error,
+        due=facts.due,
+        progress=facts.progress,
+        result=result,
+        outcome=outcome,
+    )
+    closure = find_closure(broker(), queue, event_id, facts)
+    if closure is not None:
         status = structs.replace(status, blocked_by=closure.kind, blocked_for=closure.seconds)
     if facts.state is EventState.DELAYED:
-        return structs.replace(status, phase=_phase_of_delayed(facts))
+        return structs.replace(status, phase=_phase_of_delayed(facts).value)
     return status
 
 
 def _phase_of_delayed(facts: EventFacts) -> Phase:
     if facts.found is None:  # Only its flow's row says that it is delayed.
-        return "sleeping"
+        return Phase.SLEEPING
     message = facts.found.message
-    if is_retry(message.headers, message.body):
-        return "retrying"
-    return "sleeping" if h.is_continuation(message.headers) else "scheduled"
+    return delayed_phase(message.headers, message.body)

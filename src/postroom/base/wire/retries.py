@@ -5,6 +5,7 @@ from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.states import Phase
 
 
 class _TaskHeaders(Struct):
@@ -27,6 +28,15 @@ def is_retry(headers: Headers, body: bytes) -> bool:
         return h.NAME in headers and msgspec.json.decode(body, type=_RetriedTask).headers.retries > 0
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return False
+
+
+def delayed_phase(headers: Headers, body: bytes) -> Phase:
+    """Returns why a delayed event waits: it is retrying, sleeping or scheduled."""
+    if is_retry(headers, body):
+        return Phase.RETRYING
+    if h.is_continuation(headers):
+        return Phase.SLEEPING
+    return Phase.SCHEDULED
 
 
 def awaits_retry(message: Message) -> bool:

@@ -3,8 +3,38 @@
 from enum import Enum, StrEnum, auto
 
 
+class Phase(StrEnum):
+    """The state of a job, a flow or an attempt, as users read it and give it to filters."""
+
+    SCHEDULED = "scheduled"
+    """The job was enqueued with a delay, and is not due yet."""
+    READY = "ready"
+    PREFETCHED = "prefetched"
+    """A worker holds the job, but has not started it. ``event_status`` reports this as ready."""
+    RUNNING = "running"
+    RETRYING = "retrying"
+    """The job waits for its next attempt."""
+    SLEEPING = "sleeping"
+    WAITING = "waiting"
+    """The flow waits for its parallel steps or for a notification."""
+    SUCCEEDED = "succeeded"
+    DEAD = "dead"
+    CANCELLED = "cancelled"
+    DROPPED = "dropped"
+    UNKNOWN = "unknown"
+
+    # The rest describe an attempt after which its job or flow went on.
+    FAILED = "failed"
+    RETRIED = "retried"
+    """The handler raised ``Retry``."""
+    INTERRUPTED = "interrupted"
+    """The process ended during the attempt."""
+    SUSPENDED = "suspended"
+    """The flow began to sleep or wait."""
+
+
 class EventState(StrEnum):
-    """Where an event is. Brokers, ``event_status``, searches and the dashboard all use these words. ::
+    """Where an event is. Brokers and JSON output use these words, and users see a ``Phase``. ::
 
     publish with a delay ──► DELAYED ◄── retry with a backoff ──┐
                                 │ due                           │

@@ -24,7 +24,7 @@ from postroom.operate.events.contents import FINGERPRINT_SIZE
 from postroom.operate.events.hits import SearchHit
 from postroom.operate.events.query import SearchQuery, SearchResult
 from postroom.operate.events.search import search_events
-from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES, SEARCH_STATES
+from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES, SEARCH_STATES, STATE_CHOICES, history_states
 from postroom.operate.events.words import hit_phase
 from postroom.operate.queue_names import known_queues, require_queue
 
@@ -84,7 +84,7 @@ def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = Fals
         given.pop("state", None)
     longer = "longer" in request.GET
     limit, seconds = MAX_HITS if state else MAX_HITS // 5, LONG_TIMEOUT if longer else TIMEOUT
-    found = search_events(broker, query, limit, seconds, partial(_is_in, state) if state in DELAYS else None)
+    found = search_events(broker, query, limit, seconds)
     changeable = cache(partial(may_change, request.user))
     rows = hit_rows(found.hits, query.readable)
     for row, hit in zip(rows, found.hits, strict=True):
@@ -102,7 +102,7 @@ def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = Fals
         )
         for each, label in TABS.items()
     ]
-    has_older = state == "finished" and found.cursor
+    has_older = state and found.cursor
     context = {
         "given": given,
         "state": state,
@@ -125,18 +125,17 @@ def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = Fals
 
 def _parameters(request: HttpRequest) -> dict[str, str]:
     given = {name: request.GET.get(name, "").replace("\0", "").strip()[:MAX_TEXT_LENGTH] for name in PARAMETERS}
-    if given["outcome"] or given["release"]:
+    if (given["outcome"] or given["release"]) and not history_states([given["state"]]):
         given["state"] = "finished"
     return {name: text for name, text in given.items() if text}
 
 
 def _query(request: HttpRequest, given: Mapping[str, str], by_prefix: bool = False) -> SearchQuery:
     state, before = given.get("state", ""), request.GET.get("before", "")
-    state = "delayed" if state in DELAYS else state
     return SearchQuery(
         given.get("q", ""),
         given.get("queue", ""),
-        (state,) if state in SEARCH_STATES else SEARCH_STATES,
+        (state,) if state in STATE_CHOICES else SEARCH_STATES,
         given.get("name", ""),
         given.get("outcome", ""),
         given.get("id", ""),
@@ -145,11 +144,6 @@ def _query(request: HttpRequest, given: Mapping[str, str], by_prefix: bool = Fal
         readable=cache(partial(may_see_payloads, request.user)),
         any_prefix=by_prefix,
     )
-
-
-def _is_in(state: str, hit: SearchHit) -> bool:
-    """Returns whether a hit of the query for ``?state`` belongs to that state."""
-    return state not in DELAYS or hit_phase(hit) == state
 
 
 def _suggestions(query: SearchQuery, found: SearchResult) -> dict[str, list[str]]:
@@ -192,7 +186,7 @@ def action(request: HttpRequest, name: str) -> HttpResponse:
     if name not in SEARCH_ACTIONS:
         raise Http404(f"there is no action {name!r}")
     given, broker = _parameters(request), watch().broker
-    if (state := given.get("state", "")) not in (*TABS, *SEARCH_STATES):
+    if (state := given.get("state", "")) not in ("", *STATE_CHOICES):
         raise Http404(f"there is no state {state!r}")
     if request.method == "POST" and "selected" not in request.POST:
         return _apply(request, name, given)
@@ -204,7 +198,7 @@ def action(request: HttpRequest, name: str) -> HttpResponse:
 
     def only(hit: SearchHit) -> bool:
         is_picked = request.method != "POST" or hit.mark.hex() in picked
-        return is_picked and hit.queue in allowed and _is_in(state, hit)
+        return is_picked and hit.queue in allowed
 
     selection = select_events(broker, name, query, len(picked) or MAX_HITS // 5, LONG_TIMEOUT, MAX_SELECTED, only)
     by_queue = Counter(owning_queue(queue) for queue, marks in selection.marks.items() for _ in marks)

@@ -27,6 +27,7 @@ from .contents import event_fingerprint
 from .hits import SearchHit, flow_fingerprint
 from .query import SearchQuery, SearchResult
 from .search import search_events
+from .state_filter import FLOWS, places_for_state
 
 
 class BulkAction(Struct, frozen=True):
@@ -99,7 +100,8 @@ def select_events(
         return not too_many
 
     # Flows stay in the query, because an event is also found by the checkpoints of its flow.
-    states = tuple(each for each in query.states if each == "flow" or each in SEARCH_ACTIONS[action].states)
+    places = {FLOWS, *SEARCH_ACTIONS[action].states}
+    states = tuple(state for state in query.states if places.intersection(places_for_state(state)))
     result = search_events(broker, structs.replace(query, states=states), limit, seconds, keep)
     if too_many:
         result.gaps.append(f"More jobs match. An action takes {most:,} at a time, so repeat it for the others.")

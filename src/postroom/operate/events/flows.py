@@ -89,12 +89,14 @@ class Flow(Struct):
         return None if self.since is None else time.time() - self.since
 
 
-def list_flows(queue: QueueLike, state: StateName | None = None, limit: int = 100) -> list[Flow]:
+def list_flows(
+    queue: QueueLike, state: StateName | Literal["succeeded"] | None = None, limit: int = 100
+) -> list[Flow]:
     """Returns the flows of a queue, starting with the one that has been in its state for longest.
 
     Args:
         queue: The flow, its ``Queue``, or the queue's name.
-        state: A state of ``Flow``. The default is any but ``done`` and ``cancelled``.
+        state: A state of ``Flow``, or ``succeeded`` for ``done``. The default is any but ``done`` and ``cancelled``.
         limit: The most flows to return.
 
     Raises:
@@ -103,6 +105,8 @@ def list_flows(queue: QueueLike, state: StateName | None = None, limit: int = 10
         PostroomError: The call would block a running event loop.
     """
     refuse_on_a_loop("list_flows", "asyncio.to_thread(list_flows, …)")
+    if state == "succeeded":
+        state = "done"
     if state is not None and state not in STATES.values():
         raise PostroomError(f"a flow has no state {state!r}: give one of {', '.join(STATES.values())}")
     found = flows_by_state(

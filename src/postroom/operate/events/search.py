@@ -39,6 +39,8 @@ from .contents import in_attempt
 from .hits import SearchHit, event_hit, finished_hit, flow_fingerprint
 from .outbox import read_outboxes
 from .query import SearchQuery, SearchResult
+from .state_filter import StateFilter
+from .words import hit_phase
 
 MIN_PREFIX_LENGTH: Final = 6
 """A shorter text is not taken for the beginning of an id."""
@@ -66,17 +68,17 @@ def search_events(
     if not queues and not broker.lists_queues:
         run.result.gaps.append("RabbitMQ does not list its queues: name one, or the application with --app MODULE.")
     of_flows = [queue for queue in queues if has_flows(queue, names)]
-    if "flow" in query.states and not query.parent:
+    if "flow" in run.filter.places and not query.parent:
         run.flows(of_flows)
-    if not {EventState.READY, EventState.DELAYED, EventState.RUNNING, EventState.DEAD}.isdisjoint(query.states):
+    if not {EventState.READY, EventState.DELAYED, EventState.RUNNING, EventState.DEAD}.isdisjoint(run.filter.places):
         run.queues()
     run.add_flows_without_event()
-    if "finished" in query.states:  # last, because an event may finish during the search
+    if "finished" in run.filter.places:  # last, because an event may finish during the search
         run.finished(of_flows)
     if query.text and (hidden := [queue for queue in queues if not query.readable(queue)]):
         which = _listed(hidden)
         run.result.gaps.append(f"You may not see the payloads of {which}, so only ids and names were searched there.")
-    if query.text and EventState.READY in query.states and not (query.any_prefix or run.result.counts.total()):
+    if query.text and EventState.READY in run.filter.places and not (query.any_prefix or run.result.counts.total()):
         run.result.gaps += outbox_gaps(query.queue)
     run.result.hits.sort(key=_place)
     return run.result
@@ -115,6 +117,7 @@ class _EventSearch:
         keep: Callable[[SearchHit], bool] | None,
     ) -> None:
         self.result = SearchResult()
+        self.filter = StateFilter(query.states, query.outcome)
         self._broker = broker
         self._query = query
         self._queues = queues
@@ -123,7 +126,7 @@ class _EventSearch:
         self._keep = keep
         self._value = Value(query.text, words=True)
         self._prefixes = {text for text in (query.text.strip(), self._value.text) if len(text) >= MIN_PREFIX_LENGTH}
-        self._is_list = not (query.text or query.name or query.event or query.parent or keep)
+        self._is_list = not (query.text or query.name or query.event or query.parent or keep or self.filter.phases)
         self._flows: dict[tuple[str, str], SearchedRow] = {}  # those that match, and that have no hit yet
         self._live: set[tuple[str, str]] = set()  # the listed events and flows that have not ended
 
@@ -171,7 +174,7 @@ class _EventSearch:
     def queues(self) -> None:
         """Adds the hits among the ready, delayed, running and dead events, and a gap for whatever is not read. The
         smallest sets of events are read first, so that a large one takes only the time that is left."""
-        wanted, places, consumers = self._query.states, [], {}
+        wanted, places, consumers = self.filter.places, [], {}
         delayed = 0 if self._broker.counts_exactly or EventState.DELAYED not in wanted else self._broker.delayed()
         if not self._broker.shows_events and len(wanted) > 2 and (self._query.parent or self._is_list):
             # Nobody has asked for these, and to read them would hold up the consumers.
@@ -198,7 +201,7 @@ class _EventSearch:
     def _sizes(self, figures: Figures, all_delayed: int) -> dict[EventState, int]:
         """Returns how many events a queue has in each state that must be browsed. Events in hand count as ready.
         ``all_delayed`` stands in for the delayed events on RabbitMQ, which counts only those of all queues."""
-        wanted, sizes = self._query.states, {}
+        wanted, sizes = self.filter.places, {}
         in_hand = (figures.in_hand or 0) if self._broker.shows_events else 0
         if EventState.READY in wanted:
             sizes[EventState.READY] = figures.ready + in_hand
@@ -216,7 +219,7 @@ class _EventSearch:
         """Adds the hits among a queue's roughly ``size`` events in one state, and notes if it stops early. Matching
         events in hand go into ``held`` instead. ``places`` is how many such scans, including this one, share the
         remaining time."""
-        now, read, wanted = time.monotonic(), 0, state in self._query.states
+        now, read, wanted = time.monotonic(), 0, state in self.filter.places
         until, ended = now + (self._until - now) / places, ""
         matches = partial(self._matches, queue, self._query.readable(queue))
 
@@ -262,7 +265,7 @@ class _EventSearch:
         matched by id and name. ``consumers`` has their number for each queue. If a consumer runs more events than it
         names, the unnamed ones match either state."""
         sees = self._broker.shows_events
-        if not (held or (not sees and EventState.RUNNING in self._query.states)):
+        if not (held or (not sees and EventState.RUNNING in self.filter.places)):
             return
         holding = {queue for queue, _ in held}
         asked = {queue: number for queue, number in consumers.items() if (queue in holding if sees else number)}
@@ -281,11 +284,11 @@ class _EventSearch:
             if key in running:
                 each, report = running[key]
                 hit.at, hit.host, hit.mark = time.time() - each.seconds, report.consumer, b""
-            elif hit.queue in partly_named and EventState.READY not in self._query.states:
+            elif hit.queue in partly_named and EventState.READY not in self.filter.places:
                 hit.at, hit.detail, hit.mark = None, EventState.IN_HAND, b""
             elif answers[hit.queue] >= max(1, asked.get(hit.queue, 0)):
                 hit.state, hit.detail = EventState.READY, EventState.IN_HAND
-            if hit.state in self._query.states:
+            if hit.state in self.filter.places:
                 self._add(hit)
         if partly_named and (not sees or held.keys() - running.keys()):
             others = "are shown as prefetched, and may be running or waiting" if sees else "were not searched"
@@ -309,7 +312,7 @@ class _EventSearch:
                 by_id = [each for id in {query.text, self._value.text} for each in self._attempts(id=id)]
                 found = [*by_id, *filter(self._in_attempt, recent), *self._by_field()]
                 self._note_what_is_indexed(has_older=len(recent) >= RECENT)
-            elif query.release or "*" in query.name:
+            elif query.release or "*" in query.name or self.filter.selects_attempts_by_phase:
                 found = self._without_index()
             else:
                 found = self._attempts(id=query.event or None)
@@ -350,7 +353,7 @@ class _EventSearch:
             "limit": self._limit + 1,
             **filters,
         }
-        outcomes = ("failed", "buried") if query.outcome == "failed" else (query.outcome or None,)
+        outcomes = self.filter.stored_outcomes()
         found = [each for outcome in outcomes for each in store_of(self._broker).find(outcome=outcome, **filters)]
         return sorted(found, key=lambda each: each.cursor, reverse=True)[: filters["limit"]]
 
@@ -371,6 +374,8 @@ class _EventSearch:
         return found
 
     def _is_wanted(self, attempt: RecordedAttempt) -> bool:
+        if not self.filter.accepts("finished", hit_phase(finished_hit(attempt))):
+            return False
         return self._has_name(attempt.name) and self._query.release in ("", attempt.release)
 
     def _by_field(self) -> list[RecordedAttempt]:
@@ -429,6 +434,8 @@ class _EventSearch:
             if flow.row.state in (FlowState.WAITING, FlowState.SLEEPING):
                 return  # it is only the flow's wake-up
             del self._flows[key]
+        if not self.filter.accepts(hit.state, hit_phase(hit)):
+            return
         if self._keep is None or self._keep(hit):
             self.result.counts[hit.state] += 1
             if self.result.counts[hit.state] <= self._limit:

@@ -4,11 +4,10 @@ from typing import TYPE_CHECKING
 
 from postroom.base.formatting import format_duration
 from postroom.base.policy.report import Closure
-from postroom.base.text.state_words import word
-from postroom.base.wire import headers as h
+from postroom.base.text.state_words import phase_for_state
 from postroom.base.wire.flow_queues import QueueRole
-from postroom.base.wire.retries import is_retry
-from postroom.base.wire.states import EventState
+from postroom.base.wire.retries import delayed_phase
+from postroom.base.wire.states import EventState, Phase
 from postroom.core.queues.roles import role_of
 
 if TYPE_CHECKING:
@@ -25,17 +24,18 @@ def describe_closure(closure: Closure | None) -> str:
     return f"{subject} is held for another {format_duration(closure.seconds)}"
 
 
-def hit_phase(hit: "SearchHit") -> str:
-    """Returns the word for the state of an event that was found. For a delayed event, it says why the event waits."""
+def hit_phase(hit: "SearchHit") -> Phase:
+    """Returns the phase that is displayed for a hit, and by which filters select it."""
     if hit.is_cancelled:
-        return "cancelled"
+        return Phase.CANCELLED
     if hit.state == EventState.DELAYED:
-        if hit.attempt > 1 or is_retry(hit.headers, hit.body or b""):
-            return "retrying"
-        if hit.timer_of or h.is_continuation(hit.headers):
-            return "sleeping"
-    if hit.detail in ("consumed", "failed") and hit.ending:  # a flow may end by catching the failure of a step
-        return word(hit.ending)
-    if hit.detail == "consumed" and hit.step and role_of(hit.queue) is not QueueRole.STEPS:
-        return "suspended"  # the flow has only begun to sleep or wait
-    return word(hit.detail or hit.state)
+        phase = delayed_phase(hit.headers, hit.body or b"")
+        if phase is Phase.SCHEDULED and hit.timer_of:
+            return Phase.SLEEPING
+        return phase
+    phase = phase_for_state(hit.detail or hit.state)
+    if phase in (Phase.SUCCEEDED, Phase.FAILED) and hit.ending:  # A flow may end by catching the failure of a step.
+        return phase_for_state(hit.ending)
+    if phase is Phase.SUCCEEDED and hit.step and role_of(hit.queue) is not QueueRole.STEPS:
+        return Phase.SUSPENDED
+    return phase
