@@ -81,7 +81,7 @@ class Pool:
         self.start(where)
         executor.workload.take([place])
         queue.timing.add(seconds, 1)
-        self.dispatcher.ran(queue, seconds)
+        self.dispatcher.add_run_time(queue, seconds)
         self.dispatcher.feed()
 
     def threads(self, executor):
@@ -90,7 +90,7 @@ class Pool:
 
     def close(self):
         for executor in self.members:
-            executor.ended(0)
+            executor.handle_exit(0)
         self.loop.close()
 
 

@@ -36,7 +36,7 @@ def test_a_consumer_keeps_one_marked_event_whatever_their_queues():
                 SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
             ]
             message = Message(name, b"{}", {h.SUSPECT: True}, 0.0)
-            quarantine.arrived(in_flight.register(Delivery(name, message, 0, 1)))
+            quarantine.add_suspect(in_flight.register(Delivery(name, message, 0, 1)))
 
         await arrive("one")
         await arrive("two")  # while the first waits for others to go back
@@ -62,7 +62,7 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
             SimpleNamespace(accepts_events=True, workload=SimpleNamespace(events={}), is_quarantine=True)
         ]
         event = in_flight.register(Delivery("one", Message("one", b"{}", {h.SUSPECT: True}, 0.0), 0, 1))
-        quarantine.arrived(event)
+        quarantine.add_suspect(event)
         settlement.settle_cancellation(event, PendingCancellation(0.0, bury=False))
         assert await soon(lambda: not queue.suspects.is_expected)
         assert not queue.suspects.groups

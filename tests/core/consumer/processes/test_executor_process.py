@@ -83,6 +83,6 @@ def test_an_event_that_is_held_back_does_not_start(monkeypatch: pytest.MonkeyPat
             slot.arm(2)
         executor.workload.take([2])
         slot.arm(2)  # for the next event at this place
-        executor.ended(executor.process.wait())
+        executor.handle_exit(executor.process.wait())
 
     asyncio.run(hold_back())

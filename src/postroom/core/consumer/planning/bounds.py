@@ -62,7 +62,9 @@ def plan_fixed_pool(group: Sequence[PlacedQueue], preset: Preset, *, processes: 
         share = _get_share(queue, processes, threads, fills_pool=fills_pool)
         limit = queue.max_concurrency or share.total
         bounds = ConcurrencyBounds(
-            min(share.executors, limit), min(share.per_executor, limit), min(share.total, limit)
+            executors=min(share.executors, limit),
+            per_executor=min(share.per_executor, limit),
+            total=min(share.total, limit),
         )
         if bounds.total == queue.max_concurrency:
             bottleneck = Bottleneck.CEILING
@@ -124,8 +126,9 @@ def _get_declared_bounds(queue: QueueDeclaration, processes: int) -> Concurrency
 def _get_elastic_bounds(queue: QueueDeclaration, flags: PoolFlags) -> ConcurrencyBounds:
     total = queue.max_concurrency or flags.max_concurrency
     if not queue.thread_safe:
-        return ConcurrencyBounds(flags.cores, 1, total)
-    return ConcurrencyBounds(flags.cores, min(total, queue.recycle_events or total), total)
+        return ConcurrencyBounds(executors=flags.cores, per_executor=1, total=total)
+    per_executor = min(total, queue.recycle_events or total)
+    return ConcurrencyBounds(executors=flags.cores, per_executor=per_executor, total=total)
 
 
 def _get_share(queue: QueueDeclaration, processes: int, threads: int, *, fills_pool: bool) -> ConcurrencyBounds:
@@ -147,4 +150,6 @@ def _get_share(queue: QueueDeclaration, processes: int, threads: int, *, fills_p
         total = processes
     # A recycled executor lives until its events are done, so each of them would otherwise cost a process.
     per_executor = min(per_executor, threads, queue.recycle_events or per_executor)
-    return ConcurrencyBounds(min(total, processes), per_executor, min(total, per_executor * processes))
+    return ConcurrencyBounds(
+        executors=min(total, processes), per_executor=per_executor, total=min(total, per_executor * processes)
+    )

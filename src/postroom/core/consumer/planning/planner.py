@@ -40,9 +40,11 @@ def plan_queues(
     reason: PoolReason | MoveReason
     for queue in queues:
         if queue.policy.requested_pool is not None and not _has_fixed_size(flags):
-            kind, reason = PoolKind.REQUESTED, PoolReason.REQUESTED
+            kind = PoolKind.REQUESTED
+            reason = PoolReason.REQUESTED
         elif queue.name in need_main_thread:
-            kind, reason = PoolKind.OWN, MoveReason.NEEDS_MAIN_THREAD
+            kind = PoolKind.OWN
+            reason = MoveReason.NEEDS_MAIN_THREAD
         elif _has_fixed_size(flags) or preset.default_sizing is Sizing.ADAPTIVE:
             kind, reason = _place_with_shared_threads(queue, is_only=len(queues) == 1, mixes_events=mixes_events)
         else:

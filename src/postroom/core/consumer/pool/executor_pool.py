@@ -51,13 +51,15 @@ from .handler_starts import HandlerStarts
 from .members import PoolMembers
 from .quarantine import Quarantine
 from .rebalancer import Rebalancer
-from .separation import Separation
+from .separation import QueueSeparator
 from .time_limits import TimeLimits
 
 log = logging.getLogger("postroom")
 
 Split = Callable[[list[QueueDeclaration], dict[str, Move]], None]
+"""Starts new pools for queues that leave theirs. The dictionary has the reason for each, by its name."""
 SizeForMainThread = Callable[[QueueDeclaration], PoolSize]
+"""Returns the size of a pool that gives this queue the main thread."""
 CreatePool = Callable[[PoolSize, Split, SizeForMainThread, Template], "ExecutorPool"]
 """Creates a pool that is connected to the other parts of its consumer."""
 
@@ -95,14 +97,16 @@ class ExecutorPool:
         self._size_for_main_thread = size_for_main_thread
         self._executors = executors
         self._queues = queues
-        self._active = active
+        self._active_queues = active
         self._cycle = cycle
         self._settlement = settlement
         self._holds = holds
         self._subscriptions = subscriptions
         self._log = log
-        self._limits = TimeLimits(executors.kill_after, log)
-        self._members = PoolMembers(self, executors, template, on_message=self._received, on_exit=self._died)
+        self._time_limits = TimeLimits(executors.kill_after, log)
+        self._members = PoolMembers(
+            self, executors, template, on_message=self._handle_message, on_exit=self._handle_exit
+        )
         self._quarantine = Quarantine(
             self,
             self._members,
@@ -113,8 +117,8 @@ class ExecutorPool:
             subscriptions=subscriptions,
             log=log,
         )
-        self._separation = Separation(self, self._members, queues)
-        self._dispatcher = self._dispatcher_for([])
+        self._separation = QueueSeparator(self, self._members, queues)
+        self._dispatcher = self._create_dispatcher([])
         self._timers = Timers()
 
     @property
@@ -144,17 +148,17 @@ class ExecutorPool:
 
     # Starting and stopping
 
-    def start(self, first: ExecutorProcess | None = None) -> None:
-        """Starts the missing executors, unless the pool is stopping. Adopts ``first``, an executor that has already
-        imported the application."""
-        self._members.start(first)
+    def start(self, first_executor: ExecutorProcess | None = None) -> None:
+        """Starts the missing executors, unless the pool is stopping. Adopts ``first_executor``, an executor that has
+        already imported the application."""
+        self._members.start(first_executor)
 
     def serve_in(self, executor: ExecutorProcess) -> None:
         """Tells the executor what to serve. If one thread is enough, its handlers get the main thread."""
         plan = self._size.plan
-        is_single = len(self.declarations) == 1 and self._size.ceiling(self.declarations[0]).per_executor == 1
-        if is_single or (executor.is_quarantine and plan.threads):
-            executor.serve(self.declarations, 1)
+        needs_one_thread = len(self.declarations) == 1 and self._size.ceiling(self.declarations[0]).per_executor == 1
+        if needs_one_thread or (executor.is_quarantine and plan.threads):
+            executor.serve(self.declarations, threads=1)
         else:
             executor.serve(
                 self.declarations,
@@ -163,21 +167,21 @@ class ExecutorPool:
                 reports_database_use=plan.reports_database_use,
             )
 
-    def _dispatcher_for(self, declarations: list[QueueDeclaration]) -> Dispatcher:
-        def later(queue: QueueState, seconds: float) -> None:
+    def _create_dispatcher(self, declarations: list[QueueDeclaration]) -> Dispatcher:
+        def feed_later(queue: QueueState, seconds: float) -> None:
             self._timers.at(f"feed {queue.name}", seconds, self.feed)
 
         queues = [self._queues[declaration.name] for declaration in declarations]
         for queue, declaration in zip(queues, declarations, strict=True):
             queue.declaration = declaration
         self._size.serve(queues, self._members.executors)
-        return Dispatcher(self._size, queues, self._active, self._executors, self._assign, later)
+        return Dispatcher(self._size, queues, self._active_queues, self._executors, self._assign, feed_later)
 
     def serve(self) -> None:
         """Makes this pool run the events of its queues. Subscribes to them if an executor is ready, and otherwise
         unsubscribes until one is."""
         self.serving = True
-        self._dispatcher = self._dispatcher_for(self.declarations)
+        self._dispatcher = self._create_dispatcher(self.declarations)
         for queue in self.served:
             queue.attach(self)
             # A queue that has just moved here stays subscribed: on RabbitMQ, returned events would lose their order.
@@ -189,9 +193,9 @@ class ExecutorPool:
         self._check_soon()
 
     def _subscribe(self) -> None:
-        recovered = [queue.name for queue in self.served if queue.cannot_start]
-        if recovered:
-            log.warning("%s can start again", ", ".join(recovered))
+        recovered_names = [queue.name for queue in self.served if queue.cannot_start]
+        if recovered_names:
+            log.warning("%s can start again", ", ".join(recovered_names))
         for queue in self.served:
             queue.cannot_start = ""
             self._subscriptions.subscribe(queue, self._size.ceiling(queue.declaration).executors)
@@ -208,20 +212,16 @@ class ExecutorPool:
 
     # Messages from its executors
 
-    def _received(self, executor: ExecutorProcess, message: Any) -> None:
+    def _handle_message(self, executor: ExecutorProcess, message: Any) -> None:
         match message:
             case Failed() if executor.may_lack_main_thread(message) and not self.must_keep(message.queue):
                 self._move_to_main_thread(executor, message)
-            case Failed(kind=FailureKind.FAILED) if (
-                executor.workload.events[message.places[0]] in executor.workload.excused
-            ):
+            case Failed(kind=FailureKind.FAILED) if _is_excused(executor, message):
                 self._run_again(executor, message, "another queue may have blocked its event loop")
-            case Failed(kind=FailureKind.CANCELLED) if (
-                executor.workload.events[message.places[0]] in executor.workload.overdue
-            ):
-                self._stopped_overdue(executor, message)
+            case Failed(kind=FailureKind.CANCELLED) if _is_overdue(executor, message):
+                self._handle_overdue_failure(executor, message)
             case Done() | Failed():
-                self._finished(executor, message)
+                self._handle_outcome(executor, message)
             case GaveBack(places):
                 events = executor.workload.take(places)
                 events = self._holds.without_recalled(self._queues, events)
@@ -229,9 +229,9 @@ class ExecutorPool:
                     self._subscriptions.share(queue)
                     queue.feed()
             case Stacks(stacks):
-                executor.stacks.received(stacks)
+                executor.stacks.store(stacks)
             case Progressed(events):
-                executor.workload.progressed(events)
+                executor.workload.store_progress(events)
             case Logged():
                 self._log.logged(message)
             case NeedsOwnProcess(name):
@@ -248,56 +248,57 @@ class ExecutorPool:
             case ThreadHazard(text):
                 self._log.thread_hazard(text)
             case UsedDatabase(name):
-                self._size.used_database(self._queues[name])
+                self._size.note_database_use(self._queues[name])
             case ConnectionCount():
-                self._size.counted(message)
+                self._size.record_connection_count(message)
             case CleanedUp():
-                self._executors.housekeeping.cleaned_up()
+                self._executors.housekeeping.schedule_next_cleanup()
             case Declared():
                 self._members.put_to_work(executor, message)
             case Starting(name):
-                self.starts.starting(executor, name)
+                self.starts.note_starting(executor, name)
             case Ready(pools):
-                if not self.starts.first.done():
-                    self._size.compare_with(pools, self.declarations)
+                if not self.starts.first_result.done():
+                    self._size.check_connection_pools(pools, self.declarations)
                 if not executor.is_quarantine and not self.stopping:
-                    self._size.became_ready(executor, pools)
-                self._became_ready(executor)
+                    self._size.note_ready(executor, pools)
+                self._handle_ready(executor)
             case HandlersFailed() if not self.stopping:
-                self.starts.unable(executor, message)
+                self.starts.handle_handler_failures(executor, message)
             case StartFailed(outdated=True):
                 executor.end()
                 self._executors.on_update()
             case StartFailed(reason):
                 executor.end()
-                self.starts.failed(dict.fromkeys(self.names, reason))
+                self.starts.record_failures(dict.fromkeys(self.names, reason))
 
-    def _finished(self, executor: ExecutorProcess, outcome: Done | Failed) -> None:
+    def _handle_outcome(self, executor: ExecutorProcess, outcome: Done | Failed) -> None:
+        """Settles the events of an outcome, and updates everything that depends on their run time and memory."""
         queue = self._queues[outcome.queue]
         executor.workload.memory = max(executor.workload.memory, outcome.memory)
         self._cycle.settle(queue, executor.workload.take(outcome.places), outcome)
         queue.timing.add(outcome.seconds, len(outcome.places))
         executor.workload.done[outcome.queue] += len(outcome.places)
-        self._dispatcher.ran(queue, outcome.seconds)
-        self._size.finished(queue, outcome)
+        self._dispatcher.add_run_time(queue, outcome.seconds)
+        self._size.record_outcome(queue, outcome)
         self._subscriptions.update_prefetch(queue)
         self._feed_elsewhere([queue])
         self._members.recycle_if_due(executor, queue)
 
-    def _stopped_overdue(self, executor: ExecutorProcess, failed: Failed) -> None:
+    def _handle_overdue_failure(self, executor: ExecutorProcess, failure: Failed) -> None:
         """Treats an event that was stopped after its hard limit as if its executor had been killed for it,
         unless somebody has cancelled it."""
-        if executor.workload.events[failed.places[0]].cancelled is not None:
-            self._finished(executor, failed)
+        if executor.workload.events[failure.places[0]].cancelled is not None:
+            self._handle_outcome(executor, failure)
             return
-        (event,) = executor.workload.take(failed.places)
-        self._settlement.count_interruption(event, ExitCause(ExitKind.TIME_LIMIT), failed.seconds)
+        (event,) = executor.workload.take(failure.places)
+        self._settlement.count_interruption(event, ExitCause(ExitKind.TIME_LIMIT), failure.seconds)
         if event.state is not InFlightState.SETTLED:
             self._settlement.wait_again([event])
-        self._feed_elsewhere([self._queues[failed.queue]])
+        self._feed_elsewhere([self._queues[failure.queue]])
 
-    def _became_ready(self, executor: ExecutorProcess) -> None:
-        accepted_events = self._members.accepts_events
+    def _handle_ready(self, executor: ExecutorProcess) -> None:
+        was_accepting_events = self._members.accepts_events
         executor.ready = True
         self._members.note_successful_start()
         self._log.executor_started(self.names)
@@ -305,9 +306,9 @@ class ExecutorPool:
         if executor.is_quarantine:
             return
         self._members.note_successor_ready()
-        self.starts.succeeded()
+        self.starts.record_success()
         self._executors.housekeeping.start()
-        was_subscribed = accepted_events and all(queue.subscription.executors for queue in self.served)
+        was_subscribed = was_accepting_events and all(queue.subscription.executors for queue in self.served)
         if self.serving and not was_subscribed:
             self._subscribe()
 
@@ -316,10 +317,10 @@ class ExecutorPool:
         the last one keeps this pool, with a new size. Returns False if there is nothing to change."""
         if len(self.declarations) == 1 and self._size.plan.threads is None:
             return False
-        leaving = names[: len(self.declarations) - 1]
-        if leaving:
-            self.give_away(dict.fromkeys(leaving, Move(MoveReason.NEEDS_MAIN_THREAD)))
-        if len(leaving) < len(names):
+        leaving_names = names[: len(self.declarations) - 1]
+        if leaving_names:
+            self.move_queues(dict.fromkeys(leaving_names, Move(MoveReason.NEEDS_MAIN_THREAD)))
+        if len(leaving_names) < len(names):
             self._size.stop()
             self._size = self._size_for_main_thread(self.declarations[0])
             self._members.end_all()
@@ -327,33 +328,33 @@ class ExecutorPool:
                 self.serve()
         return True
 
-    def give_away(self, moves: dict[str, Move]) -> None:
+    def move_queues(self, moves: dict[str, Move]) -> None:
         """Moves the queues named in ``moves`` to other pools, and recalls their unstarted events."""
-        given = [declaration for declaration in self.declarations if declaration.name in moves]
+        leaving_queues = [declaration for declaration in self.declarations if declaration.name in moves]
         self.declarations = [declaration for declaration in self.declarations if declaration.name not in moves]
         if self.serving:
-            self._dispatcher = self._dispatcher_for(self.declarations)
-        self._split(given, moves)
+            self._dispatcher = self._create_dispatcher(self.declarations)
+        self._split(leaving_queues, moves)
         for executor in self._all_executors():
             for name in moves:
                 if executor.workload.load.get(name):
                     executor.send(Recall(name))
 
-    def _move_to_main_thread(self, executor: ExecutorProcess, failed: Failed) -> None:
+    def _move_to_main_thread(self, executor: ExecutorProcess, failure: Failed) -> None:
         """Isolates the failed event's queue, because its handler seems to need the main thread. If that need is
         certain, the event runs again and no attempt is counted. Otherwise it fails like any other."""
-        self._separation.isolate(executor, failed.queue, self._size)
-        if not failed.needs_main_thread:
-            self._finished(executor, failed)
+        self._separation.isolate(executor, failure.queue, self._size)
+        if not failure.needs_main_thread:
+            self._handle_outcome(executor, failure)
             return
-        self._run_again(executor, failed, "it did not have the main thread")
+        self._run_again(executor, failure, "it did not have the main thread")
 
-    def _run_again(self, executor: ExecutorProcess, failed: Failed, why: str) -> None:
-        events = executor.workload.take(failed.places)
+    def _run_again(self, executor: ExecutorProcess, failure: Failed, reason: str) -> None:
+        events = executor.workload.take(failure.places)
         for event in events:
             text = "%s runs again, and no attempt is counted, because %s: %s"
-            log.warning(text, event_name(event.delivery), why, failed.error)
-        self._settlement.record_interruption(events, why, failed.seconds)
+            log.warning(text, event_name(event.delivery), reason, failure.error)
+        self._settlement.record_interruption(events, reason, failure.seconds)
         for queue in self._settlement.wait_again(events):
             queue.feed()
 
@@ -376,16 +377,18 @@ class ExecutorPool:
             self._check_soon()
 
     def isolate(self, suspect: InFlightEvent) -> bool:
-        self._quarantine.arrived(suspect)
+        self._quarantine.add_suspect(suspect)
         return True
 
     def running_suspects(self, queue: QueueState) -> list[InFlightEvent]:
         return self._quarantine.running(queue)
 
     def room_beside_suspects(self, queue: QueueState, most: int) -> int:
+        """Returns how many of ``most`` further events of the queue may start without taking the slots of
+        suspects."""
         if not self._quarantine.executors:
             return most
-        return self._quarantine.slots().room_for_new_events(queue, most)
+        return self._quarantine.count_slots().room_for_new_events(queue, most)
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
         """Starts the waiting events of each of these queues that has moved to another pool. The events that have just
@@ -396,43 +399,47 @@ class ExecutorPool:
 
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None:
         """Sends events to an executor that runs one at a time."""
-        self._assign(executor, queue, events, 1)
+        self._assign(executor, queue, events, slots=1)
         executor.flush()
 
     def _assign(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int) -> None:
         """Buffers events for the executor, which then runs ``slots`` of the queue's events at a time. Also
         schedules the checks of time limits, and recycles the executor if that is due."""
-        is_lone = self._size.plan.offers_main_thread and not executor.workload.events
+        gets_main_thread = self._size.plan.offers_main_thread and not executor.workload.events
         work = executor.workload.assign(queue.name, events, slots)
         work.is_exclusive = self._size.is_exclusive(queue)
-        work.on_main_thread = is_lone or work.is_exclusive
+        work.on_main_thread = gets_main_thread or work.is_exclusive
         if work.is_exclusive:
             executor.workload.exclusive.add(queue.name)
-        self._cycle.dispatch(queue, events, executor, work, self._not_sent)
+        self._cycle.dispatch(queue, events, executor, work, self._take_back_unsent)
         self._check_soon()
         if queue.declaration.recycle_events is not None:
             self._members.recycle_if_due(executor, queue)
 
-    def _not_sent(self, executor: ExecutorProcess, work: Work) -> None:
-        self._received(executor, GaveBack([item.place for item in work.items]))
+    def _take_back_unsent(self, executor: ExecutorProcess, work: Work) -> None:
+        self._handle_message(executor, GaveBack([item.place for item in work.items]))
         self.feed()
 
     def _check_soon(self) -> None:
         if "check" not in self._timers:
-            due = time.monotonic() + CHECK_INTERVAL
-            self._timers.at("check", CHECK_INTERVAL, lambda: self._check_executors(lag=time.monotonic() - due))
+            due_at = time.monotonic() + CHECK_INTERVAL
+            self._timers.at("check", CHECK_INTERVAL, lambda: self._check_executors(lag=time.monotonic() - due_at))
 
     def _check_executors(self, lag: float) -> None:
+        """Resizes the pool, and enforces the time limits. The timer for this check has fired ``lag`` seconds
+        late."""
         if self.serving:
             self._resize(lag)
-            Rebalancer(self._size, self._dispatcher, self._members.executors, self._active, self._subscriptions).run()
+            Rebalancer(
+                self._size, self._dispatcher, self._members.executors, self._active_queues, self._subscriptions
+            ).run()
         self._members.end_replaced()
         for executor in self._all_executors():
             if not executor.ready or not executor.workload.events:
                 continue
             self._check_soon()
             self._separation.check_loop(executor, self._size)
-            self._limits.enforce(executor)
+            self._time_limits.enforce(executor)
             self._members.replace_if_stopping(executor)
 
     def _resize(self, lag: float) -> None:
@@ -447,12 +454,14 @@ class ExecutorPool:
 
     # Executors that have exited
 
-    def _died(self, executor: ExecutorProcess, status: int) -> None:
+    def _handle_exit(self, executor: ExecutorProcess, status: int) -> None:
+        """Settles or requeues the events of an executor that has exited, and replaces it unless the pool is
+        stopping."""
         workload = executor.workload
         cause = ExitCause(ExitKind.TIME_LIMIT) if workload.overdue else ExitCause.from_status(status)
         was_unused = executor.accepts_events and not workload.done and not workload.running()
         held_queues = dict.fromkeys(self._queues[event.delivery.queue] for event in workload.events.values())
-        self._size.died(executor)
+        self._size.note_exit(executor)
         for event in workload.take_finished():
             self._settlement.settle_successes([event], None)
         if not executor.is_quarantine:
@@ -461,18 +470,18 @@ class ExecutorPool:
         for queue in self._queues.values():
             if queue.former is executor:
                 queue.former = None
-        queues_to_feed = self._quarantine.died(executor, cause)
+        queues_to_feed = self._quarantine.handle_exit(executor, cause)
         if not self.stopping:
-            self._recover_from_exit(executor, cause, was_unused)
+            self._recover_from_exit(executor, cause, was_unused=was_unused)
         for queue in dict.fromkeys(queues_to_feed):
             self._subscriptions.update_prefetch(queue)
             queue.feed()
         self._feed_elsewhere(held_queues)
 
-    def _recover_from_exit(self, executor: ExecutorProcess, cause: ExitCause, was_unused: bool) -> None:
+    def _recover_from_exit(self, executor: ExecutorProcess, cause: ExitCause, *, was_unused: bool) -> None:
         if not executor.ready:
             if not executor.stopping and executor.pid:  # If only the fork has failed, an import may succeed.
-                self.starts.died(executor, f"{cause.describe()} while it started")
+                self.starts.handle_exit(executor, f"{cause.describe()} while it started")
             self._members.note_failed_start()
             if not executor.is_quarantine:  # Otherwise an ordinary executor may still be starting.
                 for queue in self.served:
@@ -487,6 +496,16 @@ class ExecutorPool:
         else:
             self._members.start_missing_later()
         self.feed()
+
+
+def _is_excused(executor: ExecutorProcess, failure: Failed) -> bool:
+    event = executor.workload.events[failure.places[0]]
+    return event in executor.workload.excused
+
+
+def _is_overdue(executor: ExecutorProcess, failure: Failed) -> bool:
+    event = executor.workload.events[failure.places[0]]
+    return event in executor.workload.overdue
 
 
 def _ended_as_asked(executor: ExecutorProcess) -> bool:

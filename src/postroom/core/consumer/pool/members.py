@@ -57,9 +57,11 @@ class PoolMembers:
         self._on_exit = on_exit
         self._members: list[ExecutorProcess] = []
         self.executors: Sequence[ExecutorProcess] = self._members
-        self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
-        self._successors: dict[ExecutorProcess, ExecutorProcess] = {}  # A value waits for the exit of its key.
-        self._failures = 0
+        # For each member that is being replaced, this says whether its successor is ready.
+        self._retiring: dict[ExecutorProcess, bool] = {}
+        # For a retiring member, this has the successor that waits for its exit.
+        self._successors: dict[ExecutorProcess, ExecutorProcess] = {}
+        self._consecutive_failures = 0
         self._start_failed = False
         self._timers = Timers()
 
@@ -86,15 +88,15 @@ class PoolMembers:
 
     # Starting
 
-    def start(self, first: ExecutorProcess | None = None) -> None:
-        """Starts the missing executors, unless the pool is stopping. Adopts ``first``, an executor that has already
-        imported the application."""
+    def start(self, first_executor: ExecutorProcess | None = None) -> None:
+        """Starts the missing executors, unless the pool is stopping. Adopts ``first_executor``, an executor that has
+        already imported the application."""
         if self._pool.stopping:
             return
-        if first is not None and first.status is None:
-            first.listen(self._on_message, self._on_exit, self._pool.feed)
-            self._members.append(first)
-            self._pool.serve_in(first)
+        if first_executor is not None and first_executor.status is None:
+            first_executor.listen(self._on_message, self._on_exit, self._pool.feed)
+            self._members.append(first_executor)
+            self._pool.serve_in(first_executor)
         while self._lacks_executors:
             self._members.append(self._start_executor())
 
@@ -116,9 +118,9 @@ class PoolMembers:
             queues = self._pool.names
         template = None if imports_again else self._template
         executor = self._all_executors.start(template, is_quarantine=is_quarantine, queues=queues)
-        taken = {member.index for member in self._members if member not in self._retiring}
-        taken.update(other.index for other in others)
-        executor.index = next(index for index in count() if index not in taken)
+        used_indexes = {member.index for member in self._members if member not in self._retiring}
+        used_indexes.update(other.index for other in others)
+        executor.index = next(index for index in count() if index not in used_indexes)
         executor.listen(self._on_message, self._on_exit, self._pool.feed)
         return executor
 
@@ -133,7 +135,8 @@ class PoolMembers:
                 self._members.remove(executor)
                 self.start()
                 return
-            if not self._start_failed and (declared.startup.main_process or not self._template.has_main):
+            can_be_template = declared.startup.main_process or not self._template.has_main
+            if can_be_template and not self._start_failed:
                 self._all_executors.make_template(executor, declared, self._template)
         predecessor = self._find_predecessor(executor)
         if predecessor is None:
@@ -151,7 +154,7 @@ class PoolMembers:
         awaits_predecessor = any(queue.policy.awaits_predecessor for queue in queues)
         if executor.is_quarantine or not is_serial or not awaits_predecessor:
             return None
-        return next((retiring for retiring in self._retiring if retiring.index == executor.index), None)
+        return next((member for member in self._retiring if member.index == executor.index), None)
 
     # Retiring
 
@@ -161,11 +164,11 @@ class PoolMembers:
         if self._pool.stopping or executor in self._retiring:
             self.end_replaced()
             return
-        spent = executor.workload.is_spent(queue.declaration)
+        is_spent = executor.workload.is_spent(queue.declaration)
         if executor.is_quarantine:
-            if spent and not executor.workload.events:
+            if is_spent and not executor.workload.events:
                 executor.end()
-        elif spent or (executor.workload.memory and executor.workload.is_over_any_memory()):
+        elif is_spent or (executor.workload.memory and executor.workload.is_over_any_memory()):
             self._retire(executor)
 
     def replace_now(self, executor: ExecutorProcess) -> None:
@@ -193,17 +196,17 @@ class PoolMembers:
         """Ends each retiring executor whose successor is ready, unless it has yet to start an event of a queue with
         ``recycle_events``."""
         for executor, has_successor in self._retiring.items():
-            if has_successor and not executor.stopping and not executor.workload.has_unstarted_counted():
+            if has_successor and not executor.stopping and not executor.workload.has_unstarted_recycling_event():
                 executor.end()
 
     def end_surplus(self) -> None:
         """Ends idle members while the pool has more than its size asks for."""
-        serving = [
+        serving_members = [
             executor for executor in self._members if executor.accepts_events and executor not in self._retiring
         ]
-        idle = [executor for executor in reversed(serving) if not executor.workload.events]
-        surplus = max(0, len(serving) - self._pool.size.processes)
-        for executor in idle[:surplus]:
+        idle_members = [executor for executor in reversed(serving_members) if not executor.workload.events]
+        surplus = max(0, len(serving_members) - self._pool.size.processes)
+        for executor in idle_members[:surplus]:
             self._retiring[executor] = True  # It needs no successor.
             executor.end()
 
@@ -229,18 +232,18 @@ class PoolMembers:
 
     def choose_backoff(self) -> float:
         """Returns the seconds to wait before the next start, which grow with each failure in a row."""
-        if not self._failures:
+        if not self._consecutive_failures:
             return 0.0
-        return restart_delay(self._failures, random.random())
+        return restart_delay(self._consecutive_failures, random.random())
 
     def note_failed_start(self) -> None:
-        self._failures += 1
+        self._consecutive_failures += 1
         self._start_failed = True
 
     def note_unused_death(self) -> None:
         """Notes that an executor has died before it ran any event, so the next one may die too."""
-        self._failures += 1
+        self._consecutive_failures += 1
 
     def note_successful_start(self) -> None:
-        self._failures = 0
+        self._consecutive_failures = 0
         self._start_failed = False

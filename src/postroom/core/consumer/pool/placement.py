@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import chain
 
 from postroom.base.policy.startup import PoolFlags
 from postroom.base.system.background_tasks import BackgroundTasks
@@ -46,7 +47,7 @@ class Placement:
         choose: Callable[[Declared], list[QueueDeclaration]],
         served: Callable[[list[QueueDeclaration]], None],
     ) -> None:
-        self._serving: list[ExecutorPool] = []
+        self._serving_pools: list[ExecutorPool] = []
         self._executors = executors
         self._queues = queues
         self._served_queues = served_queues
@@ -54,67 +55,67 @@ class Placement:
         self._flags = flags
         self._preset = preset
         self._resources = Resources(flags)
-        self._choose = choose
-        self._served = served
+        self._choose_queues = choose
+        self._on_serve = served
         self.reload_state = ReloadState()
-        self._reloading = BackgroundTasks()
-        self._need_main_thread: set[str] = set()
+        self._reload_tasks = BackgroundTasks()
+        self._main_thread_queues: set[str] = set()
 
-    def start(self, first: ExecutorProcess, declared: Declared, queues: list[QueueDeclaration]) -> None:
-        """Serves these queues. ``first`` is an executor that has already imported the application."""
+    def start(self, first_executor: ExecutorProcess, declared: Declared, queues: list[QueueDeclaration]) -> None:
+        """Serves these queues. ``first_executor`` is an executor that has already imported the application."""
         template = Template()
-        self._take_over(self._form(queues, first, declared, template), template)
+        self._take_over(self._start_pools(queues, first_executor, declared, template), template)
 
     def stop(self) -> None:
         """Stops taking events and starting executors, and cancels a reload in progress."""
-        self._reloading.cancel()
-        for pool in self._serving:
+        self._reload_tasks.cancel()
+        for pool in self._serving_pools:
             pool.stop()
         if not self._executors.template.has_main:  # otherwise a process for hooks would repeat the startup
             self._executors.discard(self._executors.template)
 
-    def _form(
-        self, queues: list[QueueDeclaration], first: ExecutorProcess, declared: Declared, template: Template
+    def _start_pools(
+        self, queues: list[QueueDeclaration], first_executor: ExecutorProcess, declared: Declared, template: Template
     ) -> list[ExecutorPool]:
-        """Creates, starts and returns the pools for these queues. The first pool adopts the executor ``first``, from
-        which ``template`` is forked if further executors will be needed, unless it becomes the main process."""
+        """Creates, starts and returns the pools for these queues. The first pool adopts the executor
+        ``first_executor``, from which ``template`` is forked if further executors will be needed, unless it becomes
+        the main process."""
         if not queues:
-            first.kill()
+            first_executor.kill()
             return []
         pools: list[ExecutorPool] = []
         self._resources.use_database(declared.database)
 
-        def add(plan: PoolPlan) -> ExecutorPool:
+        def add_pool(plan: PoolPlan) -> ExecutorPool:
             pool = self._create_pool(self._create_size(plan), split, self._size_for_main_thread, template)
             pools.append(pool)
-            if pools is self._serving:
+            if pools is self._serving_pools:
                 pool.serve()
             return pool
 
-        def split(leaving: list[QueueDeclaration], moves: dict[str, Move]) -> None:
+        def split(leaving_queues: list[QueueDeclaration], moves: dict[str, Move]) -> None:
             """Starts new pools for queues that have left theirs."""
             for reason in MoveReason:
-                group = [queue for queue in leaving if moves[queue.name].reason is reason]
+                group = [queue for queue in leaving_queues if moves[queue.name].reason is reason]
                 if reason is MoveReason.NEEDS_MAIN_THREAD:
                     self._remember_main_thread(group)
                 for plan in plan_move(group, reason, self._flags, self._preset):
-                    pool = add(plan)
+                    pool = add_pool(plan)
                     if reason is MoveReason.CANNOT_START:
-                        pool.starts.failed({name: moves[name].error for name in plan.queues})
+                        pool.starts.record_failures({name: moves[name].error for name in plan.queues})
                     pool.start()
 
-        for plan in plan_queues(queues, self._flags, self._preset, need_main_thread=self._need_main_thread):
-            add(plan)
-        # A single executor is not worth the memory of a template, until it has to be replaced.
-        recycles = any(queue.recycle_events or queue.recycle_memory for queue in queues)
+        for plan in plan_queues(queues, self._flags, self._preset, need_main_thread=self._main_thread_queues):
+            add_pool(plan)
         template.has_main = declared.startup.main_process is not None
-        is_parent = self._executors.make_main(first, declared, template)
-        runs_hooks = declared.startup.announces or template.has_main  # a new import would repeat the startup
-        # Otherwise a job would have to wait for an import, or share the GIL with one that computes.
-        may_split = len(queues) > 1 and any(pool.size.plan.may_grow for pool in pools)
-        if recycles or runs_hooks or may_split or sum(pool.processes for pool in pools) > 1:
-            self._executors.make_template(first, declared, template)
-        pools[0].start(None if is_parent else first)
+        is_main_process = self._executors.make_main(first_executor, declared, template)
+        runs_hooks = declared.startup.announces or template.has_main  # A new import would repeat the startup.
+        if runs_hooks or _expects_further_executors(queues, pools):
+            self._executors.make_template(first_executor, declared, template)
+        if is_main_process:
+            pools[0].start()
+        else:
+            pools[0].start(first_executor)
         for pool in pools[1:]:
             pool.start()
         return pools
@@ -138,22 +139,25 @@ class Placement:
         """Notes that these queues need the main thread, so that they need not fail again after a reload."""
         for queue in queues:
             log.info("%s gets an executor of its own, because its handler needs the main thread", queue.name)
-            self._need_main_thread.add(queue.name)
+            self._main_thread_queues.add(queue.name)
 
-    def _take_over(self, fresh: list[ExecutorPool], template: Template) -> None:
-        """Makes the ``fresh`` pools serve their queues, and ``template`` the one to fork from. The old executors
+    def _take_over(self, new_pools: list[ExecutorPool], template: Template) -> None:
+        """Makes the ``new_pools`` pools serve their queues, and ``template`` the one to fork from. The old executors
         finish their running events and exit."""
-        old, self._serving = self._serving, fresh
-        for pool in old:
+        old_pools = self._serving_pools
+        self._serving_pools = new_pools
+        for pool in old_pools:
             for executor in pool.stop():
                 executor.end()
         self._executors.discard(self._executors.template)
         self._executors.template = template
-        declarations = [declaration for pool in fresh for declaration in pool.declarations]
+        declarations = []
+        for pool in new_pools:
+            declarations += pool.declarations
         self._served_queues.serve(declarations)
-        for pool in fresh:
+        for pool in new_pools:
             pool.serve()
-        self._served(declarations)
+        self._on_serve(declarations)
 
     # Reloading: new executors import the code, while the connection and the events in flight stay
 
@@ -162,25 +166,25 @@ class Placement:
         the old code running. Does nothing during a shutdown."""
         if self._executors.is_shutting_down:
             return
-        self._reloading.cancel()
+        self._reload_tasks.cancel()
         self.reload_state.begin(time.monotonic())
-        self._reloading.start(self._reload())
+        self._reload_tasks.start(self._reload())
 
     async def _reload(self) -> None:
-        began = time.monotonic()
-        fresh: list[ExecutorPool] = []
+        started_at = time.monotonic()
+        new_pools: list[ExecutorPool] = []
         template = Template()
         try:
             self._executors.release.follow()
-            first, declared = await self._executors.import_application()
+            first_executor, declared = await self._executors.import_application()
             try:
-                fresh = self._form(self._choose(declared), first, declared, template)
+                new_pools = self._start_pools(self._choose_queues(declared), first_executor, declared, template)
             except Exception:
-                first.kill()
+                first_executor.kill()
                 raise
-            await self._started(fresh)
+            await self._wait_until_started(new_pools)
         except (Exception, asyncio.CancelledError) as error:
-            for pool in fresh:
+            for pool in new_pools:
                 for executor in pool.stop():
                     executor.kill()
             self._executors.discard(template)
@@ -193,19 +197,29 @@ class Placement:
                 log.error(text, error, exc_info=not isinstance(error, PostroomError | OSError))
             return
         self._executors.release.keep()
-        self._take_over(fresh, template)
+        self._take_over(new_pools, template)
         self.reload_state.succeed()
-        names = ", ".join(sorted(name for pool in fresh for name in pool.names))
-        log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - began, names or "nothing")
+        names = ", ".join(sorted(chain.from_iterable(pool.names for pool in new_pools)))
+        log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - started_at, names or "nothing")
 
-    async def _started(self, fresh: list[ExecutorPool]) -> None:
+    async def _wait_until_started(self, new_pools: list[ExecutorPool]) -> None:
         """Waits until the new pools have started, and raises DeclarationError if a queue cannot start. Queues that
         already failed with the old code may fail again, unless all queues did."""
         queues = [queue for queue in self._queues.values() if not queue.subscription.is_dropped]
-        could_not = {queue.name for queue in queues if not queue.subscription.executors}
-        if len(could_not) == len(queues):
-            could_not = set()
-        for pool in fresh:  # grows when a queue gets a pool of its own
-            reasons = await pool.starts.first
-            if reasons.keys() - could_not:
+        already_failing_names = {queue.name for queue in queues if not queue.subscription.executors}
+        if len(already_failing_names) == len(queues):
+            already_failing_names = set()
+        for pool in new_pools:  # This list grows when a queue gets a pool of its own.
+            reasons = await pool.starts.first_result
+            if reasons.keys() - already_failing_names:
                 raise DeclarationError("\n".join(f"{name}: {reason}" for name, reason in reasons.items()))
+
+
+def _expects_further_executors(queues: list[QueueDeclaration], pools: list[ExecutorPool]) -> bool:
+    """Returns whether the pools will start more than one executor. A single one is not worth a template's memory."""
+    if any(queue.recycle_events or queue.recycle_memory for queue in queues):
+        return True
+    if len(queues) > 1 and any(pool.size.plan.may_grow for pool in pools):
+        # Without a template, a job would have to wait for an import, or share the GIL with one that computes.
+        return True
+    return sum(pool.processes for pool in pools) > 1

@@ -44,7 +44,9 @@ from .members import PoolMembers
 from .suspect_slots import SuspectSlots
 
 IDLE_TIMEOUT: Final = 30.0  # seconds that the last quarantine executor waits for another suspect
-MAX_POSTPONE: Final = 2.0  # seconds by which a marked event is delayed if the quarantine is busy
+# If the quarantine is busy, a marked event is delayed by a random number of seconds between these two.
+MIN_POSTPONE: Final = 0.1
+MAX_POSTPONE: Final = 2.0
 LIMITS_INTERVAL: Final = 0.1  # seconds between checks whether the limits and the memory let a suspect run
 
 
@@ -80,51 +82,51 @@ class Quarantine:
         self._pool = pool
         self._executors = executors
         self._queues = queues
-        self._active = active
+        self._active_queues = active
         self._settlement = settlement
         self._subscriptions = subscriptions
         self._log = log
         self._timers = Timers()
-        self._unrecorded: InFlightEvent | None = None  # a marked event whose start the broker has yet to record
+        self._unrecorded_event: InFlightEvent | None = None  # a marked event whose start the broker has yet to record
         self._is_recording = False
 
     # Which events are suspects
 
-    def died(self, executor: ExecutorProcess, cause: ExitCause) -> list[QueueState]:
+    def handle_exit(self, executor: ExecutorProcess, cause: ExitCause) -> list[QueueState]:
         """Handles the events of a dead executor: counts a crash for the culprit, quarantines possible culprits, and
         requeues the rest locally. Returns the queues to feed."""
         if executor.is_quarantine:
             self.executors.remove(executor)
         workload = executor.workload
-        running = workload.running()
-        run_times = {busy.event: busy.seconds for busy in workload.busy()}
+        running_slots = workload.running()
+        run_times = {slot.event: slot.seconds for slot in workload.busy()}
         is_cut_off = executor.was_cut_off
 
         # Where starts are recorded, the handler decides itself whether an event that has started runs again.
-        recorded = [slot[0] for slot in running if not self._isolates_suspects(slot[0])]
-        for event in recorded:
-            own_cause = _cause_for(event, executor, cause)
+        recorded_events = [slot[0] for slot in running_slots if not self._isolates_suspects(slot[0])]
+        for event in recorded_events:
+            own_cause = _get_cause_for_event(event, executor, cause)
             self._settlement.count_interruption(event, own_cause, run_times.get(event), is_cut_off=is_cut_off)
-        other_slots = [slot for slot in running if slot[0] not in recorded]
+        other_slots = [slot for slot in running_slots if slot[0] not in recorded_events]
         if other_slots:
             self.open()  # The events that were running will run again, alone.
 
         # The recorded events take part in the blame, because any of them may be the culprit.
-        candidates = [] if is_cut_off else running
-        guilty, groups = _blame_in(executor, candidates)
-        guilty = [event for event in guilty if event not in recorded]
-        groups = [group for group in groups if group[0] not in recorded]
-        for event in guilty:
+        candidates = [] if is_cut_off else running_slots
+        culprits, groups = _assign_blame(executor, candidates)
+        culprits = [event for event in culprits if event not in recorded_events]
+        groups = [group for group in groups if group[0] not in recorded_events]
+        for event in culprits:
             self._settlement.settle_crash(event, cause, run_times.get(event))
         reason = CUT_OFF if is_cut_off else cause.describe()
         for slot in other_slots:
-            unblamed = [event for event in slot if event not in guilty]
-            self._settlement.record_interruption(unblamed, reason, run_times.get(slot[0]))
+            unblamed_events = [event for event in slot if event not in culprits]
+            self._settlement.record_interruption(unblamed_events, reason, run_times.get(slot[0]))
 
         queues_to_feed: list[QueueState] = []
         repeated_crash = None
-        if executor.is_quarantine and (guilty or groups):
-            culprit = running[0][0]
+        if executor.is_quarantine and (culprits or groups):
+            culprit = running_slots[0][0]
             repeated_crash = culprit.crash
             queues_to_feed += self._release_bystanders(culprit)
         crash = repeated_crash or Crash(suspects=len(groups))
@@ -132,13 +134,13 @@ class Quarantine:
             for event in group:
                 event.crash = crash
             queues_to_feed += self._settlement.wait_again(group, alone=True)
-        handled = {*guilty, *chain.from_iterable(groups)}
-        remaining = [
+        handled_events = {*culprits, *chain.from_iterable(groups)}
+        remaining_events = [
             event
             for event in workload.events.values()
-            if event not in handled and event.state is not InFlightState.SETTLED
+            if event not in handled_events and event.state is not InFlightState.SETTLED
         ]
-        return queues_to_feed + self._settlement.wait_again(remaining, executor.is_quarantine)
+        return queues_to_feed + self._settlement.wait_again(remaining_events, executor.is_quarantine)
 
     def _release_bystanders(self, culprit: InFlightEvent) -> list[QueueState]:
         """Returns the waiting suspects of the culprit's crash to the pool, except those of its own queue. Returns the
@@ -146,7 +148,7 @@ class Quarantine:
         if culprit.crash is None:
             return []
         bystanders = []
-        for queue in self._with_suspects():
+        for queue in self._find_queues_with_suspects():
             if queue.name == culprit.delivery.queue:
                 continue
             for event in queue.suspects.withdraw(lambda suspect: suspect.crash is culprit.crash):
@@ -158,7 +160,7 @@ class Quarantine:
     def _isolates_suspects(self, event: InFlightEvent) -> bool:
         return self._queues[event.delivery.queue].recovery.isolates_suspects
 
-    def arrived(self, event: InFlightEvent) -> None:
+    def add_suspect(self, event: InFlightEvent) -> None:
         """Queues a suspect to run in isolation if the quarantine is free. Otherwise starts the quarantine executor,
         lowers the queue's prefetch, and postpones the suspect by up to ``MAX_POSTPONE``."""
         queue = self._queues[event.delivery.queue]
@@ -166,13 +168,13 @@ class Quarantine:
         if self._is_free():
             queue.expect_suspect()
             # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
-            keep = partial(self._keep, event, queue)
-            asyncio.get_running_loop().call_soon(self._settlement.call_after_pending_tasks, keep)
+            admit = partial(self._admit_marked_event, event, queue)
+            asyncio.get_running_loop().call_soon(self._settlement.call_after_pending_tasks, admit)
             return
         self.open()
-        queue.suspects.arrived()
+        queue.suspects.note_arrival()
         self._subscriptions.update_prefetch(queue)
-        delay = random.uniform(0.1, MAX_POSTPONE)
+        delay = random.uniform(MIN_POSTPONE, MAX_POSTPONE)
         self._settlement.expect_back(delay)
         if not queue.gate.delay_here(event, delay):
             self._settlement.mark_suspect(event, delay)
@@ -181,25 +183,26 @@ class Quarantine:
         """Returns whether an executor is ready, and this consumer holds no other suspect of any queue."""
         if not self._idle_executors():
             return False
-        if self._active.with_suspects():
+        if self._active_queues.with_suspects():
             return False
         return not any(executor.is_quarantine and executor.workload.events for executor in self._executors.all)
 
-    def _keep(self, event: InFlightEvent, queue: QueueState) -> None:
+    def _admit_marked_event(self, event: InFlightEvent, queue: QueueState) -> None:
+        """Puts a marked event in line for the quarantine. The broker must record its start before it runs."""
         queue.suspects.is_expected = False
         # Meanwhile the delivery may have become invalid, or the event may have been cancelled.
         if not event.is_delivery_valid or event.state is not InFlightState.WAITING:
             return
         queues_to_feed = self._settlement.wait_again([event], alone=True)
         if queues_to_feed:
-            self._unrecorded = event
+            self._unrecorded_event = event
             queue.feed()
 
     # Running them
 
     @property
     def is_in_use(self) -> bool:
-        return bool(self.executors or self._active.with_suspects())
+        return bool(self.executors or self._active_queues.with_suspects())
 
     def running(self, queue: QueueState) -> list[InFlightEvent]:
         """Returns the queue's events that the quarantine's executors hold."""
@@ -209,52 +212,60 @@ class Quarantine:
                 events += executor.workload.events.values()
         return events
 
-    def slots(self) -> SuspectSlots:
+    def count_slots(self) -> SuspectSlots:
         """Counts the suspects of crashes. A marked event takes no slot, because it must not wait in this consumer."""
-        running: Counter[str] = Counter()
-        waiting: Counter[str] = Counter()
-        at_once = 1
-        started = [list(executor.workload.events.values()) for executor in self.executors]
-        unstarted = [group for queue in self._with_suspects() for group in queue.suspects.groups]
-        for counts, groups in ((running, started), (waiting, unstarted)):
-            for group in groups:
-                if group and group[0].crash is not None:
-                    counts[group[0].delivery.queue] += 1
-                    at_once = max(at_once, group[0].crash.at_once)
+        running_groups = [list(executor.workload.events.values()) for executor in self.executors]
+        waiting_groups: list[list[InFlightEvent]] = []
+        for queue in self._find_queues_with_suspects():
+            waiting_groups += queue.suspects.groups
+        max_running = 1
+        for group in running_groups + waiting_groups:
+            if group and group[0].crash is not None:
+                max_running = max(max_running, group[0].crash.at_once)
         return SuspectSlots(
-            self._pool.size, self._members.executors, self._queues, running=running, waiting=waiting, at_once=at_once
+            self._pool.size,
+            self._members.executors,
+            self._queues,
+            running_counts=_count_crash_suspects(running_groups),
+            waiting_counts=_count_crash_suspects(waiting_groups),
+            max_running=max_running,
         )
 
     def feed(self) -> None:
         """Starts the suspects that the limits allow in idle executors. Starts executors on demand, and ends those
         that are no longer needed."""
-        while not self._is_recording and (queue := self._next_queue()) is not None:
-            idle = self._idle_executors()
-            if not idle:
+        while not self._is_recording:
+            queue = self._choose_next_queue()
+            if queue is None:
+                break
+            idle_executors = self._idle_executors()
+            if not idle_executors:
                 self._grow()
                 break
-            self._start_next(queue, idle[0])
-        if any(queue.suspects.groups for queue in self._with_suspects()):
+            self._start_next(queue, idle_executors[0])
+        if any(queue.suspects.groups for queue in self._find_queues_with_suspects()):
             self.open()
             self._timers.at("limits", LIMITS_INTERVAL, self.feed)
-        elif idle := self._idle_executors():
-            for executor in idle[1:]:
+            return
+        idle_executors = self._idle_executors()
+        if idle_executors:
+            for executor in idle_executors[1:]:
                 executor.end()
-            self._timers.at("dismiss", IDLE_TIMEOUT, self._dismiss)
+            self._timers.at("dismiss", IDLE_TIMEOUT, self._end_idle_executors)
 
-    def _next_queue(self) -> QueueState | None:
+    def _choose_next_queue(self) -> QueueState | None:
         """Returns the queue whose next suspect should start now. Queues take turns, and one with few suspects goes
         first: a rare job is a likelier culprit than one of many."""
-        queues = [queue for queue in self._with_suspects() if queue.suspects.groups]
+        queues = [queue for queue in self._find_queues_with_suspects() if queue.suspects.groups]
         if not queues:
             return None
-        slots = self.slots()
-        queues.sort(key=lambda queue: (slots.running[queue.name], slots.waiting[queue.name]))
+        slots = self.count_slots()
+        queues.sort(key=lambda queue: (slots.running_counts[queue.name], slots.waiting_counts[queue.name]))
         return next((queue for queue in queues if self._has_room(queue, slots)), None)
 
     def _start_next(self, queue: QueueState, executor: ExecutorProcess) -> None:
         suspect = queue.suspects.groups[0][0]
-        if suspect is self._unrecorded:
+        if suspect is self._unrecorded_event:
             self._is_recording = True
             self._settlement.tasks.start(self._record_start(suspect))
             return
@@ -264,14 +275,14 @@ class Quarantine:
         self._log.runs_alone([event.delivery for event in events])
         self._pool.run(executor, queue, events)
 
-    def _with_suspects(self) -> list[QueueState]:
-        return [queue for queue in self._active.with_suspects() if self._pool.serves(queue)]
+    def _find_queues_with_suspects(self) -> list[QueueState]:
+        return [queue for queue in self._active_queues.with_suspects() if self._pool.serves(queue)]
 
     async def _record_start(self, event: InFlightEvent) -> None:
         await self._settlement.note_alone(event)
         self._is_recording = False
-        if self._unrecorded is event:
-            self._unrecorded = None
+        if self._unrecorded_event is event:
+            self._unrecorded_event = None
         self.feed()
 
     def _has_room(self, queue: QueueState, slots: SuspectSlots) -> bool:
@@ -300,41 +311,53 @@ class Quarantine:
         return bool(self.executors) and all(executor.workload.events for executor in self.executors)
 
     def _add_executor(self) -> None:
-        if "open" in self._timers or not self._are_all_busy() or self._next_queue() is None:
+        """Starts another executor if a suspect still waits for one, and twice the largest one fits into the
+        memory."""
+        if "open" in self._timers or not self._are_all_busy() or self._choose_next_queue() is None:
             return
-        largest = max(process_usage.resident(executor.pid) or 0 for executor in self.executors)
-        available = container.available_memory(limit=self._executors.memory_limit)
-        if available is None or available >= 2 * largest:
+        largest_size = max(process_usage.resident(executor.pid) or 0 for executor in self.executors)
+        available_memory = container.available_memory(limit=self._executors.memory_limit)
+        if available_memory is None or available_memory >= 2 * largest_size:
             self.executors.append(self._members.start_for_quarantine(self.executors))
 
     def reopen(self, delay: float) -> None:
         """Replaces a dead executor after ``delay`` seconds, if suspects are waiting."""
-        if any(queue.suspects.groups for queue in self._with_suspects()):
+        if any(queue.suspects.groups for queue in self._find_queues_with_suspects()):
             self._timers.at("open", delay, self.feed)
 
-    def _dismiss(self) -> None:
-        if not self._with_suspects():
+    def _end_idle_executors(self) -> None:
+        if not self._find_queues_with_suspects():
             for executor in self._idle_executors():
                 executor.end()
 
 
-def _cause_for(event: InFlightEvent, executor: ExecutorProcess, cause: ExitCause) -> ExitCause:
+def _count_crash_suspects(groups: list[list[InFlightEvent]]) -> Counter[str]:
+    """Counts, by queue, the groups that are suspected of a crash in this consumer."""
+    counts: Counter[str] = Counter()
+    for group in groups:
+        if group and group[0].crash is not None:
+            counts[group[0].delivery.queue] += 1
+    return counts
+
+
+def _get_cause_for_event(event: InFlightEvent, executor: ExecutorProcess, cause: ExitCause) -> ExitCause:
     """Returns the cause as it concerns this event, which is innocent if the consumer had another reason to kill."""
-    overdue = executor.workload.overdue
-    if event in overdue:
+    overdue_events = executor.workload.overdue
+    if event in overdue_events:
         return cause
-    if executor.killed or overdue:
+    if executor.killed or overdue_events:
         return ExitCause(ExitKind.STOPPED_BY_CONSUMER)
     return cause
 
 
-def _blame_in(
+def _assign_blame(
     executor: ExecutorProcess, slots: Sequence[Sequence[InFlightEvent]]
 ) -> tuple[list[InFlightEvent], list[list[InFlightEvent]]]:
-    """Returns the result of ``blame`` for these slots of a dead executor, with the likeliest culprits first."""
+    """Returns the events that are guilty of an executor's death, and the groups of suspects that must run again in
+    isolation. The likeliest culprits come first."""
     workload = executor.workload
-    on_loop = {event: event.delivery.queue for event in chain.from_iterable(slots) if workload.is_async(event)}
-    overdue = list(workload.overdue - executor.stacks.blocked())
-    guilty, groups = blame(slots, overdue, on_loop)
+    async_events = {event: event.delivery.queue for event in chain.from_iterable(slots) if workload.is_async(event)}
+    overdue_events = list(workload.overdue - executor.stacks.find_blocked_events())
+    culprits, groups = blame(slots, overdue_events, async_events)
     groups.sort(key=workload.overdue.isdisjoint)
-    return guilty, groups
+    return culprits, groups

@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Sequence
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from postroom.base.policy import prefetch
@@ -23,68 +24,70 @@ RunTimes = dict[ExecutorProcess, list[float]]
 
 
 class Rebalancer:
-    """One pass over the queues of a serving pool."""
+    """Makes one pass over the queues of a serving pool, and moves the events that wait too long."""
 
     def __init__(
         self,
         size: PoolSize,
         dispatcher: Dispatcher,
         members: Sequence[ExecutorProcess],
-        active: ActiveQueues[QueueState],
+        active_queues: ActiveQueues[QueueState],
         subscriptions: Subscriptions,
     ) -> None:
         self._size = size
         self._dispatcher = dispatcher
         self._members = members
-        self._active = active
+        self._active_queues = active_queues
         self._subscriptions = subscriptions
 
     def run(self) -> None:
-        """Moves the events that wait too long."""
-        active = [queue for queue in self._active.all() if self._dispatcher.serves(queue)]
-        busy = [queue for queue in active if queue.waiting or self._size.held(queue)]
-        running: dict[str, RunTimes] = {}
+        active_queues = [queue for queue in self._active_queues.all() if self._dispatcher.serves(queue)]
+        busy_queues = [queue for queue in active_queues if queue.waiting or self._size.count_held_slots(queue)]
+        run_times_by_queue: dict[str, RunTimes] = {}
         for executor in self._members:
             if not executor.ready:
                 continue
             for slot in executor.workload.busy():
-                running.setdefault(slot.queue.name, {}).setdefault(executor, []).append(slot.seconds)
-        for queue in busy:
+                run_times = run_times_by_queue.setdefault(slot.queue.name, {})
+                run_times.setdefault(executor, []).append(slot.seconds)
+        for queue in busy_queues:
             if not queue.is_batch:
-                self._recall_if_slow(queue, running.get(queue.name, {}))
-                self._share_if_stalled(queue, running.get(queue.name, {}))
-        for queue in active:
+                self._recall_if_slow(queue, run_times_by_queue.get(queue.name, {}))
+                self._share_if_stalled(queue, run_times_by_queue.get(queue.name, {}))
+        for queue in active_queues:
             self._yield_if_full(queue)
 
-    def _recall_if_slow(self, queue: QueueState, running: RunTimes) -> None:
+    def _recall_if_slow(self, queue: QueueState, run_times_by_executor: RunTimes) -> None:
         """Recalls the events that were sent ahead to an executor if they would wait there for over
         ``MAX_WAIT_AHEAD``, so that they can run elsewhere or make way for another queue."""
-        total = self._size.bounds(queue).total
-        for executor, run_times in running.items():
+        max_slots = self._size.bounds(queue).total
+        for executor, run_times in run_times_by_executor.items():
             slots = executor.workload.slots[queue.name]
-            sent_ahead = executor.workload.load[queue.name] - slots
-            if not sent_ahead or len(run_times) < slots:
+            unstarted_count = executor.workload.load[queue.name] - slots
+            if not unstarted_count or len(run_times) < slots:
                 continue
-            if not self._size.plan.threads and slots >= total:
+            if not self._size.plan.threads and slots >= max_slots:
                 continue  # The events could run nowhere else, and no other queue needs their threads.
             expected_run_time = queue.timing.mean or 0.0
             shortest_run_time = min(run_times)
             if shortest_run_time > MAX_WAIT_AHEAD:
                 expected_run_time = max(expected_run_time, shortest_run_time)
-            rounds = math.ceil(sent_ahead / slots)
+            rounds = math.ceil(unstarted_count / slots)
             if expected_run_time * rounds > MAX_WAIT_AHEAD:
                 queue.timing.mean = expected_run_time  # This keeps the events from being sent ahead again.
                 executor.send(Recall(queue.name))
 
-    def _share_if_stalled(self, queue: QueueState, running: RunTimes) -> None:
+    def _share_if_stalled(self, queue: QueueState, run_times_by_executor: RunTimes) -> None:
         """Offers waiting events to other consumers, once a second, while all of the queue's slots stay busy."""
-        all_run_times = [seconds for run_times in running.values() for seconds in run_times]
-        stalled_for = min(all_run_times) if len(all_run_times) >= queue.capacity.slots else 0.0
-        if stalled_for < prefetch.HELD_SECONDS:
-            queue.timing.stall = prefetch.HELD_SECONDS
-        elif stalled_for > queue.timing.stall:
-            queue.timing.stall = stalled_for + prefetch.HELD_SECONDS
-            queue.timing.mean = max(queue.timing.mean or 0.0, stalled_for)
+        all_run_times = list(chain.from_iterable(run_times_by_executor.values()))
+        stall_seconds = 0.0
+        if len(all_run_times) >= queue.capacity.slots:
+            stall_seconds = min(all_run_times)
+        if stall_seconds < prefetch.HELD_SECONDS:
+            queue.timing.stall_timeout = prefetch.HELD_SECONDS
+        elif stall_seconds > queue.timing.stall_timeout:
+            queue.timing.stall_timeout = stall_seconds + prefetch.HELD_SECONDS
+            queue.timing.mean = max(queue.timing.mean or 0.0, stall_seconds)
             self._subscriptions.update_prefetch(queue)
             self._subscriptions.share(queue, partial(self._recall, queue))
 
@@ -94,7 +97,7 @@ class Rebalancer:
         that key."""
         is_waiting = bool(queue.waiting) and self._dispatcher.is_full_for(queue)
         if is_waiting and queue.gate.owns_keys:
-            is_waiting = not self._size.held(queue)
+            is_waiting = not self._size.count_held_slots(queue)
         now = time.monotonic()
         has_yielded = queue in self._subscriptions.yielded
         interval = prefetch.HELD_SECONDS if has_yielded else self._size.yields_after

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from postroom.base.text.advice import OWN_EXECUTOR, OWN_PROCESS, advise
 from postroom.core.consumer.planning.plan import Move, MoveReason
-from postroom.core.consumer.processes.blocked_loop import BlockedLoop
+from postroom.core.consumer.processes.blocked_loop import BlockedLoopDetector
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.workload import BusySlot
 from postroom.core.consumer.queue_state import QueueState
@@ -22,7 +22,7 @@ log = logging.getLogger("postroom")
 
 
 class PoolForSeparation(Protocol):
-    """The part of ``ExecutorPool`` that ``Separation`` uses."""
+    """The part of ``ExecutorPool`` that ``QueueSeparator`` uses."""
 
     declarations: list[QueueDeclaration]
     serving: bool
@@ -30,18 +30,18 @@ class PoolForSeparation(Protocol):
 
     @property
     def names(self) -> list[str]: ...
-    def give_away(self, moves: dict[str, Move]) -> None: ...
+    def move_queues(self, moves: dict[str, Move]) -> None: ...
     def leave_shared_threads(self, names: list[str]) -> bool: ...
 
 
-class Separation:
+class QueueSeparator:
     """Separates the queues of one pool. The methods take the pool's ``size``, because the pool may replace it."""
 
     def __init__(self, pool: PoolForSeparation, members: PoolMembers, queues: Mapping[str, QueueState]) -> None:
         self._pool = pool
         self._members = members
         self._queues = queues
-        self._loops: defaultdict[ExecutorProcess, BlockedLoop] = defaultdict(BlockedLoop)
+        self._loop_detectors: defaultdict[ExecutorProcess, BlockedLoopDetector] = defaultdict(BlockedLoopDetector)
 
     def isolate(self, executor: ExecutorProcess, name: str, size: PoolSize) -> None:
         """Has each further event of the queue run alone in a process, on its main thread. The executors in which the
@@ -69,21 +69,21 @@ class Separation:
     def check_loop(self, executor: ExecutorProcess, size: PoolSize) -> None:
         """Separates the executor's async queues if one of them has blocked their event loop. A pool whose size the
         command has given is never split."""
-        if not executor.shared or executor.is_quarantine or not size.plan.splits_blocked_loops:
+        if not executor.shares_threads or executor.is_quarantine or not size.plan.splits_blocked_loops:
             return
         workload = executor.workload
         if not any(workload.queues[name].kind.is_async for name in workload.slots):
             return
-        running = self._loops[executor].check(executor)
-        if running:
-            self._leave_blocked_loop(executor, running)
+        busy_slots = self._loop_detectors[executor].check(executor)
+        if busy_slots:
+            self._leave_blocked_loop(executor, busy_slots)
 
-    def _leave_blocked_loop(self, executor: ExecutorProcess, running: list[BusySlot]) -> None:
-        """Gives the queue of each ``running`` event its own executor, and replaces the executor whose shared event
+    def _leave_blocked_loop(self, executor: ExecutorProcess, busy_slots: list[BusySlot]) -> None:
+        """Gives the queue of each running event its own executor, and replaces the executor whose shared event
         loop was blocked. The running events go on. If they are of several queues, their failures count as no
         attempt."""
         pool = self._pool
-        names = sorted({busy.queue.name for busy in running})
+        names = sorted({slot.queue.name for slot in busy_slots})
         workload = executor.workload
         if len(names) > 1:
             events = chain.from_iterable(workload.running())
@@ -100,12 +100,12 @@ class Separation:
             advise(OWN_EXECUTOR, [queue.declared_by for queue in async_queues if queue.name in names]),
         )
         own_names = [name for name in names if name in pool.names]
-        leaving = own_names[: len(pool.declarations) - 1]  # The pool keeps at least one queue.
-        for name in leaving:
+        leaving_names = own_names[: len(pool.declarations) - 1]  # The pool keeps at least one queue.
+        for name in leaving_names:
             self._queues[name].former = executor
-        pool.give_away(dict.fromkeys(leaving, Move(MoveReason.BLOCKS_LOOP)))
+        pool.move_queues(dict.fromkeys(leaving_names, Move(MoveReason.BLOCKS_LOOP)))
         self._members.replace_now(executor)
 
     def forget(self, executor: ExecutorProcess) -> None:
         """Forgets an executor that has ended."""
-        self._loops.pop(executor, None)
+        self._loop_detectors.pop(executor, None)

@@ -13,8 +13,13 @@ from postroom.core.consumer.sizing.size import PoolSize
 
 
 class SuspectSlots:
-    """A snapshot of a pool with these ``members``. ``running`` and ``waiting`` count its suspects by their queues,
-    with a batch as one, and at most ``at_once`` of them run at a time."""
+    """A snapshot of how a pool's slots are divided between suspects and new events. A batch counts as one suspect.
+
+    Attributes:
+        running_counts: The number of running suspects of each queue.
+        waiting_counts: The number of waiting suspects of each queue.
+        max_running: How many suspects may run at a time.
+    """
 
     def __init__(
         self,
@@ -22,49 +27,52 @@ class SuspectSlots:
         members: Sequence[ExecutorProcess],
         queues: Mapping[str, QueueState],
         *,
-        running: Counter[str],
-        waiting: Counter[str],
-        at_once: int,
+        running_counts: Counter[str],
+        waiting_counts: Counter[str],
+        max_running: int,
     ) -> None:
-        self.running = running
-        self.waiting = waiting
-        self.at_once = at_once
+        self.running_counts = running_counts
+        self.waiting_counts = waiting_counts
+        self.max_running = max_running
         self._size = size
         self._queues = queues
         # An event that was sent ahead counts too, because the pool could give it a slot at any time.
-        self._in_pool: Counter[str] = Counter()
+        self._member_loads: Counter[str] = Counter()
         for executor in members:
             for name, slots in executor.workload.slots.items():
-                self._in_pool[name] += slots if queues[name].is_batch else executor.workload.load[name]
+                if queues[name].is_batch:
+                    self._member_loads[name] += slots
+                else:
+                    self._member_loads[name] += executor.workload.load[name]
 
     def has_room_for_suspect(self, queue: QueueState) -> bool:
-        for limit, names in self._limits(queue):
-            running = _total(self.running, names)
-            if running >= max(1, limit // 2):
+        for limit, names in self._iterate_limits(queue):
+            running_suspects = _sum_counts(self.running_counts, names)
+            if running_suspects >= max(1, limit // 2):
                 return False
-            if running + _total(self._in_pool, names) >= limit:
+            if running_suspects + _sum_counts(self._member_loads, names) >= limit:
                 return False
-        return self.running.total() < self.at_once
+        return self.running_counts.total() < self.max_running
 
-    def room_for_new_events(self, queue: QueueState, most: int) -> int:
-        """Returns how many of ``most`` further events of the queue the pool may send to its own executors."""
-        for limit, names in self._limits(queue):
-            running = _total(self.running, names)
-            suspects = running + _total(self.waiting, names)
+    def room_for_new_events(self, queue: QueueState, event_count: int) -> int:
+        """Returns how many of ``event_count`` further events of the queue the pool may send to its own executors."""
+        for limit, names in self._iterate_limits(queue):
+            running_suspects = _sum_counts(self.running_counts, names)
+            suspects = running_suspects + _sum_counts(self.waiting_counts, names)
             if suspects:
-                reserved = max(running, min(suspects, limit // 2, self.at_once))
-                most = min(most, limit - reserved - _total(self._in_pool, names))
-        return max(0, most)
+                reserved_slots = max(running_suspects, min(suspects, limit // 2, self.max_running))
+                event_count = min(event_count, limit - reserved_slots - _sum_counts(self._member_loads, names))
+        return max(0, event_count)
 
-    def _limits(self, queue: QueueState) -> Iterator[tuple[int, Collection[str]]]:
+    def _iterate_limits(self, queue: QueueState) -> Iterator[tuple[int, Collection[str]]]:
         """Yields each limit that applies to the queue, with the names of the busy queues that share it."""
         size = self._size
         yield size.ceiling(queue.declaration).total, [queue.name]
         if size.plan.shared_slots is not None and not queue.declaration.kind.is_async:
-            busy = {*self.running, *self.waiting, *self._in_pool}
-            on_threads = [name for name in busy if not self._queues[name].declaration.kind.is_async]
-            yield size.plan.shared_slots, on_threads
+            busy_names = {*self.running_counts, *self.waiting_counts, *self._member_loads}
+            synchronous_names = [name for name in busy_names if not self._queues[name].declaration.kind.is_async]
+            yield size.plan.shared_slots, synchronous_names
 
 
-def _total(counts: Counter[str], names: Collection[str]) -> int:
+def _sum_counts(counts: Counter[str], names: Collection[str]) -> int:
     return sum(counts[name] for name in names)

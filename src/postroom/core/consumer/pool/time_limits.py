@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from msgspec import Struct
+
 from postroom.brokers.session import InHandLimit
 from postroom.core.consumer.processes.blocked_loop import MAX_BLOCKED
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
@@ -24,15 +26,24 @@ from postroom.core.executor.protocol import QueueDeclaration
 
 _log = logging.getLogger("postroom")
 
+MIN_MARGIN: Final = 0.4  # seconds in which a handler can react to its soft limit, however close the hard one is
+MAX_IDLE_CHECKS: Final = 100  # checks in a row (10 s) without a start; then the executor is replaced
+MAX_SILENT_CHECKS: Final = 300  # checks in a row (30 s) without an answer; then no event delays an executor's kill
+
 
 def check_broker_time_limit(queues: Sequence[QueueDeclaration], kill_after: float, limit: InHandLimit | None) -> None:
     """Warns about queues whose events may run for longer than the broker allows."""
     if limit is None:
         return
-    if per_event := [queue.name for queue in queues if queue.policy.sets_time_limits and queue.timeout is None]:
-        _log.warning("a task of %s may have no time limit, but %s", abbreviate_names(per_event), limit.advice)
+    unlimited_task_queues = [
+        queue.name for queue in queues if queue.policy.sets_time_limits and queue.timeout is None
+    ]
+    if unlimited_task_queues:
+        _log.warning(
+            "a task of %s may have no time limit, but %s", abbreviate_names(unlimited_task_queues), limit.advice
+        )
     for queue in queues:
-        if queue.name in per_event:
+        if queue.name in unlimited_task_queues:
             continue
         if queue.timeout is None:
             _log.warning("%s has no time limit, but %s", queue.name, limit.advice)
@@ -40,9 +51,11 @@ def check_broker_time_limit(queues: Sequence[QueueDeclaration], kill_after: floa
             _log.warning("%s may take %g s, but %s", queue.name, queue.timeout + kill_after, limit.advice)
 
 
-MIN_MARGIN: Final = 0.4  # seconds in which a handler can react to its soft limit, however close the hard one is
-MAX_IDLE_CHECKS: Final = 100  # checks in a row (10 s) without a start; then the executor is replaced
-MAX_SILENT_CHECKS: Final = 300  # checks in a row (30 s) without an answer; then no event delays an executor's kill
+class _IdleStreak(Struct, frozen=True):
+    """For so many ``checks`` in a row, an executor has run nothing, although it has held ``oldest_event``."""
+
+    oldest_event: InFlightEvent
+    checks: int
 
 
 class TimeLimits:
@@ -52,54 +65,61 @@ class TimeLimits:
     def __init__(self, kill_after: float, log: ConsumerLog) -> None:
         self._kill_after = kill_after
         self._log = log
-        self._warned: set[InFlightEvent] = set()  # events that are past half of their limit, and logged
-        # By pid, for its threads and its loop if they run nothing: their oldest event, and for how many checks it has
-        # not started.
-        self._oldest: dict[tuple[int, bool], tuple[InFlightEvent, int]] = {}
-        self._over: dict[int, set[InFlightEvent]] = {}  # by pid: events past their hard limit at the last check
+        self._warned_events: set[InFlightEvent] = set()  # events that are past half of their limit, and logged
+        # The keys of these three are the pids of executors.
+        self._idle_threads: dict[int, _IdleStreak] = {}
+        self._idle_loops: dict[int, _IdleStreak] = {}
+        self._overdue_events: dict[int, set[InFlightEvent]] = {}  # past their hard limit at the last check
 
     def enforce(self, executor: ExecutorProcess) -> None:
         """Enforces the time limits in one executor: logs the stack at half of an event's limit, interrupts the
         handler at the limit or on a cancellation, and ends the executor at the hard limit. Also ends an executor that
         starts no events, or holds a key that is about to move to another consumer. The pool calls this ten times a
         second."""
-        self._warned = {event for event in self._warned if event.state is InFlightState.RUNNING}
-        if self._stop_disconnected(executor):
+        self._warned_events = {event for event in self._warned_events if event.state is InFlightState.RUNNING}
+        if self._kill_if_disconnected(executor):
             return
-        running = executor.workload.busy()
-        if self._stands_still(executor, running, False) | self._stands_still(executor, running, True):
+        busy_slots = executor.workload.busy()
+        are_threads_stalled = self._check_for_stall(executor, busy_slots, is_async=False)
+        is_loop_stalled = self._check_for_stall(executor, busy_slots, is_async=True)
+        if are_threads_stalled or is_loop_stalled:
             _log.warning("executor %d has jobs and has started none for 10 s: it is replaced", executor.pid)
-            if running:
+            if busy_slots:
                 executor.end()
             else:
                 executor.kill()
                 return
-        over: list[BusySlot] = []
-        for busy in running:
-            limit = busy.limit
-            if limit is not None and busy.seconds >= limit / 2 and busy.event not in self._warned:
-                self._warned.add(busy.event)
-                executor.stacks.fetch(
-                    busy.event, partial(self._log.runs_long, busy.event.delivery, busy.seconds, limit)
-                )
-            if max(busy.past_limit, busy.past_cancel) >= 0:
-                executor.interrupt(busy)
-            if self._past_hard_limit(busy) >= 0:
-                over.append(busy)
+        overdue_slots: list[BusySlot] = []
+        for slot in busy_slots:
+            self._log_stack_if_slow(executor, slot)
+            if slot.past_limit >= 0 or slot.past_cancel >= 0:
+                executor.interrupt(slot)
+            if self._get_seconds_past_hard_limit(slot) >= 0:
+                overdue_slots.append(slot)
         # We read the scoreboard while the executor writes it. So only what we have seen twice counts.
-        before = self._over.pop(executor.pid, set())
-        if over:
-            self._over[executor.pid] = {busy.event for busy in over}
-        confirmed = [busy for busy in over if busy.event in before]
-        if confirmed:
-            self._end(executor, confirmed)
+        previous_events = self._overdue_events.pop(executor.pid, set())
+        if overdue_slots:
+            self._overdue_events[executor.pid] = {slot.event for slot in overdue_slots}
+        confirmed_slots = [slot for slot in overdue_slots if slot.event in previous_events]
+        if confirmed_slots:
+            self._end_executor(executor, confirmed_slots)
 
-    def _past_hard_limit(self, busy: BusySlot) -> float:
+    def _log_stack_if_slow(self, executor: ExecutorProcess, slot: BusySlot) -> None:
+        """Logs the handler's stack once, when its event has used half of its time limit."""
+        if slot.limit is None or slot.seconds < slot.limit / 2 or slot.event in self._warned_events:
+            return
+        self._warned_events.add(slot.event)
+        log_stack = partial(self._log.runs_long, slot.event.delivery, slot.seconds, slot.limit)
+        executor.stacks.fetch(slot.event, log_stack)
+
+    def _get_seconds_past_hard_limit(self, slot: BusySlot) -> float:
         """Returns the seconds since the event reached its hard limit. They are negative if it has not."""
-        margin = self._kill_after if busy.margin is None else max(busy.margin, MIN_MARGIN)
-        return max(busy.past_limit - margin, busy.past_cancel - self._kill_after)
+        margin = self._kill_after
+        if slot.margin is not None:
+            margin = max(slot.margin, MIN_MARGIN)
+        return max(slot.past_limit - margin, slot.past_cancel - self._kill_after)
 
-    def _stop_disconnected(self, executor: ExecutorProcess) -> bool:
+    def _kill_if_disconnected(self, executor: ExecutorProcess) -> bool:
         """Kills the executor if it holds an event whose key is about to move to another consumer, and returns whether
         it did. This does not count as a failed attempt for any event."""
         now = time.monotonic()
@@ -114,54 +134,67 @@ class TimeLimits:
         )
         executor.end()
         executor.kill()
-        for each in executor.workload.events.values():
-            each.stop_at = math.inf  # this is logged once, however long the process takes to end
+        for held_event in executor.workload.events.values():
+            held_event.stop_at = math.inf  # this is logged once, however long the process takes to end
         return True
 
-    def _stands_still(self, executor: ExecutorProcess, running: list[BusySlot], on_loop: bool) -> bool:
+    def _check_for_stall(self, executor: ExecutorProcess, busy_slots: list[BusySlot], *, is_async: bool) -> bool:
         """Counts a check, and returns whether the executor has held events without running any for
-        ``MAX_IDLE_CHECKS``. It looks at the async events if ``on_loop``, and otherwise at the synchronous ones. No
+        ``MAX_IDLE_CHECKS``. It looks at the async events if ``is_async``, and otherwise at the synchronous ones. No
         time limit covers a process that a signal has stopped, or a loop that a callback blocks."""
-        before, looks = self._oldest.pop((executor.pid, on_loop), (None, 0))
-        if any(busy.queue.kind.is_async == on_loop for busy in running):
+        streaks = self._idle_loops if is_async else self._idle_threads
+        streak = streaks.pop(executor.pid, None)
+        if any(slot.queue.kind.is_async == is_async for slot in busy_slots):
             return False
         workload = executor.workload
-        if all(workload.queues[name].kind.is_async != on_loop for name in workload.slots):  # it holds no such event
+        if all(workload.queues[name].kind.is_async != is_async for name in workload.slots):  # it holds no such event
             return False
-        oldest = next((event for event in workload.events.values() if workload.is_async(event) == on_loop), None)
-        if oldest is not None and (oldest is not before or looks < MAX_IDLE_CHECKS):
-            self._oldest[executor.pid, on_loop] = (oldest, looks + 1 if oldest is before else 1)
+        oldest_event = next(
+            (event for event in workload.events.values() if workload.is_async(event) == is_async), None
+        )
+        if oldest_event is None:
             return False
-        return oldest is not None
+        idle_checks = 0
+        if streak is not None and streak.oldest_event is oldest_event:
+            idle_checks = streak.checks
+        if idle_checks >= MAX_IDLE_CHECKS:
+            return True
+        streaks[executor.pid] = _IdleStreak(oldest_event, idle_checks + 1)
+        return False
 
-    def _end(self, executor: ExecutorProcess, over: list[BusySlot]) -> None:
-        """Marks the events in ``over`` as overdue, and kills the executor once its other events have ended or are
-        overdue too. Meanwhile ``enforce`` keeps interrupting the overdue ones.
+    def _end_executor(self, executor: ExecutorProcess, overdue_slots: list[BusySlot]) -> None:
+        """Marks the events in ``overdue_slots`` as overdue, and kills the executor once its other events have ended
+        or are overdue too. Meanwhile ``enforce`` keeps interrupting the overdue ones.
 
         The kill does not wait in an executor that no longer answers, for example because an overdue event holds the
         GIL. Nor does it wait for async events once their loop has been blocked for ``kill_after``. If an overdue
         event has a hard limit of its own, the kill waits only for events that cannot run again."""
         workload = executor.workload
-        newly_overdue = [busy for busy in over if busy.event not in workload.overdue]
-        workload.overdue.update(busy.event for busy in over)  # the first of a batch stands for all of it
+        new_slots = [slot for slot in overdue_slots if slot.event not in workload.overdue]
+        workload.overdue.update(slot.event for slot in overdue_slots)  # the first of a batch stands for all of it
         executor.end()
-        for event in workload.events.values() if newly_overdue else ():
-            workload.hold_back(event)
+        if new_slots:
+            for event in workload.events.values():
+                workload.hold_back(event)
         neighbours = [slot[0] for slot in workload.running() if workload.overdue.isdisjoint(slot)]
-        is_strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
-        spared = [event for event in neighbours if event.is_start_recorded or not is_strict]
+        is_strict = any(slot.margin is not None and slot.past_limit >= slot.margin for slot in overdue_slots)
+        spared_events = [event for event in neighbours if event.is_start_recorded or not is_strict]
         if workload.loop_lag >= max(self._kill_after, MAX_BLOCKED):
-            spared = [event for event in spared if not workload.is_async(event)]
-        if spared and executor.stacks.probe() < MAX_SILENT_CHECKS:
-            for busy in newly_overdue:
+            spared_events = [event for event in spared_events if not workload.is_async(event)]
+        if spared_events and executor.stacks.probe() < MAX_SILENT_CHECKS:
+            for slot in new_slots:
                 text = "%s is over its hard limit, but executor %d is not killed before these have ended: %s"
-                _log.warning(text, describe_event(busy.event.delivery), executor.pid, _names(spared))
+                _log.warning(
+                    text, describe_event(slot.event.delivery), executor.pid, _format_event_names(spared_events)
+                )
             return
         if neighbours and not executor.killed:
             text = "executor %d is killed because of %s; interrupted with it: %s"
-            _log.warning(text, executor.pid, describe_event(over[0].event.delivery), _names(neighbours))
+            _log.warning(
+                text, executor.pid, describe_event(overdue_slots[0].event.delivery), _format_event_names(neighbours)
+            )
         executor.kill()
 
 
-def _names(events: list[InFlightEvent]) -> str:
+def _format_event_names(events: list[InFlightEvent]) -> str:
     return abbreviate_names([describe_event(event.delivery) for event in events])

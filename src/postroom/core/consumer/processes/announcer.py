@@ -14,8 +14,8 @@ from .executors import Executors
 
 log = logging.getLogger("postroom")
 
-TIMEOUT: Final = 10.0  # seconds that a shutdown waits for the hooks
-EXIT_TIMEOUT: Final = 2.0  # and then for the main process to exit, which a thread of the application may prevent
+HOOKS_TIMEOUT: Final = 10.0  # seconds that a shutdown waits for the hooks
+EXIT_TIMEOUT: Final = 2.0  # seconds that the main process gets to exit, which one of its threads may prevent
 
 
 class Announcer:
@@ -24,27 +24,32 @@ class Announcer:
 
     def __init__(self, executors: Executors, startup: Startup) -> None:
         self._executors = executors
-        self._is_wanted = startup.announces and startup.main_process != "executor"  # which calls the hooks itself
+        # A main process that is an executor calls the hooks itself.
+        self._is_enabled = startup.announces and startup.main_process != "executor"
         self._executor: ExecutorProcess | None = None
-        self._latest: asyncio.Task[None] | None = None
+        self._latest_call: asyncio.Task[None] | None = None
 
     def announce(self, moment: ConsumerMoment) -> None:
         """Calls the hooks in the background, after those of earlier moments."""
-        if self._is_wanted:
-            self._latest = asyncio.create_task(self._call(moment, self._latest))
+        if self._is_enabled:
+            self._latest_call = asyncio.create_task(self._call_hooks(moment, self._latest_call))
 
     async def finish(self) -> None:
-        """Waits up to ``TIMEOUT`` for the hooks of all announced moments, and logs an error if they still run.
+        """Waits up to ``HOOKS_TIMEOUT`` for the hooks of all announced moments, and logs an error if they still run.
         Otherwise lets the main process exit, so that it cleans up after the import."""
-        if self._latest is not None and not (await asyncio.wait([self._latest], timeout=TIMEOUT))[0]:
-            log.error("the application's shutdown hooks have run for %g s, so they are killed", TIMEOUT)
-        elif (main := self._executors.main) is not None:
-            main.end()
-            await asyncio.wait([asyncio.create_task(main.answer())], timeout=EXIT_TIMEOUT)
+        if self._latest_call is not None:
+            finished_calls, _ = await asyncio.wait([self._latest_call], timeout=HOOKS_TIMEOUT)
+            if not finished_calls:
+                log.error("the application's shutdown hooks have run for %g s, so they are killed", HOOKS_TIMEOUT)
+                return
+        main_process = self._executors.main
+        if main_process is not None:
+            main_process.end()
+            await asyncio.wait([asyncio.create_task(main_process.answer())], timeout=EXIT_TIMEOUT)
 
-    async def _call(self, moment: ConsumerMoment, before: "asyncio.Task[None] | None") -> None:
-        if before is not None:
-            await before
+    async def _call_hooks(self, moment: ConsumerMoment, previous_call: "asyncio.Task[None] | None") -> None:
+        if previous_call is not None:
+            await previous_call
         try:
             if self._executor is None or self._executor.status is not None:
                 self._executor = self._executors.main
@@ -57,5 +62,6 @@ class Announcer:
         self._executor.is_announcing = True
         answer = await self._executor.answer()
         self._executor.is_announcing = False
-        for problem in answer.errors if isinstance(answer, HooksDone) else ["its process has ended"]:
+        problems = answer.errors if isinstance(answer, HooksDone) else ["its process has ended"]
+        for problem in problems:
             log.error("the application failed when it was told that its worker is %s:\n%s", moment, problem)

@@ -36,34 +36,43 @@ from .workload import BusySlot, Workload
 
 Callback = Callable[["ExecutorProcess", Any], None]
 
-MAX_EXIT_SECONDS: Final = 30.0  # for an executor that is replaced, because its successor may be waiting
+MIN_EXIT_SECONDS: Final = 0.1  # With a shorter grace period, no handler would have time to stop.
+MAX_EXIT_SECONDS: Final = 30.0  # This limits the grace period of a replaced executor, whose successor may be waiting.
 
 
 class ExecutorProcess:
-    """One executor process, which ``spawn`` or ``fork`` starts. If ``serves`` is false, it is a template or runs
-    hooks. With ``alone``, it runs suspects, one at a time. ``forget`` is called first when it has ended."""
+    """One executor process, which ``spawn`` or ``fork`` starts.
+
+    Args:
+        grace: The seconds that the process gets to exit after its last event.
+        loop: The consumer's event loop.
+        serves: Whether it serves queues. Otherwise it is a template, or runs hooks.
+        is_quarantine: Whether it runs the suspects of a crash, one at a time.
+        forget: Is called before any other callback when the process has ended.
+    """
 
     def __init__(
         self,
         grace: float,
         loop: asyncio.AbstractEventLoop,
+        *,
         serves: bool = True,
         is_quarantine: bool = False,
         forget: Callable[["ExecutorProcess"], None] = lambda _: None,
     ) -> None:
         self._socket = ExecutorSocket(loop, self.read)
         self._forget = forget
-        self._grace = max(0.1, grace)  # with less, no handler would have time to stop
+        self._grace = max(MIN_EXIT_SECONDS, grace)
         self._loop = loop
-        self._draining: deque[asyncio.Future[str]] = deque()  # one for each unanswered ``DrainOutboxes``
-        self.workload = Workload(self._limit_exit)
+        self._pending_drains: deque[asyncio.Future[str]] = deque()  # one for each unanswered ``DrainOutboxes``
+        self.workload = Workload(self._schedule_kill)
         self.stacks = HandlerStacks(self.workload, self.send, self.signal)
         self.is_quarantine = is_quarantine
-        self.shared = False  # its handlers share several threads, so none can count on the main thread
+        self.shares_threads = False  # its handlers share several threads, so none can count on the main thread
         self.serves = serves
         self.index = 0  # its number in its pool
         self.is_announcing = False  # it cannot fork meanwhile
-        self.starting = ""  # the queue whose handler is starting
+        self.starting_queue = ""  # the queue whose handler is starting
         self.ready = False
         self.stopping = False
         self.pid = 0  # unknown until a forked executor has sent it
@@ -74,40 +83,40 @@ class ExecutorProcess:
 
     def spawn(self, start: Start) -> None:
         """Starts a new process, which imports the application."""
-        fds = self._descriptors()
+        fds = self._get_inherited_descriptors()
         command = python_command("-m", "postroom.core.executor", *map(str, fds))
         # The executor leads a process group, so that it can be killed with its children. On a terminal it stays in
         # the foreground, so that a debugger can read the keyboard.
-        self.process = subprocess.Popen(command, pass_fds=fds, process_group=None if start.foreground else 0)
-        self._socket.inherited.close()
+        process_group = None if start.foreground else 0
+        self.process = subprocess.Popen(command, pass_fds=fds, process_group=process_group)
+        self._socket.child_end.close()
         self.pid = self.process.pid
         self.send(start)
 
-    def fork(self, parent: "ExecutorProcess", is_template: bool) -> bool:
+    def fork(self, parent: "ExecutorProcess", *, is_template: bool) -> bool:
         """Asks ``parent`` to fork the process for this executor, or for a template if ``is_template``. Returns False
         if the request cannot be sent."""
         try:
-            parent._socket.send_with_descriptors(Fork(is_template), self._descriptors())
+            parent._socket.send_with_descriptors(Fork(is_template), self._get_inherited_descriptors())
         except OSError:
             return False
-        self._socket.inherited.close()
+        self._socket.child_end.close()
         return True
 
-    def _descriptors(self) -> tuple[int, int]:
-        return self._socket.inherited.fileno(), self.workload.scoreboard.fd
+    def _get_inherited_descriptors(self) -> tuple[int, int]:
+        return self._socket.child_end.fileno(), self.workload.scoreboard.fd
 
     @property
     def accepts_events(self) -> bool:
-        """Whether the executor accepts events."""
         return self.ready and not self.stopping
 
-    def may_lack_main_thread(self, failed: Failed) -> bool:
+    def may_lack_main_thread(self, failure: Failed) -> bool:
         """Returns whether a handler may have failed in this executor because it did not run on the main thread."""
-        if not self.shared or self.is_quarantine or failed.kind != FailureKind.FAILED:
+        if not self.shares_threads or self.is_quarantine or failure.kind != FailureKind.FAILED:
             return False
-        if failed.queue in self.workload.exclusive:
+        if failure.queue in self.workload.exclusive:
             return False
-        return failed.needs_main_thread or failed.may_need_main_thread
+        return failure.needs_main_thread or failure.may_need_main_thread
 
     def serve(
         self,
@@ -118,30 +127,45 @@ class ExecutorProcess:
         reports_database_use: bool = False,
     ) -> None:
         """Tells the executor which queues to serve, as ``Serve`` describes. It replies with ``Ready`` or
-        ``Unable``."""
+        ``HandlersFailed``."""
         self.workload.serve(queues)
-        self.shared = self.shared or (threads != 1 and (threads is not None or len(queues) > 1))
-        names = [queue.name for queue in queues]
-        is_shared = self.shared and not self.is_quarantine
-        self.send(Serve(names, threads, self.index, is_shared, offers_main_thread, reports_database_use))
+        if threads is None:  # Each queue has its own threads.
+            self.shares_threads |= len(queues) > 1
+        else:
+            self.shares_threads |= threads != 1
+        message = Serve(
+            queues=[queue.name for queue in queues],
+            threads=threads,
+            index=self.index,
+            is_shared=self.shares_threads and not self.is_quarantine,
+            offers_main_thread=offers_main_thread,
+            reports_database_use=reports_database_use,
+        )
+        self.send(message)
 
-    def interrupt(self, busy: BusySlot) -> None:
+    def interrupt(self, busy_slot: BusySlot) -> None:
         """Raises EventCancelled in the slot's handler if its event was cancelled, or is overdue and had its start
         recorded. Raises TimeLimitReached otherwise."""
-        event = busy.event
-        is_cancelled = event.cancelled is not None or (event.is_start_recorded and event in self.workload.overdue)
-        self._interrupt([busy], CANCELLED if is_cancelled or busy.limit is None else busy.limit)
-        if busy.past_limit >= 0:
+        event = busy_slot.event
+        is_recorded_and_overdue = event.is_start_recorded and event in self.workload.overdue
+        if event.cancelled is not None or is_recorded_and_overdue or busy_slot.limit is None:
+            self._interrupt([busy_slot], CANCELLED)
+        else:
+            self._interrupt([busy_slot], busy_slot.limit)
+        if busy_slot.past_limit >= 0:
             self.stacks.note_interruption(event)
 
     def interrupt_for_shutdown(self) -> None:
-        """Raises ShuttingDown in every worker, so that its cleanup runs. Call ``Workload.cut_off`` first."""
-        if running := self.workload.busy():
-            self._interrupt(running, SHUTDOWN)
+        """Raises ShuttingDown in every handler, so that its cleanup runs. Call ``Workload.cut_off`` first."""
+        busy_slots = self.workload.busy()
+        if busy_slots:
+            self._interrupt(busy_slots, SHUTDOWN)
 
-    def _interrupt(self, running: list[BusySlot], reason: float) -> None:
-        for busy in running:
-            self.workload.scoreboard.interrupt(busy.slot, busy.since, reason)
+    def _interrupt(self, busy_slots: list[BusySlot], reason: float) -> None:
+        """Interrupts the handlers in these slots. ``reason`` is the time limit that they have reached, or one of the
+        constants ``CANCELLED`` and ``SHUTDOWN``."""
+        for busy_slot in busy_slots:
+            self.workload.scoreboard.interrupt(busy_slot.slot, busy_slot.since, reason)
         self.signal(SOFT_LIMIT)
         self.send(Interrupted())
 
@@ -151,22 +175,25 @@ class ExecutorProcess:
         """Sets the callbacks of the executor's owner. ``on_message`` receives each message. ``on_death`` receives the
         exit status, which is negative if a signal killed the process. ``after_read`` is called after the messages
         that have arrived together."""
-        self._on_message, self._on_death, self._after_read = on_message, on_death, after_read
+        self._on_message = on_message
+        self._on_death = on_death
+        self._after_read = after_read
 
     async def answer(self) -> Any:
         """Takes over the callbacks and returns the executor's next message, or its exit status if it dies first."""
         answer = self._loop.create_future()
 
-        def said(_: ExecutorProcess, what: Any) -> None:
+        def resolve(_: ExecutorProcess, result: Any) -> None:
             if not answer.done():
-                answer.set_result(what)
+                answer.set_result(result)
 
-        self.listen(said, said)
+        self.listen(resolve, resolve)
         return await answer
 
     async def drain_outboxes(self, queues: list[str]) -> str:
         """Has the executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""
-        self._draining.append(answer := self._loop.create_future())
+        answer = self._loop.create_future()
+        self._pending_drains.append(answer)
         self.send(DrainOutboxes(queues))
         return await asyncio.shield(answer)
 
@@ -187,7 +214,7 @@ class ExecutorProcess:
             messages = self._socket.receive()
         except EOFError:
             if not self.pid:  # the fork has failed, so there is no process to reap
-                self.ended(1)
+                self.handle_exit(status=1)
             return False
         except ValidationError as error:
             if self.workload.queues:  # it has started, so the message is not its declarations
@@ -201,13 +228,13 @@ class ExecutorProcess:
                 if self.killed:
                     self.kill()
             elif isinstance(message, OutboxesDrained):
-                self._draining.popleft().set_result(message.problem)
+                self._pending_drains.popleft().set_result(message.problem)
             else:
                 self._on_message(self, message)
         self._after_read()
         return True
 
-    # Its end
+    # Stopping
 
     @property
     def was_cut_off(self) -> bool:
@@ -215,7 +242,7 @@ class ExecutorProcess:
         executor then finishes its events, and one of them may crash it."""
         return self.stopping and self.killed and not self.workload.overdue
 
-    def end(self, shutdown: bool = False) -> None:
+    def end(self, *, shutdown: bool = False) -> None:
         """Tells the executor to finish its running events and exit. If a thread of the application keeps it alive
         after its last event and the grace period, it is killed. With ``shutdown``, the consumer stops too."""
         if self.stopping:
@@ -224,9 +251,9 @@ class ExecutorProcess:
         if not shutdown:
             self._grace = min(self._grace, MAX_EXIT_SECONDS)
         self.send(Stop(shutdown))
-        self._limit_exit()
+        self._schedule_kill()
 
-    def _limit_exit(self) -> None:
+    def _schedule_kill(self) -> None:
         """Schedules the kill of a stopping executor for the end of the grace period, if it has no events left. So its
         handlers get the whole period to stop."""
         if self.stopping and not self.workload.events:
@@ -238,15 +265,17 @@ class ExecutorProcess:
         if not self.pid or self.status is not None:
             return
         with contextlib.suppress(ProcessLookupError):
-            leads = os.getpgid(self.pid) == self.pid
-            (os.killpg if leads else os.kill)(self.pid, signal.SIGKILL)
+            if os.getpgid(self.pid) == self.pid:
+                os.killpg(self.pid, signal.SIGKILL)
+            else:
+                os.kill(self.pid, signal.SIGKILL)
 
     def signal(self, number: int) -> None:
         assert self.pid, "process 0 would be the consumer's own group"
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, number)
 
-    def ended(self, status: int) -> None:
+    def handle_exit(self, status: int) -> None:
         """Handles the exit of the process: kills what is left of its process group, reads its last messages, closes
         the socket and the scoreboard, and calls ``on_death``."""
         self.status = status
@@ -261,7 +290,7 @@ class ExecutorProcess:
             pass
         self._socket.close()
         self.stacks.flush()
-        for answer in self._draining:
+        for answer in self._pending_drains:
             answer.set_result("its executor has ended")
         self._on_death(self, status)
         self.workload.scoreboard.close()

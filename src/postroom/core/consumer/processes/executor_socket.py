@@ -3,24 +3,26 @@
 import asyncio
 import socket
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from postroom.core.executor.protocol import READ_AT_ONCE, Down, Frames, Up, frame
 
+SEND_BUFFER_SIZE: Final = 1024 * 1024
+
 
 class ExecutorSocket:
-    """Sends and receives messages without blocking. ``inherited`` is the executor's end. ``on_readable`` is called
+    """Sends and receives messages without blocking. The executor inherits ``child_end``. ``on_readable`` is called
     when ``receive`` has something to return."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_readable: Callable[[], object]) -> None:
-        self._socket, self.inherited = socket.socketpair()
-        for end in (self._socket, self.inherited):
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
+        self._socket, self.child_end = socket.socketpair()
+        for end in (self._socket, self.child_end):
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_SIZE)
         self._socket.setblocking(False)
         self._loop = loop
         self._frames = Frames(Up)
-        self._unsent = bytearray()
-        self._buffered: list[bytes] = []
+        self._unsent_data = bytearray()
+        self._buffered_frames: list[bytes] = []
         loop.add_reader(self._socket, on_readable)
 
     def send(self, message: Down) -> None:
@@ -30,39 +32,41 @@ class ExecutorSocket:
 
     def buffer(self, message: Down) -> None:
         """Keeps a message for the next ``flush``. Each write wakes the executor, which may take our core."""
-        self._buffered.append(frame(message))
+        self._buffered_frames.append(frame(message))
 
     def flush(self) -> None:
-        if not self._buffered:
+        """Writes the buffered messages. Whatever does not fit into the socket follows when that is writable
+        again."""
+        if not self._buffered_frames:
             return
-        data = b"".join(self._buffered)
-        self._buffered.clear()
-        if self._unsent:
-            self._unsent += data
+        data = b"".join(self._buffered_frames)
+        self._buffered_frames.clear()
+        if self._unsent_data:
+            self._unsent_data += data
             return
         try:
-            sent = self._socket.send(data)
+            bytes_sent = self._socket.send(data)
         except BlockingIOError:
-            sent = 0
+            bytes_sent = 0
         except OSError:
             return
-        if sent < len(data):
-            self._unsent += data[sent:]
+        if bytes_sent < len(data):
+            self._unsent_data += data[bytes_sent:]
             self._loop.add_writer(self._socket, self._on_writable)
 
     def _on_writable(self) -> None:
         try:
-            sent = self._socket.send(self._unsent)
+            bytes_sent = self._socket.send(self._unsent_data)
         except BlockingIOError:
             return
         except OSError:
-            sent = len(self._unsent)
-        del self._unsent[:sent]
-        if not self._unsent:
+            bytes_sent = len(self._unsent_data)
+        del self._unsent_data[:bytes_sent]
+        if not self._unsent_data:
             self._loop.remove_writer(self._socket)
 
     def send_with_descriptors(self, message: Down, descriptors: Sequence[int]) -> None:
-        """Raises OSError if the message cannot be sent at once."""
+        """Sends a message together with file descriptors. Raises OSError if it cannot be sent at once."""
         socket.send_fds(self._socket, [frame(message)], descriptors)
 
     def receive(self) -> list[Any] | None:
@@ -83,4 +87,4 @@ class ExecutorSocket:
         self._loop.remove_reader(self._socket)
         self._loop.remove_writer(self._socket)
         self._socket.close()
-        self.inherited.close()
+        self.child_end.close()

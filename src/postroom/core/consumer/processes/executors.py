@@ -19,7 +19,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from postroom.base.policy.blame import ExitCause
 from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
@@ -53,17 +53,31 @@ class PostroomUpdatedError(DeclarationError):
 
 
 class Template:
-    """Holds the template for one version of the code, once ``Executors.make_template`` has made it."""
+    """Holds the process from which the executors for one version of the code are forked.
+
+    Attributes:
+        process: The process, once ``Executors.make_template`` or ``Executors.make_main`` has provided it.
+        is_impossible: Whether something prevents forking. The reason has then been logged.
+        has_main: Whether an extension has asked for a main process, either as the parent or as an executor.
+        is_unsafe: Whether a fork is safe only for the queues whose policy has ``needs_main_process``.
+    """
 
     def __init__(self) -> None:
         self.process: ExecutorProcess | None = None
-        self.is_impossible = False  # the reason has been logged
-        self.has_main = False  # an extension has asked for a main process, in either role
-        self.is_unsafe = False  # only the queues with ``needs_main_process`` are written for a fork of it
+        self.is_impossible = False
+        self.has_main = False
+        self.is_unsafe = False
 
     @property
     def is_alive(self) -> bool:
         return self.process is not None and self.process.status is None
+
+
+class _BrokerIdentity(Struct, frozen=True):
+    """The broker settings that a reload must not change."""
+
+    location: str
+    secrets_path: str | None
 
 
 class Executors:
@@ -79,7 +93,7 @@ class Executors:
         loop: asyncio.AbstractEventLoop,
         on_update: Callable[[], None],
     ) -> None:
-        self._start = start
+        self._start_message = start
         self.release = ReleaseLink()
         self.grace = grace
         self.kill_after = kill_after
@@ -91,47 +105,57 @@ class Executors:
         """The template of the code that is being served."""
         self.is_shutting_down = False
         self.housekeeping = HousekeepingTimer(loop, self._request_housekeeping)
-        self._unlogged: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
+        self._unlogged_failures: deque[LogFailure] = deque(maxlen=MAX_UNLOGGED)
         self._main: ExecutorProcess | None = None
-        self._first_broker: tuple[str, str | None] | None = None
+        self._first_broker: _BrokerIdentity | None = None
         self._search: UnimportedSearch | None = None
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
 
     @property
     def main(self) -> ExecutorProcess | None:
         """The main process, if one is alive. After a reload it is still the first one, which forks no more."""
-        return self._main if self._main is not None and self._main.status is None else None
+        if self._main is None or self._main.status is not None:
+            return None
+        return self._main
 
     def start(
         self,
         template: Template | None = None,
+        *,
         serves: bool = True,
         is_quarantine: bool = False,
         queues: list[str] | None = None,
         finds_unimported: bool = False,
     ) -> ExecutorProcess:
         """Starts an executor: by a fork if there is a template, and otherwise as a new process, which prepares only
-        for ``queues`` if they are given. For ``serves`` and ``alone``, see ``ExecutorProcess``."""
-        executor = self._add(serves, is_quarantine)
-        parent = None if template is None else template.process
-        if parent is None or not self._fork(executor, parent, is_template=False):
-            start = structs.replace(self._start, finds_unimported=finds_unimported)
-            try:
-                executor.spawn(start if queues is None else structs.replace(start, queues=queues))
-            except OSError:  # A new release may lack its Python. A shutdown must not wait for this executor.
-                executor.ended(1)
-                raise
+        for ``queues`` if they are given. For ``serves`` and ``is_quarantine``, see ``ExecutorProcess``."""
+        executor = self._create_executor(serves=serves, is_quarantine=is_quarantine)
+        if template is not None and template.process is not None:
+            is_forking = self._fork(executor, template.process, is_template=False)
+            if is_forking:
+                return executor
+        start_message = structs.replace(self._start_message, finds_unimported=finds_unimported)
+        if queues is not None:
+            start_message = structs.replace(start_message, queues=queues)
+        try:
+            executor.spawn(start_message)
+        except OSError:  # A new release may lack its Python. A shutdown must not wait for this executor.
+            executor.handle_exit(status=1)
+            raise
         return executor
 
-    def make_main(self, executor: ExecutorProcess, declared: Declared, template: Template) -> bool:
+    def make_main(self, executor: ExecutorProcess, declarations: Declared, template: Template) -> bool:
         """Makes the executor itself the process of ``template``, if an extension asks for that, the template has no
         live process, and forking is possible. Returns whether it did, in which case the executor serves no queues."""
-        is_wanted = declared.startup.main_process == "parent" and self._start.forks and not template.is_alive
-        if not is_wanted or not prctl(PR_SET_CHILD_SUBREAPER, 1):
+        if declarations.startup.main_process != "parent" or not self._start_message.forks or template.is_alive:
+            return False
+        can_adopt_orphans = prctl(PR_SET_CHILD_SUBREAPER, 1)
+        if not can_adopt_orphans:
             return False
         executor.serves = False
         executor.listen(lambda *_: None, lambda *_: None)
-        template.process, template.is_unsafe = executor, bool(declared.fork_obstacle)
+        template.process = executor
+        template.is_unsafe = bool(declarations.fork_obstacle)
         self._main = self.main or executor
         return True
 
@@ -141,12 +165,12 @@ class Executors:
             template.process.kill()
             template.process = None
 
-    def make_template(self, executor: ExecutorProcess, declared: Declared, template: Template) -> None:
+    def make_template(self, executor: ExecutorProcess, declarations: Declared, template: Template) -> None:
         """Forks the executor and stores the copy in ``template``, unless that has a live process, or forking is
         turned off or unsafe. The executor must not yet have been told what to serve."""
-        if not self._start.forks or template.is_alive:
+        if not self._start_message.forks or template.is_alive:
             return
-        obstacle = declared.fork_obstacle
+        obstacle = declarations.fork_obstacle
         if not obstacle and not prctl(PR_SET_CHILD_SUBREAPER, 1):
             obstacle = "this system does not let the worker adopt forked processes"
         if obstacle:
@@ -154,45 +178,51 @@ class Executors:
                 log.info("each executor imports the application itself, because %s", obstacle)
             template.is_impossible = True
             return
-        template.process = self._add(serves=False, is_quarantine=False)
+        template.process = self._create_executor(serves=False, is_quarantine=False)
         if not self._fork(template.process, executor, is_template=True):
-            template.process.ended(1)
+            template.process.handle_exit(status=1)
 
-    def _add(self, serves: bool, is_quarantine: bool) -> ExecutorProcess:
-        executor = ExecutorProcess(self.grace, self._loop, serves, is_quarantine, self._processes.remove)
+    def _create_executor(self, *, serves: bool, is_quarantine: bool) -> ExecutorProcess:
+        executor = ExecutorProcess(
+            self.grace, self._loop, serves=serves, is_quarantine=is_quarantine, forget=self._processes.remove
+        )
         self._processes.append(executor)
         return executor
 
-    def _fork(self, executor: ExecutorProcess, parent: ExecutorProcess, is_template: bool) -> bool:
-        def check() -> None:
+    def _fork(self, executor: ExecutorProcess, parent: ExecutorProcess, *, is_template: bool) -> bool:
+        """Asks ``parent`` to fork the executor's process, and returns whether the request could be sent."""
+
+        def kill_parent_if_stuck() -> None:
             if executor.status is not None or executor.pid:
                 return
             if parent.is_announcing:
                 log.warning("no executor can start until the application's hooks in the main process have returned")
-                self._loop.call_later(FORK_TIMEOUT, check)
+                self._loop.call_later(FORK_TIMEOUT, kill_parent_if_stuck)
             else:
                 parent.kill()
 
-        if not executor.fork(parent, is_template):
+        if not executor.fork(parent, is_template=is_template):
             return False
         if not is_template:
-            self._loop.call_later(FORK_TIMEOUT, check)
+            self._loop.call_later(FORK_TIMEOUT, kill_parent_if_stuck)
         return True
 
     async def import_application(
-        self, template: Template | None = None, serves: bool = True
+        self, template: Template | None = None, *, serves: bool = True
     ) -> tuple[ExecutorProcess, Declared]:
         """Starts an executor, waits until it has imported the application, and returns it with the declarations.
         Raises DeclarationError if the import fails, and ChildProcessError if the executor dies without reporting an
         error."""
-        executor, answer = self.start(template, serves, finds_unimported=serves), None
+        executor = self.start(template, serves=serves, finds_unimported=serves)
+        answer = None
         try:
             answer = await executor.answer()
         finally:
             if not isinstance(answer, Declared):
                 executor.kill()
         if isinstance(answer, Declared):
-            self._first_broker = self._first_broker or self._broker_of(answer)
+            if self._first_broker is None:
+                self._first_broker = self._identify_broker(answer)
             self._start_search(answer)
             return executor, answer
         if not isinstance(answer, StartFailed):
@@ -203,13 +233,13 @@ class Executors:
             raise PostroomUpdatedError(answer.reason)
         raise DeclarationError(answer.reason)
 
-    def _start_search(self, declared: Declared) -> None:
+    def _start_search(self, declarations: Declared) -> None:
         """Starts the search for the jobs that this import has left out, in place of that for an earlier import."""
-        if declared.search_scope is None:
+        if declarations.search_scope is None:
             return
         if self._search is not None:
             self._search.cancel()
-        self._search = UnimportedSearch(declared.search_scope)
+        self._search = UnimportedSearch(declarations.search_scope)
         self._search.start()
 
     def finish_search(self) -> None:
@@ -217,40 +247,42 @@ class Executors:
         if self._search is not None:
             self._search.finish()
 
-    def has_other_broker(self, declared: Declared) -> bool:
+    def has_other_broker(self, declarations: Declared) -> bool:
         """Returns whether an executor has declared another broker than the one from which this consumer reads."""
-        return self._first_broker not in (None, self._broker_of(declared))
+        return self._first_broker not in (None, self._identify_broker(declarations))
 
-    def _broker_of(self, declared: Declared) -> tuple[str, str | None]:
-        """Returns the broker settings that a reload must not change."""
-        location = declared.broker
+    def _identify_broker(self, declarations: Declared) -> _BrokerIdentity:
+        location = declarations.broker
         if location.startswith("postgres"):  # Its login may change, because that is fetched again.
             location = without_login(location)
-        return location, self.release.lasting_path(declared.secrets)
+        return _BrokerIdentity(location, self.release.lasting_path(declarations.secrets))
 
     @property
     def all(self) -> list[ExecutorProcess]:
         """The live executors that serve queues, which excludes templates and those that run hooks."""
         return [executor for executor in self._processes if executor.serves]
 
-    def recall(self, event: InFlightEvent, how: CancelMode) -> bool:
+    def recall(self, event: InFlightEvent, mode: CancelMode) -> bool:
         """Recalls the event from its executor if it has not started. Returns whether the event can be cancelled:
-        because it has not started, or because ``how`` allows stopping a running event."""
+        because it has not started, or because ``mode`` allows stopping a running event."""
         for executor in self.all:
             if executor.workload.hold_back(event):
                 if not executor.is_quarantine:
                     executor.send(Recall(event.delivery.queue))
                 return True
-        return how is not CancelMode.UNSTARTED
+        return mode is not CancelMode.UNSTARTED
 
-    def recall_unstarted(self, queue: str, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
-        """Recalls the queue's unstarted events that ``which`` selects, except suspects, and returns them."""
-        recalled = []
+    def recall_unstarted(self, queue: str, predicate: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Recalls the queue's unstarted events that ``predicate`` selects, except suspects, and returns them."""
+        recalled_events = []
         for executor in self.all:
-            if not executor.is_quarantine and (events := executor.workload.hold_back_all(queue, which)):
+            if executor.is_quarantine:
+                continue
+            events = executor.workload.hold_back_all(queue, predicate)
+            if events:
                 executor.send(Recall(queue))
-                recalled += events
-        return recalled
+                recalled_events += events
+        return recalled_events
 
     def has_not_started(self, event: InFlightEvent) -> bool:
         """Returns whether an executor holds the event and has not started it."""
@@ -258,12 +290,12 @@ class Executors:
 
     def events(self, queue: str) -> list[InFlightEvent]:
         """Returns the events of the queue that the executors hold."""
-        return [
-            event
-            for executor in self.all
-            for event in executor.workload.events.values()
-            if event.delivery.queue == queue
-        ]
+        events = []
+        for executor in self.all:
+            for event in executor.workload.events.values():
+                if event.delivery.queue == queue:
+                    events.append(event)
+        return events
 
     def load_outside(self, pool: list[ExecutorProcess]) -> Counter[str]:
         """Counts the events that the executors outside a pool hold, such as those with old code, by their queues."""
@@ -279,20 +311,22 @@ class Executors:
 
     def forward_failure(self, failure: LogFailure) -> None:
         """Has an executor pass a failure to the application's log handlers, as soon as one is ready."""
-        self._unlogged.append(failure)
+        self._unlogged_failures.append(failure)
         self.forward_unlogged()
 
     def forward_unlogged(self) -> None:
         """Sends the waiting failures to an executor. One that is stopping gets them only during a shutdown."""
-        ready = [executor for executor in self.all if executor.ready and not executor.killed]
-        able = [executor for executor in ready if not executor.stopping or self.is_shutting_down]
-        while able and self._unlogged:
-            able[0].send(self._unlogged.popleft())
+        ready_executors = [executor for executor in self.all if executor.ready and not executor.killed]
+        recipients = [executor for executor in ready_executors if not executor.stopping or self.is_shutting_down]
+        while recipients and self._unlogged_failures:
+            recipients[0].send(self._unlogged_failures.popleft())
 
     async def drain_outboxes(self, queues: list[str]) -> str:
         """Has an executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""
-        executor = next((each for each in self.all if each.accepts_events), None)
-        return "no executor is ready" if executor is None else await executor.drain_outboxes(queues)
+        for executor in self.all:
+            if executor.accepts_events:
+                return await executor.drain_outboxes(queues)
+        return "no executor is ready"
 
     def _request_housekeeping(self, request: CleanUp | ForwardLeftovers) -> None:
         """Sends the request to the oldest executor that can serve it, which is the same one as long as that lives."""
@@ -319,7 +353,10 @@ class Executors:
                 return
             if pid == 0:
                 return
-            for executor in [each for each in self._processes if not each.pid]:
-                executor.read()  # a forked one may have died right after it has sent its id
-            for executor in [each for each in self._processes if each.pid == pid]:
-                executor.ended(os.waitstatus_to_exitcode(status))
+            # A forked executor may have died right after it has sent its pid.
+            executors_without_pid = [executor for executor in self._processes if not executor.pid]
+            for executor in executors_without_pid:
+                executor.read()
+            dead_executors = [executor for executor in self._processes if executor.pid == pid]
+            for executor in dead_executors:
+                executor.handle_exit(os.waitstatus_to_exitcode(status))

@@ -22,6 +22,8 @@ CLEANUP_INTERVAL: Final = 60.0
 REPEAT_INTERVAL: Final = 1.0
 """Seconds after which an unfinished cleanup is requested again, because its executor may have ended."""
 
+MAX_HOSTNAME_LENGTH: Final = 100
+
 
 class HousekeepingTimer:
     """Passes requests for housekeeping to ``send``, which may drop them."""
@@ -29,33 +31,36 @@ class HousekeepingTimer:
     def __init__(self, loop: asyncio.AbstractEventLoop, send: Callable[[CleanUp | ForwardLeftovers], None]) -> None:
         self._loop = loop
         self._send = send
-        # Two containers can have the same host name and process id.
-        self._relay = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
-        self._forwarding: asyncio.TimerHandle | None = None
-        self._cleanup: asyncio.TimerHandle | None = None
+        hostname = socket.gethostname()[:MAX_HOSTNAME_LENGTH]
+        # The random part is needed because two containers can have the same host name and process id.
+        self._relay_id = f"{hostname}:{os.getpid()}:{secrets.token_hex(4)}"
+        self._forward_timer: asyncio.TimerHandle | None = None
+        self._cleanup_timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Sends the first requests now, unless it has started before."""
-        if self._forwarding is None:
-            self._forward()
-            self._clean_up()
+        if self._forward_timer is None:
+            self._request_forwarding()
+            self._request_cleanup()
 
-    def cleaned_up(self) -> None:
+    def schedule_next_cleanup(self) -> None:
         """Schedules the next cleanup. Its time is random, so that workers which have started together drift apart."""
-        if self._cleanup is not None:
-            self._cleanup.cancel()
-            self._cleanup = self._loop.call_later(CLEANUP_INTERVAL * random.uniform(0.5, 1.5), self._clean_up)
+        if self._cleanup_timer is not None:
+            self._cleanup_timer.cancel()
+            self._cleanup_timer = self._loop.call_later(
+                CLEANUP_INTERVAL * random.uniform(0.5, 1.5), self._request_cleanup
+            )
 
     def stop(self) -> None:
-        for timer in (self._forwarding, self._cleanup):
+        for timer in (self._forward_timer, self._cleanup_timer):
             if timer is not None:
                 timer.cancel()
-        self._cleanup = None
+        self._cleanup_timer = None
 
-    def _forward(self) -> None:
-        self._forwarding = self._loop.call_later(FORWARD_INTERVAL, self._forward)
-        self._send(ForwardLeftovers(self._relay))
+    def _request_forwarding(self) -> None:
+        self._forward_timer = self._loop.call_later(FORWARD_INTERVAL, self._request_forwarding)
+        self._send(ForwardLeftovers(self._relay_id))
 
-    def _clean_up(self) -> None:
-        self._cleanup = self._loop.call_later(REPEAT_INTERVAL, self._clean_up)
+    def _request_cleanup(self) -> None:
+        self._cleanup_timer = self._loop.call_later(REPEAT_INTERVAL, self._request_cleanup)
         self._send(CleanUp())

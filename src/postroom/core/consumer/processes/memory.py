@@ -14,62 +14,84 @@ from .executors import Executors
 
 LONG_EVENT: Final = 30.0  # seconds of run time from which an event may be collecting data that it will free
 GLIMPSE_INTERVAL: Final = 0.05  # seconds between two looks at an executor whose memory rises
+MIN_SLEEP: Final = 0.01  # seconds; if the next sample is due sooner, it is taken at once
 
 
-class _WatchedExecutor:
-    """An executor, with its memory over time. ``began`` is when it was first seen."""
+class _MemoryWatcher:
+    """Follows the memory of one executor. ``suspects`` names the queues that may be causing its growth."""
 
     def __init__(self, executor: ExecutorProcess) -> None:
-        self.began = time.monotonic()
+        self.first_seen_at = time.monotonic()
         self.trend = MemoryTrend()
         self.suspects: list[str] = []
         self._executor = executor
-        self._sampled = 0  # the number of finished events at the latest sample
-        self._size, self._done = 0, Counter[str]()  # at the latest look
+        self._event_count_at_sample = 0
+        # These two are from the latest sample or glimpse.
+        self._size = 0
+        self._finished_events: Counter[str] = Counter()
 
     def sample(self) -> None:
-        executor = self._executor
-        before, self._sampled = self._sampled, executor.workload.done.total()
-        self._size, self._done = resident(executor.pid) or 0, executor.workload.done.copy()
-        if before != self._sampled or all(busy.seconds < LONG_EVENT for busy in executor.workload.busy()):
+        """Adds the executor's size to the trend, unless a long event is running and no other has finished."""
+        workload = self._executor.workload
+        event_count = workload.done.total()
+        has_finished_events = event_count != self._event_count_at_sample
+        self._event_count_at_sample = event_count
+        self._size = resident(self._executor.pid) or 0
+        self._finished_events = workload.done.copy()
+        if has_finished_events or all(slot.seconds < LONG_EVENT for slot in workload.busy()):
             self.trend.add(time.monotonic(), self._size)
             self.suspects = self.trend.suspects() if self.trend.growth else []
 
     def glimpse(self) -> None:
-        executor = self._executor
-        size = resident(executor.pid) or self._size
-        active = executor.workload.done - self._done + Counter(busy.queue.name for busy in executor.workload.busy())
-        self.trend.glimpse(size - self._size, active)
-        self._size, self._done = size, executor.workload.done.copy()
+        """Attributes the growth since the latest measurement to the queues whose events have run meanwhile."""
+        workload = self._executor.workload
+        size = resident(self._executor.pid) or self._size
+        recent_events = workload.done - self._finished_events
+        recent_events.update(slot.queue.name for slot in workload.busy())
+        self.trend.glimpse(size - self._size, recent_events)
+        self._size = size
+        self._finished_events = workload.done.copy()
 
 
 class ExecutorMemory:
+    """Watches the memory of all executors, so that the consumer can report leaks."""
+
     def __init__(self, executors: Executors) -> None:
         self._executors = executors
-        self._watched: dict[ExecutorProcess, _WatchedExecutor] = {}
+        self._watchers: dict[ExecutorProcess, _MemoryWatcher] = {}
 
     async def run(self) -> None:
         """Samples the size of each executor until it is cancelled."""
         while True:
-            self._watched = {each: self._watched.get(each) or _WatchedExecutor(each) for each in self._executors.all}
-            for executor, watched in self._watched.items():
+            self._watchers = {executor: self._get_or_create_watcher(executor) for executor in self._executors.all}
+            for executor, watcher in self._watchers.items():
                 if executor.ready:
-                    watched.sample()
-            rising = {executor: watched for executor, watched in self._watched.items() if watched.trend.is_rising}
-            until = time.monotonic() + INTERVAL
-            while (left := until - time.monotonic()) > 0.01:
-                await asyncio.sleep(GLIMPSE_INTERVAL if rising else left)
-                for executor, watched in rising.items():
-                    if executor.status is None:
-                        watched.glimpse()
+                    watcher.sample()
+            await self._wait_for_next_sample()
+
+    def _get_or_create_watcher(self, executor: ExecutorProcess) -> _MemoryWatcher:
+        return self._watchers.get(executor) or _MemoryWatcher(executor)
+
+    async def _wait_for_next_sample(self) -> None:
+        """Sleeps until the next sample is due. Meanwhile it often measures the executors whose memory rises."""
+        growing_executors = [executor for executor, watcher in self._watchers.items() if watcher.trend.is_rising]
+        deadline = time.monotonic() + INTERVAL
+        while True:
+            remaining_seconds = deadline - time.monotonic()
+            if remaining_seconds <= MIN_SLEEP:
+                return
+            await asyncio.sleep(GLIMPSE_INTERVAL if growing_executors else remaining_seconds)
+            for executor in growing_executors:
+                if executor.status is None:
+                    self._watchers[executor].glimpse()
 
     def reports(self) -> dict[ExecutorProcess, ExecutorReport]:
         """Returns the uptime and the memory of each executor."""
         now = time.monotonic()
-        found = {}
+        reports = {}
         for executor in self._executors.all:
-            watched = self._watched.get(executor) or _WatchedExecutor(executor)
-            growth = 0.0 if executor.workload.is_recycled else watched.trend.growth
-            up = max(0.0, now - watched.began)
-            found[executor] = ExecutorReport(executor.pid, up, resident(executor.pid), growth, watched.suspects)
-        return found
+            watcher = self._get_or_create_watcher(executor)
+            growth = 0.0 if executor.workload.is_recycled else watcher.trend.growth
+            uptime = max(0.0, now - watcher.first_seen_at)
+            reports[executor] = ExecutorReport(executor.pid, uptime, resident(executor.pid), growth, watcher.suspects)
+        return reports

@@ -9,10 +9,11 @@ from postroom.core.executor.protocol import STACKS, Down, GetStacks
 
 from .workload import Workload
 
-PROBE_AFTER: Final = 50  # checks (5 s), because the stacks of many threads take time to format
+PROBE_AFTER: Final = 50
+"""The checks (5 s) after which a silent executor is asked for its stacks. Formatting them is slow."""
 ANSWER_TIMEOUT: Final = 1.0
 """Seconds after which an executor that has not sent its stacks is assumed to hold the GIL in C."""
-DUMP_SECONDS: Final = 0.2  # that such an executor gets to write its stacks after the signal
+DUMP_SECONDS: Final = 0.2  # the time that such an executor gets to write its stacks after the signal
 
 
 class HandlerStacks:
@@ -24,7 +25,7 @@ class HandlerStacks:
         self._send = send
         self._signal = signal
         self._silent_checks = 0
-        self._late: set[InFlightEvent] = set()  # events that were past their soft limit at the last answer
+        self._late_events: set[InFlightEvent] = set()  # events that were past their soft limit at the last answer
         self._awaits_sign_of_life = False
         self._callbacks: dict[InFlightEvent, Callable[[str], None]] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -46,31 +47,34 @@ class HandlerStacks:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        callbacks, self._callbacks = self._callbacks, {}
+        callbacks = self._callbacks
+        self._callbacks = {}
         dump = self._workload.scoreboard.take_dump() if callbacks else ""
         for event, on_stack in callbacks.items():
             on_stack(dump or self.latest.get(event, ""))
 
-    def received(self, stacks: dict[int, str]) -> None:
+    def store(self, stacks: dict[int, str]) -> None:
         """Stores the stacks that the executor has reported, by the places of their events."""
         events = self._workload.events
         self._silent_checks = 0
         self._awaits_sign_of_life = False
-        self._late = {busy.event for busy in self._workload.busy() if busy.past_limit >= 0}
+        self._late_events = {slot.event for slot in self._workload.busy() if slot.past_limit >= 0}
         self.latest = {events[place]: stack for place, stack in stacks.items() if place in events}
         self.flush()
 
     def note_interruption(self, event: InFlightEvent) -> None:
-        """Asks for a sign of life once the event has passed its soft limit, which ``blocked`` needs."""
-        if event not in self._late and not self._awaits_sign_of_life:
+        """Asks for a sign of life once the event has passed its soft limit, which ``find_blocked_events`` needs."""
+        if event not in self._late_events and not self._awaits_sign_of_life:
             self._awaits_sign_of_life = True
             self._send(GetStacks())
 
-    def blocked(self) -> set[InFlightEvent]:
+    def find_blocked_events(self) -> set[InFlightEvent]:
         """Returns the running events that may be overdue only because another one holds the GIL: the executor has not
         answered since their soft limit."""
-        running = {event for slot in self._workload.running() for event in slot if event.cancelled is None}
-        return (running & self._workload.overdue) - self._late
+        running_events: set[InFlightEvent] = set()
+        for batch in self._workload.running():
+            running_events.update(event for event in batch if event.cancelled is None)
+        return (running_events & self._workload.overdue) - self._late_events
 
     def probe(self) -> int:
         """Counts a check, and returns the number of checks since the executor last answered. After ``PROBE_AFTER`` of

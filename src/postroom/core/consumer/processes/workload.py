@@ -24,9 +24,17 @@ from postroom.core.executor.scoreboard import (
 
 
 class BusySlot(Struct, frozen=True):
-    """A slot of an executor in which ``event``, or a batch that begins with it, is running. ``since`` is the
-    monotonic start time, and ``seconds`` the run time so far. ``limit`` is the soft time limit, and
-    ``margin`` the seconds from there to the event's own hard limit."""
+    """A snapshot of a slot of an executor in which an event or a batch is running.
+
+    Attributes:
+        queue: The event's queue.
+        slot: The slot's number on the scoreboard.
+        event: The running event, or the first one of the batch.
+        since: The monotonic time at which it has started.
+        seconds: Its run time so far.
+        limit: Its soft time limit, if it has one.
+        margin: The seconds from the soft limit to the hard one, if the event has a hard limit of its own.
+    """
 
     queue: QueueDeclaration
     slot: int
@@ -39,12 +47,17 @@ class BusySlot(Struct, frozen=True):
     @property
     def past_limit(self) -> float:
         """Seconds since the event reached its soft time limit. Negative if it has not."""
-        return -math.inf if self.limit is None else self.seconds - self.limit
+        if self.limit is None:
+            return -math.inf
+        return self.seconds - self.limit
 
     @property
     def past_cancel(self) -> float:
         """Seconds since the event was cancelled. Negative if it was not."""
-        return -math.inf if self.event.cancelled is None else self.since + self.seconds - self.event.cancelled.at
+        if self.event.cancelled is None:
+            return -math.inf
+        now = self.since + self.seconds
+        return now - self.event.cancelled.at
 
 
 class Workload:
@@ -65,15 +78,15 @@ class Workload:
         self.has_same_broker = True  # Another database would never accept the epoch of a delivery.
         self.is_debugged = False  # Then its events have no time limit.
         self._on_empty = on_empty
-        self._recycling: list[QueueDeclaration] = []
+        self._recycling_queues: list[QueueDeclaration] = []
         self._memory_limit: float = math.inf  # the lowest ``recycle_memory`` of the queues
         self._latest_place = 0
-        self._recalled: set[int] = set()
+        self._recalled_places: set[int] = set()
 
     def serve(self, queues: list[QueueDeclaration]) -> None:
         self.queues = {queue.name: queue for queue in queues}
         self._memory_limit = min((queue.recycle_memory for queue in queues if queue.recycle_memory), default=math.inf)
-        self._recycling = [queue for queue in queues if queue.recycle_events is not None]
+        self._recycling_queues = [queue for queue in queues if queue.recycle_events is not None]
         self.load = {queue.name: 0 for queue in queues}
 
     def allowance(self, queue: QueueDeclaration) -> int:
@@ -81,10 +94,12 @@ class Workload:
         of the scoreboard. A batch is never divided, so it may exceed ``recycle_events``."""
         if self.memory and queue.policy.stops_at_memory_limit and self.is_over_memory(queue):
             return 0
-        places = PLACES - 1 - len(self.events)
-        if queue.kind.is_batch and places < queue.batch_size:
+        free_places = PLACES - 1 - len(self.events)
+        if queue.kind.is_batch and free_places < queue.batch_size:
             return 0
-        return places if queue.recycle_events is None else min(places, self._left(queue))
+        if queue.recycle_events is None:
+            return free_places
+        return min(free_places, self._count_events_until_recycling(queue))
 
     def is_over_memory(self, queue: QueueDeclaration) -> bool:
         return queue.recycle_memory is not None and self.memory >= queue.recycle_memory
@@ -95,16 +110,22 @@ class Workload:
     @property
     def is_recycled(self) -> bool:
         """Whether one of the queues has the executor replaced from time to time."""
-        return bool(self._recycling) or self._memory_limit < math.inf
+        return bool(self._recycling_queues) or self._memory_limit < math.inf
 
-    def is_spent(self, ran: QueueDeclaration) -> bool:
-        """Returns whether ``recycle_events`` calls for a new executor: its finished events plus those that it holds
-        of the queue ``ran`` reach that queue's limit, or any queue has used up its own."""
-        if ran.recycle_events is not None and self.done.total() + self.load[ran.name] >= ran.recycle_events:
+    def is_spent(self, current_queue: QueueDeclaration) -> bool:
+        """Returns whether the executor must be replaced because of ``recycle_events``.
+
+        That is so if all its finished events, plus those that it holds of ``current_queue``, reach the limit of that
+        queue. It is also so if any queue has used up its own limit.
+        """
+        limit = current_queue.recycle_events
+        if limit is not None and self.done.total() + self.load[current_queue.name] >= limit:
             return True
-        return bool(self._recycling) and any(self._left(queue) <= 0 for queue in self._recycling)
+        if not self._recycling_queues:
+            return False
+        return any(self._count_events_until_recycling(queue) <= 0 for queue in self._recycling_queues)
 
-    def _left(self, queue: QueueDeclaration) -> int:
+    def _count_events_until_recycling(self, queue: QueueDeclaration) -> int:
         """Returns how many more events of the queue its ``recycle_events`` allows, counting finished and held
         ones."""
         assert queue.recycle_events is not None
@@ -117,19 +138,19 @@ class Workload:
         starts them. The executor then runs ``slots`` of the queue's events at a time. For a batch handler they form
         one batch."""
         items = []
-        place, taken = self._latest_place, self.events
+        place = self._latest_place
         for event in events:
-            # The next free place. A slow event keeps its place, however many others come and go.
+            # Find the next free place. A slow event keeps its place, however many others come and go.
             place = place % (PLACES - 1) + 1
-            while place in taken:
+            while place in self.events:
                 place = place % (PLACES - 1) + 1
-            taken[place] = event
-            event.state, event.progress, event.is_outcome_stale = (
-                InFlightState.RUNNING,
-                None,
-                False,
-            )  # it may run again
-            message, epoch = event.delivery.message, event.delivery.epoch if self.has_same_broker else ""
+            self.events[place] = event
+            event.state = InFlightState.RUNNING
+            # The event may have run before.
+            event.progress = None
+            event.is_outcome_stale = False
+            message = event.delivery.message
+            epoch = event.delivery.epoch if self.has_same_broker else ""
             returns = event.delivery.returns
             items.append(Item(message.id, message.body, message.headers, message.published, place, epoch, returns))
         self._latest_place = place
@@ -140,13 +161,14 @@ class Workload:
 
     def take(self, places: Iterable[int]) -> list[InFlightEvent]:
         """Removes and returns the events at these places on the scoreboard."""
-        taken = [self.events.pop(place) for place in places]
+        events = [self.events.pop(place) for place in places]
         if self.overdue:
-            self.overdue.difference_update(taken)
-        for place in self._recalled and self._recalled - self.events.keys():
-            self._recalled.remove(place)
-            self.scoreboard.recalled[place] = False
-        for queue, group in groupby([event.delivery.queue for event in taken]):
+            self.overdue.difference_update(events)
+        if self._recalled_places:
+            for place in self._recalled_places - self.events.keys():
+                self._recalled_places.remove(place)
+                self.scoreboard.recalled[place] = False
+        for queue, group in groupby([event.delivery.queue for event in events]):
             self.load[queue] -= len(list(group))
             if self.load[queue]:
                 self.slots[queue] = min(self.slots[queue], self.load[queue])
@@ -154,7 +176,7 @@ class Workload:
                 del self.slots[queue]
         if not self.events:
             self._on_empty()
-        return taken
+        return events
 
     def take_finished(self) -> list[InFlightEvent]:
         """Removes and returns the events that a dead executor had consumed but not yet reported."""
@@ -162,88 +184,106 @@ class Workload:
 
     def has_not_started(self, event: InFlightEvent) -> bool:
         """Returns whether this executor holds the event and has not started it."""
-        return any(held is event and self.scoreboard.states[place] == SENT for place, held in self.events.items())
+        return any(
+            held_event is event and self.scoreboard.states[place] == SENT for place, held_event in self.events.items()
+        )
 
     def is_async(self, event: InFlightEvent) -> bool:
         return self.queues[event.delivery.queue].kind.is_async
 
-    def has_unstarted_counted(self) -> bool:
+    def has_unstarted_recycling_event(self) -> bool:
         """Returns whether the executor has yet to start an event of a queue with ``recycle_events``."""
-        unstarted = (event for place, event in self.events.items() if self.scoreboard.states[place] == SENT)
-        return any(self.queues[event.delivery.queue].recycle_events is not None for event in unstarted)
+        unstarted_events = (event for place, event in self.events.items() if self.scoreboard.states[place] == SENT)
+        return any(self.queues[event.delivery.queue].recycle_events is not None for event in unstarted_events)
 
     def hold_back(self, event: InFlightEvent) -> bool:
         """Keeps an event from starting here. Returns False if the executor does not hold it, or has started it."""
-        for place, held in self.events.items():
-            if held is event and self.scoreboard.states[place] == SENT:
+        for place, held_event in self.events.items():
+            if held_event is event and self.scoreboard.states[place] == SENT:
                 self._forbid_start(place)
+                # The executor may have started the event just before it saw that.
                 return self.scoreboard.states[place] == SENT
         return False
 
-    def hold_back_all(self, queue: str, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
-        """Keeps the queue's unstarted events that ``which`` selects from starting here, and returns them."""
-        selected = []
+    def hold_back_all(self, queue: str, predicate: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Keeps the queue's unstarted events that ``predicate`` selects from starting here, and returns them."""
+        selected_events = []
         for place, event in self.events.items():
-            if self.scoreboard.states[place] == SENT and event.delivery.queue == queue and which(event):
+            if self.scoreboard.states[place] == SENT and event.delivery.queue == queue and predicate(event):
                 self._forbid_start(place)
-                selected.append(event)
-        return selected
+                selected_events.append(event)
+        return selected_events
 
     def _forbid_start(self, place: int) -> None:
-        self._recalled.add(place)
-        self.scoreboard.recalled[place] = self.scoreboard.recalled[place] or True
+        self._recalled_places.add(place)
+        if not self.scoreboard.recalled[place]:  # Otherwise it may be CUT_OFF, which must stay.
+            self.scoreboard.recalled[place] = True
 
     def busy(self) -> list[BusySlot]:
+        """Reads the scoreboard, and returns the slots in which events are running now."""
         now = time.monotonic()
-        busy = []
+        busy_slots = []
         for slot in range(self.scoreboard.slots):
             place, since = self.scoreboard.occupant(slot)
             event = self.events.get(place)
             if event is not None:
                 queue = self.queues[event.delivery.queue]
-                usual, margin = self._time_limits(queue, event)
-                limit = None if self.is_debugged else self.scoreboard.limit(slot, since, usual)
+                default_limit, margin = self._get_time_limits(queue, event)
+                limit = None if self.is_debugged else self.scoreboard.limit(slot, since, default_limit)
                 margin = self.scoreboard.margin(slot, since, margin)
-                busy.append(BusySlot(queue, slot, event, since, now - since, limit, margin))
-        return busy
+                busy_slots.append(BusySlot(queue, slot, event, since, now - since, limit, margin))
+        return busy_slots
 
     @property
     def loop_lag(self) -> float:
         """The seconds by which the event loop is late. It is valid while an async event runs."""
         return time.monotonic() - self.scoreboard.loop_due
 
-    def _time_limits(self, queue: QueueDeclaration, event: InFlightEvent) -> tuple[float | None, float | None]:
+    def _get_time_limits(self, queue: QueueDeclaration, event: InFlightEvent) -> tuple[float | None, float | None]:
         """Returns the event's soft time limit, and the seconds from there to its own hard limit. Either may be None.
         A batch has the longest limits of its events."""
-        batches = self.running() if queue.kind.is_batch else ()
-        events = next((batch for batch in batches if event in batch), [event])
+        events = [event]
+        if queue.kind.is_batch:
+            for batch in self.running():
+                if event in batch:
+                    events = batch
+                    break
         limits = {h.time_limits(member.delivery.message.headers, queue.timeout) for member in events}
-        return max(limits, key=lambda pair: [math.inf if seconds is None else seconds for seconds in pair])
+        return max(limits, key=_make_limits_comparable)
 
-    def progressed(self, reports: list[tuple[str, str, Progress]]) -> None:
+    def store_progress(self, reports: list[tuple[str, str, Progress]]) -> None:
         """Stores the progress that handlers have reported, each as (queue, event id, progress)."""
-        latest = {(queue, event_id): progress for queue, event_id, progress in reports}
+        progress_by_event = {(queue, event_id): progress for queue, event_id, progress in reports}
         for event in self.events.values():
             key = event.delivery.queue, event.delivery.message.id
-            event.progress = latest.get(key, event.progress)
+            event.progress = progress_by_event.get(key, event.progress)
 
     def running(self) -> list[list[InFlightEvent]]:
         """Returns the event or batch of each busy slot. For a dead executor, these were running when it died."""
         batches: dict[str, list[InFlightEvent]] = {}
-        alone = []
+        single_events = []
         for place, event in self.events.items():
             if self.scoreboard.states[place] == RUNNING:
                 if self.queues[event.delivery.queue].kind.is_batch:
                     batches.setdefault(event.delivery.queue, []).append(event)
                 else:
-                    alone.append([event])
-        return alone + list(batches.values())
+                    single_events.append([event])
+        return single_events + list(batches.values())
 
     def cut_off(self) -> dict[InFlightEvent, float]:
         """Makes the executor give back every event that does not succeed from now on. Returns the running events
         with their run times."""
         for place in self.events:
-            self._recalled.add(place)
+            self._recalled_places.add(place)
             self.scoreboard.recalled[place] = CUT_OFF
-        seconds = {busy.event: busy.seconds for busy in self.busy()}
-        return {event: seconds.get(slot[0], 0.0) for slot in self.running() for event in slot}
+        seconds_by_first_event = {slot.event: slot.seconds for slot in self.busy()}
+        run_times = {}
+        for batch in self.running():
+            for event in batch:
+                run_times[event] = seconds_by_first_event.get(batch[0], 0.0)
+        return run_times
+
+
+def _make_limits_comparable(limits: Iterable[float | None]) -> list[float]:
+    """Returns a sort key in which a missing time limit is longer than any other."""
+    return [math.inf if seconds is None else seconds for seconds in limits]

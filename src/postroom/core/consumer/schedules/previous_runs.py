@@ -21,17 +21,21 @@ class _LookupRequest(Struct):
     needs_events: Callable[[Figures], bool]
 
 
-_Answers = tuple[dict[str, Figures | BrokerError], dict[str, UnfinishedEvents]]
+class _LookupResult(Struct):
+    """The broker's answers to a batch of requests, by queue."""
+
+    figures: dict[str, Figures | BrokerError]
+    unfinished_events: dict[str, UnfinishedEvents]
 
 
 class PreviousRunLookups:
-    """Each batch of requests takes one of the ``turns``."""
+    """Collects lookups for a moment, and sends them to the broker as one batch, while it holds the semaphore."""
 
-    def __init__(self, broker: Broker, turns: asyncio.Semaphore) -> None:
+    def __init__(self, broker: Broker, semaphore: asyncio.Semaphore) -> None:
         self._broker = broker
-        self._turns = turns
+        self._semaphore = semaphore
         self._requests: list[_LookupRequest] = []
-        self._next_batch: asyncio.Task[_Answers] | None = None
+        self._next_batch: asyncio.Task[_LookupResult] | None = None
 
     async def look_up(
         self, queue: str, event_id: str, needs_events: Callable[[Figures], bool]
@@ -41,25 +45,25 @@ class PreviousRunLookups:
         self._requests.append(_LookupRequest(queue, event_id, needs_events))
         if self._next_batch is None:
             self._next_batch = asyncio.create_task(self._run_batch())
-        all_figures, unfinished = await asyncio.shield(self._next_batch)
-        figures = all_figures[queue]
+        result = await asyncio.shield(self._next_batch)
+        figures = result.figures[queue]
         if isinstance(figures, BrokerError):
             raise figures
-        return figures, unfinished.get(queue, UnfinishedEvents())
+        return figures, result.unfinished_events.get(queue, UnfinishedEvents())
 
-    async def _run_batch(self) -> _Answers:
+    async def _run_batch(self) -> _LookupResult:
         await asyncio.sleep(BATCH_DELAY)
-        async with self._turns:
-            requests, self._requests = self._requests, []
+        async with self._semaphore:
+            requests = self._requests
+            self._requests = []
             self._next_batch = None
-            return await asyncio.to_thread(self._ask, requests)
+            return await asyncio.to_thread(self._ask_broker, requests)
 
-    def _ask(self, requests: list[_LookupRequest]) -> _Answers:
+    def _ask_broker(self, requests: list[_LookupRequest]) -> _LookupResult:
         answers = self._broker.all_figures([request.queue for request in requests])
         figures = {queue: answer for queue, answer in answers.items() if isinstance(answer, Figures)}
-        event_ids = {
-            request.queue: [request.event_id]
-            for request in requests
-            if request.queue in figures and request.needs_events(figures[request.queue])
-        }
-        return answers, self._broker.all_unfinished(event_ids, figures)
+        event_ids = {}
+        for request in requests:
+            if request.queue in figures and request.needs_events(figures[request.queue]):
+                event_ids[request.queue] = [request.event_id]
+        return _LookupResult(answers, self._broker.all_unfinished(event_ids, figures))

@@ -13,11 +13,14 @@ from postroom.core.consumer.cycle.outcome_log import CancelStage
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.state.in_flight import InFlightEvents, InFlightState, PendingCancellation
+from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents, InFlightState, PendingCancellation
 
 
 class QuestionResponder:
-    """``report`` returns the reports of the named queues. ``executors`` is None if handlers run in this process."""
+    """Answers the questions that reach this consumer through the broker.
+
+    ``report`` returns the reports of the named queues. ``executors`` is None if handlers run in this process.
+    """
 
     def __init__(
         self,
@@ -38,7 +41,7 @@ class QuestionResponder:
         if isinstance(question, StatusQuestion):
             return self._find_status(question.queue, question.event)
         if isinstance(question, CancelQuestion):
-            if question.how not in tuple(CancelMode):  # a later version's
+            if question.how not in tuple(CancelMode):  # A later release may ask for a mode that is unknown here.
                 return False
             return self._cancel(question.queue, question.event, CancelMode(question.how))
         queues = [name for name in question if name not in (ACCEPTS_MERGED, WANTS_IDS)]
@@ -51,34 +54,53 @@ class QuestionResponder:
         return self._in_flight.ids_in(queue) + self._settlement.delayed_ticks.ids_in(queue)
 
     def _find_status(self, queue: str, event_id: str) -> HeldEventReport | None:
-        for event in self._in_flight.find(queue, event_id):
-            headers = event.delivery.message.headers
-            unstarted = self._executors is not None and self._executors.has_not_started(event)
-            running = event.state is not InFlightState.WAITING and not unstarted and not event.delivery.is_duplicate
-            running |= event in self._queues[queue].recovery.undecided
-            attempt, error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
-            return HeldEventReport(running, attempt, error, event.progress)
-        return None
+        events = self._in_flight.find(queue, event_id)
+        if not events:
+            return None
+        event = events[0]
+        headers = event.delivery.message.headers
+        return HeldEventReport(
+            running=self._is_running(event),
+            attempt=h.number(headers, h.ATTEMPTS) + 1,
+            error=h.text(headers, h.LAST_ERROR),
+            progress=event.progress,
+        )
 
-    def _cancel(self, queue: str, event_id: str, how: CancelMode) -> bool | None:
-        found: bool | None = None
-        cancel = PendingCancellation(time.monotonic(), how is CancelMode.BURY)
-        for event in self._in_flight.find(queue, event_id):
-            if event in self._queues[queue].recovery.undecided:  # only the consumer that runs it can stop it
-                if how is CancelMode.UNSTARTED:
-                    found = found or False
-            elif event.state is InFlightState.WAITING:
-                self._queues[queue].remove(event)
-                self._settlement.settle_cancellation(event, cancel, CancelStage.UNSTARTED)
-                found = True
-            elif (
-                event.state is InFlightState.RUNNING
-                and not self._queues[queue].is_batch
-                and self._executors is not None
-                and self._executors.recall(event, how)
-            ):
-                event.cancelled = event.cancelled or cancel  # if it has started, TimeLimits ends it
-                found = True
-            else:
-                found = found or False
-        return found
+    def _is_running(self, event: InFlightEvent) -> bool:
+        if event in self._queues[event.delivery.queue].recovery.undecided:  # It has started in another consumer.
+            return True
+        if event.state is InFlightState.WAITING or event.delivery.is_duplicate:
+            return False
+        if self._executors is None:
+            return True
+        return not self._executors.has_not_started(event)
+
+    def _cancel(self, queue_name: str, event_id: str, mode: CancelMode) -> bool | None:
+        """Cancels the events with this id. Returns True if any was cancelled, False if it is too late for that, and
+        None if the answer must come from another consumer."""
+        cancellation = PendingCancellation(time.monotonic(), bury=mode is CancelMode.BURY)
+        results = []
+        for event in self._in_flight.find(queue_name, event_id):
+            queue = self._queues[queue_name]
+            if event not in queue.recovery.undecided:
+                results.append(self._cancel_event(queue, event, cancellation, mode))
+            elif mode is CancelMode.UNSTARTED:
+                results.append(False)  # It has started in another consumer, and only that one can stop it.
+        if not results:
+            return None
+        return any(results)
+
+    def _cancel_event(
+        self, queue: QueueState, event: InFlightEvent, cancellation: PendingCancellation, mode: CancelMode
+    ) -> bool:
+        """Cancels an event that this consumer holds, and returns whether that was possible."""
+        if event.state is InFlightState.WAITING:
+            queue.remove(event)
+            self._settlement.settle_cancellation(event, cancellation, CancelStage.UNSTARTED)
+            return True
+        if event.state is not InFlightState.RUNNING or queue.is_batch or self._executors is None:
+            return False
+        can_cancel = self._executors.recall(event, mode)
+        if can_cancel and event.cancelled is None:
+            event.cancelled = cancellation  # If the event has started, TimeLimits ends it.
+        return can_cancel

@@ -29,11 +29,14 @@ DRAIN_INTERVAL: Final = 0.1  # seconds between two checks whether a draining que
 
 
 class ServedQueues:
-    """The only writer of ``queues``, which the other parts read. A queue stays in it after it is dropped, because
+    """Keeps the states of a consumer's queues in step with their declarations.
+
+    Only this class changes ``queues``, which the other parts read. A queue stays in it after it is dropped, because
     its events may still be running.
 
     If a reload needs another gate or recovery for a queue, that queue is *drained* first: it takes no events until
-    those in flight have ended under the rules with which they began."""
+    those in flight have ended under the rules with which they began.
+    """
 
     def __init__(
         self,
@@ -50,7 +53,7 @@ class ServedQueues:
         self._broker = broker
         self._session = session
         self._queues = queues
-        self._active = active
+        self._active_queues = active
         self._in_flight = in_flight
         self._cycle = cycle
         self._subscriptions = subscriptions
@@ -65,16 +68,16 @@ class ServedQueues:
         now = time.monotonic()
         for declaration in declarations:
             if declaration.name in self._queues:
-                self._change(self._queues[declaration.name], declaration)
+                self._apply_declaration(self._queues[declaration.name], declaration)
                 self._subscriptions.keep(self._queues[declaration.name])
             else:
                 self._queues[declaration.name] = QueueState(
-                    declaration, self._active, origin, now, self._create_gate, self._recoveries.for_queue
+                    declaration, self._active_queues, origin, now, self._create_gate, self._recoveries.for_queue
                 )
         for name in sorted(self._queues.keys() - {declaration.name for declaration in declarations}):
             self._subscriptions.drop(self._queues[name])
 
-    def _change(self, queue: QueueState, declaration: QueueDeclaration) -> None:
+    def _apply_declaration(self, queue: QueueState, declaration: QueueDeclaration) -> None:
         """Applies a reload's declaration, now or after a drain. It supersedes one that still waits for its drain, so
         a rollback takes effect at once."""
         if queue in self._drains:

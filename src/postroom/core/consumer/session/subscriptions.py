@@ -16,7 +16,10 @@ log = logging.getLogger("postroom")
 
 
 class Subscriptions:
-    """The only writer of each ``queue.subscription``. ``executors`` is None if handlers run in this process."""
+    """Tells the broker which queues this consumer takes events from, and how many it may hold of each.
+
+    Only this class changes ``queue.subscription``. ``executors`` is None if handlers run in this process.
+    """
 
     def __init__(
         self,
@@ -28,7 +31,7 @@ class Subscriptions:
         executors: Executors | None,
     ) -> None:
         self._session = session
-        self._active = active
+        self._active_queues = active
         self._settlement = settlement
         self._holds = holds
         self._executors = executors
@@ -37,7 +40,7 @@ class Subscriptions:
     def subscribe(self, queue: QueueState, executors: int) -> None:
         """Subscribes to the queue, which so many ``executors`` can serve."""
         queue.subscription.executors = executors
-        self._active.add(queue)
+        self._active_queues.add(queue)
         self.yielded.pop(queue, None)
         self.update_prefetch(queue, exact=True)  # A reload may have changed the declared prefetch only a little.
 
@@ -51,7 +54,7 @@ class Subscriptions:
 
     def stop_taking(self, queue: QueueState) -> None:
         """Like ``unsubscribe``, but the queue keeps its executors, so ``update_prefetch`` can subscribe again."""
-        self._active.add(queue)
+        self._active_queues.add(queue)
         # The session reports neither a pause nor its end until the next subscription.
         queue.subscription.paused = False
         self._holds.forget(queue)
@@ -70,45 +73,44 @@ class Subscriptions:
         if not queue.subscription.executors or queue in self.yielded or self._holds.keeps_queue(queue):
             return
         target = queue.target_prefetch()
-        current = queue.subscription.prefetch
+        current_prefetch = queue.subscription.prefetch
         gate = queue.gate
         demand = gate.target_demand()
         # With a lower prefetch than this, a slot would stay idle.
-        needed = queue.capacity.slots + queue.capacity.with_old_code
-        needed += len(queue.recovery.undecided) + queue.held_suspects
-        exact = exact or gate.needs_exact_prefetch or current < min(target, needed)
-        is_worth_it = (
-            not queue.is_subscribed
-            or target >= 2 * current
-            or target <= current // 2
-            or (exact and target != current)
-        )
-        if not is_worth_it and (demand is None or not gate.must_announce(demand)):
+        min_prefetch = queue.capacity.slots + queue.capacity.with_old_code
+        min_prefetch += len(queue.recovery.undecided) + queue.held_suspects
+        must_be_exact = exact or gate.needs_exact_prefetch or current_prefetch < min(target, min_prefetch)
+        needs_correction = must_be_exact and target != current_prefetch
+        has_doubled_or_halved = target >= 2 * current_prefetch or target <= current_prefetch // 2
+        is_worth_a_request = not queue.is_subscribed or has_doubled_or_halved or needs_correction
+        if not is_worth_a_request and (demand is None or not gate.must_announce(demand)):
             return
         queue.subscription.is_open = True
         queue.subscription.prefetch = target
         gate.demand = demand
         self._session.subscribe(queue.name, target, demand, beyond=queue.extra_urgent_prefetch)
         # Each redelivery counts against an event, so none is returned while there are suspects.
-        if queue.waiting and gate.may_have_surplus(target, current) and not queue.suspects.are_recent:
+        if queue.waiting and gate.may_have_surplus(target, current_prefetch) and not queue.suspects.are_recent:
             self.share(queue)
 
     # Leaving events to other consumers
 
     def share(self, queue: QueueState, recall: Callable[[], None] | None = None) -> None:
-        """Starts a task that returns the events beyond the prefetch to the broker and calls ``recall``, if the queue
-        has other consumers. A sole consumer keeps its events, because returned events would be delivered after newer
-        ones, unless they regain their position, behind other tenants that may be waiting."""
-        if recall is not None or len(queue.waiting) > self._room(queue):
+        """Starts a task that returns the events beyond the prefetch to the broker, and then calls ``recall``.
+
+        A queue's only consumer normally does neither, because returned events would be delivered after newer ones.
+        It does both if the events regain their position, since other tenants may be waiting.
+        """
+        if recall is not None or len(queue.waiting) > self._count_waiting_room(queue):
             self._settlement.tasks.start(self._share(queue, recall))
 
     async def _share(self, queue: QueueState, recall: Callable[[], None] | None) -> None:
         try:
-            shared = queue.gate.returns_in_place or await self._session.shared(queue.name)
+            may_return_events = queue.gate.returns_in_place or await self._session.shared(queue.name)
         except BrokerError:  # the session repairs and logs its connection itself
             return
-        if shared:
-            self._settlement.give_back(queue.take_excess(self._room(queue)))
+        if may_return_events:
+            self._settlement.give_back(queue.take_excess(self._count_waiting_room(queue)))
             if recall is not None:
                 recall()
 
@@ -119,10 +121,10 @@ class Subscriptions:
 
     async def _yield_if_shared(self, queue: QueueState, is_full: Callable[[], bool]) -> None:
         try:
-            shared = await self._session.shared(queue.name)
+            has_other_consumers = await self._session.shared(queue.name)
         except BrokerError:  # the session repairs and logs its connection itself
             return
-        if not shared:
+        if not has_other_consumers:
             self.take_again(queue)
         elif queue.subscription.executors and is_full():
             self.yielded[queue] = None
@@ -134,9 +136,12 @@ class Subscriptions:
             del self.yielded[queue]
             self.update_prefetch(queue)
 
-    def _room(self, queue: QueueState) -> int:
+    def _count_waiting_room(self, queue: QueueState) -> int:
         """Returns how many events may wait in this process: the prefetch minus the events in executors."""
-        return max(0, queue.subscription.prefetch - (self._executors.load(queue.name) if self._executors else 0))
+        room = queue.subscription.prefetch
+        if self._executors is not None:
+            room -= self._executors.load(queue.name)
+        return max(0, room)
 
     # Queues that a reload changes, removes or brings back
 

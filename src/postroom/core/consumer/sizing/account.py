@@ -16,11 +16,11 @@ class Charge(Struct, frozen=True):
 
 
 class BudgetAccount:
-    """Charges the budgets for the ``held`` slots of a queue. Change ``charges`` and ``is_long`` only while ``held``
-    is 0, so that a refund equals its charge."""
+    """Charges the budgets for the ``held_slots`` of a queue. Change ``charges`` and ``is_long`` only while
+    ``held_slots`` is 0, so that a refund equals its charge."""
 
     def __init__(self, queue_name: str) -> None:
-        self.held = 0
+        self.held_slots = 0
         self.charges: list[Charge] = []
         self.is_long = False
         self.passed_over_since = math.inf
@@ -30,11 +30,11 @@ class BudgetAccount:
 
     def hold(self, slots: int) -> None:
         """Charges the budgets for so many more slots. A negative number refunds them."""
-        previous_slots = self.held
+        previous_slots = self.held_slots
         self.passed_over_since = math.inf
-        self.held += slots
+        self.held_slots += slots
         for charge in self.charges:
-            change = max(0, self.held - charge.exempt) - max(0, previous_slots - charge.exempt)
+            change = max(0, self.held_slots - charge.exempt) - max(0, previous_slots - charge.exempt)
             charge.budget.charge(change * charge.cost, self.is_long)
 
     def room(self, purpose: SlotPurpose) -> float:
@@ -53,7 +53,7 @@ class BudgetAccount:
     def _room_in(self, charge: Charge, purpose: SlotPurpose) -> float:
         room = charge.budget.room(charge.cost, purpose, self._queue_name)
         if charge.exempt:  # such a charge takes no slot back
-            return max(0, charge.exempt - self.held) + max(0, room)
+            return max(0, charge.exempt - self.held_slots) + max(0, room)
         return room
 
     def book(self) -> None:

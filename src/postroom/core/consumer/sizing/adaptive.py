@@ -34,8 +34,11 @@ from .workload_class import WorkloadClass
 
 
 class AdaptiveSize(PoolSize):
-    """Begins with one executor. Jobs that declare no size get as many slots as help them. Other queues keep the size
-    that they declare, and are charged to the same budgets."""
+    """Sizes a pool by measuring its jobs, beginning with one executor.
+
+    Jobs that declare no size get as many slots as help them. Other queues keep the size that they declare, and are
+    charged to the same budgets.
+    """
 
     yields_after = 3.0  # with many queues, a turn takes seconds to come in every worker
 
@@ -57,10 +60,12 @@ class AdaptiveSize(PoolSize):
     def _is_elastic(self, name: str) -> bool:
         return self.plan.queues[name].is_elastic
 
-    def at_once(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
+    def count_connection_users(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
         """Counts only the queues that declare several slots. The others stay within the pool by themselves."""
-        declared = [queue for queue in queues if not self._is_elastic(queue.name) and self.ceiling(queue).total > 1]
-        return super().at_once(declared, pool)
+        sized_queues = [
+            queue for queue in queues if not self._is_elastic(queue.name) and self.ceiling(queue).total > 1
+        ]
+        return super().count_connection_users(sized_queues, pool)
 
     def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
         super().serve(queues, members)
@@ -76,7 +81,7 @@ class AdaptiveSize(PoolSize):
         for executor, load in self._loads.items():
             load.update(executor.workload.slots, self._profiles.activate)
         booked_account = self._reserve.booked_account
-        if booked_account is not None and booked_account.held:
+        if booked_account is not None and booked_account.held_slots:
             self._reserve.cancel_booking()
 
     def bounds(self, queue: QueueState) -> ConcurrencyBounds:
@@ -94,23 +99,23 @@ class AdaptiveSize(PoolSize):
                 total = 0
         return ConcurrencyBounds(ceiling.executors, per_executor, total)
 
-    def held(self, queue: QueueState) -> int:
+    def count_held_slots(self, queue: QueueState) -> int:
         profile = self._profiles.all.get(queue.name)
-        return 0 if profile is None else profile.account.held
+        return 0 if profile is None else profile.account.held_slots
 
     def competes(self, queue: QueueState) -> bool:
         return self._is_elastic(queue.name) or self._ceilings[queue.name].total == 1
 
-    def free_for(self, queue: QueueState) -> int:
+    def count_free_slots(self, queue: QueueState) -> int:
         profile = self._profiles.activate(queue.name)
         room = profile.account.room(SlotPurpose.GROWTH)
         if self.has_room_for(queue):
             return int(max(1, min(room, profile.ceiling.total)))
-        return int(min(0, max(room, 1 - profile.account.held)))  # no queue gives up its last slot
+        return int(min(0, max(room, 1 - profile.account.held_slots)))  # no queue gives up its last slot
 
     def has_room_for(self, queue: QueueState) -> bool:
         profile = self._profiles.activate(queue.name)
-        if profile.account.held:
+        if profile.account.held_slots:
             purpose = SlotPurpose.GROWTH
         elif queue.declaration.dedicated:
             return True
@@ -127,13 +132,16 @@ class AdaptiveSize(PoolSize):
         )
 
     def _runs_urgent_job(self, queue: QueueState) -> bool:
-        deliveries = (event.delivery for executor in self._loads for event in executor.workload.events.values())
-        return any(delivery.queue == queue.name and h.urgent(delivery.message.headers) for delivery in deliveries)
+        for executor in self._loads:
+            for event in executor.workload.events.values():
+                if event.delivery.queue == queue.name and h.urgent(event.delivery.message.headers):
+                    return True
+        return False
 
     def recent_time(self, queue: QueueState) -> float:
         return self._profiles.activate(queue.name).recent_time(time.monotonic())
 
-    def places(self, queue: QueueState) -> list[ExecutorCandidate]:
+    def find_candidates(self, queue: QueueState) -> list[ExecutorCandidate]:
         profile = self._profiles.activate(queue.name)
         return self._chooser.find_candidates(profile, self._scaler.shortage_since)
 
@@ -153,31 +161,32 @@ class AdaptiveSize(PoolSize):
         self._recharge_slots([self._profiles.activate(queue.name)], time.monotonic())
         return True
 
-    def became_ready(self, executor: ExecutorProcess, pools: Sequence[ConnectionPool]) -> None:
+    def note_ready(self, executor: ExecutorProcess, pools: Sequence[ConnectionPool]) -> None:
         self._loads[executor] = ExecutorLoad(executor, pools)
         self._scaler.record_ready_executor()
-        self._resources.became_ready(executor)
+        self._resources.note_ready(executor)
 
-    def used_database(self, queue: QueueState) -> None:
+    def note_database_use(self, queue: QueueState) -> None:
         self._profiles.activate(queue.name).measurements.has_connected = True
 
-    def counted(self, count: ConnectionCount) -> None:
-        self._resources.counted(count)
+    def record_connection_count(self, count: ConnectionCount) -> None:
+        self._resources.record_connection_count(count)
 
-    def finished(self, queue: QueueState, outcome: Done | Failed) -> None:
+    def record_outcome(self, queue: QueueState, outcome: Done | Failed) -> None:
         if queue.name in self._ceilings:
             self._profiles.activate(queue.name).record_outcome(outcome)
 
-    def died(self, executor: ExecutorProcess) -> None:
+    def note_exit(self, executor: ExecutorProcess) -> None:
         """Makes the queues that had several jobs in a crashed executor start over, because it may have run out of
         memory."""
         load = self._loads.pop(executor, None)
         if load is None:
             return
-        crashed = [] if executor.killed else [name for name, slots in load.slots.items() if slots > 1]
-        for profile in map(self._profiles.activate, crashed):
-            profile.concurrency.fall_back(time.monotonic())
-            profile.measurements.forget_proof()
+        for name, slots in load.slots.items():
+            if slots > 1 and not executor.killed:
+                profile = self._profiles.activate(name)
+                profile.concurrency.fall_back(time.monotonic())
+                profile.measurements.forget_proof()
         load.update({}, self._profiles.activate)
 
     def stop(self) -> None:
@@ -191,7 +200,7 @@ class AdaptiveSize(PoolSize):
 
     # Ten times a second
 
-    def adjust(self, lag: float, with_old_code: Mapping[str, int]) -> list[QueueState]:
+    def adjust(self, lag: float, old_job_counts: Mapping[str, int]) -> list[QueueState]:
         self._has_adjusted = True
         now = time.monotonic()
         self.count_slots()
@@ -212,25 +221,25 @@ class AdaptiveSize(PoolSize):
 
         self._chooser.reserve_warm_executors(busy_profiles)
         startable_jobs = {profile: self._count_startable_jobs(profile) for profile in busy_profiles}
-        ready_count = sum(executor.accepts_events for executor in self._members)
+        ready_count = sum(1 for executor in self._members if executor.accepts_events)
         self.processes = self._scaler.choose_count(
             now, startable_jobs, current_count=self.processes, ready_count=ready_count
         )
 
         changed_queues = mark_preferred([profile.queue for profile in busy_profiles if self.competes(profile.queue)])
         changed_queues += self._forecast.assign_slots(busy_profiles, now)
-        changed_queues += self._forecast.count_old_code(with_old_code)
+        changed_queues += self._forecast.count_old_code(old_job_counts)
         self._profiles.deactivate_idle(now)
         return changed_queues
 
     def _count_startable_jobs(self, profile: QueueProfile) -> int:
         """Returns how many waiting jobs of the queue could start if there were executors for them."""
         queue = profile.queue
-        jobs = min(len(queue.waiting), self.bounds(queue).total - profile.account.held)
+        jobs = min(len(queue.waiting), self.bounds(queue).total - profile.account.held_slots)
         if queue.gate.delays_starts or queue.is_batch:
             jobs = min(jobs, 1)
         if jobs > 0 and not profile.is_exempt:
-            jobs = min(jobs, self.free_for(queue))
+            jobs = min(jobs, self.count_free_slots(queue))
         return jobs
 
     # What a queue's slots cost

@@ -6,7 +6,7 @@ from operator import attrgetter
 
 from postroom.base.policy.report import Bottleneck
 
-from .executor_load import BUSY_SHARE, ExecutorLoad
+from .executor_load import BUSY_SHARE, ROUNDING_TOLERANCE, ExecutorLoad
 from .profile import Cap, QueueProfile
 from .resources import Resources
 from .workload_class import WorkloadClass
@@ -32,7 +32,7 @@ class PoolCaps:
 
     def find_process_cap(self, profile: QueueProfile) -> Cap:
         """Returns how many executors the pool can afford for this queue, and why no more. A job that is not
-        thread-safe always gets a second one, because it would otherwise shut out all other jobs, or they it."""
+        thread-safe always gets a second one, because it and the other jobs would otherwise shut each other out."""
         room = self._resources.available_memory / max(1, 2 * self._process_size + profile.model_memory)
         bottleneck = Bottleneck.MEMORY
         is_charged = profile.uses_database and not profile.is_exempt
@@ -58,7 +58,8 @@ class PoolCaps:
         process_cap = min(Cap(self._resources.cores, Bottleneck.CORES), profile.process_cap, key=attrgetter("limit"))
         caps = [Cap(profile.ceiling.total, Bottleneck.CEILING)]
         if profile.cpu:
-            caps.append(Cap(max(1, int(BUSY_SHARE / profile.cpu + 1e-6)) * process_cap.limit, process_cap.bottleneck))
+            jobs_per_process = max(1, int(BUSY_SHARE / profile.cpu + ROUNDING_TOLERANCE))
+            caps.append(Cap(jobs_per_process * process_cap.limit, process_cap.bottleneck))
         connections = min((load.capacity(profile) for load in self._loads), default=math.inf)
         if connections < math.inf:
             caps.append(Cap(int(connections) * process_cap.limit, Bottleneck.CONNECTION_POOL))

@@ -29,7 +29,9 @@ class ExecutorChooser:
         if self.needs_warm_executor(profile):
             loads = [load for load in loads if load.has_model(profile)]
         candidates = self._find_matching_candidates(profile, loads)
-        if any(candidate.free for candidate in candidates) or not self._may_mix_classes(profile, shortage_since):
+        if any(candidate.free_slots for candidate in candidates) or not self._may_mix_classes(
+            profile, shortage_since
+        ):
             return candidates
         matching_executors = {candidate.executor for candidate in candidates}
         for load in loads:
@@ -46,9 +48,11 @@ class ExecutorChooser:
         matching_loads = [
             load for load in occupied_loads if load.workload_class is profile.workload_class and not load.is_reserved
         ]
-        if any(self._rate_executor(load, profile).free for load in matching_loads):
+        if any(self._rate_executor(load, profile).free_slots for load in matching_loads):
             return 0
-        return int(self._may_spread(profile, matching_loads))
+        if self._may_spread(profile, matching_loads):
+            return 1
+        return 0
 
     def reserve_warm_executors(self, busy_profiles: list[QueueProfile]) -> None:
         """Keeps other jobs out of the warm executors that an exclusive queue needs."""
@@ -72,11 +76,10 @@ class ExecutorChooser:
         has_room = any(
             load.workload_class in tolerated_classes and profile.queue.name not in load.slots for load in warm_loads
         )
-        if has_room and (profile.workload_class >= WorkloadClass.ALONE or not profile.account.held):
+        if has_room and (profile.workload_class >= WorkloadClass.ALONE or not profile.account.held_slots):
             return True
-        pending_copies = sum(
-            profile.queue.name in load.slots and load not in warm_loads for load in self._loads.values()
-        )
+        cold_loads = [load for load in self._loads.values() if load not in warm_loads]
+        pending_copies = sum(1 for load in cold_loads if profile.queue.name in load.slots)
         room = self._resources.available_memory * budgets.MEMORY_SHARES.growth
         return bool(warm_loads) and (1 + pending_copies) * profile.model_memory > room
 
@@ -93,8 +96,13 @@ class ExecutorChooser:
         if profile.workload_class >= WorkloadClass.ALONE:
             own_loads = [load for load in loads if load.slots.keys() == {profile.queue.name}]
             # These jobs take the last executors and the others the first, so that each keeps its kind of work.
-            candidates = [ExecutorCandidate(load.executor, 1, (load.executor.index,)) for load in empty_loads]
-            return candidates + [ExecutorCandidate(load.executor, 0, (0,)) for load in own_loads]
+            candidates = [
+                ExecutorCandidate(load.executor, free_slots=1, preference=(load.executor.index,))
+                for load in empty_loads
+            ]
+            return candidates + [
+                ExecutorCandidate(load.executor, free_slots=0, preference=(0,)) for load in own_loads
+            ]
         matching_loads = [load for load in loads if load.workload_class is profile.workload_class]
         if self._may_spread(profile, matching_loads):
             matching_loads += empty_loads
@@ -106,7 +114,7 @@ class ExecutorChooser:
             return True
         # Busy queues may hold all connections of these executors' pools.
         return (
-            not profile.account.held
+            not profile.account.held_slots
             and len(matching_loads) == self._cores
             and not any(load.room_by_pools(profile) for load in matching_loads)
         )
@@ -114,13 +122,14 @@ class ExecutorChooser:
     def _rate_executor(self, load: ExecutorLoad, profile: QueueProfile) -> ExecutorCandidate:
         """Returns a candidate that ranks high if the GIL has room, then if the executor is in use, so others stay
         empty, and then if it is little used."""
-        free: float = max(0, profile.ceiling.per_executor - load.slots.get(profile.queue.name, 0))
+        free_slots: float = max(0, profile.ceiling.per_executor - load.slots.get(profile.queue.name, 0))
         cpu_room = load.room_by_cpu(profile)
         if not profile.is_exempt:
-            minimum = 0 if profile.account.held else 1
-            free = min(free, load.room_by_pools(profile), max(cpu_room, minimum))
+            minimum = 0 if profile.account.held_slots else 1
+            free_slots = min(free_slots, load.room_by_pools(profile), max(cpu_room, minimum))
         usage = load.cpu if load.slots else load.executor.index
-        return ExecutorCandidate(load.executor, int(free), (cpu_room > 0, bool(load.slots), -usage))
+        preference = (cpu_room > 0, bool(load.slots), -usage)
+        return ExecutorCandidate(load.executor, int(free_slots), preference)
 
     def _may_mix_classes(self, profile: QueueProfile, shortage_since: float) -> bool:
         """Returns whether the queue should stop waiting for a process with jobs of its own class."""
@@ -128,7 +137,7 @@ class ExecutorChooser:
             return False
         if self.needs_warm_executor(profile):
             return True
-        if profile.account.held and not profile.is_exempt:
+        if profile.account.held_slots and not profile.is_exempt:
             return False
         if profile.process_cap.limit <= len(self._loads) or is_next_job_urgent(profile.queue):
             return True

@@ -25,17 +25,21 @@ class SlotForecast:
 
     def assign_slots(self, busy_profiles: list[QueueProfile], now: float) -> list[QueueState]:
         """Gives each active queue the slots that it can expect, and returns those whose capacity has changed."""
-        users = Counter(charge.budget for profile in busy_profiles for charge in profile.account.charges)
+        queues_per_budget: Counter[Budget] = Counter()
+        for profile in busy_profiles:
+            queues_per_budget.update(charge.budget for charge in profile.account.charges)
         changed_queues = []
         for name, profile in self._profiles.active.items():
             queue = profile.queue
             if not profile.is_elastic:
                 continue
-            slots, bottleneck = self._estimate_slots(profile, users)
+            slots, bottleneck = self._estimate_slots(profile, queues_per_budget)
             if profile.is_idle(now):
                 slots = 1
-            elif slots < queue.capacity.slots and now - self._shrinking_since.setdefault(name, now) < SHRINK_SECONDS:
-                continue
+            elif slots < queue.capacity.slots:
+                shrinking_since = self._shrinking_since.setdefault(name, now)
+                if now - shrinking_since < SHRINK_SECONDS:
+                    continue
             self._shrinking_since.pop(name, None)
             queue.capacity.bottleneck = bottleneck
             if slots != queue.capacity.slots:
@@ -43,21 +47,21 @@ class SlotForecast:
                 changed_queues.append(queue)
         return changed_queues
 
-    def count_old_code(self, with_old_code: Mapping[str, int]) -> list[QueueState]:
+    def count_old_code(self, old_job_counts: Mapping[str, int]) -> list[QueueState]:
         """Tells the queues how many of their events other pools hold, and returns those where that has changed."""
         changed_queues = []
         queues = self._profiles.served_queues
-        names = sorted(name for name in self.queues_with_old_code.union(with_old_code) if name in queues)
+        names = sorted(name for name in self.queues_with_old_code.union(old_job_counts) if name in queues)
         for name in names:
             queue = queues[name]
-            old_jobs = with_old_code.get(name, 0)
+            old_jobs = old_job_counts.get(name, 0)
             if old_jobs != queue.capacity.with_old_code and queue.capacity.has_reserve:
                 queue.capacity.with_old_code = old_jobs
                 changed_queues.append(queue)
         self.queues_with_old_code = {name for name in names if queues[name].capacity.with_old_code}
         return changed_queues
 
-    def _estimate_slots(self, profile: QueueProfile, users: Counter[Budget]) -> tuple[int, Bottleneck]:
+    def _estimate_slots(self, profile: QueueProfile, queues_per_budget: Counter[Budget]) -> tuple[int, Bottleneck]:
         """Returns the slots that the queue can expect, and why no more. In each budget, these are the slots that it
         holds plus its part of the free ones, or its fair share if that is more."""
         cap = profile.current_cap()
@@ -65,12 +69,12 @@ class SlotForecast:
         bottleneck = cap.bottleneck
         for charge in profile.account.charges:
             budget = charge.budget
-            queues = max(1, users[budget])
-            free = budget.room(charge.cost, SlotPurpose.GROWTH)
-            if free == math.inf:
+            queue_count = max(1, queues_per_budget[budget])
+            free_slots = budget.room(charge.cost, SlotPurpose.GROWTH)
+            if free_slots == math.inf:
                 continue
-            expected_slots = max(profile.account.held, charge.exempt) + math.ceil(free / queues)
-            expected_slots = max(1, expected_slots, charge.exempt + int(budget.fair_share(charge.cost, queues)))
+            expected_slots = max(profile.account.held_slots, charge.exempt) + math.ceil(free_slots / queue_count)
+            expected_slots = max(1, expected_slots, charge.exempt + int(budget.fair_share(charge.cost, queue_count)))
             if expected_slots < slots:
                 slots = expected_slots
                 bottleneck = budget.bottleneck

@@ -15,6 +15,10 @@ BACKLOG_RATE: Final = 50
 """The jobs a second from which a queue counts as having a backlog, even if none waits."""
 BACKLOG_SECONDS: Final = 1.0
 """How long a queue counts as having a backlog after it was last seen with one."""
+MIN_AVERAGING_SECONDS: Final = 2.0
+"""The shortest time over which the CPU usage is averaged."""
+MEMORY_DECAY_RATE: Final = 0.2
+"""How quickly the measured memory is forgotten, relative to the CPU usage."""
 
 
 class JobMeasurements:
@@ -27,7 +31,7 @@ class JobMeasurements:
         self.has_connected = False
         self.has_lock_conflicts = queue.declaration.once
         """Whether its jobs cannot overlap on SQLite. One that runs ``once`` holds the lock from start to end."""
-        self.observed = 0
+        self.observed_count = 0
         """How many of its running jobs have run for ``OBSERVATION``."""
         self.was_observed = False
         self.proven_slots = 0.0
@@ -37,8 +41,8 @@ class JobMeasurements:
         self.most_memory = 0.0
         self.growth = 0.0
         """This and the two above are decaying maxima of a ``Usage``."""
-        self._freed = 0.0  # by the latest observed job that has ended
-        self._longest = 0.0  # the run time of the oldest running job
+        self._freed_memory = 0.0  # by the latest observed job that has ended
+        self._longest_run_time = 0.0  # the run time of the oldest running job
         self._backlog_at = -math.inf
         self._ended_since_measured = 0
         self._elapsed = 0.0  # this and the next three are decaying sums of a ``Usage``
@@ -48,23 +52,25 @@ class JobMeasurements:
 
     def record_usage(self, now: float, interval: float, usage: Usage) -> None:
         """Takes a measurement of the last ``interval`` seconds."""
-        self._longest = usage.longest
-        self.observed = usage.observed
-        self.was_observed |= usage.observed > 0
+        self._longest_run_time = usage.longest_run_time
+        self.observed_count = usage.observed_count
+        self.was_observed |= usage.observed_count > 0
         # Short jobs do not wait here, because they are sent ahead.
         if (usage.seconds and self._queue.waiting) or self._ended_since_measured >= BACKLOG_RATE * interval:
             self._backlog_at = now
         self._ended_since_measured = 0
         # The averages span several jobs, because one may first wait and then compute.
-        decay = math.exp(-interval / max(2.0, 2 * (self._queue.timing.tally.mean or 0.0)))
-        if usage.running:
-            self.memory = max(usage.memory, self.memory * decay**0.2)
-            self.most_memory = max(usage.most_memory, self.most_memory * decay**0.2)
-            self.growth = max(usage.growth, self.growth * decay**0.2)
-        if usage.freed is not None:
+        mean_run_time = self._queue.timing.tally.mean or 0.0
+        decay = math.exp(-interval / max(MIN_AVERAGING_SECONDS, 2 * mean_run_time))
+        if usage.running_count:
+            memory_decay = decay**MEMORY_DECAY_RATE
+            self.memory = max(usage.memory, self.memory * memory_decay)
+            self.most_memory = max(usage.most_memory, self.most_memory * memory_decay)
+            self.growth = max(usage.growth, self.growth * memory_decay)
+        if usage.freed_memory is not None:
             # Two jobs in a row must agree, because a neighbour may have freed its memory at the same moment.
-            self.memory = max(self.memory, min(usage.freed, self._freed))
-            self._freed = usage.freed
+            self.memory = max(self.memory, min(usage.freed_memory, self._freed_memory))
+            self._freed_memory = usage.freed_memory
         if usage.seconds:
             self._elapsed = self._elapsed * decay + usage.elapsed
             self._seconds = self._seconds * decay + usage.seconds
@@ -95,17 +101,21 @@ class JobMeasurements:
     @property
     def may_allocate_soon(self) -> bool:
         """Whether no job has ended, and none has run so long that it may never end."""
-        return not self.has_ended and self._longest < budgets.FIRST_JOB_SECONDS
+        return not self.has_ended and self._longest_run_time < budgets.FIRST_JOB_SECONDS
 
     @property
     def has_run_without_database(self) -> bool:
         """Whether no job has used the database, although one has ended, or an executor would have said so by now."""
-        return not self.has_connected and (self.has_ended or (self.was_observed and not self._is_async))
+        if self.has_connected:
+            return False
+        if self.has_ended:
+            return True
+        return self.was_observed and not self._is_async
 
     @property
     def run_time(self) -> float:
         """The mean seconds of a job, or those of the oldest running job if that is more."""
-        return max(self._queue.timing.tally.mean or 0.0, self._longest)
+        return max(self._queue.timing.tally.mean or 0.0, self._longest_run_time)
 
     @property
     def cpu_share(self) -> float:

@@ -13,8 +13,9 @@ from .resources import Resources
 from .usage import Usage
 
 MEASURING_SHARE: Final = 0.03
+"""The share of a core that measuring may take. With many busy queues, the measurements pause to stay within it."""
 MAX_PAUSE: Final = 0.5
-"""With many busy queues, measurements pause so that they take only that share of a core, up to so many seconds."""
+"""The longest such pause, in seconds."""
 
 
 class PoolMeter:

@@ -84,9 +84,9 @@ class QueueProfile:
         """Returns how many jobs the limit counts as running. While unknown memory keeps the queue full, it may
         double, as it would in a larger worker. So the queue can catch up afterwards."""
         capacity = self.queue.capacity
-        if capacity.bottleneck is Bottleneck.UNPROVEN and usage.running >= capacity.slots:
-            return max(usage.running, 2 * BASE - 1)
-        return usage.running
+        if capacity.bottleneck is Bottleneck.UNPROVEN and usage.running_count >= capacity.slots:
+            return max(usage.running_count, 2 * BASE - 1)
+        return usage.running_count
 
     def record_outcome(self, outcome: Done | Failed) -> None:
         """Counts the outcome of jobs. One that says nothing about their work, such as an expiry, only takes time."""
@@ -96,10 +96,10 @@ class QueueProfile:
         succeeded = isinstance(outcome, Done)
         if isinstance(outcome, Failed) and outcome.kind not in (FailureKind.FAILED, FailureKind.RETRY):
             return
-        self.measurements.record_outcome(outcome, self.account.held)
+        self.measurements.record_outcome(outcome, self.account.held_slots)
         if self.is_elastic:
             jobs = len(outcome.places)
-            if self.account.held >= self.concurrency.slots(now):
+            if self.account.held_slots >= self.concurrency.slots(now):
                 self.concurrency.filled()
             self.concurrency.ended(now, outcome.seconds / jobs, jobs, succeeded)
 
@@ -151,7 +151,9 @@ class QueueProfiles:
 
     def mark_busy(self, now: float) -> list[QueueProfile]:
         """Returns the profiles of the queues with running or waiting jobs, and keeps them active."""
-        busy_profiles = [profile for profile in self.active.values() if profile.account.held or profile.queue.waiting]
+        busy_profiles = [
+            profile for profile in self.active.values() if profile.account.held_slots or profile.queue.waiting
+        ]
         for profile in busy_profiles:
             profile.active_at = now
         return busy_profiles

@@ -17,6 +17,7 @@ PATIENCE: Final = 0.5
 """How long a queue without a slot waits for a new process, before it takes a slot beside unsuited jobs. After as long
 a wait for the budgets, it may book room in them."""
 MAX_BOOKING: Final = 3.0
+"""The seconds after which a booking passes to the next queue."""
 
 
 class ReserveAccess:
@@ -30,22 +31,26 @@ class ReserveAccess:
 
     def delay_outranked(self, busy_profiles: list[QueueProfile]) -> None:
         """Rations the reserve for the queues whose priority is below that of a queue which a budget holds back."""
-        preferred = [
+        preferred_profiles = [
             profile for profile in busy_profiles if profile.queue.capacity.is_preferred and profile.queue.waiting
         ]
-        held_back = [profile for profile in preferred if not profile.account.fits(SlotPurpose.GROWTH)]
-        highest_priority = max((profile.queue.declaration.priority for profile in held_back), default=-math.inf)
-        outranked = [profile for profile in busy_profiles if profile.queue.declaration.priority < highest_priority]
+        limited_profiles = [profile for profile in preferred_profiles if not profile.account.fits(SlotPurpose.GROWTH)]
+        highest_priority = max(
+            (profile.queue.declaration.priority for profile in limited_profiles), default=-math.inf
+        )
+        outranked_profiles = [
+            profile for profile in busy_profiles if profile.queue.declaration.priority < highest_priority
+        ]
         for profile in self._profiles.active.values():
             profile.reserve_delay = 0.0
-        for profile in outranked:
-            profile.reserve_delay = reserve_delay(profile.queue.timing.mean or 0.0, len(outranked))
+        for profile in outranked_profiles:
+            profile.reserve_delay = reserve_delay(profile.queue.timing.mean or 0.0, len(outranked_profiles))
 
     def update_booking(self, now: float) -> None:
         """Books room in the budgets for the queue that has waited longest without a slot. A booking may hold up other
         queues, so the next one gets its turn after ``MAX_BOOKING``."""
         for profile in self._profiles.active.values():
-            is_waiting = bool(profile.queue.waiting) and not profile.account.held and not profile.is_exempt
+            is_waiting = bool(profile.queue.waiting) and not profile.account.held_slots and not profile.is_exempt
             if not is_waiting or not profile.may_use_reserve or self._has_room_for(profile.queue):
                 profile.account.passed_over_since = math.inf
             else:

@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec import Struct
+
 from postroom.base.databases.connections import DatabaseKind
 from postroom.base.formatting import pluralize
 from postroom.base.policy import budgets
@@ -35,31 +37,42 @@ COUNT_INTERVAL: Final = 5.0
 """Seconds between two questions while several jobs use the database."""
 COUNT_LIFETIME: Final = 20.0
 """Seconds after which an answer no longer holds."""
+MEGABYTE: Final = 1e6
+
+
+class _CapacitySample(Struct, frozen=True):
+    """The bytes that jobs could use at one time: the available ones, plus those that running jobs had."""
+
+    measured_at: float
+    capacity: float
 
 
 class Resources:
-    """``available_memory`` is the bytes that were free at the latest measurement. It is infinite if the system does
-    not tell."""
+    """Measures the worker's memory, open files and database connections, and keeps a budget for each.
+
+    ``available_memory`` is the bytes that were free at the latest measurement. It is infinite if the system does not
+    tell.
+    """
 
     def __init__(self, flags: PoolFlags) -> None:
         self.cores = flags.cores
         self.available_memory = math.inf
-        self._memory = Budget(Bottleneck.MEMORY)
-        self.old_jobs = OldJobs(self._memory)
-        self._unproven = Budget(Bottleneck.UNPROVEN)
-        self._connections = Budget(Bottleneck.CONNECTIONS)
-        self._files = Budget(Bottleneck.OPEN_FILES)
+        self._memory_budget = Budget(Bottleneck.MEMORY)
+        self.old_jobs = OldJobs(self._memory_budget)
+        self._unproven_budget = Budget(Bottleneck.UNPROVEN)
+        self._connection_budget = Budget(Bottleneck.CONNECTIONS)
+        self._file_budget = Budget(Bottleneck.OPEN_FILES)
         if flags.open_files is not None:
-            self._files.limits = budgets.fixed_limits(flags.open_files // budgets.FILES_PER_JOB)
+            self._file_budget.limits = budgets.fixed_limits(flags.open_files // budgets.FILES_PER_JOB)
         self._flags = flags
         self._database = DatabaseKind.NONE
         self._capacity = math.inf  # the available bytes, plus those that running jobs use
-        self._capacities: deque[tuple[float, float]] = deque()  # with the times of their measurements
+        self._capacity_samples: deque[_CapacitySample] = deque()
         self._used_memory: dict[object, float] = {}  # by pool
         self._kept_connections: dict[object, int] = {}  # by pool
-        self._most_kept = math.inf
-        self._count = ConnectionCount(0, 0)  # the latest answer
-        self._counter: ExecutorProcess | None = None  # the executor that is asking the server
+        self._max_kept_connections = math.inf
+        self._latest_count = ConnectionCount(0, 0)  # the latest answer
+        self._counting_executor: ExecutorProcess | None = None  # the executor that is asking the server
         self._counted_at = -math.inf
         self._is_logged = False
         self._warned_at = -math.inf
@@ -68,41 +81,47 @@ class Resources:
         """Sets the budget for the connections to the application's database."""
         if database is self._database and self._flags.connections is None:
             return
-        given = self._flags.connections
-        self._database = DatabaseKind.UNBOUND if given and database is DatabaseKind.NONE else database
-        is_guess = database is DatabaseKind.UNBOUND and not given
-        self._connections.bottleneck = Bottleneck.UNBOUND if is_guess else Bottleneck.CONNECTIONS
-        if given or database in (DatabaseKind.OTHER, DatabaseKind.UNBOUND):
-            self._most_kept = given or budgets.ASSUMED_CONNECTIONS
-            self._connections.limits = budgets.fixed_limits(given or budgets.ASSUMED_CONNECTIONS)
+        configured_limit = self._flags.connections
+        self._database = database
+        if configured_limit and database is DatabaseKind.NONE:
+            self._database = DatabaseKind.UNBOUND
+        is_guess = database is DatabaseKind.UNBOUND and not configured_limit
+        self._connection_budget.bottleneck = Bottleneck.UNBOUND if is_guess else Bottleneck.CONNECTIONS
+        if configured_limit or database in (DatabaseKind.OTHER, DatabaseKind.UNBOUND):
+            self._max_kept_connections = configured_limit or budgets.ASSUMED_CONNECTIONS
+            self._connection_budget.limits = budgets.fixed_limits(configured_limit or budgets.ASSUMED_CONNECTIONS)
         elif database is DatabaseKind.POSTGRESQL:
-            self._connections.limits = budgets.FEW_CONNECTIONS
+            self._connection_budget.limits = budgets.FEW_CONNECTIONS
         else:
-            self._connections.limits = budgets.UNLIMITED
+            self._connection_budget.limits = budgets.UNLIMITED
 
-    def _asks(self, database: DatabaseKind) -> bool:
+    def _relies_on_counts(self, database: DatabaseKind) -> bool:
         """Returns whether the application has this database, and no flag replaces its answers."""
         return self._database is database and self._flags.connections is None
 
-    def became_ready(self, executor: ExecutorProcess) -> None:
+    def note_ready(self, executor: ExecutorProcess) -> None:
         """Logs what the worker has found, as soon as an executor can ask the database."""
         if self._is_logged:
             return
         self._measure_capacity(time.monotonic())
-        if self._asks(DatabaseKind.POSTGRESQL):
-            self._ask(executor)
+        if self._relies_on_counts(DatabaseKind.POSTGRESQL):
+            self._request_count(executor)
         elif self._flags.connections is not None:
-            self._log(f"database connections for {pluralize(self._flags.connections, 'job')}")
-        elif self._connections.limits is not budgets.UNLIMITED:
-            self._log(f"a database of unknown size, which up to {budgets.ASSUMED_CONNECTIONS} jobs may use")
+            self._log_resources_once(f"database connections for {pluralize(self._flags.connections, 'job')}")
+        elif self._connection_budget.limits is not budgets.UNLIMITED:
+            self._log_resources_once(
+                f"a database of unknown size, which up to {budgets.ASSUMED_CONNECTIONS} jobs may use"
+            )
         else:
-            self._log("no connection limit")
+            self._log_resources_once("no connection limit")
 
-    def _log(self, connections: str) -> None:
+    def _log_resources_once(self, connections: str) -> None:
         if self._is_logged:
             return
         self._is_logged = True
-        memory = "unknown memory" if self._capacity == math.inf else f"{self._capacity / 1e6:,.0f} MB free"
+        memory = "unknown memory"
+        if self._capacity != math.inf:
+            memory = f"{self._capacity / MEGABYTE:,.0f} MB free"
         text = "this worker has %s, %s and %s"
         log.info(text, pluralize(self.cores, "core"), memory, connections)
 
@@ -119,45 +138,49 @@ class Resources:
         )
 
     def charges(self, profile: QueueProfile) -> list[Charge]:
+        """Returns what one slot of the queue costs in each of the worker's budgets."""
         charges = []
         if profile.uses_database:
-            is_unlikely = profile.measurements.has_run_without_database and self._database is not DatabaseKind.UNBOUND
-            charges.append(Charge(self._connections, 1, exempt=1 if is_unlikely else 0))
+            exempt_slots = 0
+            if profile.measurements.has_run_without_database and self._database is not DatabaseKind.UNBOUND:
+                exempt_slots = 1  # Its jobs probably need no connection.
+            charges.append(Charge(self._connection_budget, cost=1, exempt=exempt_slots))
         if profile.workload_class < WorkloadClass.ALONE and self._flags.open_files is not None:
-            charges.append(Charge(self._files, 1))
+            charges.append(Charge(self._file_budget, cost=1))
         if self._capacity == math.inf:
             return charges
         memory = self.job_size(profile)
         if profile.measurements.may_allocate_soon:
             memory = max(memory, self.small_memory)
         if memory >= budgets.NEGLIGIBLE_MEMORY:
-            charges.append(Charge(self._memory, memory))
+            charges.append(Charge(self._memory_budget, memory))
         if profile.is_elastic:
-            proven = int(profile.measurements.proven_slots)
+            proven_slots = int(profile.measurements.proven_slots)
             if profile.measurements.growth < self.small_memory:
-                proven = max(
-                    proven,
-                    budgets.slots_of_small_jobs(profile.measurements.proven_seconds, profile.measurements.observed),
+                proven_slots = max(
+                    proven_slots,
+                    budgets.slots_of_small_jobs(
+                        profile.measurements.proven_seconds, profile.measurements.observed_count
+                    ),
                 )
-            charges.append(Charge(self._unproven, 1, exempt=1 + proven))
+            charges.append(Charge(self._unproven_budget, cost=1, exempt=1 + proven_slots))
         return charges
 
     def caps(self, profile: QueueProfile) -> list[Cap]:
         """Returns the limits that hold for the queue whatever the others do."""
+        measurements = profile.measurements
         caps = []
-        if self._asks(DatabaseKind.SQLITE) and profile.uses_database:
+        if self._relies_on_counts(DatabaseKind.SQLITE) and profile.uses_database:
             # Writers take turns, but a slow job that does not hold the lock is not waited for.
-            is_unlocked = self._count.free and time.monotonic() - self._counted_at < 2 * FULL_COUNT_INTERVAL
-            slow_jobs = (
-                profile.measurements.observed if is_unlocked and not profile.measurements.has_lock_conflicts else 0
-            )
-            caps.append(
-                Cap(1 + slow_jobs, Bottleneck.SQLITE if profile.measurements.has_connected else Bottleneck.STARTING)
-            )
-        if self._capacity < math.inf and profile.measurements.most_memory >= budgets.NEGLIGIBLE_MEMORY:
-            caps.append(
-                Cap(max(1, int(self._memory_for_growth / profile.measurements.most_memory)), Bottleneck.MEMORY)
-            )
+            is_unlocked = self._latest_count.free and time.monotonic() - self._counted_at < 2 * FULL_COUNT_INTERVAL
+            slow_jobs = 0
+            if is_unlocked and not measurements.has_lock_conflicts:
+                slow_jobs = measurements.observed_count
+            bottleneck = Bottleneck.SQLITE if measurements.has_connected else Bottleneck.STARTING
+            caps.append(Cap(1 + slow_jobs, bottleneck))
+        if self._capacity < math.inf and measurements.most_memory >= budgets.NEGLIGIBLE_MEMORY:
+            fitting_jobs = int(self._memory_for_growth / measurements.most_memory)
+            caps.append(Cap(max(1, fitting_jobs), Bottleneck.MEMORY))
         return caps
 
     # Memory
@@ -185,40 +208,45 @@ class Resources:
 
     def _measure_capacity(self, now: float) -> None:
         self._used_memory[self.old_jobs] = self.old_jobs.measure()
-        available = container.available_memory(limit=self._flags.memory)
-        if available is None:
+        available_memory = container.available_memory(limit=self._flags.memory)
+        if available_memory is None:
             return
-        self.available_memory = available
-        self._capacities.append((now, self.available_memory + sum(self._used_memory.values())))
-        while now - self._capacities[0][0] > MEMORY_WINDOW:
-            self._capacities.popleft()
-        self._capacity = max(budgets.MIN_MEMORY, min(capacity for _, capacity in self._capacities))
-        self._memory.limits = budgets.MEMORY_SHARES.times(self._capacity)
-        unproven = max(0.0, self._memory_for_growth - self._memory.used) // budgets.UNPROVEN_MEMORY
-        self._unproven.limits = BudgetLimits(unproven, unproven, unproven, unproven)
+        self.available_memory = available_memory
+        self._capacity_samples.append(_CapacitySample(now, self.available_memory + sum(self._used_memory.values())))
+        while now - self._capacity_samples[0].measured_at > MEMORY_WINDOW:
+            self._capacity_samples.popleft()
+        self._capacity = max(budgets.MIN_MEMORY, min(sample.capacity for sample in self._capacity_samples))
+        self._memory_budget.limits = budgets.MEMORY_SHARES.times(self._capacity)
+        unproven_slots = max(0.0, self._memory_for_growth - self._memory_budget.used) // budgets.UNPROVEN_MEMORY
+        self._unproven_budget.limits = BudgetLimits(unproven_slots, unproven_slots, unproven_slots, unproven_slots)
 
     def check_memory(self, profiles: Iterable[QueueProfile]) -> None:
         """Warns if the running jobs use more than the budget with its reserve, and names the largest queue."""
-        used = sum(self._used_memory.values())
-        budget = (used + self.available_memory) * budgets.MEMORY_SHARES.urgent
+        used_memory = sum(self._used_memory.values())
+        budget = (used_memory + self.available_memory) * budgets.MEMORY_SHARES.urgent
         now = time.monotonic()
-        if used <= max(budget, budgets.MIN_MEMORY) or now - self._warned_at < WARNING_INTERVAL:
+        if used_memory <= max(budget, budgets.MIN_MEMORY) or now - self._warned_at < WARNING_INTERVAL:
             return
-        largest = max(profiles, key=lambda profile: profile.account.held * profile.measurements.memory, default=None)
-        if largest is None or largest.account.held * largest.measurements.memory < budgets.MIN_MEMORY:
+        largest_profile = max(
+            profiles, key=lambda profile: profile.account.held_slots * profile.measurements.memory, default=None
+        )
+        if (
+            largest_profile is None
+            or largest_profile.account.held_slots * largest_profile.measurements.memory < budgets.MIN_MEMORY
+        ):
             return  # The memory is in another pool, which gives the warning.
         self._warned_at = now
         advice = "give the worker more memory, or correct it with --memory"
-        if largest.account.held > 1 and largest.is_elastic:
+        if largest_profile.account.held_slots > 1 and largest_profile.is_elastic:
             advice = f"set max_concurrency= for that queue, {advice}"
-        elif largest.account.held > 1:
+        elif largest_profile.account.held_slots > 1:
             advice = f"lower concurrency= or processes= for that queue, {advice}"
         log.warning(
             "jobs exceed the memory budget: they use %.0f MB and leave %.0f MB free, probably due to %s of %s: %s",
-            used / 1e6,
-            max(0, self.available_memory) / 1e6,
-            pluralize(largest.account.held, "job"),
-            largest.queue.name,
+            used_memory / MEGABYTE,
+            max(0, self.available_memory) / MEGABYTE,
+            pluralize(largest_profile.account.held_slots, "job"),
+            largest_profile.queue.name,
             advice,
         )
 
@@ -232,52 +260,61 @@ class Resources:
     @property
     def spare_connections(self) -> float:
         """How many more connections the pools of the worker's processes may keep open."""
-        return self._most_kept - sum(self._kept_connections.values())
+        return self._max_kept_connections - sum(self._kept_connections.values())
 
-    def count_connections(self, executor: ExecutorProcess, busy: list[QueueProfile]) -> None:
-        """Has the executor ask the database, if the ``busy`` queues may need more connections or must use fewer."""
+    def count_connections(self, executor: ExecutorProcess, busy_profiles: list[QueueProfile]) -> None:
+        """Has the executor ask the database, if the busy queues may need more connections or must use fewer."""
         age = time.monotonic() - self._counted_at
-        budget = self._connections
+        budget = self._connection_budget
         interval = math.inf
-        if self._asks(DatabaseKind.SQLITE):
+        if self._relies_on_counts(DatabaseKind.SQLITE):
             if any(
-                profile.measurements.observed and profile.uses_database and profile.is_elastic for profile in busy
+                profile.measurements.observed_count and profile.uses_database and profile.is_elastic
+                for profile in busy_profiles
             ):
                 interval = FULL_COUNT_INTERVAL
-        elif self._count.is_pooled:
+        elif self._latest_count.is_pooled:
             if budget.used_by_long >= budget.limits.growth:
                 interval = OBSERVATION
             else:
                 budget.limits = budgets.POOLER_CONNECTIONS
-        elif self._asks(DatabaseKind.POSTGRESQL):
+        elif self._relies_on_counts(DatabaseKind.POSTGRESQL):
             if age > COUNT_LIFETIME:
                 budget.limits = budgets.FEW_CONNECTIONS
             if budget.used > 0:
                 interval = FULL_COUNT_INTERVAL if budget.used >= budget.limits.growth else COUNT_INTERVAL
         if age > interval:
-            self._ask(executor)
+            self._request_count(executor)
 
-    def _ask(self, executor: ExecutorProcess) -> None:
-        if self._counter is None or not self._counter.accepts_events or self._counter.status is not None:
-            self._counter = executor
+    def _request_count(self, executor: ExecutorProcess) -> None:
+        if (
+            self._counting_executor is None
+            or not self._counting_executor.accepts_events
+            or self._counting_executor.status is not None
+        ):
+            self._counting_executor = executor
             executor.send(CountConnections())
 
-    def counted(self, count: ConnectionCount) -> None:
-        self._counter = None
+    def record_connection_count(self, count: ConnectionCount) -> None:
+        """Takes an executor's answer to ``CountConnections``, and updates the budget of connections from it."""
+        self._counting_executor = None
         self._counted_at = time.monotonic()
-        self._count = count
-        if not self._asks(DatabaseKind.POSTGRESQL):
+        self._latest_count = count
+        if not self._relies_on_counts(DatabaseKind.POSTGRESQL):
             return
-        budget = self._connections
+        budget = self._connection_budget
         if count.is_pooled:
-            budget.limits = budgets.pooler_limits(round(budget.used_by_long) if count.limit else 0, count.busy)
-            self._log(f"a connection pooler, which about {budgets.POOLER_CONNECTIONS.long} jobs may use")
+            long_jobs = round(budget.used_by_long) if count.limit else 0
+            budget.limits = budgets.pooler_limits(long_jobs, count.busy)
+            self._log_resources_once(
+                f"a connection pooler, which about {budgets.POOLER_CONNECTIONS.long} jobs may use"
+            )
             return
         budget.limits = budgets.server_limits(round(budget.used), round(budget.used_by_long), count.limit, count.free)
         if count.limit:
             share = budgets.CONNECTION_SHARES.first * count.limit
-            of_others = count.limit - count.free - sum(self._kept_connections.values())
-            self._most_kept = share - max(0, of_others)
-            self._log(f"{count.free} free connections of PostgreSQL's {count.limit}")
+            foreign_connections = count.limit - count.free - sum(self._kept_connections.values())
+            self._max_kept_connections = share - max(0, foreign_connections)
+            self._log_resources_once(f"{count.free} free connections of PostgreSQL's {count.limit}")
         else:
-            self._log("no answer from PostgreSQL yet")
+            self._log_resources_once("no answer from PostgreSQL yet")

@@ -1,4 +1,4 @@
-"""What a pool asks of its size."""
+"""The base class that decides how many executors a pool has, and how many slots each queue gets in them."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -17,11 +17,11 @@ log = logging.getLogger("postroom")
 
 
 class ExecutorCandidate(Struct, frozen=True):
-    """An executor that accepts events of a queue, and has ``free`` more slots for it. New slots go to the one with
+    """An executor that accepts events of a queue, and has ``free_slots`` for it. New slots go to the one with
     the highest ``preference``."""
 
     executor: ExecutorProcess
-    free: int
+    free_slots: int
     preference: tuple[float, ...]
 
 
@@ -48,23 +48,28 @@ class PoolSize:
         """Returns the most events of the queue that can ever run at a time in this pool."""
         return self.plan.queues[queue.name].bounds
 
-    def compare_with(self, pools: list[ConnectionPool], queues: Sequence[QueueDeclaration]) -> None:
+    def check_connection_pools(self, pools: list[ConnectionPool], queues: Sequence[QueueDeclaration]) -> None:
         """Warns about each pool of database connections that is too small for the events of these queues that one
         executor runs at once."""
         for pool in pools:
-            at_once = self.at_once(queues, pool)
-            if at_once > pool.enough_for:
+            job_count = self.count_connection_users(queues, pool)
+            if job_count > pool.enough_for:
                 text = "one executor runs up to %d jobs of %s at a time, but %s, or run fewer jobs in a process"
-                log.warning(text, at_once, abbreviate_names([queue.name for queue in queues]), pool.shortage)
+                log.warning(text, job_count, abbreviate_names([queue.name for queue in queues]), pool.shortage)
 
-    def at_once(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
+    def count_connection_users(self, queues: Sequence[QueueDeclaration], pool: ConnectionPool) -> int:
         """Returns how many events of these queues one executor may run at a time, whatever the connection pool has.
         Only the kinds of handlers that use that pool count."""
-        threads = sum(
-            self.ceiling(queue).per_executor for queue in queues if pool.for_plain and not queue.kind.is_async
-        )
-        tasks = sum(self.ceiling(queue).per_executor for queue in queues if pool.for_async and queue.kind.is_async)
-        return min(threads, self.plan.threads or threads) + tasks
+        threads = 0
+        tasks = 0
+        for queue in queues:
+            if queue.kind.is_async and pool.for_async:
+                tasks += self.ceiling(queue).per_executor
+            elif not queue.kind.is_async and pool.for_plain:
+                threads += self.ceiling(queue).per_executor
+        if self.plan.threads:
+            threads = min(threads, self.plan.threads)
+        return threads + tasks
 
     def serve(self, queues: Sequence[QueueState], members: Sequence[ExecutorProcess]) -> None:
         """Gives these queues their first slots. ``members`` is the pool's own list of its executors."""
@@ -87,7 +92,7 @@ class PoolSize:
         """Returns how many events of the queue may run at present, if other queues leave room for them."""
         return self._ceilings[queue.name]
 
-    def held(self, queue: QueueState) -> int:
+    def count_held_slots(self, queue: QueueState) -> int:
         """Returns how many slots the queue holds in the pool."""
         return sum([executor.workload.slots.get(queue.name, 0) for executor in self._members])
 
@@ -95,25 +100,27 @@ class PoolSize:
         """Returns whether the queue takes turns with others for its slots."""
         return False
 
-    def free_for(self, queue: QueueState) -> int:
+    def count_free_slots(self, queue: QueueState) -> int:
         """Returns how many more slots the other queues leave to one that ``competes``. If it is negative, the queue
         gives up so many as their events end."""
         return self._ceilings[queue.name].total
 
     def has_room_for(self, queue: QueueState) -> bool:
-        """Returns whether ``free_for`` is positive. The dispatcher asks this for each waiting queue, many times a
-        second."""
-        return self.free_for(queue) > 0
+        """Returns whether ``count_free_slots`` is positive. The dispatcher asks this for each waiting queue, many
+        times a second."""
+        return self.count_free_slots(queue) > 0
 
     def recent_time(self, queue: QueueState) -> float:
         """Returns the queue's recent run time, if that decides its turn. The dispatcher's own account of time is
         fair only among queues that compete for the same thing."""
         return 0.0
 
-    def places(self, queue: QueueState) -> list[ExecutorCandidate]:
+    def find_candidates(self, queue: QueueState) -> list[ExecutorCandidate]:
         """Returns the executors that accept events of the queue."""
         per_executor = self._ceilings[queue.name].per_executor
-        return [spread(executor, queue, per_executor) for executor in self._members if executor.accepts_events]
+        return [
+            rate_for_spreading(executor, queue, per_executor) for executor in self._members if executor.accepts_events
+        ]
 
     def is_exclusive(self, queue: QueueState) -> bool:
         """Returns whether the queue's events never share their executor with another, although it has threads."""
@@ -126,9 +133,9 @@ class PoolSize:
         """Whether ``adjust`` must be called even while no executor has events."""
         return False
 
-    def adjust(self, lag: float, with_old_code: Mapping[str, int]) -> list[QueueState]:
+    def adjust(self, lag: float, old_job_counts: Mapping[str, int]) -> list[QueueState]:
         """Updates ``processes`` and the slots of the queues, and returns the queues whose prefetch may have to
-        change. The pool calls it ten times a second, and this call is late by ``lag`` seconds. ``with_old_code``
+        change. The pool calls it ten times a second, and this call is late by ``lag`` seconds. ``old_job_counts``
         counts the events in other pools' executors by their queues."""
         return []
 
@@ -136,39 +143,41 @@ class PoolSize:
         """Makes the queue exclusive from now on. Returns False if that takes a pool of its own."""
         return False
 
-    def became_ready(self, executor: ExecutorProcess, pools: Sequence[ConnectionPool]) -> None:
+    def note_ready(self, executor: ExecutorProcess, pools: Sequence[ConnectionPool]) -> None:
         """Notes that a member accepts events, and has these pools of database connections."""
 
-    def used_database(self, queue: QueueState) -> None:
+    def note_database_use(self, queue: QueueState) -> None:
         """Notes that an event of the queue has used the application's database."""
 
-    def counted(self, count: ConnectionCount) -> None:
+    def record_connection_count(self, count: ConnectionCount) -> None:
         """Notes a member's answer to ``CountConnections``."""
 
-    def finished(self, queue: QueueState, outcome: Done | Failed) -> None:
+    def record_outcome(self, queue: QueueState, outcome: Done | Failed) -> None:
         """Notes the outcome of events."""
 
-    def died(self, executor: ExecutorProcess) -> None:
+    def note_exit(self, executor: ExecutorProcess) -> None:
         """Notes that a member has ended. Its events have not been taken back yet."""
 
     def stop(self) -> None:
         """Notes that the pool takes no more events with this size."""
 
 
-def spread(executor: ExecutorProcess, queue: QueueState, free: int) -> ExecutorCandidate:
+def rate_for_spreading(executor: ExecutorProcess, queue: QueueState, free_slots: int) -> ExecutorCandidate:
     """Returns a candidate that ranks high if it has few slots of the queue, then many free ones, then few events."""
     workload = executor.workload
-    return ExecutorCandidate(executor, free, (-workload.slots.get(queue.name, 0), free, -workload.load[queue.name]))
+    held_slots = workload.slots.get(queue.name, 0)
+    preference = (-held_slots, free_slots, -workload.load[queue.name])
+    return ExecutorCandidate(executor, free_slots, preference)
 
 
-def mark_preferred(busy: Sequence[QueueState]) -> list[QueueState]:
-    """Marks those of the competing ``busy`` queues that have a higher priority than another, and returns the queues
+def mark_preferred(busy_queues: Sequence[QueueState]) -> list[QueueState]:
+    """Marks those of the competing queues that have a higher priority than another, and returns the queues
     whose mark has changed."""
-    lowest = min((queue.declaration.priority for queue in busy), default=0)
-    changed = []
-    for queue in busy:
-        is_preferred = queue.declaration.priority > lowest
+    lowest_priority = min((queue.declaration.priority for queue in busy_queues), default=0)
+    changed_queues = []
+    for queue in busy_queues:
+        is_preferred = queue.declaration.priority > lowest_priority
         if is_preferred != queue.capacity.is_preferred:
             queue.capacity.is_preferred = is_preferred
-            changed.append(queue)
-    return changed
+            changed_queues.append(queue)
+    return changed_queues

@@ -54,5 +54,7 @@ class ActiveQueues(Generic[Q]):
 
     def with_suspects(self) -> list[Q]:
         """Returns the queues whose suspects wait for the quarantine, or are about to."""
-        self._with_suspects = {name: queue for name, queue in self._with_suspects.items() if queue.suspects.any}
+        self._with_suspects = {
+            name: queue for name, queue in self._with_suspects.items() if queue.suspects.are_pending
+        }
         return list(self._with_suspects.values())

@@ -17,6 +17,11 @@ class Capacity(Struct, kw_only=True):
 
     @property
     def least_prefetch(self) -> int:
-        """One event for each slot. A preferred queue also holds the next ones, because a less important queue would
-        take each free slot while they are being fetched."""
-        return 2 * self.slots if self.is_preferred else self.slots
+        """The lowest prefetch that keeps the queue's slots busy, which is normally one event for each.
+
+        A preferred queue also holds the next events, because a less important queue would take each free slot while
+        they are being fetched.
+        """
+        if self.is_preferred:
+            return 2 * self.slots
+        return self.slots

@@ -30,8 +30,11 @@ from postroom.brokers.session import Delivery
 
 MAX_REMEMBERED: Final = 10_000
 
-Key = tuple[str, str, int, str]
+# These are plain tuples, because an identity is built for every acknowledged event.
+RedeliveryKey = tuple[str, str, int, str]
+"""An event's queue, id, generation and continuation token."""
 EventIdentity = tuple[str, str, int, str, float]
+"""The items of an event's ``RedeliveryKey``, followed by the time at which it was published."""
 
 
 class InFlightState(enum.Enum):
@@ -65,7 +68,7 @@ class InFlightEvent(Struct, eq=False, gc=False):
 
     delivery: Delivery
     state: InFlightState = InFlightState.WAITING
-    is_delivery_valid: bool = True  # ``delivery`` is still valid
+    is_delivery_valid: bool = True  # false from a lost connection until the redelivery
     verdict: Verdict | None = None
     cancelled: PendingCancellation | None = None  # set if it was cancelled while an executor held it
     unique: UniqueKey | None = None  # its key in a queue with ``unique_by``
@@ -78,10 +81,22 @@ class InFlightEvent(Struct, eq=False, gc=False):
 
 
 class DetachedEvent(Struct, frozen=True):
-    """An event whose delivery is invalid. ``verdict`` is None while it runs. ``returns`` is that of the delivery."""
+    """An event that has started in this consumer, and whose delivery has become invalid since.
+
+    Attributes:
+        verdict: What should happen to the event, or None while it runs.
+        returns: How often the broker had redelivered it before this consumer got it.
+    """
 
     verdict: Verdict | None
     returns: int
+
+
+class _ReleasedEvent(Struct, frozen=True):
+    """What is kept of an event that has no outcome, although the broker may have recorded its start."""
+
+    returns: int
+    headers: Headers
 
 
 class InFlightEvents:
@@ -90,43 +105,50 @@ class InFlightEvents:
 
     def __init__(self) -> None:
         self._events: dict[InFlightEvent, None] = {}  # a set in the order of delivery
-        self._taken_back: OrderedDict[EventIdentity, InFlightEvent] = OrderedDict()
-        self._acknowledged: deque[EventIdentity] = deque(maxlen=MAX_REMEMBERED)  # the broker may not know it yet
-        self._in_doubt: set[EventIdentity] = (
-            set()
-        )  # acknowledged before a connection was lost; the broker may not know it
-        self._returns: OrderedDict[Key, int] = OrderedDict()
-        self._released: OrderedDict[EventIdentity, tuple[int, Headers]] = OrderedDict()
+        self._awaiting_redelivery: OrderedDict[EventIdentity, InFlightEvent] = OrderedDict()
+        # The latest acknowledgements. A lost connection puts them in doubt, because the broker may lack them.
+        self._acknowledged: deque[EventIdentity] = deque(maxlen=MAX_REMEMBERED)
+        self._in_doubt: set[EventIdentity] = set()
+        self._own_returns: OrderedDict[RedeliveryKey, int] = OrderedDict()
+        self._released: OrderedDict[EventIdentity, _ReleasedEvent] = OrderedDict()
         self.rewound = False
-        """Whether any event has ever been void."""
+        """Whether the broker's database has ever been rewound, so that some outcomes may be stale."""
 
     def register(self, delivery: Delivery) -> InFlightEvent:
         """Returns the record for a delivery: the existing one of a redelivered event, a settled one if the event's
         acknowledgement was lost, or else a new one."""
-        if (delivery.returns or self.rewound) and self._taken_back:
-            known = self._taken_back.get(identify_event(delivery))
-            if known is not None and (
-                delivery.returns or known.is_outcome_stale
-            ):  # a rewound database has counted no return
-                del self._taken_back[identify_event(delivery)]
-                if (
-                    not known.is_outcome_stale
-                ):  # the broker may not have stored the latest changes, such as a counted crash
-                    delivery.message.headers = delivery.message.headers | known.delivery.message.headers
-                known.delivery, known.is_delivery_valid, known.stop_at = delivery, True, math.inf
-                self._events[known] = None
-                return known
-        if delivery.returns and self._in_doubt and (mark := identify_event(delivery)) in self._in_doubt:
-            self._in_doubt.discard(mark)
-            return InFlightEvent(delivery, InFlightState.SETTLED, verdict=AckVerdict())
+        if (delivery.returns or self.rewound) and self._awaiting_redelivery:
+            identity = identify_event(delivery)
+            event = self._awaiting_redelivery.get(identity)
+            # A rewound database has not counted the return of an event.
+            if event is not None and (delivery.returns or event.is_outcome_stale):
+                del self._awaiting_redelivery[identity]
+                self._reattach(event, delivery)
+                return event
+        if delivery.returns and self._in_doubt:
+            identity = identify_event(delivery)
+            if identity in self._in_doubt:
+                self._in_doubt.discard(identity)
+                return InFlightEvent(delivery, InFlightState.SETTLED, verdict=AckVerdict())
         event = InFlightEvent(delivery)
         self._events[event] = None
         return event
 
+    def _reattach(self, event: InFlightEvent, delivery: Delivery) -> None:
+        """Gives a redelivered event its new delivery."""
+        if not event.is_outcome_stale:
+            # The broker may not have stored the latest changes, such as a counted crash.
+            delivery.message.headers = delivery.message.headers | event.delivery.message.headers
+        event.delivery = delivery
+        event.is_delivery_valid = True
+        event.stop_at = math.inf
+        self._events[event] = None
+
     def find(self, queue: str, event_id: str) -> list[InFlightEvent]:
         """Returns the events with this id. There are several if the id was published more than once."""
-        its = (queue, event_id)
-        return [event for event in self._events if (event.delivery.queue, event.delivery.message.id) == its]
+        return [
+            event for event in self._events if event.delivery.queue == queue and event.delivery.message.id == event_id
+        ]
 
     def ids_in(self, queue: str) -> list[str]:
         return [event.delivery.message.id for event in self._events if event.delivery.queue == queue]
@@ -146,9 +168,10 @@ class InFlightEvents:
         if len(self._in_doubt) > MAX_REMEMBERED:
             self._in_doubt.clear()
         self._in_doubt.update(self._acknowledged)
-        for event in [
-            each for each in self._events if each.is_delivery_valid and queue in (None, each.delivery.queue)
-        ]:
+        events = [event for event in self._events if event.is_delivery_valid]
+        if queue is not None:
+            events = [event for event in events if event.delivery.queue == queue]
+        for event in events:
             event.is_delivery_valid = False
             self.count_return(event.delivery)
             if event.state is InFlightState.WAITING:
@@ -158,77 +181,88 @@ class InFlightEvents:
 
     def release(self, event: InFlightEvent) -> None:
         """Forgets an event that has no outcome and no valid delivery. If its start may have been recorded, it counts
-        as ``detached`` with the verdict to deliver it again."""
+        as a ``DetachedEvent`` with the verdict to deliver it again."""
         self.forget(event)
         if event.is_start_recorded:
-            self._released[identify_event(event.delivery)] = event.delivery.returns, event.delivery.message.headers
+            delivery = event.delivery
+            self._released[identify_event(delivery)] = _ReleasedEvent(delivery.returns, delivery.message.headers)
             if len(self._released) > MAX_REMEMBERED:
                 self._released.popitem(last=False)
 
     def find_detached(self, queues: Container[str]) -> dict[EventIdentity, DetachedEvent]:
         """Returns the events of these queues that another consumer may have received after their start here."""
-        found = {
-            mark: DetachedEvent(RescheduleVerdict(headers, 0.0), n) for mark, (n, headers) in self._released.items()
-        }
-        found |= {mark: DetachedEvent(each.verdict, each.delivery.returns) for mark, each in self._taken_back.items()}
-        found |= dict.fromkeys(self._in_doubt, DetachedEvent(AckVerdict(), 0))
-        return {mark: each for mark, each in found.items() if mark[0] in queues}
+        events = {}
+        for identity, released_event in self._released.items():
+            verdict = RescheduleVerdict(released_event.headers, 0.0)
+            events[identity] = DetachedEvent(verdict, released_event.returns)
+        for identity, event in self._awaiting_redelivery.items():
+            events[identity] = DetachedEvent(event.verdict, event.delivery.returns)
+        events |= dict.fromkeys(self._in_doubt, DetachedEvent(AckVerdict(), returns=0))
+        return {identity: event for identity, event in events.items() if _get_queue_name(identity) in queues}
 
     def running(self) -> list[InFlightEvent]:
         return [event for event in self._events if event.state is InFlightState.RUNNING]
 
     def rewind(self) -> None:
-        """Forgets all outcomes, and marks the runs that are under way as void. Called while no delivery is held."""
+        """Forgets all outcomes, and marks the runs that are under way as stale. Called while no delivery is held."""
         self._acknowledged.clear()
         self._in_doubt.clear()
         self.rewound = True
-        for event in (*self._events, *self._taken_back.values()):
+        for event in (*self._events, *self._awaiting_redelivery.values()):
             event.is_outcome_stale = True
-        running = {key: event for key, event in self._taken_back.items() if event.state is InFlightState.RUNNING}
-        self._taken_back = OrderedDict(running)
+        running_events = {
+            identity: event
+            for identity, event in self._awaiting_redelivery.items()
+            if event.state is InFlightState.RUNNING
+        }
+        self._awaiting_redelivery = OrderedDict(running_events)
 
     def remember(self, event: InFlightEvent) -> None:
-        """Keeps the event's record until the broker redelivers the event. A settled event whose outcome is void is
+        """Keeps the event's record until the broker redelivers the event. A settled event whose outcome is stale is
         forgotten instead."""
         if event.state is InFlightState.SETTLED:
             if event.is_outcome_stale:
                 self.forget(event)
                 return
             self._events.pop(event, None)
-        self._taken_back[identify_event(event.delivery)] = event
-        if len(self._taken_back) > MAX_REMEMBERED:
-            self._taken_back.popitem(last=False)
+        self._awaiting_redelivery[identify_event(event.delivery)] = event
+        if len(self._awaiting_redelivery) > MAX_REMEMBERED:
+            self._awaiting_redelivery.popitem(last=False)
 
     def forget(self, event: InFlightEvent) -> None:
         """Deletes the event's record. If the broker redelivers the event, it counts as new."""
         self._events.pop(event, None)
         if not event.is_delivery_valid:
-            self._taken_back.pop(identify_event(event.delivery), None)
+            self._awaiting_redelivery.pop(identify_event(event.delivery), None)
 
     def count_return(self, delivery: Delivery) -> None:
         """Counts a redelivery that this consumer caused, by returning the event or by losing its connection."""
-        key = _key(delivery)
-        self._returns[key] = self._returns.pop(key, 0) + 1
-        if len(self._returns) > MAX_REMEMBERED:
-            self._returns.popitem(last=False)
+        key = _make_redelivery_key(delivery)
+        self._own_returns[key] = self._own_returns.pop(key, 0) + 1
+        if len(self._own_returns) > MAX_REMEMBERED:
+            self._own_returns.popitem(last=False)
 
     def returns_by_others(self, delivery: Delivery) -> int:
         """Returns how many redeliveries of the event other consumers have caused."""
         if delivery.returns == 0:
             return 0
-        return max(0, delivery.returns - self._returns.get(_key(delivery), 0))
+        return max(0, delivery.returns - self._own_returns.get(_make_redelivery_key(delivery), 0))
 
 
 def identify_event(delivery: Delivery) -> EventIdentity:
-    """Returns ``_key`` plus the publish time, which tells apart two events that were published with the same id."""
+    """Returns an identity that survives redelivery, and differs for two events that were published with one id."""
     message = delivery.message
     if h.are_usual(message.headers):
         return delivery.queue, message.id, 0, "", message.published
-    return *_key(delivery), message.published
+    return *_make_redelivery_key(delivery), message.published
 
 
-def _key(delivery: Delivery) -> Key:
-    """Returns an identity that survives redelivery. It differs for a retry, and for another event that continues the
-    same work under the same id."""
+def _get_queue_name(identity: EventIdentity) -> str:
+    return identity[0]
+
+
+def _make_redelivery_key(delivery: Delivery) -> RedeliveryKey:
+    """Returns the key under which an event's redeliveries are counted. It differs for a retry, and for another event
+    that continues the same work under the same id."""
     headers = delivery.message.headers
     return delivery.queue, delivery.message.id, h.number(headers, h.GENERATION), h.continuation_token(headers)

@@ -9,7 +9,8 @@ RELOAD_TIMEOUT: Final = 60.0  # seconds that a reload may take, before that is a
 
 
 class ReloadState:
-    """The reloads since the last one that succeeded. All times are monotonic."""
+    """Tracks the reloads since the last successful one, to report a consumer that stays on old code. All times are
+    monotonic."""
 
     def __init__(self) -> None:
         self._outdated_since: float | None = None

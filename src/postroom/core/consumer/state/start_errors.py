@@ -10,9 +10,12 @@ from postroom.base.url import masked
 
 MAX_ERROR_LENGTH: Final = 240  # characters; the log has the full text
 
+# This captures the path and line number of a traceback's last frame, skips its source, and captures the exception.
 _LAST_FRAME: Final = r'(?m)^  File "(.+)", line (\d+).*\n(?: {4}.*\n|  \[.*\n)*(\S.*)'
+# The traceback of an exception group has this margin on each line.
 _MARGIN_OF_GROUP: Final = r"(?m)^ +\| "
 _EXCEPTION: Final = r"(?:Error|Exception|Exit): "
+# The messages of these exceptions quote names from the code, and no values.
 _QUOTES_ONLY_CODE: Final = r"(?:Import|ModuleNotFound|Name|Syntax)Error: "
 
 
@@ -22,14 +25,14 @@ def summarize_start_error(error: str) -> str:
     exceptions = re.findall(_LAST_FRAME, re.sub(_MARGIN_OF_GROUP, "", error))
     if exceptions:
         path, line, exception = exceptions[-1]
-        return f"{_without_values(exception)} ({PurePath(path).name}, line {line})"
+        return f"{_remove_values(exception)} ({PurePath(path).name}, line {line})"
     message = first_line(error)
     if re.search(_EXCEPTION, message):
-        return _without_values(message)
+        return _remove_values(message)
     return truncate(masked(message), MAX_ERROR_LENGTH)
 
 
-def _without_values(exception: str) -> str:
+def _remove_values(exception: str) -> str:
     kind, separator, message = exception.partition(": ")
     exception = kind + separator + masked(message)
     if not re.match(_QUOTES_ONLY_CODE, exception):

@@ -13,7 +13,8 @@ MAX_REMEMBERED: Final = 1000  # the oldest are forgotten first
 
 
 class Suspects:
-    """Suspects are remembered by id, so they stay suspects when they are redelivered."""
+    """Holds the suspects of one queue until they can run. It also remembers their ids, so they stay suspects when
+    they are redelivered."""
 
     def __init__(self) -> None:
         self.groups: deque[list[InFlightEvent]] = deque()  # these wait; each group runs in isolation
@@ -34,11 +35,11 @@ class Suspects:
         self._ids.pop(event.delivery.message.id, None)
 
     @property
-    def any(self) -> bool:
+    def are_pending(self) -> bool:
         """Whether a suspect waits, or is about to."""
         return bool(self.groups) or self.is_expected
 
-    def arrived(self) -> None:
+    def note_arrival(self) -> None:
         self._arrived_at = time.monotonic()
 
     @property
@@ -47,9 +48,14 @@ class Suspects:
         them to the broker in time."""
         return time.monotonic() < self._arrived_at + RECENT_SECONDS
 
-    def withdraw(self, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
-        """Removes and returns the waiting suspects that ``which`` selects."""
-        selected = [event for group in self.groups for event in group if which(event)]
-        remaining = ([event for event in group if not which(event)] for group in self.groups)
-        self.groups = deque(filter(None, remaining))
-        return selected
+    def withdraw(self, predicate: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Removes and returns the waiting suspects that ``predicate`` selects."""
+        selected_events = []
+        remaining_groups: deque[list[InFlightEvent]] = deque()
+        for group in self.groups:
+            selected_events += [event for event in group if predicate(event)]
+            remaining_events = [event for event in group if not predicate(event)]
+            if remaining_events:
+                remaining_groups.append(remaining_events)
+        self.groups = remaining_groups
+        return selected_events

@@ -6,12 +6,22 @@ from postroom.base.policy import prefetch
 
 
 class Timing:
+    """The recent run times of one queue, from which its prefetch follows. All times are monotonic.
+
+    Attributes:
+        mean: The moving average of an event's run time in seconds, or None before the first one has ended.
+        tally: The counts from which the queue's throughput is calculated.
+        stall_timeout: The seconds without progress after which waiting events are offered to other consumers.
+        served_at: The last time at which an event started, or none waited for a thread.
+        had_long_limit: Whether an event has come with a long time limit of its own.
+    """
+
     def __init__(self, since: float) -> None:
-        self.mean: float | None = None  # the seconds that an event takes, recently
+        self.mean: float | None = None
         self.tally = prefetch.ThroughputTally(since)
-        self.stall = prefetch.HELD_SECONDS  # seconds without progress before waiting events go to other consumers
-        self.served_at = since  # when an event last started, or none waited for a thread
-        self.had_long_limit = False  # an event has come with a long time limit of its own
+        self.stall_timeout = prefetch.HELD_SECONDS
+        self.served_at = since
+        self.had_long_limit = False
 
     def add(self, seconds: float, events: int) -> None:
         """Counts a number of ``events`` that took ``seconds`` in total."""
