@@ -264,7 +264,7 @@ def test_each_task_joins_its_own_session(shop: Shop, driver: str, caplog: Any) -
 
 
 @on_sqlite
-def test_an_async_session_closed_without_a_commit_publishes_only_if_it_did_not_write(shop: Shop) -> None:
+def test_an_async_session_closed_without_a_commit_publishes_unless_it_failed(shop: Shop) -> None:
     bind(sessions := async_scoped_session(async_sessionmaker(shop.async_engine()), asyncio.current_task))
 
     async def main() -> None:
