@@ -136,6 +136,13 @@ def around_step() -> Iterator[None]:
             use.change_scope()
 
 
+def has_event_thread() -> bool:
+    """Returns whether the running async event has a thread, and so perhaps a connection, a tenant or a
+    transaction."""
+    thread = _event_thread.get(None)
+    return thread is not None and thread.is_taken
+
+
 @contextmanager
 def borrowing_thread() -> Iterator[None]:
     """If the block makes an async event's first call of ``sync_to_async``, gives up that thread and its connections

@@ -114,15 +114,49 @@ def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
     The statement does not wait for the disk. If the server crashes before its next commit, the task is READY again,
     and its event is still in the queue."""
     database = _database()
-    # In a transaction, the setting would apply to what the task writes too.
-    if database.vendor != "postgresql" or not _has_autocommit(database):
+    if not _can_start_unread(database):
         return False
-    columns = _columns(result, keep) | {"enqueued_data": _encode_data(result, [])}
+    columns = _start_columns(result, keep)
     enqueued_at = _shared_connection.run(statements.start, database, columns["task"], result.id, columns)
     if enqueued_at is None:
         return False
     set_fields(result, enqueued_at=enqueued_at)
     return True
+
+
+async def try_first_start_on_loop(result: "TaskResult[Any, Any]", keep: float) -> bool:
+    """Like ``save_first_start``, without a thread. It also returns False if the shared connection cannot do it."""
+    if router.routers or not _can_start_unread(_database()):  # A router may block.
+        return False
+    columns = _start_columns(result, keep)
+    enqueued_at = await _shared_connection.try_on_loop(
+        statements.start, _database(), columns["task"], result.id, columns
+    )
+    if enqueued_at is None:
+        return False
+    set_fields(result, enqueued_at=enqueued_at)
+    return True
+
+
+async def try_save_on_loop(result: "TaskResult[Any, Any]", keep: float) -> bool:
+    """Like ``save``, without a thread. Returns False if the shared connection cannot do it."""
+    if keep <= 0:
+        return True
+    if router.routers:
+        return False
+    columns = _columns(result, keep)
+    return bool(
+        await _shared_connection.try_on_loop(statements.update, _database(), columns["task"], result.id, columns)
+    )
+
+
+def _can_start_unread(database: Any) -> bool:
+    # In a transaction, the statement's setting would apply to what the task writes too.
+    return database.vendor == "postgresql" and _has_autocommit(database)
+
+
+def _start_columns(result: "TaskResult[Any, Any]", keep: float) -> dict[str, Any]:
+    return _columns(result, keep) | {"enqueued_data": _encode_data(result, [])}
 
 
 def _database() -> Any:

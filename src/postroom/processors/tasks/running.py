@@ -45,6 +45,8 @@ from .results import (
     save_first_start,
     set_fields,
     to_task_error,
+    try_first_start_on_loop,
+    try_save_on_loop,
     with_options,
 )
 from .signals import has_custom_receivers
@@ -53,9 +55,8 @@ log = logging.getLogger("postroom.processors.tasks.workers")
 
 T = TypeVar("T")
 
-MAX_ASYNC_WRITES: Final = 16
-"""How many async tasks of a process store their results at once. Each needs a thread for that. Their writes usually
-share one statement and one commit, so a small number would limit their rate."""
+MAX_ASYNC_WRITES: Final = 8
+"""How many async tasks of a process store their results on threads at once. Each may need a connection for that."""
 
 _write_semaphores: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakValueDictionary()
 
@@ -65,37 +66,64 @@ def run_task(event: TaskCall) -> None:
     is READY between attempts, and FAILED after the last one."""
     meta = current_event()
     task_queue = task_queues[meta.queue]
-    result = _begin(event, meta, task_queue, send_signal=True)
+    _check_runnable(event)
+    result = _start_attempt(event, meta, task_queue)
+    running_task.set(result.task)
+    _send_started(result, task_queue)
     try:
         returned = _as_json(result, _call_task(result))
     except BaseException as error:
         _record_failure(result, error, meta.attempt, task_queue)
         raise
-    _record_success(result, returned, task_queue)
+    _mark_successful(result, returned)
+    _record_success(result, task_queue)
 
 
 async def run_async_task(event: TaskCall) -> None:
     """Like ``run_task``, for a queue that has only an async task. Storing the result leaves it with no thread and no
     database connection while it waits."""
-    from postroom.django.connections import borrowing_thread  # the system checks import this module too
-
     meta = current_event()
     task_queue = task_queues[meta.queue]
-    # A receiver may prepare the thread for the task's queries, as by selecting a tenant. So that thread is kept.
-    has_receivers = has_custom_receivers(task_started)
-    with borrowing_thread():
-        result = await _write(partial(_begin, event, meta, task_queue, send_signal=not has_receivers))
+    _check_runnable(event)
+    result = await _start_async_attempt(event, meta, task_queue)
+    running_task.set(result.task)
     try:
         with _raising_interruption():
-            if has_receivers:
+            if has_custom_receivers(task_started):
+                # A receiver may prepare the thread for the task's queries, as by selecting a tenant.
                 await sync_to_async(_send_started)(result, task_queue)
+            else:
+                _send_started(result, task_queue)
             returned = _as_json(result, await result.task.acall(*_arguments(result), **result.kwargs))
     except GeneratorExit:  # The loop is gone, so nothing can be awaited.
         raise
     except BaseException as error:
         await _write(partial(_record_failure, result, error, meta.attempt, task_queue))
         raise
-    await _write(partial(_record_success, result, returned, task_queue))
+    _mark_successful(result, returned)
+    await _record_async_success(result, task_queue)
+
+
+async def _start_async_attempt(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any]":
+    from postroom.django.connections import borrowing_thread, has_event_thread  # The system checks do not need them.
+
+    keep = task_queue.backend.keep
+    if keep > 0 and meta.attempt == 1 and not has_event_thread():
+        result = _mark_running(_result_from_event(event, meta, task_queue), meta.attempt)
+        if await try_first_start_on_loop(result, keep):
+            return result
+    with borrowing_thread():
+        return await _write(partial(_start_attempt, event, meta, task_queue))
+
+
+async def _record_async_success(result: "TaskResult[Any, Any]", task_queue: TaskQueue) -> None:
+    from postroom.django.connections import has_event_thread  # The system checks do not need it.
+
+    needs_thread = has_event_thread() or has_custom_receivers(task_finished)
+    if not needs_thread and await try_save_on_loop(result, task_queue.backend.keep):
+        _send_finished(result, task_queue)
+    else:
+        await _write(partial(_record_success, result, task_queue))
 
 
 async def _write(function: Callable[[], T]) -> T:
@@ -117,23 +145,21 @@ def _raising_interruption() -> Iterator[None]:
         raise interruption.with_traceback(error.__traceback__) from None
 
 
-def _begin(event: TaskCall, meta: Event, task_queue: TaskQueue, *, send_signal: bool) -> "TaskResult[Any, Any]":
-    _check_runnable(event)
-    result = _start_attempt(event, meta, task_queue)
-    running_task.set(result.task)
-    if send_signal:
-        _send_started(result, task_queue)
-    return result
-
-
 def _send_started(result: "TaskResult[Any, Any]", task_queue: TaskQueue) -> None:
     task_started.send_robust(type(task_queue.backend), task_result=result)
 
 
-def _record_success(result: "TaskResult[Any, Any]", returned: Any, task_queue: TaskQueue) -> None:
-    set_fields(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=returned)
-    save(result, task_queue.backend.keep)
+def _send_finished(result: "TaskResult[Any, Any]", task_queue: TaskQueue) -> None:
     task_finished.send_robust(type(task_queue.backend), task_result=result)
+
+
+def _mark_successful(result: "TaskResult[Any, Any]", returned: Any) -> None:
+    set_fields(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=returned)
+
+
+def _record_success(result: "TaskResult[Any, Any]", task_queue: TaskQueue) -> None:
+    save(result, task_queue.backend.keep)
+    _send_finished(result, task_queue)
 
 
 def _check_runnable(event: TaskCall) -> None:
@@ -255,7 +281,7 @@ def _record_failure(
     except DatabaseError:  # the next attempt stores it, or `mark_as_failed`
         log.exception("the result of task %s cannot be stored", result.id)
     if ended:
-        task_finished.send_robust(type(task_queue.backend), task_result=result)
+        _send_finished(result, task_queue)
 
 
 def _max_attempts(error: BaseException, task_queue: TaskQueue) -> int:

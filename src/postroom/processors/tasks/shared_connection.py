@@ -6,12 +6,14 @@ This is only a shortcut. The shared connection knows nothing of a task's tenant,
 not find a row, for whatever reason, the caller uses its own connection, which also reports any error.
 """
 
+import asyncio
 import logging
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from django.db import Error, ProgrammingError, connections
@@ -33,13 +35,15 @@ Operation = Callable[[Any, Mapping[str, Any]], Mapping[str, Any]]
 
 
 class _OperationRequest:
-    def __init__(self, alias: str, operation: Operation, result_id: str, argument: Any) -> None:
+    def __init__(
+        self, alias: str, operation: Operation, result_id: str, argument: Any, on_answer: Callable[[], object]
+    ) -> None:
         self.alias = alias
         self.operation = operation
         self.result_id = result_id
         self.argument = argument
         self.answer: Any = None
-        self.answered = gate()
+        self.on_answer = on_answer
         self._claim = threading.Lock()
 
     def claim(self) -> bool:
@@ -60,10 +64,29 @@ class SharedConnection:
         """Runs the operation for one result, and returns its answer, or None if the row was not found. ``database``
         is the calling thread's connection. Its errors pass through."""
         if self._may_share(database, task_path):
-            answer = self._ask(_OperationRequest(database.alias, operation, result_id, argument))
+            answer = self._ask(database.alias, operation, result_id, argument)
             if answer is not None:
                 return answer
         return operation(database, {result_id: argument}).get(result_id)
+
+    async def try_on_loop(
+        self, operation: Operation, database: Any, task_path: str, result_id: str, argument: Any
+    ) -> Any:
+        """Like ``run``, but returns None where that would use the caller's connection."""
+        if not self._may_share(database, task_path):
+            return None
+        loop = asyncio.get_running_loop()
+        answered = loop.create_future()
+        on_answer = partial(loop.call_soon_threadsafe, answered.set_result, None)
+        request = _OperationRequest(database.alias, operation, result_id, argument, on_answer)
+        try:
+            self._thread.put(request)
+            while True:
+                await asyncio.wait([answered], timeout=MAX_WAIT)
+                if answered.done() or self._withdraw(request):
+                    return request.answer
+        finally:
+            request.claim()
 
     def _may_share(self, database: Any, task_path: str) -> bool:
         if StatementScope.current() is None or not database.settings_dict["AUTOCOMMIT"]:
@@ -75,19 +98,27 @@ class SharedConnection:
             return False
         return time.monotonic() >= self._recheck_at.get(database.alias, 0.0)
 
-    def _ask(self, request: _OperationRequest) -> Any:
+    def _ask(self, alias: str, operation: Operation, result_id: str, argument: Any) -> Any:
         """Waits for the answer. Once the statement has begun, only the task's time limit ends the wait, because a
         late write could undo a newer one."""
+        answered = gate()
+        request = _OperationRequest(alias, operation, result_id, argument, answered.open)
         try:
             self._thread.put(request)
-            while not request.answered.wait(MAX_WAIT):
-                if request.claim():
-                    self._is_stuck = True
-                    self._thread.put(request)  # The thread skips it, but thereby shows when it works again.
+            while not answered.wait(MAX_WAIT):
+                if self._withdraw(request):
                     return None
             return request.answer
         finally:
             request.claim()
+
+    def _withdraw(self, request: _OperationRequest) -> bool:
+        """Gives up a request that has waited too long. Returns False if its statement has begun."""
+        if not request.claim():
+            return False
+        self._is_stuck = True
+        self._thread.put(request)  # The thread skips it, but thereby shows when it works again.
+        return True
 
     def _serve(self, requests: list[_OperationRequest]) -> None:
         self._is_stuck = False
@@ -95,12 +126,12 @@ class SharedConnection:
         for request in requests:
             batches[request.alias, request.operation].append(request)
         for (alias, operation), batch in batches.items():
-            claimed = {request.result_id: request for request in batch if request.claim()}
+            claimed = [request for request in batch if request.claim()]
             if claimed:
-                self._answer(alias, operation, claimed)
-            for request in batch:
-                with suppress(RuntimeError):  # A withdrawn request comes twice.
-                    request.answered.open()
+                self._answer(alias, operation, {request.result_id: request for request in claimed})
+            for request in claimed:
+                with suppress(RuntimeError):  # The task's loop has closed.
+                    request.on_answer()
 
     def _answer(self, alias: str, operation: Operation, requests: Mapping[str, _OperationRequest]) -> None:
         arguments = {result_id: request.argument for result_id, request in requests.items()}
