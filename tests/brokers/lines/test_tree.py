@@ -41,10 +41,10 @@ class World:
     def read(self, keys):
         return {key: self.rows[key].state for key in keys if key in self.rows}
 
-    def timers(self, since, most):
+    def timers(self, since, limit):
         timers = sorted((row.timer, key) for key, row in self.rows.items() if row.timer is not None)
         assert all(timer >= since for timer, _ in timers)
-        return [(key, timer) for timer, key in timers[:most]]
+        return [(key, timer) for timer, key in timers[:limit]]
 
     def existing(self, numbers):
         return {number: self.events[number] for number in numbers if number in self.events}

@@ -22,7 +22,8 @@ def describe_backlog(lines: Lines) -> KeyBacklog:
     head = lines.head
     busiest = [_describe_key(lines, name, state) for name, state in head.busiest.items()]
     has_timer = head.root.count > 0 and lines.next_timer < math.inf
-    debounced, retrying = (head.deferrals.get(deferral, 0) for deferral in (Deferral.DEBOUNCE, Deferral.RETRY))
+    debounced = head.deferrals.get(Deferral.DEBOUNCE, 0)
+    retrying = head.deferrals.get(Deferral.RETRY, 0)
     behind_retries = max(0, head.behind_retries - retrying)
     return KeyBacklog(
         waiting=head.root.count + head.duplicates,
@@ -37,45 +38,60 @@ def describe_backlog(lines: Lines) -> KeyBacklog:
 
 
 def _describe_key(lines: Lines, name: str, state: KeyState) -> BusyKey:
-    limits, root = lines.limits.get(name), lines.head.root
-    until = None
+    reason, ends_at = _find_wait(lines, name, state)
+    seconds = None
+    if ends_at is not None:
+        seconds = max(0.0, ends_at - lines.now)
+    return BusyKey(name[1:], state.count, state.running, reason, seconds, lines.limits.get(name))
+
+
+def _find_wait(lines: Lines, name: str, state: KeyState) -> tuple[KeyWait, float | None]:
+    """Returns why the events of a key are waiting, and the time at which that ends if it is known."""
+    limits = lines.limits.get(name)
     if limits.is_paused:
-        reason = KeyWait.PAUSE
-    elif state.held_until > lines.now:
-        reason, until = KeyWait.HOLD, state.held_until
-    elif state.deferral is not None:
-        reason, until = KeyWait(state.deferral.value), state.deferred_until
-    elif 0 < limits.at_once <= state.running:
-        reason = KeyWait.ORDER if name[:1] == ORDER else KeyWait.LIMIT
-    elif state.next_start > lines.now:
-        reason, until = KeyWait.RATE, state.next_start
-    elif 0 < lines.limits.get(QUEUE).at_once <= sum(root.running.values()):
-        reason = KeyWait.QUEUE_LIMIT
-    elif root.next_start > lines.now:
-        reason = KeyWait.QUEUE_RATE
-    else:
-        reason = KeyWait.TURN
-    seconds = None if until is None else max(0.0, until - lines.now)
-    return BusyKey(name[1:], state.count, state.running, reason, seconds, limits)
+        return KeyWait.PAUSE, None
+    if state.held_until > lines.now:
+        return KeyWait.HOLD, state.held_until
+    if state.deferral is not None:
+        return KeyWait(state.deferral.value), state.deferred_until
+    if 0 < limits.at_once <= state.running:
+        if name.startswith(ORDER):
+            return KeyWait.ORDER, None
+        return KeyWait.LIMIT, None
+    if state.next_start > lines.now:
+        return KeyWait.RATE, state.next_start
+    root = lines.head.root
+    if 0 < lines.limits.get(QUEUE).at_once <= sum(root.running.values()):
+        return KeyWait.QUEUE_LIMIT, None
+    if root.next_start > lines.now:
+        return KeyWait.QUEUE_RATE, None
+    return KeyWait.TURN, None
 
 
-def apply_debounce(found: InspectedEvent, read_row: Callable[[str], bytes | None], now: float) -> InspectedEvent:
+def apply_debounce(event: InspectedEvent, read_row: Callable[[str], bytes | None], now: float) -> InspectedEvent:
     """Returns a ready event as delayed if it waits out its debounce. ``read_row`` reads a row of its lines."""
-    message = found.message
-    if found.state is not EventState.READY or unique_key(message.headers) is None:
-        return found
+    message = event.message
+    if event.state is not EventState.READY or unique_key(message.headers) is None:
+        return event
     seconds = _find_debounce_end(message, read_row) - now
-    return InspectedEvent(EventState.DELAYED, message, seconds) if seconds > 0 else found
+    if seconds > 0:
+        return InspectedEvent(EventState.DELAYED, message, seconds)
+    return event
 
 
 def _find_debounce_end(message: Message, read_row: Callable[[str], bytes | None]) -> float:
+    """Returns the time at which an event's debounce ends, or 0 if it is not debounced."""
     head = decode_head(read_row(HEAD))
-    uniqueness = None if head is None else head.rules.uniqueness_of(message.headers)
-    if head is None or uniqueness is None or not uniqueness.debounce:
+    if head is None:
+        return 0.0
+    uniqueness = head.rules.uniqueness_of(message.headers)
+    if uniqueness is None or not uniqueness.debounce:
         return 0.0
     state = read_row(leaf(head.rules.path_of(message.headers)))
-    line = Line() if state is None else msgpack.decode(state, type=Line)
-    if line.kept is not None and line.kept.published >= message.published:
-        return line.deferred_until
-    is_retry = h.GENERATION in message.headers
-    return 0.0 if is_retry else message.published + uniqueness.debounce  # No worker has filed it yet.
+    if state is not None:
+        line = msgpack.decode(state, type=Line)
+        if line.kept is not None and line.kept.published >= message.published:
+            return line.deferred_until
+    if h.GENERATION in message.headers:  # A retry is not debounced.
+        return 0.0
+    return message.published + uniqueness.debounce  # No worker has filed the event yet.

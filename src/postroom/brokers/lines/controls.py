@@ -20,7 +20,7 @@ class ControlSource(Protocol):
     def controls(self, keys: Collection[str]) -> Sequence[Control]:
         """Returns the controls of these keys."""
 
-    def changed_controls(self, after: int, most: int) -> Sequence[Control]:
+    def changed_controls(self, after: int, limit: int) -> Sequence[Control]:
         """Returns the controls with the lowest versions above ``after``, in order."""
 
 
@@ -32,41 +32,41 @@ class LineLimits:
         self.rules = rules
         self.version = version
         self._source = source
-        self._declared = rules.limits
-        self._cached: dict[str, StartLimits] = {}
+        self._declared_by_level = rules.limits
+        self._cache: dict[str, StartLimits] = {}
 
     def get(self, name: str) -> StartLimits:
         """Returns the limits of a line."""
         if not self.version:
-            return self._declared[name[:1]]
-        if name not in self._cached:
+            return self._declared_by_level[name[:1]]
+        if name not in self._cache:
             self.load([name])
-        return self._cached.get(name) or self._declared[name[:1]]
+        return self._cache.get(name) or self._declared_by_level[name[:1]]
 
-    def under(self, rules: KeyRules) -> "LineLimits":
+    def with_rules(self, rules: KeyRules) -> "LineLimits":
         """Returns the limits that the same controls give under other rules."""
         return LineLimits(self._source, rules, self.version)
 
     def load(self, names: Iterable[str]) -> None:
         """Reads the controls of these lines with one query."""
-        missing = self.missing(names)
-        if not missing:
+        uncached_names = self.find_uncached(names)
+        if not uncached_names:
             return
-        missing |= self.missing([QUEUE])
-        controls = self._source.controls({name[1:] for name in missing})
-        for name in missing:
-            self._cached[name] = self._declared[name[:1]]
+        uncached_names |= self.find_uncached([QUEUE])
+        controls = self._source.controls({name[1:] for name in uncached_names})
+        for name in uncached_names:
+            self._cache[name] = self._declared_by_level[name[:1]]
         for control in controls:
             line = control.line_in(self.rules)
-            if line is not None and line in missing:
-                self._cached[line] = self._with_control(self._cached[line], control)
+            if line is not None and line in uncached_names:
+                self._cache[line] = self._apply_control(self._cache[line], control)
 
-    def missing(self, names: Iterable[str]) -> set[str]:
+    def find_uncached(self, names: Iterable[str]) -> set[str]:
         """Returns the lines whose limits need a query."""
         if not self.version:
             return set()
         levels = (QUEUE, self.rules.key_level)
-        return {name for name in names if name not in self._cached and name[:1] in levels}
+        return {name for name in names if name not in self._cache and name[:1] in levels}
 
     def changes_since(self, version: int) -> tuple[list[Control], int]:
         """Returns the next controls that have changed since a version, and the version that they lead to."""
@@ -77,10 +77,11 @@ class LineLimits:
         return changes, self.version
 
     def trim(self) -> None:
-        if len(self._cached) > MAX_CACHED:
-            self._cached.clear()
+        """Empties the cache if it has grown too large."""
+        if len(self._cache) > MAX_CACHED:
+            self._cache.clear()
 
-    def _with_control(self, limits: StartLimits, control: Control) -> StartLimits:
+    def _apply_control(self, limits: StartLimits, control: Control) -> StartLimits:
         if control.value is None:
             return limits
         if control.setting is Setting.PAUSED:

@@ -1,4 +1,4 @@
-"""What a round knows of a queue's events. The lines themselves hold only their numbers."""
+"""The records in which a broker and its lines exchange events. The lines themselves store only event numbers."""
 
 from collections.abc import Iterable
 
@@ -45,7 +45,7 @@ class EventLookup:
 
     def __init__(self, source: RowSource) -> None:
         self._source = source
-        self._headers: dict[int, Headers | None] = {}
+        self._headers: dict[int, Headers | None] = {}  # None stands for an event that has been deleted.
 
     def clear(self) -> None:
         self._headers.clear()
@@ -54,10 +54,13 @@ class EventLookup:
         self._headers[arrival.number] = arrival.headers
 
     def load(self, numbers: Iterable[int]) -> None:
-        missing = [number for number in numbers if number not in self._headers]
-        existing = self._source.existing(missing) if missing else {}
-        for number in missing:
-            self._headers[number] = existing.get(number)
+        """Reads the headers of the events that are not loaded yet, with one query."""
+        new_numbers = [number for number in numbers if number not in self._headers]
+        if not new_numbers:
+            return
+        headers_by_number = self._source.existing(new_numbers)
+        for number in new_numbers:
+            self._headers[number] = headers_by_number.get(number)
 
     def is_loaded(self, number: int) -> bool:
         return number in self._headers

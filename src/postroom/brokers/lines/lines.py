@@ -1,12 +1,13 @@
 """Decides which events of a queue with keys, limits or priorities start next. README.md explains how.
 
-An event counts as running from ``take`` to ``release``. It may have been cancelled while it waited. Then it is either
-skipped, or taken and released like any other.
+An event counts as running from ``take`` to ``release``. During that time it is in the *hand* of a session, which is
+its *holder*. An event that was cancelled while it waited is either skipped, or taken and released like any other.
 """
 
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from itertools import chain
 from operator import attrgetter
 from typing import Final
 
@@ -37,11 +38,14 @@ from .rows import (
 from .tree import DUPLICATES, HAND_PREFIX, LineTree, leaf
 from .unique import UniqueKeys, make_winner
 
-START_TOLERANCE: Final = 0.02  # seconds by which a start may be late without delaying all that follow
-MAX_TIMERS: Final = 500  # that one call of ``wake`` handles
-MAX_SKIPPED: Final = 5000  # cancelled events that one call of ``take`` passes
+START_TOLERANCE: Final = 0.02
+"""The seconds by which a start may be late without delaying all that follow."""
+MAX_TIMERS: Final = 500
+"""The number of timers that one call of ``wake`` handles."""
+MAX_SKIPPED: Final = 5000
+"""The number of cancelled events that one call of ``take`` skips."""
 
-_CURSOR: Final = "c"
+_CURSOR_KEY: Final = "c"
 
 _hand_decoder: Final = msgpack.Decoder(HeldEvents)
 _cursor_decoder: Final = msgpack.Decoder(dict[str, bytes])
@@ -90,7 +94,7 @@ class Lines:
 
     def cursor(self) -> dict[str, bytes]:
         """Returns the broker's own record of the events that are filed. The broker changes it in place."""
-        return self._tree.rows.get(_CURSOR, _cursor_decoder, _EMPTY_DICT)
+        return self._tree.rows.get(_CURSOR_KEY, _cursor_decoder, _EMPTY_DICT)
 
     def held_events(self, holder: int) -> HeldEvents:
         """Returns the events that a session holds. Do not change them."""
@@ -98,8 +102,8 @@ class Lines:
             return {}
         return self._tree.rows.get(f"{HAND_PREFIX}{holder}", _hand_decoder, _EMPTY_DICT)
 
-    def knows_hand(self, holder: int) -> bool:
-        """Returns whether ``hand`` and ``load`` need nothing from the broker for this session."""
+    def is_hand_cached(self, holder: int) -> bool:
+        """Returns whether ``held_events`` can answer for this session without a query."""
         return holder not in self.head.holders or self._tree.rows.has(f"{HAND_PREFIX}{holder}")
 
     # Controls
@@ -109,9 +113,13 @@ class Lines:
         if not self.has_unapplied_controls:
             return
         changes, self.head.controls_version = self.limits.changes_since(self.head.controls_version)
-        named = [(name, change) for change in changes if (name := change.line_in(self.rules)) is not None]
-        self._tree.load(name for name, _ in named if name != QUEUE)
-        for name, change in named:
+        changed_lines = []
+        for change in changes:
+            name = change.line_in(self.rules)
+            if name is not None:
+                changed_lines.append((name, change))
+        self._tree.load(name for name, _ in changed_lines if name != QUEUE)
+        for name, change in changed_lines:
             line = self._tree.line(name)
             if change.setting is Setting.PAUSED and change.value is None:
                 line.held_until = 0.0
@@ -124,7 +132,7 @@ class Lines:
         return self.head.controls_version != self.limits.version
 
     def limited_lines(self, path: LinePath) -> LimitedLines | None:
-        """Returns the limits in force for an event, or None if the queue's ``Throttle`` says all."""
+        """Returns the limits in force for an event, or None if they are just those of the queue's ``Throttle``."""
         if path == (DUPLICATES,):
             return None
         lines = [(name, self.limits.get(name)) for name in (QUEUE, *path)]
@@ -136,21 +144,22 @@ class Lines:
 
     def add_arrivals(self, arrivals: Sequence[Arrival]) -> None:
         """Appends events to their lines, and moves the duplicates among them to ``DUPLICATES``."""
-        if inherited := self.head.inherited:
-            self.head.inherited = inherited - {arrival.number for arrival in arrivals}
-            arrivals = [arrival for arrival in arrivals if arrival.number not in inherited]
-        if self.rules.unique:  # a broker may list urgent events before earlier ones of their key
+        inherited_numbers = self.head.inherited
+        if inherited_numbers:
+            self.head.inherited = inherited_numbers - {arrival.number for arrival in arrivals}
+            arrivals = [arrival for arrival in arrivals if arrival.number not in inherited_numbers]
+        if self.rules.unique:  # A broker may list urgent events before earlier ones of their key.
             arrivals = sorted(arrivals, key=attrgetter("ready_at", "published"))
         paths = [self.rules.path_of(arrival.headers) for arrival in arrivals]
-        names = {name for path in set(paths) for name in path}
+        names = set(chain.from_iterable(paths))
         self._tree.load(names)
-        if self.rules.unique:  # a cancelled event must not displace a new one
+        if self.rules.unique:  # A cancelled event must not displace a new one.
             rivals = (self._tree.line(name).kept for name in names)
             self._events.load(rival.number for rival in rivals if rival is not None)
         for arrival, path in zip(arrivals, paths, strict=True):
-            self._file(arrival, self._attach(path))
+            self._file(arrival, self._attach_to_tenant(path))
 
-    def _attach(self, path: LinePath) -> LinePath:
+    def _attach_to_tenant(self, path: LinePath) -> LinePath:
         """Returns the path that an event really takes. A key that is in use stays with its tenant, even if a later
         event names another one, so that its events keep their order."""
         if len(path) < 2:
@@ -159,7 +168,9 @@ class Lines:
         line = self._tree.line(name)
         if not (line.count or line.running or line.offered):
             line.parent = tenant
-        return (line.parent, name) if line.parent else (name,)
+        if line.parent == QUEUE:
+            return (name,)
+        return (line.parent, name)
 
     def _file(self, arrival: Arrival, path: LinePath) -> None:
         headers = arrival.headers
@@ -170,13 +181,13 @@ class Lines:
         else:
             is_kept = self._unique.file(arrival, path, uniqueness)
         name = leaf(path)
-        due = self._due_time(headers)
-        if is_kept and due > self.now and due > self._tree.line(name).deferred_until:
-            self._tree.await_retry(name, arrival.number, due)
+        due_at = self._due_time(headers)
+        if is_kept and due_at > self.now and due_at > self._tree.line(name).deferred_until:
+            self._tree.await_retry(name, arrival.number, due_at)
         self._tree.offer(name)
 
     def _due_time(self, headers: Headers) -> float:
-        """Returns the time for which an event waits in its line, or 0."""
+        """Returns the time until which a delayed event blocks its line, or 0 if it does not."""
         if h.NOT_BEFORE in headers and self.rules.retries_in_place(headers):
             return h.moment(headers, h.NOT_BEFORE) or 0.0
         return 0.0
@@ -188,14 +199,19 @@ class Lines:
         if self.head.next_timer > self._tree.now or self.is_new:
             return
         timers = self._source.timers(self.head.next_timer, MAX_TIMERS + 1)
-        due = [name for name, timer in timers[:MAX_TIMERS] if timer <= self._tree.now]
-        self.head.next_timer = timers[len(due)][1] if len(timers) > len(due) else math.inf
-        self._tree.load(due)
-        self._check_retries([line for line in map(self._tree.line, due) if line.deferral is Deferral.RETRY])
-        for name in due:
+        due_names = [name for name, timer in timers[:MAX_TIMERS] if timer <= self._tree.now]
+        if len(timers) > len(due_names):
+            _, self.head.next_timer = timers[len(due_names)]
+        else:
+            self.head.next_timer = math.inf
+        self._tree.load(due_names)
+        due_lines = map(self._tree.line, due_names)
+        self._check_retries([line for line in due_lines if line.deferral is Deferral.RETRY])
+        for name in due_names:
             self._tree.offer(name)
 
     def _check_retries(self, lines: list[Line]) -> None:
+        """Opens those lines whose awaited retry has been cancelled or made due."""
         self._events.load(line.retrying for line in lines)
         for line in lines:
             is_made_due = self._events.headers(line.retrying).get(h.NOT_BEFORE) == 0
@@ -215,68 +231,78 @@ class Lines:
     def next_timer(self) -> float:
         """The time at which the clock alone may let an event start. It is valid after ``changes``."""
         root = self.head.root
-        is_throttled = bool(root.waiting) and root.next_start > self._tree.now
-        return min(self.head.next_timer, root.next_start if is_throttled else math.inf)
+        if root.waiting and root.next_start > self._tree.now:
+            return min(self.head.next_timer, root.next_start)
+        return self.head.next_timer
 
-    def take(self, holder: int, most: int, skips_cancelled: bool = False) -> list[TakenEvent]:
-        """Hands up to ``most`` events that may start now to a session. Only one that can run uses up a rate:
+    def take(self, holder: int, max_events: int, *, skips_cancelled: bool = False) -> list[TakenEvent]:
+        """Hands up to ``max_events`` events that may start now to a session. Only one that can run uses up a rate:
         cancelled ones are skipped, and expired ones are handed over without counting."""
         self._checks_existence = skips_cancelled or self.rules.has_rate
-        taken: list[TakenEvent] = []
-        for _ in range(most + MAX_SKIPPED):
-            if len(taken) >= most or not self.is_startable:
+        events: list[TakenEvent] = []
+        for _ in range(max_events + MAX_SKIPPED):
+            if len(events) >= max_events or not self.is_startable:
                 break
-            taken += self._take_from((), holder, most - len(taken))
-        return taken
+            events += self._take_from((), holder, max_events - len(events))
+        return events
 
     def take_followers(
-        self, holder: int, leaders: Iterable[TakenEvent], slots: int, each_slot: int, most: int
+        self, holder: int, leaders: Iterable[TakenEvent], *, slots: int, per_slot: int, max_events: int
     ) -> list[TakenEvent]:
-        """Hands a session up to ``most`` further events of the lines that its ``leaders`` have just filled, and
-        ``each_slot`` for each event that may run. The session enforces the limit of those lines itself, and nobody
-        else gets their events meanwhile. So short events do not wait for the broker between two starts."""
+        """Hands a session the next events of the lines whose limits its ``leaders`` have just filled.
+
+        The session starts these *followers* itself as its running events end, so short events do not wait for the
+        broker between two starts. No other session gets events of those lines meanwhile. The session gets
+        ``per_slot`` followers for each event that may run, and ``max_events`` in all."""
         hand = self.held_events(holder)
         paths = dict.fromkeys(self._followed_path(hand[leader.number].path) for leader in leaders)
-        followed = [path for path in paths if path is not None and self._may_follow(path, holder, slots)]
+        followed_paths = [path for path in paths if path is not None and self._may_follow(path, holder, slots)]
         limit = self.rules.limits[self.rules.followed_level or QUEUE].at_once
-        taken: list[TakenEvent] = []
-        for _ in range(each_slot * limit):
-            followed = [path for path in followed if self._tree.line(leaf(path)).waiting][: most - len(taken)]
-            if not followed:
+        events: list[TakenEvent] = []
+        for _ in range(per_slot * limit):
+            followed_paths = [path for path in followed_paths if self._tree.line(leaf(path)).waiting]
+            followed_paths = followed_paths[: max_events - len(events)]
+            if not followed_paths:
                 break
-            for path in followed:
-                taken += self._take_from(path, holder, 1)
-        return taken
+            for path in followed_paths:
+                events += self._take_from(path, holder, 1)
+        return events
 
-    def take_duplicates(self, holder: int, most: int) -> list[TakenEvent]:
-        """Hands up to ``most`` discarded events to a session."""
-        taken = []
-        for number, winner in self._unique.pop_duplicates(most).items():
-            returns = self._hand_over(holder, number, (DUPLICATES,), 0)
-            taken.append(TakenEvent(number, returns, True, winner))
-        return taken
+    def take_duplicates(self, holder: int, max_events: int) -> list[TakenEvent]:
+        """Hands up to ``max_events`` discarded events to a session."""
+        events = []
+        for number, winner in self._unique.pop_duplicates(max_events).items():
+            returns = self._hand_over(holder, number, (DUPLICATES,), priority=0)
+            events.append(TakenEvent(number, returns, is_duplicate=True, replaced_by=winner))
+        return events
 
-    def runnable_count(self, holder: int, without: Collection[int] = ()) -> int:
+    def runnable_count(self, holder: int, *, without: Collection[int] = ()) -> int:
         """Returns how many of a session's events can run at the same time, if those in ``without`` have ended."""
         hand = self.held_events(holder)
-        paths = [held.path for number, held in hand.items() if number not in without and held.path != (DUPLICATES,)]
+        paths = [
+            event.path for number, event in hand.items() if number not in without and event.path != (DUPLICATES,)
+        ]
         level = self.rules.followed_level
         if level is None:
             return len(paths)
         if level == QUEUE:
             return min(len(paths), self.limits.get(QUEUE).at_once)
-        depth = 0 if level == TENANT else -1
+        depth = 0 if level == TENANT else -1  # A path begins with the tenant, and ends with the key.
         counts = Counter([path[depth] for path in paths if path])
-        crowded = [name for name, count in counts.items() if count > 1 and name[:1] == level]
-        self.limits.load(crowded)
-        return len(paths) - sum(max(0, counts[name] - self.limits.get(name).at_once) for name in crowded)
+        crowded_names = [name for name, count in counts.items() if count > 1 and name[:1] == level]
+        self.limits.load(crowded_names)
+        follower_count = sum(max(0, counts[name] - self.limits.get(name).at_once) for name in crowded_names)
+        return len(paths) - follower_count
 
     def _followed_path(self, path: LinePath) -> LinePath | None:
         """Returns the beginning of a path, up to the line that may have followers."""
         level = self.rules.followed_level
         if level == QUEUE:
             return ()
-        return next((path[: depth + 1] for depth, name in enumerate(path) if name[:1] == level), None)
+        for depth, name in enumerate(path):
+            if name[:1] == level:
+                return path[: depth + 1]
+        return None
 
     def _may_follow(self, path: LinePath, holder: int, slots: int) -> bool:
         """Returns whether a session alone fills a line's limit, and nothing else limits that line."""
@@ -286,58 +312,68 @@ class Lines:
             return False
         return 0 < limits.at_once <= slots and self._tree.line(name).running == {holder: limits.at_once}
 
-    def _take_from(self, start: LinePath, holder: int, wanted: int) -> list[TakenEvent]:
+    def _take_from(self, start: LinePath, holder: int, read_ahead: int) -> list[TakenEvent]:
         """Takes the next event below the end of the path ``start``, whose own limit is ignored. Returns none if it
-        was cancelled, or if all lines of the chosen priority turn out to be closed."""
+        was cancelled, or if all lines of the chosen priority turn out to be closed. If a query is needed, it reads
+        ``read_ahead`` lines at once."""
         name = leaf(start)
-        found = self._descend(name, _next_priority(self._tree.line(name)), wanted)
-        if found is None:
+        next_event = self._pop_next_event(name, _next_priority(self._tree.line(name)), read_ahead)
+        if next_event is None:
             return []
-        number, priority, passed = found
-        path = start + passed
-        self._tree.count(path, -1)
-        taken = []
-        if self.limits.version and any(map(self._interval_of, (QUEUE, *path))):
+        number, priority, subpath = next_event
+        path = start + subpath
+        self._tree.change_count(path, -1)
+        events = []
+        if self.limits.version and any(map(self._get_interval, (QUEUE, *path))):
             self._checks_existence = True
             self._events.load([number])
         if self._events.exists(number):
-            self._start(holder, number, path)
-            kept = self._unique.start(number, path) if self.rules.unique else None
-            taken.append(TakenEvent(number, self._hand_over(holder, number, path, priority, kept), False))
+            self._record_start(holder, number, path)
+            winner = None
+            if self.rules.unique:
+                winner = self._unique.start(number, path)
+            returns = self._hand_over(holder, number, path, priority, winner)
+            events.append(TakenEvent(number, returns, is_duplicate=False))
         else:
             self._forget(number, path)
-        self._tree.offer_path(passed)
-        return taken
+        self._tree.offer_path(subpath)
+        return events
 
-    def _descend(self, name: str, offered: int, wanted: int) -> tuple[int, int, LinePath] | None:
-        """Removes the next event from a line or from the open lines below it, as long as the line has entries of the
-        priority for which it was ``offered``. Returns the event with its priority and its path from there. The lines
-        on that path have left their parents."""
+    def _pop_next_event(self, name: str, offered_priority: int, read_ahead: int) -> tuple[int, int, LinePath] | None:
+        """Removes the next event from a line or from the open lines below it.
+
+        Returns the event's number, its priority, and its path from this line. The lines on that path have left their
+        parents. Returns None as soon as the line has no entries of ``offered_priority`` left."""
         line = self._tree.line(name)
         fifos = Fifos(self._tree.rows, name, line)
-        while offered in line.waiting:
+        while offered_priority in line.waiting:
             priority = _next_priority(line)
-            self._look_ahead(fifos.front(priority), wanted)
+            self._look_ahead(fifos.front(priority), read_ahead)
             entry = fifos.pop(priority)
             if isinstance(entry, int):
                 return entry, priority, ()
             self._tree.line(entry).offered.discard(priority)
-            if self._tree.is_open(entry) and (found := self._descend(entry, priority, wanted)) is not None:
-                return found[0], found[1], (entry, *found[2])
+            if not self._tree.is_open(entry):
+                continue
+            next_event = self._pop_next_event(entry, priority, read_ahead)
+            if next_event is not None:
+                number, event_priority, subpath = next_event
+                return number, event_priority, (entry, *subpath)
         return None
 
-    def _look_ahead(self, entries: list[Entry], wanted: int) -> None:
+    def _look_ahead(self, entries: list[Entry], read_ahead: int) -> None:
         """Reads what the next entries need from the broker, so that each does not take a query of its own."""
         if isinstance(entries[0], str):
             # Controls stay cached when other sessions change the lines, so it pays to read further ahead.
-            if self.limits.version and self.limits.missing([entries[0]]):
+            if self.limits.version and self.limits.find_uncached([entries[0]]):
                 self.limits.load(entry for entry in entries if isinstance(entry, str))
             if not self._tree.rows.has(entries[0]):
-                self._tree.load(entry for entry in entries[:wanted] if isinstance(entry, str))
+                self._tree.load(entry for entry in entries[:read_ahead] if isinstance(entry, str))
         elif self._checks_existence and not self._events.is_loaded(entries[0]):
             self._events.load(entry for entry in entries[:PAGE_SIZE] if isinstance(entry, int))
 
-    def _start(self, holder: int, number: int, path: LinePath) -> None:
+    def _record_start(self, holder: int, number: int, path: LinePath) -> None:
+        """Counts an event as running in each of its lines, and against their rates unless it has expired."""
         has_expired = self._checks_existence and self._events.has_expired(number, self.now)
         for name in (QUEUE, *path):
             line = self._tree.line(name)
@@ -345,31 +381,31 @@ class Lines:
             if has_expired:
                 continue
             line.starts += 1
-            if interval := self._interval_of(name):
+            if interval := self._get_interval(name):
                 line.next_start = max(line.next_start, self.now - START_TOLERANCE) + interval
                 line.interval = interval
                 line.last_start = number
 
-    def _interval_of(self, name: str) -> float:
+    def _get_interval(self, name: str) -> float:
         return self.limits.get(name).interval
 
     def _hand_over(
-        self, holder: int, number: int, path: LinePath, priority: int, kept: UniqueWinner | None = None
+        self, holder: int, number: int, path: LinePath, priority: int, winner: UniqueWinner | None = None
     ) -> int:
-        """Makes a session the holder of an event, and returns how often it was delivered in vain."""
+        """Makes a session the holder of an event, and returns how often it was delivered without an outcome."""
         returns = self.head.returns.pop(number, 0)
         self._tree.require_save()  # A broker claims nothing in a round without rows.
         self.head.holders.add(holder)
-        self.held_events(holder)[number] = HeldEvent(path, priority, returns, kept)
+        self.held_events(holder)[number] = HeldEvent(path, priority, returns, winner)
         return returns
 
     # Releasing
 
-    def release(self, holder: int, deleted: Iterable[int]) -> None:
+    def release(self, holder: int, numbers: Iterable[int]) -> None:
         """Forgets events of a session that have left the queue."""
-        for number, held in self._let_go(holder, deleted):
-            self._forget(number, held.path)
-            self._tree.offer_path(held.path)
+        for number, event in self._remove_from_hand(holder, numbers):
+            self._forget(number, event.path)
+            self._tree.offer_path(event.path)
 
     def _forget(self, number: int, path: LinePath) -> None:
         self.head.inherited.discard(number)
@@ -378,7 +414,7 @@ class Lines:
             line.kept = None
 
     def refund(self, holder: int, numbers: Iterable[int]) -> None:
-        """Gives the rates back the starts of held events that have not run, unless a later start has followed."""
+        """Stops counting held events that have not run against the rates, unless a later start has followed."""
         hand = self.held_events(holder)
         for number in numbers:
             path = hand[number].path
@@ -387,100 +423,113 @@ class Lines:
             for name in (QUEUE, *path):
                 line = self._tree.line(name)
                 if line.last_start == number:
-                    line.next_start -= line.interval or self._interval_of(name)
+                    line.next_start -= line.interval or self._get_interval(name)
                     line.last_start = 0
 
     def put_back(self, holder: int, number: int, returns: int | None = None, delay: float = 0.0) -> None:
         """Returns an event of a session to the front of its line, and closes that line for ``delay`` seconds, unless
         a later event of its unique key replaces it. ``returns`` replaces its count of deliveries without an
         outcome."""
-        ((_, held),) = self._let_go(holder, [number])
+        ((_, event),) = self._remove_from_hand(holder, [number])
         if returns is None:
-            returns = held.returns
+            returns = event.returns
         if returns:
             self.head.returns[number] = returns
-        if held.path == (DUPLICATES,):
+        if event.path == (DUPLICATES,):
             self._unique.discard(number)
             return
-        name = leaf(held.path)
-        priority = held.priority if held.kept is None else self._unique.take_back(held.kept, held.path)
+        name = leaf(event.path)
+        priority: int | None = event.priority
+        if event.kept is not None:
+            priority = self._unique.take_back(event.kept, event.path)
         if priority is not None:
             self._tree.fifos(name).put_back(priority, number)
-            self._tree.count(held.path, 1)
-            if delay > 0 and name[:1] in (ORDER, UNIQUE):  # a deploy may have removed its key
+            self._tree.change_count(event.path, 1)
+            if delay > 0 and name[:1] in (ORDER, UNIQUE):  # A deploy may have removed its key.
                 self._tree.await_retry(name, number, self.now + delay)
-        self._tree.offer_path(held.path)
+        self._tree.offer_path(event.path)
 
     def reconcile(self, holders: Collection[int], claims: Iterable[ClaimedEvent]) -> None:
         """Corrects the hands of sessions that may no longer report, by the broker's ``claims``."""
-        by_number = {claim.number: claim for claim in claims}
+        claims_by_number = {claim.number: claim for claim in claims}
         for holder in holders:
-            left: dict[int, int | None] = {}  # the events that nobody holds, with their returns
+            abandoned_events: dict[int, int | None] = {}  # Maps the events that nobody holds to their returns.
             for number in list(self.held_events(holder)):
-                claim = by_number.get(number)
+                claim = claims_by_number.get(number)
                 if claim is None:
-                    left[number] = None
+                    abandoned_events[number] = None
                 elif claim.holder is None:
-                    left[number] = claim.returns
+                    abandoned_events[number] = claim.returns
                 elif claim.holder != holder:
-                    ((_, held),) = self._let_go(holder, [number])
-                    self._adopt(claim, claim.holder, held.path, held.priority, held.kept)
-            self._events.load(left)
-            for number, returns in left.items():
+                    ((_, event),) = self._remove_from_hand(holder, [number])
+                    self._adopt(claim, claim.holder, event.path, event.priority, event.kept)
+            self._events.load(abandoned_events)
+            for number, returns in abandoned_events.items():
                 if self._events.exists(number):
-                    self.put_back(holder, number, returns, self._due_time(self._events.headers(number)) - self.now)
+                    delay = self._due_time(self._events.headers(number)) - self.now
+                    self.put_back(holder, number, returns=returns, delay=delay)
                 else:
                     self.release(holder, [number])
 
     # Building the lines again
 
-    def inherit(self, claims: Iterable[ClaimedEvent], outdated: "Lines | None") -> None:
-        """Tells new lines which events are held already. If they replace ``outdated`` lines, each key also keeps its
+    def inherit(self, claims: Iterable[ClaimedEvent], outdated_lines: "Lines | None") -> None:
+        """Tells new lines which events are held already. If they replace ``outdated_lines``, each key also keeps its
         hold and its wait for the rate, unless the options now name another key."""
-        earlier = None
-        if outdated is not None:
-            earlier = EarlierLines(self._source, outdated._tree, self._tree)
-            earlier.copy_timers()
+        earlier_lines = None
+        if outdated_lines is not None:
+            earlier_lines = EarlierLines(self._source, outdated_lines._tree, self._tree)
+            earlier_lines.copy_timers()
         for claim in sorted(claims, key=attrgetter("published")):
             if claim.holder is None:
                 self.head.returns[claim.number] = claim.returns
+            else:
+                self._inherit_running(claim, claim.holder, earlier_lines)
+
+    def _inherit_running(self, claim: ClaimedEvent, holder: int, earlier_lines: EarlierLines | None) -> None:
+        path = self._attach_to_tenant(self.rules.path_of(claim.headers))
+        winner = None
+        uniqueness = self.rules.uniqueness_of(claim.headers)
+        if uniqueness is not None:
+            line = self._tree.line(leaf(path))
+            line.kept = make_winner(claim, uniqueness, self.now)
+            winner = self._unique.start(claim.number, path)
+            if line.running:  # The earlier options have let several run. The newest of them owns the key.
+                line.started = winner
+        self._adopt(claim, holder, path, h.priority(claim.headers), winner)
+        self.head.inherited.add(claim.number)
+        for name in (QUEUE, *path):
+            if not self._get_interval(name):
                 continue
-            path = self._attach(self.rules.path_of(claim.headers))
-            kept = None
-            if (uniqueness := self.rules.uniqueness_of(claim.headers)) is not None:
-                line = self._tree.line(leaf(path))
-                line.kept = make_winner(claim, uniqueness, self.now)
-                kept = self._unique.start(claim.number, path)
-                if line.running:  # The earlier options have let several run. The newest of them owns the key.
-                    line.started = kept
-            self._adopt(claim, claim.holder, path, h.priority(claim.headers), kept)
-            self.head.inherited.add(claim.number)
-            for name in (QUEUE, *path):
-                if self._interval_of(name) and not (earlier and earlier.had_rate(name)):
-                    self._tree.rescale(name, last_start_at=self.now)  # It may have started just now.
+            if earlier_lines is None or not earlier_lines.had_rate(name):
+                self._tree.rescale(name, last_start_at=self.now)  # The event may have started just now.
 
     def _adopt(
-        self, claim: ClaimedEvent, holder: int, path: LinePath, priority: int, kept: UniqueWinner | None
+        self, claim: ClaimedEvent, holder: int, path: LinePath, priority: int, winner: UniqueWinner | None
     ) -> None:
+        """Counts an event that a session holds already as running, without using up a rate."""
         self.head.returns[claim.number] = claim.returns
-        self._hand_over(holder, claim.number, path, priority, kept)
+        self._hand_over(holder, claim.number, path, priority, winner)
         for line in self._counting_lines(path):
             line.running[holder] = line.running.get(holder, 0) + 1
 
-    def _let_go(self, holder: int, numbers: Iterable[int]) -> list[tuple[int, HeldEvent]]:
+    def _remove_from_hand(self, holder: int, numbers: Iterable[int]) -> list[tuple[int, HeldEvent]]:
+        """Stops counting these events of a session as running, and returns them with their numbers."""
         hand = self.held_events(holder)
-        released = [(number, hand.pop(number)) for number in numbers]
-        self._tree.load(name for _, held in released for name in held.path)
-        for _, held in released:
-            for line in self._counting_lines(held.path):
+        released_events = [(number, hand.pop(number)) for number in numbers]
+        self._tree.load(chain.from_iterable(event.path for _, event in released_events))
+        for _, event in released_events:
+            for line in self._counting_lines(event.path):
                 line.running[holder] -= 1
                 if not line.running[holder]:
                     del line.running[holder]
-        return released
+        return released_events
 
     def _counting_lines(self, path: LinePath) -> list[Line]:
         """Returns the lines in which an event counts as running."""
-        return [] if path == (DUPLICATES,) else [self._tree.line(name) for name in (QUEUE, *path)]
+        if path == (DUPLICATES,):
+            return []
+        return [self._tree.line(name) for name in (QUEUE, *path)]
 
 
 def _next_priority(line: Line) -> int:

@@ -1,4 +1,4 @@
-"""What outlasts a rebuild of the lines, because it cannot be derived from the events: holds and waits for a rate."""
+"""Carries holds and waits for a rate over to rebuilt lines, because they cannot be derived from the events."""
 
 from typing import Final
 
@@ -11,30 +11,34 @@ MAX_KEPT_TIMERS: Final = 1_000_000
 
 
 class EarlierLines:
-    """The lines that ``tree`` replaces. A line carries nothing over if the options now name its key otherwise."""
+    """The lines from before a rebuild. A line carries nothing over if its key now consists of other fields."""
 
-    def __init__(self, source: RowSource, earlier: LineTree, tree: LineTree) -> None:
+    def __init__(self, source: RowSource, old_tree: LineTree, new_tree: LineTree) -> None:
         self._source = source
-        self._earlier = earlier
-        self._tree = tree
-        self._limits = tree.limits.under(earlier.head.rules)
-        old, new = earlier.head.rules, tree.limits.rules
-        self._same_levels = {level for level in old.limits if old.fields_of(level) == new.fields_of(level)}
+        self._old_tree = old_tree
+        self._new_tree = new_tree
+        self._old_limits = new_tree.limits.with_rules(old_tree.head.rules)
+        old_rules = old_tree.head.rules
+        new_rules = new_tree.limits.rules
+        self._unchanged_levels = {
+            level for level in old_rules.limits if old_rules.fields_of(level) == new_rules.fields_of(level)
+        }
 
     def copy_timers(self) -> None:
-        tree = self._tree
-        tree.head.controls_version = self._earlier.head.controls_version  # A key may have been resumed since.
-        names = [name for name, _ in self._source.timers(0.0, MAX_KEPT_TIMERS) if name[:1] in self._same_levels]
-        self._earlier.rows.load(names)
-        tree.limits.load(names)
+        """Copies each line's hold to the new tree, and converts its wait for the old rate to the new rate."""
+        new_tree = self._new_tree
+        new_tree.head.controls_version = self._old_tree.head.controls_version  # A key may have been resumed since.
+        names = [name for name, _ in self._source.timers(0.0, MAX_KEPT_TIMERS) if name[:1] in self._unchanged_levels]
+        self._old_tree.rows.load(names)
+        new_tree.limits.load(names)
         for name in (QUEUE, *names):
-            before = self._earlier.line(name)
-            tree.hold(name, before.held_until)
-            interval = before.interval or self._limits.rules.limits[name[:1]].interval
-            if interval and before.next_start > tree.now:
-                tree.rescale(name, last_start_at=before.next_start - interval)
-                tree.line(name).last_start = before.last_start
+            old_line = self._old_tree.line(name)
+            new_tree.hold(name, old_line.held_until)
+            interval = old_line.interval or self._old_limits.rules.limits[name[:1]].interval
+            if interval and old_line.next_start > new_tree.now:
+                new_tree.rescale(name, last_start_at=old_line.next_start - interval)
+                new_tree.line(name).last_start = old_line.last_start
 
     def had_rate(self, name: str) -> bool:
         """Returns whether a line's running events have been counted against a rate already."""
-        return name[:1] in self._same_levels and self._limits.get(name).interval > 0
+        return name[:1] in self._unchanged_levels and self._old_limits.get(name).interval > 0

@@ -2,6 +2,9 @@
 
 The rows are derived from the queue's events. A change of their format raises ``FORMAT``, and they are built again.
 A field may be added at the end of a row without that: a worker of an earlier release ignores it, and drops it.
+
+The first character of a row's key says what the row contains. For a line, that is its level (see ``KeyRules``), and
+the rest is the tenant or key. The queue's own line has the empty name, and is stored in the head.
 """
 
 import math
@@ -65,7 +68,7 @@ class Line(Struct, array_like=True):
 
     parent: str = QUEUE
     waiting: dict[int, Fifo] = {}
-    """By priority."""
+    """The line's FIFOs, by priority."""
     offered: set[int] = set()
     """The priorities at which this line waits in its parent."""
     count: int = 0
@@ -77,11 +80,13 @@ class Line(Struct, array_like=True):
     deferral: Deferral | None = None
     deferred_until: float = 0.0
     kept: UniqueWinner | None = None
+    """The event that ``unique_by`` has kept for this key."""
     retrying: int = 0
     """The event whose retry defers the line."""
     held_until: float = 0.0
     """The end of the hold that a ``Retry`` has asked for."""
     starts: int = 0
+    """How many events the line has started. This decides when the lower priorities have their turn."""
     last_start: int = 0
     """The event that has last advanced ``next_start``."""
     started: UniqueWinner | None = None
@@ -89,7 +94,7 @@ class Line(Struct, array_like=True):
     interval: float = 0.0
     """The interval that ``next_start`` includes. Release 0.6 leaves it at 0."""
     paused_count: int = 0
-    """What the line adds to ``Head.paused``."""
+    """How many of the line's events are counted in ``Head.paused``."""
 
     @property
     def closed_until(self) -> float:
@@ -97,7 +102,7 @@ class Line(Struct, array_like=True):
 
 
 class KeyState(Struct, array_like=True):
-    """A copy of what the reports say about a line."""
+    """A summary of a busy line. The head stores it, so that a report needs no other row."""
 
     count: int
     running: int
@@ -108,7 +113,7 @@ class KeyState(Struct, array_like=True):
 
 
 class Head(Struct, array_like=True):
-    """The queue's own line, and what concerns all lines."""
+    """The queue's own line, together with the counters and settings that concern all lines."""
 
     format: int
     rules: KeyRules
@@ -130,8 +135,9 @@ class Head(Struct, array_like=True):
     inherited: set[int] = set()
     """The events that were held when the lines were built, and so must not be filed when they arrive."""
     returns: dict[int, int] = {}
-    """How often each waiting event was delivered in vain, if at all."""
+    """How often each waiting event was delivered without an outcome, if at all."""
     busiest: dict[str, KeyState] = {}
+    """The outermost lines with the most waiting events, by name."""
     controls_version: int = 0
     """The lines have been offered again for all controls up to this version."""
     paused: int = 0
@@ -139,13 +145,13 @@ class Head(Struct, array_like=True):
 
 
 class HeldEvent(Struct, array_like=True, frozen=True):
-    """Where an event came from that a session holds."""
+    """An event that a session holds, with all that is needed to put it back into its line."""
 
     path: LinePath
     priority: int
     returns: int
     kept: UniqueWinner | None = None
-    """What its line knew of it, if it has a unique key."""
+    """The line's record of the event, if it has a unique key."""
 
 
 HeldEvents = dict[int, HeldEvent]
@@ -167,7 +173,7 @@ class RowSource(Protocol):
     def read(self, keys: Collection[str]) -> Mapping[str, bytes]:
         """Returns the states of those of these rows that exist."""
 
-    def timers(self, since: float, most: int) -> list[tuple[str, float]]:
+    def timers(self, since: float, limit: int) -> list[tuple[str, float]]:
         """Returns the keys and timers of the rows with the earliest timers from ``since`` on, in order."""
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
@@ -180,26 +186,31 @@ def decode_head(state: bytes | None) -> Head | None:
         head = msgpack.decode(state or b"", type=Head)
     except DecodeError:
         return None
-    return head if head.format == FORMAT else None
+    if head.format != FORMAT:
+        return None
+    return head
 
 
 class RowCache:
     """Loads rows when they are needed. Every row that ``get`` has returned may have been changed in place. With
     ``is_empty``, the source is not asked until the first changes have been saved."""
 
-    def __init__(self, source: RowSource, is_empty: bool) -> None:
+    def __init__(self, source: RowSource, *, is_empty: bool) -> None:
         self.is_empty = is_empty
         self.used: dict[str, object] = {}
         """The rows that ``get`` has returned since the last save."""
         self._source = source
+        # The stored state and timer of each row. The timer is NaN while it is unknown, so that it equals no other.
         self._stored: dict[str, tuple[bytes | None, float | None]] = {}
         self._decoded: dict[str, object] = {}
 
     def load(self, keys: Iterable[str]) -> None:
         """Reads the rows that are not cached yet, all at once."""
-        missing = {key for key in keys if key not in self._stored}
-        states = self._source.read(missing) if missing and not self.is_empty else {}
-        for key in missing:
+        unread_keys = {key for key in keys if key not in self._stored}
+        states: Mapping[str, bytes] = {}
+        if unread_keys and not self.is_empty:
+            states = self._source.read(unread_keys)
+        for key in unread_keys:
             self._stored[key] = states.get(key), math.nan
 
     def has(self, key: str) -> bool:
@@ -211,11 +222,12 @@ class RowCache:
         self._stored.setdefault(key, (None, None))
         self._decoded[key] = self.used[key] = value
 
-    def get(self, key: str, decoder: "msgpack.Decoder[T]", empty: bytes) -> T:
-        """Returns a row's value. A row that does not exist has the state ``empty``."""
+    def get(self, key: str, decoder: "msgpack.Decoder[T]", default_state: bytes) -> T:
+        """Returns a row's value. A row that does not exist has the state ``default_state``."""
         if key not in self._decoded:
             self.load([key])
-            self._decoded[key] = decoder.decode(self._stored[key][0] or empty)
+            state, _ = self._stored[key]
+            self._decoded[key] = decoder.decode(state or default_state)
         value = self.used[key] = self._decoded[key]
         return value  # type: ignore[return-value]
 
@@ -226,12 +238,14 @@ class RowCache:
         self._stored[key] = state, timer
         if state is None:
             del self._decoded[key]
-        if state == stored_state and (state is None or timer == stored_timer or not isinstance(value, Line)):
+        if state == stored_state and (
+            timer == stored_timer or not isinstance(value, Line)
+        ):  # Only lines have timers.
             return None
         return RowChange(key, state, timer, is_new=stored_state is None)
 
-    def saved(self) -> None:
-        """Ends a round of changes."""
+    def end_round(self) -> None:
+        """Records that all changes of the round have been saved."""
         self.used.clear()
         self.is_empty = False
 

@@ -14,6 +14,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from itertools import chain
 from typing import Final, TypeVar
 
 from msgspec import Struct, structs
@@ -45,6 +46,11 @@ RECONCILE_INTERVAL: Final = 0.5
 STOPPING_POLL_INTERVAL: Final = 0.1
 """Seconds between the rounds of a stopping session that files events. No publisher wakes such a session."""
 MAX_LAST_ROUNDS: Final = 20
+"""How often a closing session tries to store its retries and holds."""
+URGENT_AFTER_CONFLICTS: Final = 2
+"""The number of conflicts in a row after which a session asks the others to let its round finish."""
+CONFLICT_BACKOFF: Final = 0.002
+"""Seconds that each conflict adds to the longest wait before the next try."""
 MAX_FOLLOWERS: Final = 250
 MAX_DUPLICATES: Final = 250
 FIRST_BATCH_SIZE: Final = 100
@@ -59,7 +65,7 @@ class RoundConflict(Exception):
 
 
 class RoundStart(Struct, frozen=True):
-    """What a session finds at the beginning of a round. ``now`` is the broker's time."""
+    """The state of the queue at the beginning of a round. ``now`` is the broker's time."""
 
     now: float
     version: int | None
@@ -69,6 +75,7 @@ class RoundStart(Struct, frozen=True):
     """The sessions that consume the queue through its lines."""
     is_paused: bool
     has_foreign: bool = False
+    """Whether a session consumes the queue without the lines."""
     holders: frozenset[int] = frozenset()
     """Other sessions that hold events, if they can take them unnoticed."""
     controls_version: int = 0
@@ -77,11 +84,11 @@ class RoundStart(Struct, frozen=True):
 
 class LineStore(ABC):
     """A broker's storage of one queue's lines, for the session ``holder``. It implements ``RowSource`` and
-    ``ControlSource``. Any method may raise Conflict, or the errors of the broker's driver."""
+    ``ControlSource``. Any method may raise RoundConflict, or the errors of the broker's driver."""
 
     holder: int
     retry_check = 3.0
-    """See ``Lines``."""
+    """Seconds between a line's checks of whether the retry that it awaits has been cancelled or made due."""
     reconcile_interval = RECONCILE_INTERVAL
     """The least seconds between two calls of ``claims`` for sessions that may no longer report."""
 
@@ -97,7 +104,7 @@ class LineStore(ABC):
     def read(self, keys: Collection[str]) -> Mapping[str, bytes]: ...
 
     @abstractmethod
-    def timers(self, since: float, most: int) -> list[tuple[str, float]]: ...
+    def timers(self, since: float, limit: int) -> list[tuple[str, float]]: ...
 
     @abstractmethod
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]: ...
@@ -106,7 +113,7 @@ class LineStore(ABC):
     def controls(self, keys: Collection[str]) -> Sequence[Control]: ...
 
     @abstractmethod
-    def changed_controls(self, after: int, most: int) -> Sequence[Control]: ...
+    def changed_controls(self, after: int, limit: int) -> Sequence[Control]: ...
 
     @abstractmethod
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
@@ -117,8 +124,8 @@ class LineStore(ABC):
         """Returns the queue's events that sessions hold, or have left behind."""
 
     @abstractmethod
-    def arrivals(self, cursor: dict[str, bytes], most: int) -> tuple[list[Arrival], bool]:
-        """Returns about ``most`` events that are not filed yet, and whether there may be more. Advances the cursor,
+    def arrivals(self, cursor: dict[str, bytes], limit: int) -> tuple[list[Arrival], bool]:
+        """Returns about ``limit`` events that are not filed yet, and whether there may be more. Advances the cursor,
         which is empty for new lines."""
 
     @abstractmethod
@@ -155,6 +162,7 @@ class KeyedSubscription:
         self.due = 0.0
         self.backlog = KeyBacklog()
         self.has_room = True
+        """Whether the session could take more events after the last round."""
         self.has_more = False
         """Whether the last round has left work for the next one."""
         self.is_owed = False
@@ -169,17 +177,19 @@ class KeyedSubscription:
         self._limits = LineLimits(store, demand.rules, version=0)
         self._lines: Lines | None = None
         self._version: int | None = None
-        self._held: dict[int, Delivery] = {}
-        self._deleted: set[int] = set()
-        self._retries: dict[int, float] = {}
-        self._holds: dict[str, float] = {}
-        self._unstarted: set[int] = set()  # the events that the session has let go without using their rate
-        self._load = 0
+        self._deliveries: dict[int, Delivery] = {}
+        # The next round stores these four.
+        self._deleted_numbers: set[int] = set()
+        self._retry_delays: dict[int, float] = {}
+        self._hold_seconds: dict[str, float] = {}
+        self._unstarted_numbers: set[int] = set()  # These events were released without using their rate.
+
+        self._runnable_count = 0
         self._batch_size = FIRST_BATCH_SIZE
         self._conflicts = 0
         self._has_arrivals = True
-        self._has_cancelled = False
-        self._is_shared_with_idle = False
+        self._skips_cancelled = False
+        self._has_idle_peer = False
         self._filing_since: float | None = None
         self._reconciled_at = -math.inf
         self._has_set_timer = False
@@ -189,12 +199,14 @@ class KeyedSubscription:
         """Whether the last round has left no event waiting or held."""
         return self._lines is not None and not self.backlog.waiting and not self._lines.head.holders
 
-    # What the session reports, once the broker has stored it
+    # The session calls these methods after the broker has stored the change.
 
     def change(self, prefetch: int, demand: KeyDemand) -> None:
+        """Changes how many events the session asks for, and under which rules."""
         if demand.rules != self.demand.rules or bool(prefetch) != bool(self.prefetch):
             self._lines = None
-        self.prefetch, self.demand = prefetch, demand
+        self.prefetch = prefetch
+        self.demand = demand
         self.request_round()
 
     def request_round(self, delay: float = 0.0) -> None:
@@ -204,172 +216,222 @@ class KeyedSubscription:
     def on_arrived(self) -> None:
         """Reports that the queue may have new events."""
         self._has_arrivals = True
-        self.request_round(0.0 if self.has_room or self._is_shared_with_idle else MAX_DELAY)
+        if self.has_room or self._has_idle_peer:
+            self.request_round()
+        else:
+            self.request_round(MAX_DELAY)
 
     def on_adopted(self, deliveries: Mapping[int, Delivery]) -> None:
         """Reports events that the session has taken over from its predecessor."""
-        self._held.update(deliveries)
+        self._deliveries.update(deliveries)
         self.request_round()
 
     def on_deleted(self, numbers: Collection[int]) -> None:
         """Reports events that the session has acknowledged, buried or replaced by a copy."""
-        self._let_go(numbers)
-        self._deleted.update(numbers)
-        if self.due > time.monotonic():
-            self.request_round(0.0 if self._is_running_low() else MAX_DELAY)
+        self._forget_deliveries(numbers)
+        self._deleted_numbers.update(numbers)
+        if self.due <= time.monotonic():
+            return
+        if self._is_running_low():
+            self.request_round()
+        else:
+            self.request_round(MAX_DELAY)
 
     def on_returned(self, numbers: Collection[int]) -> None:
         """Reports events that the session has given back."""
-        self._let_go(numbers)
+        self._forget_deliveries(numbers)
         self.request_round()
 
     def on_retried(self, number: int, delay: float) -> None:
         """Reports an event that is retried in place in ``delay`` seconds."""
-        self._retries[number] = delay
+        self._retry_delays[number] = delay
         self.on_returned([number])
 
     def hold(self, line: str, seconds: float) -> None:
         """Closes the line of a key for so many seconds, in the next round. See ``KeyRules.held_line``."""
-        self._holds[line] = max(seconds, self._holds.get(line, 0.0))
+        self._hold_seconds[line] = max(seconds, self._hold_seconds.get(line, 0.0))
         self.request_round()
 
     def halve_batch(self) -> bool:
         """Takes fewer events in a round, because they were too large. Returns False if it takes only one already."""
-        was_larger, self._batch_size = self._batch_size > 1, max(1, self._batch_size // 2)
-        return was_larger
+        if self._batch_size == 1:
+            return False
+        self._batch_size //= 2
+        return True
 
-    def _let_go(self, numbers: Iterable[int]) -> None:
+    def _forget_deliveries(self, numbers: Iterable[int]) -> None:
         for number in numbers:
-            delivery = self._held.pop(number, None)
+            delivery = self._deliveries.pop(number, None)
             if delivery is not None and delivery.is_unstarted:
-                self._unstarted.add(number)
+                self._unstarted_numbers.add(number)
 
     def _is_running_low(self) -> bool:
-        if self._lines is None or not self._held or not self._lines.knows_hand(self.store.holder):
+        """Returns whether the session has used up half of the events that it has fetched ahead of its slots."""
+        if self._lines is None or not self._deliveries or not self._lines.is_hand_cached(self.store.holder):
             return True
-        load = self._lines.runnable_count(self.store.holder, without=self._deleted)
-        return load < self._load and 2 * load <= self.demand.slots + self.prefetch
+        runnable_count = self._lines.runnable_count(self.store.holder, without=self._deleted_numbers)
+        return runnable_count < self._runnable_count and 2 * runnable_count <= self.demand.slots + self.prefetch
 
     # A round
 
     def run(self) -> list[Delivery]:
         """Runs a round, and returns the events that it has taken. Raises the errors of the broker's driver; the round
         is then still due."""
-        lines, self._lines = self._lines, None  # they are valid again only after a commit
+        lines = self._lines
+        self._lines = None  # The cached lines are valid again only after a commit.
+        known_version = None if lines is None else self._version
         try:
             with self.store.transaction():
-                standing = self.store.begin(None if lines is None else self._version, self._conflicts >= 2)
-                lines = self._open(standing, lines)
-                if standing.has_foreign:
+                start = self.store.begin(known_version, is_urgent=self._conflicts >= URGENT_AFTER_CONFLICTS)
+                lines = self._open_lines(start, lines)
+                if start.has_foreign:
                     self.store.discard()
                 if lines is not None:
-                    self._release(lines, standing)
-                    is_filing = self._file(lines, standing)
-                    taken = self._take(lines, standing, is_filing)
-                    limits = self._changed_limits(lines, taken)
-                    is_new, rows = lines.is_new, lines.changes()
-                    version, deliveries = self.store.commit(rows, is_new, taken)
+                    self._release(lines, start)
+                    is_filing = self._file_arrivals(lines, start)
+                    taken = self._take(lines, start, is_filing=is_filing)
+                    limits = self._collect_limits(lines, taken)
+                    is_new = lines.is_new
+                    rows = lines.changes()
+                    version, deliveries = self.store.commit(rows, replaces_all=is_new, taken=taken)
         except RoundConflict:
             self._conflicts += 1
-            self.due = time.monotonic() + random.uniform(0.0, min(MAX_DELAY, 0.002 * self._conflicts))
+            max_backoff = min(MAX_DELAY, CONFLICT_BACKOFF * self._conflicts)
+            self.due = time.monotonic() + random.uniform(0.0, max_backoff)
             return []
-        self.controls_version = standing.controls_version
-        has_timer_passed = self.timer <= standing.now
-        self._conflicts, self.due, self.timer, self.has_more = 0, math.inf, math.inf, False
+        self.controls_version = start.controls_version
+        has_timer_passed = self.timer <= start.now
+        self._conflicts = 0
+        self.due = math.inf
+        self.timer = math.inf
+        self.has_more = False
         if lines is None:
-            self.last_state = standing.version, standing.subscribers
-            self.is_owed, self.has_room, self.backlog = False, False, KeyBacklog()
-            if standing.has_foreign and self.prefetch:
-                self.request_round(RECONCILE_INTERVAL)
-            if not self._held:
-                self.store.withdraw()
+            self._step_aside(start)
             return []
-        self._has_set_timer = bool(rows) or (self._has_set_timer and version == self._version)
-        self._lines, self._version, self._has_arrivals = lines, version, is_filing
-        self.last_state = version, standing.subscribers
+        if rows:
+            self._has_set_timer = True
+        elif version != self._version:
+            self._has_set_timer = False
+        self._lines = lines
+        self._version = version
+        self._has_arrivals = is_filing
+        self.last_state = version, start.subscribers
         self._announce_limits(limits, deliveries)
-        self._received(taken, deliveries)
-        self._plan(lines, standing, has_changed=bool(rows) or has_timer_passed)
+        self._record_round(taken, deliveries)
+        self._schedule_next_round(lines, start, has_changed=bool(rows) or has_timer_passed)
         return [deliveries[event.number] for event in taken if event.number in deliveries]
 
     def finish(self) -> None:
         """Runs the last round of a session whose prefetch is 0, which stores its retries and holds."""
-        for _ in range(MAX_LAST_ROUNDS if self._retries or self._holds else 1):
+        max_rounds = 1
+        if self._retry_delays or self._hold_seconds:
+            max_rounds = MAX_LAST_ROUNDS
+        for _ in range(max_rounds):
             self.run()
             if not self._conflicts:
                 return
             time.sleep(max(0.0, self.due - time.monotonic()))
 
-    def _open(self, standing: RoundStart, cached: Lines | None) -> Lines | None:
+    def _step_aside(self, start: RoundStart) -> None:
+        """Ends a round in which this session could not use the lines."""
+        self.last_state = start.version, start.subscribers
+        self.is_owed = False
+        self.has_room = False
+        self.backlog = KeyBacklog()
+        if start.has_foreign and self.prefetch:
+            self.request_round(RECONCILE_INTERVAL)
+        if not self._deliveries:
+            self.store.withdraw()
+
+    def _open_lines(self, start: RoundStart, cached_lines: Lines | None) -> Lines | None:
         """Returns the current lines, which are built again if necessary, or None if this session must step aside."""
-        rules, holder = self.demand.rules, self.store.holder
-        if standing.has_foreign:
+        if start.has_foreign:
             return None
-        lines = cached if standing.version == self._version else None
-        head = decode_head(standing.head) if lines is None else lines.head
-        if head is not None and (lines is None or lines.limits.version != standing.controls_version):
-            # A stopping session must follow the rules of those that take events, which may be newer than its own.
-            lines = self._new_lines(rules if self.prefetch else head.rules, head, standing)
-        outdated = None
-        if lines is not None:
-            # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.
-            is_newest = holder == max(standing.subscribers, default=None)
-            if is_newest and rules.total is not None and lines.head.rules == structs.replace(rules, total=None):
+        lines = self._load_lines(start, cached_lines)
+        if lines is None or start.now < lines.head.saved_at - CLOCK_SET_BACK:
+            return self._rebuild(start, outdated_lines=None)
+        # While the code of two deploys runs, the newest subscriber's rules decide which lines there are.
+        if self.store.holder == max(start.subscribers, default=None):
+            rules = self.demand.rules
+            if rules.total is not None and lines.head.rules == structs.replace(rules, total=None):
                 lines.head.rules = rules  # Release 0.6 drops the total whenever it saves the head.
-            has_other_rules = is_newest and lines.head.rules != rules
-            has_strangers = not standing.holders <= lines.head.holders
-            if standing.now < lines.head.saved_at - CLOCK_SET_BACK:
-                lines = None
-            elif has_other_rules or has_strangers:
-                outdated = lines
-                lines = None
-        if lines is None and holder not in standing.subscribers:
-            return None
-        lines = lines or self._new_lines(rules, None, standing)
-        lines.begin(standing.now)
-        if lines.is_new:
-            lines.inherit(self._with_keys(self.store.claims(), rules), outdated)
-            self._has_arrivals = True
+            if lines.head.rules != rules:
+                return self._rebuild(start, outdated_lines=lines)
+        if not start.holders.issubset(lines.head.holders):  # A session has taken events without the lines.
+            return self._rebuild(start, outdated_lines=lines)
+        lines.begin(start.now)
         return lines
 
-    def _new_lines(self, rules: KeyRules, head: Head | None, standing: RoundStart) -> Lines:
-        if (self._limits.rules, self._limits.version) != (rules, standing.controls_version):
-            self._limits = LineLimits(self.store, rules, standing.controls_version)
+    def _load_lines(self, start: RoundStart, cached_lines: Lines | None) -> Lines | None:
+        """Returns the cached lines if they are current, or else the stored ones. Returns None if there are none."""
+        if cached_lines is None or start.version != self._version:
+            head = decode_head(start.head)
+        elif cached_lines.limits.version != start.controls_version:
+            head = cached_lines.head
+        else:
+            return cached_lines
+        if head is None:
+            return None
+        # A stopping session must follow the rules of those that take events, which may be newer than its own.
+        rules = self.demand.rules if self.prefetch else head.rules
+        return self._make_lines(rules, head, start)
+
+    def _rebuild(self, start: RoundStart, outdated_lines: Lines | None) -> Lines | None:
+        """Returns new lines that know the events which sessions hold. Returns None if this one is no subscriber."""
+        if self.store.holder not in start.subscribers:
+            return None
+        rules = self.demand.rules
+        lines = self._make_lines(rules, None, start)
+        lines.begin(start.now)
+        lines.inherit(self._add_missing_keys(self.store.claims(), rules), outdated_lines)
+        self._has_arrivals = True
+        return lines
+
+    def _make_lines(self, rules: KeyRules, head: Head | None, start: RoundStart) -> Lines:
+        if (self._limits.rules, self._limits.version) != (rules, start.controls_version):
+            self._limits = LineLimits(self.store, rules, start.controls_version)
         return Lines(self.store, self._limits, head, self.store.retry_check)
 
-    def _release(self, lines: Lines, standing: RoundStart) -> None:
+    def _release(self, lines: Lines, start: RoundStart) -> None:
         """Releases the events that this session no longer holds, and those of sessions that have left."""
         holder = self.store.holder
         lines.wake()
         lines.apply_controls()
-        for line, seconds in self._holds.items():
+        for line, seconds in self._hold_seconds.items():
             lines.hold(line, seconds)
-        absent = lines.head.holders - standing.subscribers - {holder}
-        has_news = self.last_state is None or self.last_state[1] != standing.subscribers
-        if absent and (
-            has_news or not self._reconciled_at <= standing.now < self._reconciled_at + self.store.reconcile_interval
-        ):
-            lines.reconcile(absent, self.store.claims())
-            self._reconciled_at = standing.now
-        gone = lines.held_events(holder).keys() - self._held.keys()
-        lines.refund(holder, gone & self._unstarted)
-        lines.release(holder, gone & self._deleted)
-        for number in gone - self._deleted:
-            if number in self._retries:
-                lines.put_back(holder, number, returns=0, delay=self._retries[number])
+        absent_holders = lines.head.holders - start.subscribers - {holder}
+        if absent_holders and self._should_reconcile(start):
+            lines.reconcile(absent_holders, self.store.claims())
+            self._reconciled_at = start.now
+        released_numbers = lines.held_events(holder).keys() - self._deliveries.keys()
+        lines.refund(holder, released_numbers & self._unstarted_numbers)
+        lines.release(holder, released_numbers & self._deleted_numbers)
+        for number in released_numbers - self._deleted_numbers:
+            if number in self._retry_delays:
+                lines.put_back(holder, number, returns=0, delay=self._retry_delays[number])
             else:
                 lines.put_back(holder, number)
 
-    def _file(self, lines: Lines, standing: RoundStart) -> bool:
+    def _should_reconcile(self, start: RoundStart) -> bool:
+        """Returns whether the subscribers have changed, or the store's ``reconcile_interval`` has passed."""
+        if self.last_state is None:
+            return True
+        _, last_subscribers = self.last_state
+        if last_subscribers != start.subscribers:
+            return True
+        is_recent = self._reconciled_at <= start.now < self._reconciled_at + self.store.reconcile_interval
+        return not is_recent
+
+    def _file_arrivals(self, lines: Lines, start: RoundStart) -> bool:
         """Files new events, and returns whether more may be left."""
         if self.prefetch:
             should_file = self._has_arrivals
         else:
-            should_file = not standing.subscribers and self._owns_unique_key(lines)
+            should_file = not start.subscribers and self._owns_unique_key(lines)
         if not should_file:
             return self._has_arrivals
         arrivals, has_more = self.store.arrivals(lines.cursor(), FILING_BATCH_SIZE)
-        lines.add_arrivals(self._with_keys(arrivals, lines.rules))
+        lines.add_arrivals(self._add_missing_keys(arrivals, lines.rules))
         if not has_more:
             self._filing_since = None
         elif self._filing_since is None:
@@ -379,36 +441,47 @@ class KeyedSubscription:
     def _owns_unique_key(self, lines: Lines) -> bool:
         """Returns whether the session holds an event with ``keep="first"``. Its duplicates are recognised only if
         they are filed before it ends."""
-        options = (lines.rules.uniqueness_of(delivery.message.headers) for delivery in self._held.values())
-        return any(uniqueness is not None and uniqueness.keep == "first" for uniqueness in options)
+        for delivery in self._deliveries.values():
+            uniqueness = lines.rules.uniqueness_of(delivery.message.headers)
+            if uniqueness is not None and uniqueness.keep == "first":
+                return True
+        return False
 
-    def _with_keys(self, events: list[E], rules: KeyRules) -> list[E]:
+    def _add_missing_keys(self, events: list[E], rules: KeyRules) -> list[E]:
         """Reads missing keys from the payloads, so that a new option also applies to the existing backlog."""
-        lacking = {event.number: event for event in events if rules.lacks_keys(event.headers)}
-        numbers = list(lacking)
-        for start in range(0, len(numbers), BODIES_BATCH_SIZE):
-            for number, body in self.store.bodies(numbers[start : start + BODIES_BATCH_SIZE]).items():
-                event = lacking[number]
-                lacking[number] = structs.replace(event, headers=rules.with_keys(event.headers, body))
-        return [lacking.get(event.number, event) for event in events] if lacking else events
+        incomplete_events = {event.number: event for event in events if rules.lacks_keys(event.headers)}
+        if not incomplete_events:
+            return events
+        numbers = list(incomplete_events)
+        for offset in range(0, len(numbers), BODIES_BATCH_SIZE):
+            bodies = self.store.bodies(numbers[offset : offset + BODIES_BATCH_SIZE])
+            for number, body in bodies.items():
+                event = incomplete_events[number]
+                incomplete_events[number] = structs.replace(event, headers=rules.with_keys(event.headers, body))
+        return [incomplete_events.get(event.number, event) for event in events]
 
-    def _take(self, lines: Lines, standing: RoundStart, is_filing: bool) -> list[TakenEvent]:
+    def _take(self, lines: Lines, start: RoundStart, *, is_filing: bool) -> list[TakenEvent]:
         """Takes the events that this session has room for, and records whether it is left with a free slot."""
-        holder, demand, head = self.store.holder, self.demand, lines.head
-        head.idle &= standing.subscribers
-        if not self.prefetch or standing.is_paused or holder not in standing.subscribers:
+        holder = self.store.holder
+        demand = self.demand
+        head = lines.head
+        head.idle &= start.subscribers
+        if not self.prefetch or start.is_paused or holder not in start.subscribers:
             head.idle.discard(holder)
             return []
         waits_for_filing = is_filing and time.monotonic() < (self._filing_since or 0.0) + MAX_FILING_WAIT
         taken: list[TakenEvent] = []
         if not (demand.rules.unique and waits_for_filing):
-            taken = lines.take(holder, min(self._room(lines), self._batch_size), self._has_cancelled)
+            max_events = min(self._room(lines), self._batch_size)
+            taken = lines.take(holder, max_events, skips_cancelled=self._skips_cancelled)
         if taken and demand.followers and not lines.is_startable:
-            most = min(self._room_for_followers(lines), self._batch_size - len(taken))
-            taken += lines.take_followers(holder, list(taken), demand.slots, demand.followers, max(0, most))
+            max_followers = min(self._room_for_followers(lines), self._batch_size - len(taken))
+            taken += lines.take_followers(
+                holder, list(taken), slots=demand.slots, per_slot=demand.followers, max_events=max(0, max_followers)
+            )
         if head.duplicates:
-            held = sum(event.path == (DUPLICATES,) for event in lines.held_events(holder).values())
-            taken += lines.take_duplicates(holder, min(MAX_DUPLICATES - held, self._batch_size))
+            held_duplicates = [event for event in lines.held_events(holder).values() if event.path == (DUPLICATES,)]
+            taken += lines.take_duplicates(holder, min(MAX_DUPLICATES - len(held_duplicates), self._batch_size))
         if lines.runnable_count(holder) < min(demand.slots, self.prefetch):
             head.idle.add(holder)
         else:
@@ -418,49 +491,64 @@ class KeyedSubscription:
     def _room(self, lines: Lines) -> int:
         """Returns how many more events this session may take. It fetches none ahead that an idle one could start."""
         holder = self.store.holder
-        most = min(self.demand.slots, self.prefetch) if lines.head.idle - {holder} else self.prefetch
-        return max(0, most - lines.runnable_count(holder))
+        capacity = self.prefetch
+        if lines.head.idle - {holder}:
+            capacity = min(self.demand.slots, self.prefetch)
+        return max(0, capacity - lines.runnable_count(holder))
 
     def _room_for_followers(self, lines: Lines) -> int:
-        held, demand = len(lines.held_events(self.store.holder)), self.demand
-        room = min(MAX_FOLLOWERS, demand.slots * demand.followers) - (held - lines.runnable_count(self.store.holder))
-        return min(room, self.prefetch - held) if demand.is_strict else room
+        """Returns how many more events ``Lines.take_followers`` may hand to this session. It can be negative."""
+        held_count = len(lines.held_events(self.store.holder))
+        follower_count = held_count - lines.runnable_count(self.store.holder)
+        room = min(MAX_FOLLOWERS, self.demand.slots * self.demand.followers) - follower_count
+        if self.demand.is_strict:
+            return min(room, self.prefetch - held_count)
+        return room
 
-    def _changed_limits(self, lines: Lines, taken: Sequence[TakenEvent]) -> dict[int, LimitedLines | None]:
+    def _collect_limits(self, lines: Lines, taken: Sequence[TakenEvent]) -> dict[int, LimitedLines | None]:
         """Returns the limits of the events that this round has taken, and of all held ones if a control has changed.
         It also caches the limits of the hand, which are needed between two rounds."""
         if not lines.limits.version and lines.rules.total is None:
             return {}
         hand = lines.held_events(self.store.holder)
-        lines.limits.load(name for event in hand.values() for name in event.path)
-        numbers = [event.number for event in taken] if lines.limits.version == self.controls_version else list(hand)
+        lines.limits.load(chain.from_iterable(event.path for event in hand.values()))
+        if lines.limits.version == self.controls_version:
+            numbers = [event.number for event in taken]
+        else:
+            numbers = list(hand)
         return {number: lines.limited_lines(hand[number].path) for number in numbers}
 
-    def _announce_limits(self, limits: Mapping[int, LimitedLines | None], new: Mapping[int, Delivery]) -> None:
+    def _announce_limits(
+        self, limits: Mapping[int, LimitedLines | None], new_deliveries: Mapping[int, Delivery]
+    ) -> None:
         """Gives the deliveries their limits, and recalls those that the session has received under others."""
-        outdated = set()
+        outdated_deliveries = set()
         for number, limited_lines in limits.items():
-            if number in new:
-                new[number].limits = limited_lines
-            elif number in self._held and self._held[number].limits != limited_lines:
-                self._held[number].limits = limited_lines
-                outdated.add(self._held[number])
-        if outdated:
-            self._recall(outdated)
+            if number in new_deliveries:
+                new_deliveries[number].limits = limited_lines
+            elif number in self._deliveries and self._deliveries[number].limits != limited_lines:
+                self._deliveries[number].limits = limited_lines
+                outdated_deliveries.add(self._deliveries[number])
+        if outdated_deliveries:
+            self._recall(outdated_deliveries)
 
-    def _received(self, taken: Sequence[TakenEvent], deliveries: Mapping[int, Delivery]) -> None:
+    def _record_round(self, taken: Sequence[TakenEvent], deliveries: Mapping[int, Delivery]) -> None:
         """Records the result of a committed round."""
-        self._unstarted.clear()
-        self._holds.clear()
-        self._held.update(deliveries)
-        self._retries.clear()
-        self._deleted = {event.number for event in taken} - deliveries.keys()  # they were cancelled
-        self._has_cancelled = bool(self._deleted) or (self._has_cancelled and not deliveries)
+        self._unstarted_numbers.clear()
+        self._hold_seconds.clear()
+        self._deliveries.update(deliveries)
+        self._retry_delays.clear()
+        self._deleted_numbers = {event.number for event in taken} - deliveries.keys()  # These were cancelled.
+        if self._deleted_numbers:
+            self._skips_cancelled = True
+        elif deliveries:
+            self._skips_cancelled = False
         for event in taken:
             if event.is_duplicate and event.number in deliveries:
                 deliveries[event.number].is_duplicate = True
                 deliveries[event.number].replaced_by = event.replaced_by
-        for message in (delivery.message for delivery in deliveries.values()):
+        for delivery in deliveries.values():
+            message = delivery.message
             if self.demand.rules.lacks_keys(message.headers):  # The consumer counts by the same keys.
                 message.headers = self.demand.rules.with_keys(message.headers, message.body)
         if sum(len(delivery.message.body) for delivery in deliveries.values()) > MAX_BATCH_BYTES:
@@ -468,27 +556,31 @@ class KeyedSubscription:
         elif len(taken) >= self._batch_size:
             self._batch_size = min(MAX_BATCH_SIZE, 2 * self._batch_size)
 
-    def _plan(self, lines: Lines, standing: RoundStart, has_changed: bool) -> None:
+    def _schedule_next_round(self, lines: Lines, start: RoundStart, *, has_changed: bool) -> None:
         """Sets the time of the next round, and wakes idle sessions if this one leaves work behind."""
         holder = self.store.holder
-        is_taking = self.prefetch > 0 and not standing.is_paused and holder in standing.subscribers
-        self._load = lines.runnable_count(holder)
-        self._is_shared_with_idle = bool(lines.head.idle - {holder})
+        is_taking = self.prefetch > 0 and not start.is_paused and holder in start.subscribers
+        self._runnable_count = lines.runnable_count(holder)
+        self._has_idle_peer = bool(lines.head.idle - {holder})
         self.has_room = is_taking and self._room(lines) > 0
         self.is_owed = self.has_room and lines.is_startable
         self.backlog = describe_backlog(lines)
-        self.has_more = self.is_owed or bool(self._deleted) or (self._has_arrivals and self.prefetch > 0)
-        self.has_more |= lines.has_unapplied_controls
+        must_file = self._has_arrivals and self.prefetch > 0
+        self.has_more = self.is_owed or bool(self._deleted_numbers) or must_file or lines.has_unapplied_controls
         if self.has_more:
             self.request_round()
         if is_taking:
             self.timer = lines.next_timer
-            self.request_round(self.timer - standing.now + (0.0 if self._has_set_timer else LATE_TIMER))
-        if lines.head.holders - standing.subscribers - {holder} and self.prefetch:
+            delay = self.timer - start.now
+            if not self._has_set_timer:
+                delay += LATE_TIMER
+            self.request_round(delay)
+        absent_holders = lines.head.holders - start.subscribers - {holder}
+        if absent_holders and self.prefetch:
             self.request_round(RECONCILE_INTERVAL)
         if not self.prefetch and self._owns_unique_key(lines):
-            self.request_round(RECONCILE_INTERVAL if standing.subscribers else STOPPING_POLL_INTERVAL)
-        if has_changed and lines.is_startable and not self.has_room and self._is_shared_with_idle:
+            self.request_round(RECONCILE_INTERVAL if start.subscribers else STOPPING_POLL_INTERVAL)
+        if has_changed and lines.is_startable and not self.has_room and self._has_idle_peer:
             self.store.wake_others()
-        if not self.prefetch and not self._held:
+        if not self.prefetch and not self._deliveries:
             self.store.withdraw()

@@ -12,13 +12,16 @@ from .fifos import Fifos
 from .rows import FORMAT, HEAD, Deferral, Head, KeyState, Line, RowCache, RowChange, RowSource
 
 MAX_BUSIEST: Final = 10
-MAX_RETRY_CHECKS: Final = 200  # in a second
+"""The number of keys that a report lists."""
+MAX_RETRY_CHECKS: Final = 200
+"""How many lines per second may check that the retry which they await still exists."""
 SLOW_RETRY_CHECK: Final = 60.0
 """Seconds between the checks of a line in which nothing waits behind the retry. They only correct the counts."""
 
 DUPLICATES: Final = "d"
 """The line of the events that ``unique_by`` has discarded. It has no parent. A consumer records their ending."""
 HAND_PREFIX: Final = "h"
+"""Begins the key of the row that lists the events which a session holds. The session's number follows."""
 
 _line_decoder: Final = msgpack.Decoder(Line)
 _EMPTY_LINE: Final = msgpack.encode([])
@@ -28,12 +31,16 @@ class LineTree:
     """The lines of one queue at the broker's time ``now``. ``Lines`` describes the arguments."""
 
     def __init__(self, source: RowSource, limits: LineLimits, head: Head | None, retry_check: float) -> None:
-        self.head = Head(FORMAT, limits.rules, controls_version=limits.version) if head is None else head
+        if head is None:
+            self.head = Head(FORMAT, limits.rules, controls_version=limits.version)
+            self._saved_head = b""
+        else:
+            self.head = head
+            self._saved_head = msgpack.encode(head)
         self.rows = RowCache(source, is_empty=head is None)
         self.limits = limits
         self.now = 0.0
         self._retry_check = retry_check
-        self._saved_head = b"" if head is None else msgpack.encode(head)
 
     def load(self, names: Iterable[str]) -> None:
         """Reads these lines and their controls, so that each does not take a query of its own."""
@@ -45,16 +52,20 @@ class LineTree:
         return Fifos(self.rows, name, self.line(name))
 
     def line(self, name: str) -> Line:
-        return self.rows.get(name, _line_decoder, _EMPTY_LINE) if name else self.head.root
+        if name == QUEUE:
+            return self.head.root
+        return self.rows.get(name, _line_decoder, _EMPTY_LINE)
 
     def is_open(self, name: str) -> bool:
+        """Returns whether the line may start an event now."""
         return self._is_open(name, self.line(name))
 
     def _is_open(self, name: str, line: Line) -> bool:
         limits = self.limits.get(name)
         if limits.is_paused or line.closed_until > self.now:
             return False
-        return not 0 < limits.at_once <= sum(line.running.values())
+        is_full = 0 < limits.at_once <= sum(line.running.values())
+        return not is_full
 
     def offer(self, name: str) -> None:
         """Appends a line that could start an event to its parent, and so on upwards."""
@@ -74,7 +85,8 @@ class LineTree:
         for name in reversed(path):
             self.offer(name)
 
-    def count(self, path: LinePath, change: int) -> None:
+    def change_count(self, path: LinePath, change: int) -> None:
+        """Adds ``change`` to the number of waiting events in the queue and in each line of the path."""
         self.head.root.count += change
         for name in path:
             line = self.line(name)
@@ -85,7 +97,7 @@ class LineTree:
     def add(self, path: LinePath, priority: int, number: int) -> None:
         """Appends an event to its line."""
         self.fifos(leaf(path)).append(priority, number)
-        self.count(path, 1)
+        self.change_count(path, 1)
 
     def hold(self, name: str, until: float) -> None:
         """Closes the line of a key, unless a deploy has put another key above it: no resume could end that hold."""
@@ -100,14 +112,17 @@ class LineTree:
         line.next_start = last_start_at + line.interval
 
     def await_retry(self, name: str, number: int, until: float) -> None:
+        """Closes a line until the retry of the event ``number`` is due."""
         self.line(name).retrying = number
         self.defer(name, Deferral.RETRY, until)
 
     def defer(self, name: str, deferral: Deferral, until: float) -> None:
+        """Closes a line until the given time. This replaces its earlier deferral."""
         line = self.line(name)
         self.end_deferral(line)
         if until > self.now:
-            line.deferral, line.deferred_until = deferral, until
+            line.deferral = deferral
+            line.deferred_until = until
             self.head.deferrals[deferral] = self.head.deferrals.get(deferral, 0) + 1
             if deferral is Deferral.RETRY:
                 self.head.behind_retries += line.count
@@ -117,7 +132,8 @@ class LineTree:
             self.head.deferrals[line.deferral] -= 1
         if line.deferral is Deferral.RETRY:
             self.head.behind_retries -= line.count
-        line.deferral, line.deferred_until = None, 0.0
+        line.deferral = None
+        line.deferred_until = 0.0
 
     # Saving
 
@@ -129,11 +145,17 @@ class LineTree:
         """Ends the round, and returns the rows to store. If there are any, the last one is the head."""
         for name, value in list(self.rows.used.items()):
             if isinstance(value, Line):
-                self.offer(name)  # its timer may be due, and is about to be replaced
-        saved = [self._save(key, value) for key, value in self.rows.used.items()]
-        rows = [row for row in saved if row is not None]
-        self.rows.saved()
-        busiest = sorted(self.head.busiest.items(), key=lambda item: (-item[1].count, item[0]))
+                self.offer(name)  # Its timer may be due, and is about to be replaced.
+        rows = []
+        for key, value in self.rows.used.items():
+            if isinstance(value, Line):
+                change = self._save_line(key, value)
+            else:
+                change = self._save_collection(key, value)
+            if change is not None:
+                rows.append(change)
+        self.rows.end_round()
+        busiest = sorted(self.head.busiest.items(), key=_busiest_first)
         self.head.busiest = dict(busiest[:MAX_BUSIEST])
         self.limits.load([QUEUE, *self.head.busiest])  # The report needs them after the round.
         if not rows and msgpack.encode(self.head) == self._saved_head:
@@ -142,44 +164,61 @@ class LineTree:
         self._saved_head = msgpack.encode(self.head)
         return [*rows, RowChange(HEAD, self._saved_head)]
 
-    def _save(self, key: str, value: object) -> RowChange | None:
-        if not isinstance(value, Line):
-            if not value and key[:1] == HAND_PREFIX:
-                self.head.holders.discard(int(key[1:]))
-            return self.rows.save(key, value or None)
+    def _save_collection(self, key: str, collection: object) -> RowChange | None:
+        """Saves a row that is not a line, such as a page or a hand. An empty one is deleted."""
+        if collection:
+            return self.rows.save(key, collection)
+        if key.startswith(HAND_PREFIX):
+            self.head.holders.discard(int(key.removeprefix(HAND_PREFIX)))
+        return self.rows.save(key, None)
+
+    def _save_line(self, name: str, line: Line) -> RowChange | None:
+        """Saves a line, and updates its summary in the head. A line that is not in use is deleted."""
         if self.limits.version:
-            self._count_paused(key, value)
-        timer = self._timer_of(key, value)
+            self._update_paused_count(name, line)
+        timer = self._calculate_timer(name, line)
         if timer is not None:
             self.head.next_timer = min(self.head.next_timer, timer)
-        if value.count and value.parent == QUEUE:
-            running = sum(value.running.values())
-            state = KeyState(
-                value.count, running, value.next_start, value.deferral, value.deferred_until, value.held_until
+        if line.count and line.parent == QUEUE:
+            self.head.busiest[name] = KeyState(
+                count=line.count,
+                running=sum(line.running.values()),
+                next_start=line.next_start,
+                deferral=line.deferral,
+                deferred_until=line.deferred_until,
+                held_until=line.held_until,
             )
-            self.head.busiest[key] = state
         else:
-            self.head.busiest.pop(key, None)
-        is_in_use = value.waiting or value.count or value.running or value.offered or timer is not None
-        return self.rows.save(key, value if is_in_use else None, timer)
+            self.head.busiest.pop(name, None)
+        is_in_use = line.waiting or line.count or line.running or line.offered or timer is not None
+        if is_in_use:
+            return self.rows.save(name, line, timer)
+        return self.rows.save(name, None)
 
-    def _count_paused(self, name: str, line: Line) -> None:
-        paused_count = line.count if line.count and self.limits.get(name).is_paused else 0
+    def _update_paused_count(self, name: str, line: Line) -> None:
+        paused_count = 0
+        if line.count and self.limits.get(name).is_paused:
+            paused_count = line.count
         self.head.paused = max(0, self.head.paused + paused_count - line.paused_count)
         line.paused_count = paused_count
 
-    def _timer_of(self, name: str, line: Line) -> float | None:
+    def _calculate_timer(self, name: str, line: Line) -> float | None:
         """Returns when the line must be looked at again: when it opens, or to check that its retry still exists."""
         if line.closed_until <= self.now:
             return None
         if line.deferral is not Deferral.RETRY:
             return line.closed_until
-        retries = self.head.deferrals[Deferral.RETRY]
+        retry_count = self.head.deferrals[Deferral.RETRY]
         if name[:1] == ORDER or line.count > 1:
-            interval = retries / MAX_RETRY_CHECKS
+            interval = retry_count / MAX_RETRY_CHECKS
         else:
-            interval = max(SLOW_RETRY_CHECK, retries)
+            interval = max(SLOW_RETRY_CHECK, retry_count)  # All such lines together check at most once a second.
         return min(line.closed_until, self.now + max(self._retry_check, interval))
+
+
+def _busiest_first(item: tuple[str, KeyState]) -> tuple[int, str]:
+    name, state = item
+    return -state.count, name
 
 
 def leaf(path: LinePath) -> str:

@@ -1,7 +1,7 @@
 """Implements ``unique_by``: a line keeps one event of its key, and moves the others to the line of duplicates.
 
-An event meets the kept one when it arrives, and again whenever it returns from a session, as for a retry. So at most
-one waits, and an older one never starts after the one that has replaced it.
+An event is compared with the kept one, its *rival*, when it arrives, and again whenever it returns from a session, as
+for a retry. So at most one waits, and an older one never starts after the one that has replaced it.
 """
 
 from collections.abc import Sequence
@@ -16,18 +16,25 @@ from .events import Arrival, ClaimedEvent, EventLookup
 from .rows import Deferral, UniqueWinner
 from .tree import DUPLICATES, LineTree, leaf
 
-_WINNERS: Final = "w"
+# For each waiting duplicate, these rows store the id of its *winner*, which is the event that was kept instead.
+_WINNERS_PREFIX: Final = "w"
 _NUMBERS_IN_ROW: Final = 1024
 _winners_decoder: Final = msgpack.Decoder(dict[int, str])
 _NO_WINNERS: Final = msgpack.encode({})
 
 
 def make_winner(event: Arrival | ClaimedEvent, uniqueness: Uniqueness, since: float) -> UniqueWinner:
-    """Returns what a line remembers of an event with a unique key."""
+    """Returns the record that a line stores if it keeps this event."""
     key = unique_key(event.headers)
     assert key is not None
     return UniqueWinner(
-        event.number, key, event.published, since, uniqueness.keep, event.id, h.priority(event.headers)
+        number=event.number,
+        key=key,
+        published=event.published,
+        since=since,
+        keep=uniqueness.keep,
+        id=event.id,
+        priority=h.priority(event.headers),
     )
 
 
@@ -37,7 +44,7 @@ class UniqueKeys:
     def __init__(self, tree: LineTree, events: EventLookup) -> None:
         self._tree = tree
         self._events = events
-        self._winners: dict[int, str] = {}  # for each duplicate of this round, the id of the event that was kept
+        self._unsaved_winner_ids: dict[int, str] = {}  # This round's duplicates, by number.
 
     def file(self, arrival: Arrival, path: LinePath, uniqueness: Uniqueness) -> bool:
         """Puts an event into its line, or among the duplicates, and restarts the debounce. Returns whether the line
@@ -45,7 +52,7 @@ class UniqueKeys:
         line = self._tree.line(leaf(path))
         self._events.add(arrival)
         event = make_winner(arrival, uniqueness, arrival.ready_at)
-        rival = self._rival_of(event, path)
+        rival = self._find_rival(event, path)
         awaits_retry = line.deferral is Deferral.RETRY
         if rival is not None and not awaits_retry and not self._events.has_expired(rival.number, self._tree.now):
             event.since = rival.since
@@ -60,12 +67,12 @@ class UniqueKeys:
             line.kept = event
         is_retry = h.GENERATION in arrival.headers
         if uniqueness.debounce and not is_retry and line.deferral is not Deferral.RETRY:
-            quiet_at = min(arrival.ready_at + uniqueness.debounce, event.since + uniqueness.debounce_max)
-            self._tree.defer(leaf(path), Deferral.DEBOUNCE, quiet_at)
+            debounce_end = min(arrival.ready_at + uniqueness.debounce, event.since + uniqueness.debounce_max)
+            self._tree.defer(leaf(path), Deferral.DEBOUNCE, debounce_end)
         return is_kept
 
     def start(self, number: int, path: LinePath) -> UniqueWinner | None:
-        """Records that an event leaves its line to run. Returns what the line knew of it, if it was the kept one."""
+        """Records that an event leaves its line to run. Returns the line's record of it, if it was the kept one."""
         line = self._tree.line(leaf(path))
         event = line.kept
         if event is None or event.number != number:
@@ -86,12 +93,10 @@ class UniqueKeys:
             self._events.load([event.number, line.kept.number])
         if not self._events.exists(event.number):
             return None
-        started = line.started
-        is_other_start = started is not None and started.number != event.number and started.key == event.key
-        if started is not None and is_other_start and started.published >= event.published:
-            self.discard(event.number, started.id)
+        if line.started is not None and _supersedes(line.started, event):
+            self.discard(event.number, line.started.id)
             return None
-        rival = self._rival_of(event, path)
+        rival = self._find_rival(event, path)
         if rival is not None and self._prevails(rival, event):
             self._merge_into(rival, event, path)
             return None
@@ -103,15 +108,19 @@ class UniqueKeys:
             line.kept = event
         return event.priority
 
-    def _rival_of(self, event: UniqueWinner, path: LinePath) -> UniqueWinner | None:
+    def _find_rival(self, event: UniqueWinner, path: LinePath) -> UniqueWinner | None:
         """Returns the event that the line keeps for the same key. Forgets one that has been cancelled."""
         line = self._tree.line(leaf(path))
-        kept = line.kept
-        if kept is not None and not self._events.exists(kept.number):
-            self._remove(kept.number, path)
+        rival = line.kept
+        if rival is None:
+            return None
+        if not self._events.exists(rival.number):
+            self._remove(rival.number, path)
             line.kept = None
             return None
-        return kept if kept is not None and kept.key == event.key else None
+        if rival.key != event.key:
+            return None
+        return rival
 
     def _prevails(self, later: UniqueWinner, earlier: UniqueWinner) -> bool:
         """Returns whether the event that has come to its line ``later`` is kept. An expired one displaces none."""
@@ -125,41 +134,43 @@ class UniqueKeys:
         """Gives an event the position of its waiting rival, or a new one if its own priority is higher. A rival that
         is held, or deep in a long line, stays."""
         fifos = self._tree.fifos(leaf(path))
-        priority = fifos.priority_of(rival.number)
+        priority = fifos.find_priority(rival.number)
         if priority is None:
             self._tree.add(path, event.priority, event.number)
             return
-        self._stop_awaiting(rival.number, path)
+        self._stop_awaiting_retry(rival.number, path)
         self.discard(rival.number, event.id)
         fifos.replace(priority, rival.number, event.number)
         own_priority = event.priority
         event.priority = priority
         self._raise_priority(event, own_priority, path)
 
-    def _merge_into(self, kept: UniqueWinner, duplicate: UniqueWinner, path: LinePath) -> None:
-        self.discard(duplicate.number, kept.id)
-        self._raise_priority(kept, duplicate.priority, path)
+    def _merge_into(self, winner: UniqueWinner, duplicate: UniqueWinner, path: LinePath) -> None:
+        """Discards a duplicate. The winner inherits its priority if that is higher."""
+        self.discard(duplicate.number, winner.id)
+        self._raise_priority(winner, duplicate.priority, path)
 
     def _raise_priority(self, event: UniqueWinner, priority: int, path: LinePath) -> None:
         fifos = self._tree.fifos(leaf(path))
-        waits_at = fifos.priority_of(event.number)
+        current_priority = fifos.find_priority(event.number)
         event.priority = max(event.priority, priority)
-        if waits_at is not None and waits_at < priority:
-            fifos.remove(waits_at, event.number)
+        if current_priority is not None and current_priority < priority:
+            fifos.remove(current_priority, event.number)
             fifos.append(priority, event.number)
 
     def _remove(self, number: int, path: LinePath) -> bool:
         """Takes a waiting event out of its line, and returns whether it was found."""
         fifos = self._tree.fifos(leaf(path))
-        priority = fifos.priority_of(number)
+        priority = fifos.find_priority(number)
         if priority is None:
             return False
-        self._stop_awaiting(number, path)
+        self._stop_awaiting_retry(number, path)
         fifos.remove(priority, number)
-        self._tree.count(path, -1)
+        self._tree.change_count(path, -1)
         return True
 
-    def _stop_awaiting(self, number: int, path: LinePath) -> None:
+    def _stop_awaiting_retry(self, number: int, path: LinePath) -> None:
+        """Opens the line if it is closed for the retry of this event."""
         line = self._tree.line(leaf(path))
         if line.deferral is Deferral.RETRY and line.retrying == number:
             self._tree.end_deferral(line)
@@ -171,28 +182,31 @@ class UniqueKeys:
         self._tree.fifos(DUPLICATES).append(0, number)
         self._tree.head.duplicates += 1
         if winner:
-            self._winners[number] = winner
+            self._unsaved_winner_ids[number] = winner
 
-    def pop_duplicates(self, most: int) -> dict[int, str]:
-        """Removes up to ``most`` duplicates, and returns the ids of their winners by their numbers."""
+    def pop_duplicates(self, limit: int) -> dict[int, str]:
+        """Removes up to ``limit`` duplicates, and returns the ids of their winners by their numbers."""
         numbers = []
-        for _ in range(min(most, self._tree.head.duplicates)):
+        for _ in range(min(limit, self._tree.head.duplicates)):
             number = self._tree.fifos(DUPLICATES).pop(0)
             assert isinstance(number, int)
             numbers.append(number)
         self._tree.head.duplicates -= len(numbers)
-        self._load_winners([number for number in numbers if number not in self._winners])
-        return {
-            number: self._winners.pop(number, "") or self._stored_winners(number).pop(number, "")
-            for number in numbers
-        }
+        self._load_winners([number for number in numbers if number not in self._unsaved_winner_ids])
+        winner_ids = {}
+        for number in numbers:
+            if number in self._unsaved_winner_ids:
+                winner_ids[number] = self._unsaved_winner_ids.pop(number)
+            else:
+                winner_ids[number] = self._stored_winners(number).pop(number, "")
+        return winner_ids
 
     def store_winners(self) -> None:
         """Moves the winners of the duplicates that nobody has taken in this round into rows."""
-        self._load_winners(list(self._winners))
-        for number, winner in self._winners.items():
+        self._load_winners(list(self._unsaved_winner_ids))
+        for number, winner in self._unsaved_winner_ids.items():
             self._stored_winners(number)[number] = winner
-        self._winners.clear()
+        self._unsaved_winner_ids.clear()
 
     def _load_winners(self, numbers: Sequence[int]) -> None:
         self._tree.rows.load(map(_winners_row_key, numbers))
@@ -201,5 +215,10 @@ class UniqueKeys:
         return self._tree.rows.get(_winners_row_key(number), _winners_decoder, _NO_WINNERS)
 
 
+def _supersedes(event: UniqueWinner, other: UniqueWinner) -> bool:
+    """Returns whether these are two events with the same key, of which the first is not the older one."""
+    return event.number != other.number and event.key == other.key and event.published >= other.published
+
+
 def _winners_row_key(number: int) -> str:
-    return f"{_WINNERS}{number // _NUMBERS_IN_ROW}"
+    return f"{_WINNERS_PREFIX}{number // _NUMBERS_IN_ROW}"

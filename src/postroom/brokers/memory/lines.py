@@ -116,9 +116,9 @@ class MemoryLines(LineStore):
         rows = self._view.lines.rows
         return {key: rows[key].state or b"" for key in keys if key in rows}
 
-    def timers(self, since: float, most: int) -> list[tuple[str, float]]:
+    def timers(self, since: float, limit: int) -> list[tuple[str, float]]:
         timers = ((row.timer, row.key) for row in self._view.lines.rows.values() if row.timer is not None)
-        return [(key, timer) for timer, key in heapq.nsmallest(most, timers)]
+        return [(key, timer) for timer, key in heapq.nsmallest(limit, timers)]
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
         return {number: message.headers for number, message in self._messages(numbers).items()}
@@ -126,8 +126,8 @@ class MemoryLines(LineStore):
     def controls(self, keys: Collection[str]) -> list[Control]:
         return self._view.controls.of_keys(keys)
 
-    def changed_controls(self, after: int, most: int) -> list[Control]:
-        return [control for control in self._view.controls.rows.values() if control.version > after][:most]
+    def changed_controls(self, after: int, limit: int) -> list[Control]:
+        return [control for control in self._view.controls.rows.values() if control.version > after][:limit]
 
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
         return {number: message.body for number, message in self._messages(numbers).items()}
@@ -148,7 +148,7 @@ class MemoryLines(LineStore):
             for event in events
         ]
 
-    def arrivals(self, cursor: dict[str, bytes], most: int) -> tuple[list[Arrival], bool]:
+    def arrivals(self, cursor: dict[str, bytes], limit: int) -> tuple[list[Arrival], bool]:
         ready, last = self._view.ready, int(cursor.get("", b"0"))
         urgent = ready[bisect_right(ready, (False, last), key=_place) : bisect_left(ready, (True, 0), key=_place)]
         events = sorted(urgent + ready[bisect_right(ready, (True, last), key=_place) :], key=attrgetter("number"))

@@ -138,8 +138,8 @@ class PostgreSQLLines(LineStore):
             raise RoundConflict
         return {key: state for key, (_, state) in rows.items()}
 
-    def timers(self, since: float, most: int) -> list[tuple[str, float]]:
-        rows = self._connection.execute(sql.TIMERS, (self._queue, since, most))
+    def timers(self, since: float, limit: int) -> list[tuple[str, float]]:
+        rows = self._connection.execute(sql.TIMERS, (self._queue, since, limit))
         return [(key.decode(), timer) for key, timer in rows]
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
@@ -149,8 +149,8 @@ class PostgreSQLLines(LineStore):
         wanted = arrays.texts([stored_key(key) for key in keys])
         return controls_in(self._connection.execute(CONTROL_STATEMENTS.of_keys, (self._queue, wanted)))
 
-    def changed_controls(self, after: int, most: int) -> list[Control]:
-        return controls_in(self._connection.execute(CONTROL_STATEMENTS.changed, (self._queue, after, most)))
+    def changed_controls(self, after: int, limit: int) -> list[Control]:
+        return controls_in(self._connection.execute(CONTROL_STATEMENTS.changed, (self._queue, after, limit)))
 
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
         return self._by_number(sql.BODIES, numbers)
@@ -174,7 +174,7 @@ class PostgreSQLLines(LineStore):
                 )
         return found
 
-    def arrivals(self, cursor: dict[str, bytes], most: int) -> tuple[list[Arrival], bool]:
+    def arrivals(self, cursor: dict[str, bytes], limit: int) -> tuple[list[Arrival], bool]:
         if not cursor:
             for lane in self._subscription.lanes.values():
                 lane.empty = False
@@ -188,9 +188,9 @@ class PostgreSQLLines(LineStore):
             names = [name for name in self._subscription.lanes if name in names or not name.endswith(URGENT)]
         cursors = {name: msgpack.decode(cursor.get(name, b"\x90"), type=Cursor) for name in names}
         # Lanes that have never had an event do not reduce the share of the others.
-        limit = max(MIN_BATCH_SIZE, most // max(1, sum(name in cursor for name in names) or len(names)))
-        found = self._late_pages(cursors, limit)
-        found |= self._new_events({name: cursors[name] for name in names if name not in found}, limit)
+        lane_limit = max(MIN_BATCH_SIZE, limit // max(1, sum(name in cursor for name in names) or len(names)))
+        found = self._late_pages(cursors, lane_limit)
+        found |= self._new_events({name: cursors[name] for name in names if name not in found}, lane_limit)
         arrivals = []
         known_headers: dict[str | None, Headers] = {}  # most events of a burst have the same
         for name, rows in found.items():

@@ -123,8 +123,8 @@ class SQLiteLines(LineStore):
         states = msgspec.json.decode(self._value(_READ, self._number, _json([escaped_key(key) for key in keys])))
         return {unescaped_key(key): bytes.fromhex(state) for key, state in states.items()}
 
-    def timers(self, since: float, most: int) -> list[tuple[str, float]]:
-        timers = msgspec.json.decode(self._value(_TIMERS, self._number, since - 0.001, most))
+    def timers(self, since: float, limit: int) -> list[tuple[str, float]]:
+        timers = msgspec.json.decode(self._value(_TIMERS, self._number, since - 0.001, limit))
         return [(unescaped_key(key), float(timer)) for key, timer in timers]
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
@@ -134,8 +134,8 @@ class SQLiteLines(LineStore):
         wanted = _json([stored_key(key) for key in keys])
         return controls_in(self._connection.execute(CONTROL_STATEMENTS.of_keys, (self._queue, wanted)))
 
-    def changed_controls(self, after: int, most: int) -> list[Control]:
-        return controls_in(self._connection.execute(CONTROL_STATEMENTS.changed, (self._queue, after, most)))
+    def changed_controls(self, after: int, limit: int) -> list[Control]:
+        return controls_in(self._connection.execute(CONTROL_STATEMENTS.changed, (self._queue, after, limit)))
 
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
         return dict(self._connection.execute(_BODIES, (_json(list(numbers)),)).fetchall())
@@ -148,15 +148,15 @@ class SQLiteLines(LineStore):
             for seq, holder, returns, headers, published, event_id in rows
         ]
 
-    def arrivals(self, cursor: dict[str, bytes], most: int) -> tuple[list[Arrival], bool]:
+    def arrivals(self, cursor: dict[str, bytes], limit: int) -> tuple[list[Arrival], bool]:
         arrivals, has_more = [], False
         for name, (first, last) in _RANGES.items():
             after = int(cursor.get(name, first - 1))
-            rows: list[_ArrivalRow] = decode_rows(self._value(_ARRIVALS, self._number, after, last, most))
+            rows: list[_ArrivalRow] = decode_rows(self._value(_ARRIVALS, self._number, after, last, limit))
             if rows:
                 cursor[name] = b"%d" % rows[-1][0]
                 self._passed.add(name)
-            has_more |= len(rows) == most
+            has_more |= len(rows) == limit
             arrivals += [
                 Arrival(seq, valid(headers), published, ready_at, event_id)
                 for seq, headers, published, ready_at, event_id in rows
