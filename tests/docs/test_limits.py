@@ -77,9 +77,9 @@ def expected() -> dict[str, list[float]]:
         "a payload with": of("core.history.recorder", "MAX_PAYLOAD_BYTES"),
         "a log with": of("core.executor.kept_log", "MAX_LINES", "MAX_CHARACTERS"),
         "a recorded error": of("core.history.recorder", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
-        "attempts searched": of("operate.events.search", "RECENT"),
+        "attempts searched": of("operate.events.search_history", "RECENT"),
         "jobs searched": of("brokers.interface.inspection", "MAX_PEEKED")
-        + of("operate.events.search", "MAX_DELAYED"),
+        + of("operate.events.search_queues", "MAX_DELAYED"),
         "one bulk action": of("cli.search", "MAX_SELECTED") + of("django.dashboard.search", "MAX_SELECTED"),
         "attempts, children": of("operate.events.story", "MAX_ATTEMPTS", "MAX_CHILDREN"),
         "the audit log": of("extensions.results.results", "MAX_RETENTION", unit=DAY)

@@ -52,7 +52,7 @@ IMPORTED = {"django", "aiohttp", "postroom.live.hub"} & set(sys.modules)
 def patient_search(monkeypatch):
     # The page shows what it has found after a fraction of a second, which on a busy machine may be nothing.
     stopped = SimpleNamespace(**vars(time) | {"monotonic": lambda: 0.0})
-    monkeypatch.setattr("postroom.operate.events.search.time", stopped)
+    monkeypatch.setattr("postroom.operate.events.search_run.time", stopped)
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,8 @@ from postroom.errors import PostroomError
 from .find_arguments import ArgumentFilter
 from .hits import SearchHit
 from .query import SearchQuery
-from .search import outbox_gaps, search_events
+from .search import search_events
+from .search_gaps import outbox_gaps
 
 log = logging.getLogger("postroom")
 

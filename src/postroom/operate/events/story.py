@@ -24,7 +24,8 @@ from postroom.operate.queue_names import known_queues
 from .abbreviations import abbreviates
 from .hits import SearchHit, event_hit, finished_hit
 from .query import SearchQuery, SearchResult
-from .search import history_gaps, outbox_gaps, search_events
+from .search import search_events
+from .search_gaps import history_gaps, outbox_gaps
 from .state_filter import SEARCH_STATES
 
 MAX_ATTEMPTS: Final = 100

@@ -1,0 +1,79 @@
+"""The part of a search that reads the stored flows and their checkpoints."""
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.errors import PostroomError
+from postroom.extensions.flows.searching import in_kept, starting_event
+from postroom.extensions.results.results import find_results
+from postroom.extensions.results.searched_rows import SearchedRow, scan_rows
+from postroom.extensions.results.states import FlowState
+
+from . import flows
+from .hits import SearchHit, flow_fingerprint
+from .search_run import MIN_READ, SearchRun
+from .state_filter import FLOWS
+
+
+def collect_flows(run: SearchRun) -> None:
+    """Collects the flows whose id, payload or checkpoints match, in up to a third of the remaining time. It adds no
+    hits yet, because a flow that has an event is listed as that event."""
+    deadline = run.deadline_for_share(shares=3)
+    for queue in run.flow_queues:
+        try:
+            _collect_from_queue(run, queue, deadline)
+        except PostroomError as error:
+            run.add_gap(f"The flows of {queue} were not searched: {error}")
+
+
+def _collect_from_queue(run: SearchRun, queue: str, deadline: float) -> None:
+    results = find_results(run.broker, queue)
+    if results is None:
+        raise PostroomError("they are in the application's database, so name it with --app MODULE.")
+    flow_id = run.query.event or run.query.text
+    if flow_id:  # An id is found at once, however many flows there are.
+        row = results.one(flow_id)
+        if row is not None:
+            run.matching_flows[queue, flow_id] = SearchedRow(queue, flow_id, row)
+    if run.query.event:
+        return
+    is_readable = run.query.readable(queue)
+    flow = None
+    for index, entry in enumerate(scan_rows(results.table, queue)):
+        if not entry.row.step:  # A flow's own row comes before its checkpoints.
+            flow = entry
+        if flow is None or flow.event != entry.event:
+            continue
+        if _matches(run, flow, entry, is_readable=is_readable):
+            run.matching_flows[queue, flow.event] = flow
+        if index >= MIN_READ and run.has_reached(deadline):
+            run.add_timeout_gap(f"Only some of the flows of {queue} were searched.", FLOWS)
+            return
+
+
+def _matches(run: SearchRun, flow: SearchedRow, entry: SearchedRow, *, is_readable: bool) -> bool:
+    """Returns whether a flow matches because of ``entry``, which is its own row or one of its checkpoints."""
+    if not run.query.text:
+        return flow.is_unfinished_flow
+    if run.text_matches_id_or_name(flow.event):
+        return True
+    return is_readable and in_kept(run.value, entry)
+
+
+def add_flows_without_event(run: SearchRun) -> None:
+    """Adds a hit for each collected flow whose event was not found in its queue."""
+    for flow in run.matching_flows.values():
+        event = starting_event(flow) or Message(flow.event, b"", {}, 0.0)
+        name = h.name_of(event.headers)
+        if not run.accepts_name(name):
+            continue
+        hit = SearchHit(
+            queue=flow.queue,
+            id=flow.event,
+            state=FLOWS,
+            at=flow.row.at,
+            name=name,
+            body=event.body or None,
+            detail=flows.STATES[FlowState(flow.row.state)],
+            mark=flow_fingerprint(flow),
+        )
+        run.add_hit(hit)

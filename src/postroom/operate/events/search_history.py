@@ -1,0 +1,179 @@
+"""The part of a search that reads the recorded attempts."""
+
+from collections.abc import Iterable, Sequence
+from itertools import product
+from typing import Any, Final
+
+from postroom.base.formatting import format_time
+from postroom.base.wire.message import time_in_id
+from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.store import store_of
+from postroom.core.queues import registry
+from postroom.core.queues.roles import role_of
+from postroom.errors import PostroomError
+
+from .contents import in_attempt
+from .hits import finished_hit
+from .search_gaps import abbreviate_queues, history_gaps
+from .search_run import EventKey, SearchRun
+from .state_filter import HISTORY
+from .words import hit_phase
+
+RECENT: Final = 2000
+"""How many of the latest attempts are read to find what the history has no index for."""
+
+
+class HistorySearch:
+    """Adds the matching attempts to a search, newest first, and the gaps of the history."""
+
+    def __init__(self, run: SearchRun) -> None:
+        self._run = run
+        self._query = run.query
+        self._queues = run.queues if run.query.queue else None  # None also finds queues that no longer exist.
+
+    def search(self) -> None:
+        run = self._run
+        query = self._query
+        try:
+            candidates = self._find_candidates()
+            since = time_in_id(query.event or query.parent or query.text)
+            run.result.gaps += history_gaps(run.broker, self._queues, since)
+        except PostroomError as error:
+            run.add_gap(f"The history was not searched: {error}")
+            return
+        by_cursor = {attempt.cursor: attempt for attempt in candidates}
+        attempts = _sort_newest_first(filter(self._is_wanted, by_cursor.values()))
+        if len(attempts) > run.limit:
+            run.result.more.add(HISTORY)
+            run.result.cursor = attempts[run.limit - 1].cursor
+        self._add_hits(attempts[: run.limit])
+
+    def _add_hits(self, attempts: list[RecordedAttempt]) -> None:
+        """Adds every attempt if only the history is searched. Otherwise an event has one hit, which shows its
+        present state, and one for its latest success, so that a duplicate does not hide that the work was done."""
+        run = self._run
+        lists_every_attempt = run.filter.places == {HISTORY}
+        listed_keys = set(run.unfinished_keys)
+        succeeded_keys: set[EventKey] = set()
+        for attempt in attempts:
+            key = attempt.queue, attempt.id
+            # A flow is also consumed whenever it begins to wait, which is no success.
+            if attempt.outcome == "consumed" and attempt.queue not in run.flow_queues:
+                is_new = key not in succeeded_keys
+                succeeded_keys.add(key)
+            else:
+                is_new = key not in listed_keys
+            listed_keys.add(key)
+            if is_new or lists_every_attempt:
+                run.add_hit(finished_hit(attempt))
+
+    def _find_candidates(self) -> list[RecordedAttempt]:
+        query = self._query
+        if query.text:
+            return self._find_by_text()
+        if query.release or "*" in query.name:
+            return self._scan_backwards()
+        return self._look_up(id=query.event or None)
+
+    def _find_by_text(self) -> list[RecordedAttempt]:
+        recent_attempts = self._read_page(limit=RECENT)
+        attempts = []
+        for event_id in {self._query.text, self._run.value.text}:
+            attempts += self._look_up(id=event_id)
+        attempts += filter(self._contains_text, recent_attempts)
+        attempts += self._find_by_field()
+        self._report_limits_of_index(has_older=len(recent_attempts) >= RECENT)
+        return attempts
+
+    def _find_by_field(self) -> list[RecordedAttempt]:
+        filters = {}
+        readable_queues = list(filter(self._query.readable, self._run.queues))
+        if len(readable_queues) < len(self._run.queues):
+            filters["queues"] = readable_queues
+        attempts = []
+        for path, text in product(self._field_paths(), self._run.value.spellings):
+            attempts += self._look_up(value=text, field=path, **filters)
+        return [attempt for attempt in attempts if self._query.readable(attempt.queue)]
+
+    def _field_paths(self) -> Sequence[str | None]:
+        """Returns the indexed fields that the search text may name. None stands for any field."""
+        value = self._run.value
+        if not value.path:
+            return [None]
+        declared_paths: set[str] = set()
+        for queue in registry.queues():
+            declared_paths.update(queue.search_by)
+        paths = [path for path in declared_paths if value.in_field(path, value.plain)]
+        typed_path, _, _ = value.text.partition("=")
+        return paths or [typed_path.strip()]
+
+    def _look_up(self, **filters: Any) -> list[RecordedAttempt]:
+        """Returns enough attempts from the index to fill the result, and to know whether there are more."""
+        if self._run.filter.selects_attempts_by_phase:
+            return self._scan_backwards(**filters)
+        return self._read_page(limit=self._run.limit + 1, **filters)
+
+    def _scan_backwards(self, **filters: Any) -> list[RecordedAttempt]:
+        """Reads page after page, until it has more wanted attempts than the limit or the time is up."""
+        run = self._run
+        attempts: list[RecordedAttempt] = []
+        cursor = self._query.before or None
+        while True:
+            page = self._read_page(limit=RECENT, before=cursor, **filters)
+            attempts += filter(self._is_wanted, page)
+            if len(page) < RECENT or len(attempts) > run.limit:
+                return attempts
+            oldest = page[-1]
+            cursor = oldest.cursor
+            if run.has_reached(run.deadline):
+                run.add_timeout_gap(
+                    f"Attempts before {format_time(oldest.ended, zone=True)} were not searched.", HISTORY
+                )
+                run.result.cursor = cursor
+                return attempts
+
+    def _read_page(self, limit: int, **overrides: Any) -> list[RecordedAttempt]:
+        """Returns the newest attempts that the index has for the query. ``overrides`` are further arguments of
+        ``HistoryStore.find``."""
+        query = self._query
+        filters: dict[str, Any] = {
+            "queues": self._queues,
+            "parent": query.parent or None,
+            "before": query.before or None,
+        }
+        if query.name and "*" not in query.name:
+            filters["name"] = query.name
+        filters.update(overrides)
+        attempts = []
+        for outcome in self._run.filter.stored_outcomes():
+            attempts += store_of(self._run.broker).find(outcome=outcome, limit=limit, **filters)
+        return _sort_newest_first(attempts)[:limit]
+
+    def _is_wanted(self, attempt: RecordedAttempt) -> bool:
+        """Checks the conditions that the history has no index for."""
+        if not self._run.accepts_name(attempt.name) or self._query.release not in ("", attempt.release):
+            return False
+        return self._run.filter.accepts(HISTORY, hit_phase(finished_hit(attempt)))
+
+    def _contains_text(self, attempt: RecordedAttempt) -> bool:
+        if self._run.text_matches_id_or_name(attempt.id, attempt.name):
+            return True
+        return self._query.readable(attempt.queue) and in_attempt(self._run.value, attempt)
+
+    def _report_limits_of_index(self, *, has_older: bool) -> None:
+        if time_in_id(self._run.value.text) is not None:  # The text is an id, which the index always finds.
+            return
+        keys = "their whole id" if has_older else "their id, name and error"
+        gap = f"In the history, jobs are found only by {keys}, and by the fields that their queue names in search_by."
+        if has_older:
+            gap += f" The latest {RECENT:,} attempts were searched in full."
+        indexed_queues = {queue.name for queue in registry.queues() if queue.search_by}
+        main_queues = [queue for queue in self._run.queues if not role_of(queue).accompanies_flow]
+        unindexed_queues = [queue for queue in main_queues if queue not in indexed_queues]
+        if registry.queues() and unindexed_queues:
+            gap += f" No field is named for {abbreviate_queues(unindexed_queues)}."
+        self._run.add_gap(gap)
+
+
+def _sort_newest_first(attempts: Iterable[RecordedAttempt]) -> list[RecordedAttempt]:
+    return sorted(attempts, key=lambda attempt: attempt.cursor, reverse=True)

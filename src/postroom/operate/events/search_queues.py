@@ -1,0 +1,229 @@
+"""The part of a search that reads the ready, delayed, running and dead events.
+
+A consumer names at most 100 running events of a queue, and only the first of a batch. The others cannot be told from
+prefetched ones. On RabbitMQ, running events are found only by id and name, and prefetched ones not at all.
+"""
+
+import time
+from collections import Counter
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.formatting import pluralize
+from postroom.base.policy.report import MAX_RUNNING, ConsumerReport
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.base.wire.states import EventState, Phase
+from postroom.brokers.interface.inspection import MAX_PEEKED, Figures, InspectedEvent, MissingQueue
+from postroom.errors import PostroomError
+
+from .hits import SearchHit, event_hit
+from .search_gaps import abbreviate_queues
+from .search_run import MIN_READ, EventKey, SearchRun
+
+MAX_DELAYED: Final = 20_000
+"""RabbitMQ's delayed events are searched only if all queues together have no more than this."""
+REPORT_TIMEOUT: Final = 0.4
+"""Seconds in which consumers must say which events they run."""
+
+
+class _QueueScan(Struct, order=True):
+    """The reading of a queue's events in one state. Scans sort by their estimated ``size``."""
+
+    size: int
+    queue: str
+    state: EventState
+    events_read: int = 0
+    has_enough: bool = False
+    timed_out: bool = False
+
+
+class QueueSearch:
+    """Adds the matching events in the broker's queues to a search, and a gap for whatever it cannot read."""
+
+    def __init__(self, run: SearchRun) -> None:
+        self._run = run
+        self._broker = run.broker
+        self._places = run.filter.places
+        self._consumer_counts: dict[str, int] = {}
+        self._held_hits: dict[EventKey, SearchHit] = {}  # Only their consumers know whether these are running.
+
+    def search(self) -> None:
+        scans = sorted(self._plan_scans())  # A large scan takes only the time that the small ones leave.
+        for index, scan in enumerate(scans):
+            deadline = self._run.deadline_for_share(shares=len(scans) - index)
+            try:
+                self._read_events(scan, deadline)
+            except PostroomError as error:
+                self._run.add_gap(f"The {scan.state} jobs of {scan.queue} were not searched: {error}")
+            else:
+                self._report_unread_events(scan)
+        hides_held_events = not self._broker.shows_events
+        if self._held_hits or (hides_held_events and EventState.RUNNING in self._places):
+            self._search_held_events()
+        if hides_held_events and Phase.PREFETCHED in self._run.filter.phases:
+            self._run.add_gap("RabbitMQ does not show prefetched jobs.")
+
+    def _plan_scans(self) -> list[_QueueScan]:
+        total_delayed = self._count_searchable_delayed()
+        scans = []
+        for queue, figures in self._broker.all_figures(self._run.queues).items():
+            if isinstance(figures, Figures):
+                self._consumer_counts[queue] = figures.consumers
+                sizes = self._estimate_sizes(figures, total_delayed)
+                scans += [_QueueScan(size, queue, state) for state, size in sizes.items() if size]
+            elif not isinstance(figures, MissingQueue):
+                self._run.add_gap(f"The queue {queue} was not searched: {figures}")
+        return scans
+
+    def _count_searchable_delayed(self) -> int:
+        """Returns the number of delayed events of all queues on RabbitMQ, which cannot count them by queue. Returns
+        0 if they are not to be searched, and for other brokers."""
+        run = self._run
+        count = 0
+        if not self._broker.counts_exactly and EventState.DELAYED in self._places:
+            count = self._broker.delayed()
+        is_overview = len(run.query.states) > 2 and (run.query.parent or run.is_listing)
+        if is_overview and not self._broker.shows_events:
+            # Nobody has asked for these, and to read them would hold up the consumers.
+            run.add_gap("RabbitMQ's ready and delayed jobs are only read if you search for them.")
+            return 0
+        if count > MAX_DELAYED:
+            run.add_gap(f"The {pluralize(count, 'delayed job')} in RabbitMQ are too many to search.")
+            return 0
+        return count
+
+    def _estimate_sizes(self, figures: Figures, total_delayed: int) -> dict[EventState, int]:
+        """Returns how many events of a queue must be read in each state. Events in hand count as ready."""
+        sizes = {}
+        in_hand = 0
+        if self._broker.shows_events:
+            in_hand = figures.in_hand or 0
+        if EventState.READY in self._run.query.states:
+            sizes[EventState.READY] = figures.ready + in_hand
+        elif EventState.READY in self._places or EventState.RUNNING in self._places:
+            sizes[EventState.READY] = in_hand
+        if EventState.DELAYED in self._places:
+            sizes[EventState.DELAYED] = total_delayed if figures.delayed is None else figures.delayed
+        if EventState.DEAD in self._places:
+            sizes[EventState.DEAD] = figures.dead
+        return sizes
+
+    def _read_events(self, scan: _QueueScan, deadline: float) -> None:
+        run = self._run
+        is_readable = run.query.readable(scan.queue)
+        only_held = scan.state is EventState.READY and EventState.READY not in run.query.states
+
+        def visit(event: InspectedEvent) -> bool:
+            """Returns True to end the scan."""
+            if event.state is EventState.IN_HAND or not only_held:
+                scan.events_read += 1
+                if run.matches(scan.queue, event.message, is_readable=is_readable):
+                    self._add_event(scan.queue, event)
+            if only_held and scan.events_read >= scan.size:
+                return True
+            if run.is_listing and scan.events_read >= max(run.limit, MIN_READ):
+                scan.has_enough = True
+            elif only_held or scan.events_read >= MIN_READ:
+                scan.timed_out = run.has_reached(deadline)
+            return scan.has_enough or scan.timed_out
+
+        if run.query.event and self._broker.shows_events:
+            self._broker.browse_by_id(scan.queue, run.query.event, scan.state, visit)
+        elif not run.has_reached(run.deadline):
+            self._broker.browse(scan.queue, scan.state, visit)
+        else:
+            scan.timed_out = True
+
+    def _add_event(self, queue: str, event: InspectedEvent) -> None:
+        hit = event_hit(queue, event)
+        if event.state is EventState.IN_HAND:
+            self._held_hits[queue, hit.id] = hit
+        else:
+            self._run.add_hit(hit)
+
+    def _report_unread_events(self, scan: _QueueScan) -> None:
+        run = self._run
+        if scan.has_enough:
+            run.result.more.add(scan.state)
+        elif scan.timed_out:
+            jobs = f"{scan.state} jobs of {scan.queue}"
+            if self._broker.counts_exactly:
+                jobs = f"of the {scan.size:,} {jobs}"
+            run.add_timeout_gap(f"Only the first {scan.events_read:,} {jobs} were searched.", scan.state)
+        elif scan.state is EventState.READY and not self._broker.shows_events and scan.events_read < scan.size:
+            run.result.more.add(EventState.READY)
+            run.add_gap(
+                f"Only {scan.events_read:,} of the {scan.size:,} ready jobs of {scan.queue} were searched, because "
+                f"RabbitMQ shows only the first {MAX_PEEKED:,}, and none that has a key."
+            )
+
+    def _search_held_events(self) -> None:
+        """Asks the consumers which of their events are running, and adds the hits among all that they hold."""
+        shows_events = self._broker.shows_events
+        reports = self._ask_consumers()
+        running_keys = self._mark_running_hits(reports)
+        answer_counts = Counter(report.queue for report in reports)
+        partly_reported_queues = {report.queue for report in reports if report.started > len(report.running)}
+        for key, hit in self._held_hits.items():
+            if key not in running_keys:
+                if hit.queue in partly_reported_queues and EventState.READY not in self._places:
+                    # It may be one of the running events that its consumer has not named.
+                    hit.at = None
+                    hit.detail = EventState.IN_HAND
+                    hit.mark = b""
+                elif answer_counts[hit.queue] >= max(1, self._consumer_counts.get(hit.queue, 0)):
+                    hit.state = EventState.READY
+                    hit.detail = EventState.IN_HAND
+            if hit.state in self._places:
+                self._run.add_hit(hit)
+        if partly_reported_queues:
+            if not shows_events:
+                self._report_unnamed_events(partly_reported_queues, "were not searched")
+            elif self._held_hits.keys() - running_keys:
+                self._report_unnamed_events(
+                    partly_reported_queues, "are shown as prefetched, and may be running or waiting"
+                )
+        if not shows_events and any(self._consumer_counts.values()) and not self._run.is_listing:
+            self._run.add_gap(
+                "RabbitMQ does not show the jobs that workers hold. Running ones were searched by id and name only."
+            )
+
+    def _ask_consumers(self) -> list[ConsumerReport]:
+        if self._broker.shows_events:
+            counts = {hit.queue: self._consumer_counts[hit.queue] for hit in self._held_hits.values()}
+        else:
+            counts = {queue: count for queue, count in self._consumer_counts.items() if count}
+        try:
+            return self._broker.reports(counts, REPORT_TIMEOUT)
+        except PostroomError as error:
+            self._run.add_gap(f"The workers could not be asked: {error}")
+            return []
+
+    def _mark_running_hits(self, reports: list[ConsumerReport]) -> set[EventKey]:
+        """Gives each held hit that is running its start and its host, and returns the keys of these hits."""
+        running_keys = set()
+        for report in reports:
+            for attempt in report.running:
+                key = report.queue, attempt.event
+                if not self._broker.shows_events:
+                    self._match_by_id_and_name(report.queue, attempt.event, attempt.name)
+                hit = self._held_hits.get(key)
+                if hit is not None:
+                    running_keys.add(key)
+                    hit.at = time.time() - attempt.seconds
+                    hit.host = report.consumer
+                    hit.mark = b""
+        return running_keys
+
+    def _match_by_id_and_name(self, queue: str, event_id: str, name: str) -> None:
+        message = Message(event_id, b"", {h.NAME: name}, 0.0)
+        if self._run.matches(queue, message, is_readable=False):
+            self._held_hits[queue, event_id] = SearchHit(queue, event_id, EventState.RUNNING, at=None, name=name)
+
+    def _report_unnamed_events(self, queues: set[str], consequence: str) -> None:
+        self._run.add_gap(
+            f"A worker names at most {MAX_RUNNING} running jobs of a queue, and only the first of a batch. "
+            f"The other jobs that workers of {abbreviate_queues(sorted(queues))} hold {consequence}."
+        )
