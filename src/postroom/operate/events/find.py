@@ -11,6 +11,7 @@ from msgspec import Struct
 from postroom.base.formatting import pluralize
 from postroom.base.system.durations import in_seconds
 from postroom.base.system.threads import refuse_on_a_loop
+from postroom.base.wire.states import EventState, Phase
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike, Route
 from postroom.core.runtime import runtime
@@ -21,11 +22,15 @@ from .hits import SearchHit
 from .query import SearchQuery
 from .search import search_events
 from .search_gaps import outbox_gaps
+from .state_filter import FLOWS, history_states, places_for_state
+from .words import hit_phase
 
 log = logging.getLogger("postroom")
 
 JobState = Literal["delayed", "ready", "running", "waiting", "dead"]
 JOB_STATES: Final[tuple[JobState, ...]] = get_args(JobState)
+JobStateOrPhase = Literal[JobState, "scheduled", "retrying", "sleeping", "prefetched"]
+_ACCEPTED_STATES: Final = get_args(JobStateOrPhase)
 
 _STATES_OF_EVENTS: Final[dict[str, JobState]] = {state: state for state in JOB_STATES}
 _STATES_OF_FLOWS: Final[dict[str, JobState]] = {**_STATES_OF_EVENTS, "sleeping": "delayed"}
@@ -87,7 +92,7 @@ def find_jobs(
     queue: QueueLike,
     arguments: Mapping[str, Any] | None = None,
     *,
-    states: JobState | Collection[JobState] = JOB_STATES,
+    states: JobStateOrPhase | Collection[JobStateOrPhase] = JOB_STATES,
     limit: int = 1000,
     timeout: float | timedelta = 10.0,
 ) -> FoundJobs:
@@ -100,7 +105,9 @@ def find_jobs(
         queue: A job, a flow, a ``Queue`` or a name. For a job on a shared queue, only its own calls are found.
         arguments: The values that arguments, or fields of the payload, must be equal to: ``{"customer": 7}``.
             ``"order.customer"`` names a field of an argument. An argument that a call has left out has its default.
-        states: One state of ``FoundJob``, or several. Default: all.
+        states: One or several of ``scheduled``, ``ready``, ``prefetched``, ``running``, ``retrying``, ``sleeping``,
+            ``waiting`` and ``dead``. ``ready`` includes prefetched jobs, and ``delayed`` stands for scheduled,
+            retrying and sleeping. Default: all.
         limit: The most jobs to return. If more match, the search is incomplete.
         timeout: Seconds or a ``timedelta`` after which the search stops, and is incomplete.
 
@@ -111,14 +118,14 @@ def find_jobs(
             option is invalid, or the call would block a running event loop.
     """
     refuse_on_a_loop("find_jobs", "afind_jobs")
-    return _Finder(registry.find_route(queue), arguments, states, limit, timeout).find()
+    return _JobFinder(registry.find_route(queue), arguments, states, limit, timeout).find()
 
 
 async def afind_jobs(
     queue: QueueLike,
     arguments: Mapping[str, Any] | None = None,
     *,
-    states: JobState | Collection[JobState] = JOB_STATES,
+    states: JobStateOrPhase | Collection[JobStateOrPhase] = JOB_STATES,
     limit: int = 1000,
     timeout: float | timedelta = 10.0,
 ) -> FoundJobs:
@@ -127,7 +134,7 @@ async def afind_jobs(
     return await runtime.current().workers.call_in_thread(find)
 
 
-class _Finder:
+class _JobFinder:
     """One call of ``find_jobs``. Raises PostroomError for an invalid option."""
 
     def __init__(
@@ -139,70 +146,94 @@ class _Finder:
         timeout: float | timedelta,
     ) -> None:
         self._queue = queue
-        self._what = f"find_jobs({queue.job or queue.name!r})"
-        self._filter = ArgumentFilter(self._what, queue, {} if arguments is None else arguments)
+        self._error_prefix = f"find_jobs({queue.job or queue.name!r})"
+        self._filter = ArgumentFilter(self._error_prefix, queue, {} if arguments is None else arguments)
         self._states = {states} if isinstance(states, str) else set(states)
         self._limit = limit
         self._seconds: float = in_seconds(timeout)
-        self._found: dict[str, FoundJob] = {}
-        self._undecided: set[str] = set()
-        self._held: set[str] = set()
+        self._jobs: dict[str, FoundJob] = {}
+        self._undecided_ids: set[str] = set()
+        self._held_ids: set[str] = set()
         self._has_more = False
-        if not self._states or not self._states.issubset(JOB_STATES):
-            raise PostroomError(f"{self._what}: states is {states!r}; give some of {', '.join(JOB_STATES)}")
+        if not self._states or not self._states.issubset(_ACCEPTED_STATES):
+            advice = f"give some of {', '.join(_ACCEPTED_STATES)}"
+            if history_states(self._states):
+                advice += ". Only the history has what has ended: use postroom search --state"
+            raise PostroomError(f"{self._error_prefix}: states is {states!r}; {advice}")
         if not isinstance(limit, int) or limit < 1:
-            raise PostroomError(f"{self._what}: limit is {limit!r}; give a whole number from 1")
+            raise PostroomError(f"{self._error_prefix}: limit is {limit!r}; give a whole number from 1")
         if not isinstance(self._seconds, int | float) or not self._seconds > 0:
-            raise PostroomError(f"{self._what}: timeout is {timeout!r}; give seconds or a timedelta, more than 0")
+            raise PostroomError(
+                f"{self._error_prefix}: timeout is {timeout!r}; give seconds or a timedelta, more than 0"
+            )
 
     def find(self) -> FoundJobs:
         # The outbox comes first, because a job moves from there to the broker.
         gaps = self._outbox_gaps()
         query = SearchQuery(queue=self._queue.name, name=self._queue.job, states=self._searched_states())
         gaps += search_events(runtime.broker(), query, 0, self._seconds, self._collect).gaps
-        if self._undecided:
-            number = pluralize(len(self._undecided), "job")
-            gaps.append(f"The arguments of {number} could not be compared, because they are secret or unreadable.")
-        if self._held:
+        if self._undecided_ids:
+            jobs = pluralize(len(self._undecided_ids), "job")
+            gaps.append(f"The arguments of {jobs} could not be compared, because they are secret or unreadable.")
+        if self._held_ids:
             gaps.append(
-                f"Workers that have not answered hold {pluralize(len(self._held), 'job')}, which may be ready."
+                f"Workers that have not answered hold {pluralize(len(self._held_ids), 'job')}, which may be ready."
             )
         if self._has_more:
             gaps.append(f"More jobs match than the limit of {self._limit:,}.")
         if gaps:
-            log.warning("%s is incomplete. %s", self._what, " ".join(gaps))
-        return FoundJobs(list(self._found.values()), gaps)
+            log.warning("%s is incomplete. %s", self._error_prefix, " ".join(gaps))
+        return FoundJobs(list(self._jobs.values()), gaps)
 
     def _outbox_gaps(self) -> list[str]:
-        if (test := runtime.current().test_relay) is not None:
-            test.commit()
+        test_relay = runtime.current().test_relay
+        if test_relay is not None:
+            test_relay.commit()
             return []
-        return [] if self._states == {"dead"} else outbox_gaps(self._queue.name)
+        if self._states == {Phase.DEAD}:
+            return []
+        return outbox_gaps(self._queue.name)
 
     def _searched_states(self) -> tuple[str, ...]:
         """Returns the states of ``SearchQuery`` in which the wanted jobs may be."""
         if self._filter.is_flow:  # Only its events and its stored state together tell a flow's state.
-            return ("delayed", "ready", "running", "dead", "flow")
-        searched = self._states - {"waiting"}
-        if searched & {"ready", "running"}:  # A job that a worker holds may be either.
-            searched |= {"ready", "running"}
-        return tuple(searched)
+            return (EventState.DELAYED, EventState.READY, EventState.RUNNING, EventState.DEAD, FLOWS)
+        places: set[str] = set()
+        for state in self._states:
+            places.update(places_for_state(state))
+        places.discard(FLOWS)
+        places_of_held_jobs = {EventState.READY, EventState.RUNNING}
+        if places & places_of_held_jobs:
+            places |= places_of_held_jobs
+        return tuple(places)
 
     def _collect(self, hit: SearchHit) -> bool:
         """Keeps a hit if it is wanted. Returns False, so that the search does not keep it too."""
-        state = _STATES_OF_FLOWS.get(hit.detail) if hit.state == "flow" else _STATES_OF_EVENTS.get(hit.state)
+        state = _job_state(hit)
         if hit.queue != self._queue.name or hit.timer_of or state is None:
             return False
-        if state not in self._states:
-            may_be_ready = hit.state == "running" and not hit.host  # No worker has said that it runs.
-            if may_be_ready and "ready" in self._states and self._filter.matches(hit) is not False:
-                self._held.add(hit.id)
-            return False
+        if state in self._states or hit_phase(hit) in self._states:
+            self._add_if_matching(hit, state)
+        elif self._states & {Phase.READY, Phase.PREFETCHED}:
+            may_be_prefetched = hit.state == EventState.RUNNING and not hit.host  # No worker has said that it runs.
+            if may_be_prefetched and self._filter.matches(hit) is not False:
+                self._held_ids.add(hit.id)
+        return False
+
+    def _add_if_matching(self, hit: SearchHit, state: JobState) -> None:
         matches = self._filter.matches(hit)
         if matches is None:
-            self._undecided.add(hit.id)
-        elif matches and hit.id not in self._found and len(self._found) >= self._limit:
+            self._undecided_ids.add(hit.id)
+        if not matches:
+            return
+        if hit.id not in self._jobs and len(self._jobs) >= self._limit:
             self._has_more = True
-        elif matches:
-            self._found[hit.id] = FoundJob(hit.id, hit.queue, hit.name, state, self._filter.shown(hit))
-        return False
+        else:
+            self._jobs[hit.id] = FoundJob(hit.id, hit.queue, hit.name, state, self._filter.shown(hit))
+
+
+def _job_state(hit: SearchHit) -> JobState | None:
+    """Returns the ``FoundJob.state`` of a hit, or None if it has ended."""
+    if hit.state == FLOWS:
+        return _STATES_OF_FLOWS.get(hit.detail)
+    return _STATES_OF_EVENTS.get(hit.state)
