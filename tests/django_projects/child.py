@@ -8,13 +8,19 @@ import json
 import os
 import socket
 import sys
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
+from django.http import QueryDict
+from django.template import Context, Variable, VariableDoesNotExist
 
+import postroom
 from postroom.core.runtime import runtime
 from postroom.live import page
 
 MARKERS = ("medium", "slow", "browser")
+SOURCE = Path(postroom.__file__).parent
 
 
 class Child:
@@ -55,6 +61,36 @@ class Child:
         self._parent.sendall(json.dumps(value).encode() + b"\n")
 
 
+class StrictTemplates:
+    """A plugin that fails a test in which one of Postroom's templates reads a missing variable, key or attribute.
+
+    Django's ``string_if_invalid`` would overlook ``{% if %}`` and ``{% for %}``. A template may still read an
+    attribute of None, and a field that a form has not sent.
+    """
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_call(self) -> Iterator[None]:
+        missing_variables = set()
+        resolve = Variable.resolve
+
+        def resolve_and_record(variable: Variable, context: Context) -> object:
+            try:
+                return resolve(variable, context)
+            except VariableDoesNotExist as error:
+                _, container = error.params
+                is_ours = Path(context.render_context.template.origin.name).is_relative_to(SOURCE)
+                if is_ours and not isinstance(container, QueryDict | None):
+                    missing_variables.add(f"{context.template_name} reads the missing variable {variable}")
+                raise
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Variable, "resolve", resolve_and_record)
+            yield
+        # The test fails only now, because the operators of {% if %} swallow exceptions.
+        if missing_variables:
+            pytest.fail("\n".join(sorted(missing_variables)), pytrace=False)
+
+
 def _describe(item: pytest.Item) -> dict[str, object]:
     databases = item.get_closest_marker("databases")
     return {
@@ -83,4 +119,4 @@ def _reason(report: pytest.TestReport) -> str:
 
 if __name__ == "__main__":
     connection = socket.socket(fileno=os.dup(0))  # pytest replaces standard input
-    sys.exit(pytest.main(sys.argv[1:], plugins=[Child(connection)]))
+    sys.exit(pytest.main(sys.argv[1:], plugins=[Child(connection), StrictTemplates()]))

@@ -110,6 +110,7 @@ def _consumer(name: str, reports: list[ConsumerReport]) -> dict[str, Any]:
     host, process = _host_and_process(name)
     return {
         "name": name,
+        "hour": None,
         "host": host,
         "process": process,
         "level": level,

@@ -31,6 +31,7 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     readable = cache(partial(may_see_payloads, request.user))
     now, payloads = its.now, readable(queue)
     context: dict[str, Any] = {
+        **dict.fromkeys(("group", "actions", "payload", "result", "headers", "traceback")),
         "story": its,
         "now": now,
         "blocked": describe_closure(its.closure),
@@ -62,6 +63,7 @@ def _attempt_rows(its: EventStory, payloads: bool) -> list[dict[str, Any]]:
     rows = []
     for each in its.attempts:
         row = {name: getattr(each, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}
+        row["traceback"] = row["log"] = ""
         row["step"], row["error"] = each.step, error_text(extract_exception(each.error, each.step), payloads)
         if payloads:
             row["traceback"] = safe_lines(each.traceback.rstrip())

@@ -37,6 +37,7 @@ def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
         name: getattr(hit, name) for name in ("queue", "id", "state", "at", "attempt", "seconds", "host", "timer_of")
     }
     is_step = role_of(hit.queue) is QueueRole.STEPS
+    row["traceback"] = ""
     row["word"] = hit_phase(hit)
     row["time_label"] = "failed" if hit.state == "dead" else hit.time_label
     row["call"] = call_of(hit.queue, hit.name or (hit.step if is_step else ""), hit.body, payloads)

@@ -133,6 +133,8 @@ def one(request: HttpRequest, queue: str) -> HttpResponse:
     wanted = request.GET.get("id", "").strip()
     context = {
         "problem": problem,
+        "error": "",
+        "payload": "",
         "value": request.POST.get("value", ""),
         "chosen": request.POST.get("notification", ""),
         "done": ACTIONS.get(request.GET.get("done", ""), ("", ""))[1],

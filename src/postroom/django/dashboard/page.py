@@ -38,6 +38,9 @@ SECTIONS: Final = {
 }
 """The entry of the navigation that a page belongs to, unless it has one of its own."""
 
+DEFAULT_CONTEXT: Final = {"section": "", "queue": "", "live": False, "every": 3}
+"""The variables that every page has. A ``live`` page updates a part of itself, at intervals of ``every`` seconds."""
+
 
 def page(*methods: str) -> Callable[[View], View]:
     """Returns a view decorator that checks permissions and CSRF tokens, disables caching, and turns a PostroomError
@@ -83,7 +86,7 @@ def answer(request: HttpRequest, name: str, heading: str, context: dict[str, Any
 
 def _render(request: HttpRequest, name: str, context: dict[str, Any]) -> str:
     template, user = f"postroom/dashboard/{name}.html", request.user
-    context = {**context, "postroom_version": VERSION}
+    context = {**DEFAULT_CONTEXT, **context, "postroom_version": VERSION}
     return (
         render(template, context, user) if isinstance(user, Visitor) else render_to_string(template, context, request)
     )

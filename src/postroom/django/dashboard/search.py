@@ -104,7 +104,7 @@ def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = Fals
     ]
     has_older = state and found.cursor
     context = {
-        "given": given,
+        "given": dict.fromkeys(PARAMETERS, "") | given,
         "state": state,
         "queues": sorted({*map(owning_queue, known_queues(broker)), query.queue} - {""}),
         **_suggestions(query, found),

@@ -19,11 +19,12 @@ def unsubscribe_page(request: HttpRequest) -> HttpResponse:
     try:
         address, kind = read_token(request.GET.get("token", ""))
     except BadSignature:
-        return render(request, "postroom/unsubscribe.html", {"damaged": True}, status=400)
+        return render(request, "postroom/unsubscribe.html", {"damaged": True, "kind": ""}, status=400)
     state = "asked"
     if request.method == "POST":
         state = "subscribed" if "subscribe" in request.POST else "unsubscribed"
         (subscribe if state == "subscribed" else unsubscribe)(address, kind)
-    page = render(request, "postroom/unsubscribe.html", {"address": address, "kind": kind, "state": state})
+    context = {"damaged": False, "address": address, "kind": kind, "state": state}
+    page = render(request, "postroom/unsubscribe.html", context)
     page["Referrer-Policy"] = "no-referrer"  # the URL contains the token
     return page
