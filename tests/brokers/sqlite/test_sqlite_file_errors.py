@@ -122,7 +122,7 @@ def test_one_event_that_cannot_be_kept_spares_its_companions(broker: SQLiteBroke
 
         bad = message()
         bad.id = "\ud800"
-        waiting = broker._publisher._thread._states[os.getpid()].waiting
+        waiting = broker._publisher._thread._states[os.getpid()].queue
         for length, event in enumerate([message(), message(), bad, message()]):  # the first is taken, alone
             threads.append(threading.Thread(target=publish, args=(event,)))
             threads[-1].start()

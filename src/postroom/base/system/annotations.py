@@ -42,10 +42,10 @@ def type_hint(function: Callable[..., Any], name: str, default: Any = Any, *, in
         if name == "return":
             return default
         return get_type_hints(function, include_extras=include_extras).get(name, default)
-    written = _raw_annotations(function)
-    if name not in written or getattr(function, "__no_type_check__", False):
+    annotations = _raw_annotations(function)
+    if name not in annotations or getattr(function, "__no_type_check__", False):
         return default
-    hint = _evaluate(written[name], function)
+    hint = _evaluate(annotations[name], function)
     return hint if include_extras else without_metadata(hint)
 
 
@@ -102,8 +102,8 @@ def mark_coroutine_function(function: F) -> F:
 def _evaluate(annotation: Any, function: Callable[..., Any]) -> Any:
     """Evaluates an annotation with the names that the function sees. Raises NameError."""
     type_params = getattr(function, "__type_params__", ())
-    only = SimpleNamespace(__annotations__={"hint": annotation}, __wrapped__=function, __type_params__=type_params)
-    hint = get_type_hints(only, include_extras=True)["hint"]
+    holder = SimpleNamespace(__annotations__={"hint": annotation}, __wrapped__=function, __type_params__=type_params)
+    hint = get_type_hints(holder, include_extras=True)["hint"]
     # Python 3.14 leaves an unknown name in the metadata of ``Annotated``, where a constraint would be ignored.
     pending = [hint]
     while pending:
@@ -123,13 +123,16 @@ def union_members(annotation: Any) -> list[Any]:
     if get_origin(annotation) is Annotated:
         return union_members(get_args(annotation)[0])
     if get_origin(annotation) in (Union, UnionType):
-        return [member for part in get_args(annotation) for member in union_members(part)]
+        members = []
+        for argument in get_args(annotation):
+            members += union_members(argument)
+        return members
     return [annotation]
 
 
-def unreadable_annotations(what: str, error: NameError) -> DeclarationError:
+def unreadable_annotations(subject: str, error: NameError) -> DeclarationError:
     """Returns the error for annotations that name something that does not exist at run time."""
     return DeclarationError(
-        f"the annotations of {what} cannot be read: {error}; they are read when it is declared, so import what "
+        f"the annotations of {subject} cannot be read: {error}; they are read when it is declared, so import what "
         "they name outside `if TYPE_CHECKING`"
     )

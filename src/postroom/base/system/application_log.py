@@ -20,13 +20,15 @@ def log_to_application(name: str, level: int, text: str, traceback: str, fields:
 
 
 def _effective_handlers(logger: logging.Logger | None) -> Iterator[logging.Handler]:
+    """Yields the handlers of the logger, and of the parents to which it propagates."""
     while logger is not None:
         yield from logger.handlers
         logger = logger.parent if logger.propagate else None
 
 
 def _would_duplicate(handler: logging.Handler) -> bool:
+    """Returns whether the handler writes to the terminal or to Sentry, which have the failure already."""
     if type(handler).__module__.startswith("sentry_sdk."):
         return True
-    terminal = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
-    return isinstance(handler, logging.StreamHandler) and any(handler.stream is stream for stream in terminal)
+    terminal_streams = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    return isinstance(handler, logging.StreamHandler) and any(handler.stream is stream for stream in terminal_streams)

@@ -13,12 +13,13 @@ class BackgroundTasks:
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop
-        self.running: dict[asyncio.Task[object], None] = {}  # a set in the order of their starts
+        self.running: dict[asyncio.Task[object], None] = {}  # The dict serves as an ordered set.
 
     def start(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
-        task = (self._loop or asyncio.get_running_loop()).create_task(work)
+        loop = self._loop or asyncio.get_running_loop()
+        task = loop.create_task(work)
         self.running[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
     def cancel(self) -> None:
@@ -31,7 +32,7 @@ class BackgroundTasks:
         if self.running:
             await asyncio.wait(self.running, timeout=timeout)
 
-    def _ended(self, task: "asyncio.Task[object]") -> None:
+    def _on_task_done(self, task: "asyncio.Task[object]") -> None:
         del self.running[task]
         if not task.cancelled():
-            task.result()
+            task.result()  # This raises the task's exception, which the loop then reports.

@@ -9,24 +9,34 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 PYTHONPATH_BEFORE: Final = "POSTROOM_PYTHONPATH_BEFORE"
 """The environment variable that saves the user's PYTHONPATH while a process of Postroom's runs with another one."""
 
-PR_SET_PDEATHSIG, PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 1, 15, 36
+PR_SET_PDEATHSIG: Final = 1
+PR_SET_NAME: Final = 15
+PR_SET_CHILD_SUBREAPER: Final = 36
 
-_handlers: Final[dict[int, tuple[Callable[..., object], Any]]] = {}  # ours, and what was there before
-_masks: Final[dict[int, Any]] = {}  # the signals that were blocked before a fork, by the thread that forks
+
+class _SignalHandlers(NamedTuple):
+    installed: Callable[..., object]
+    previous: Any
 
 
-def python_command(*words: str) -> list[str]:
-    """Returns a command line that runs this Python with ``words``, and with the interpreter options of this process,
-    such as ``-O``, ``-X dev`` and ``-W error``."""
+_handlers: Final[dict[int, _SignalHandlers]] = {}
+"""The handlers of ``handle_signal``, by the number of their signal."""
+_masks: Final[dict[int, Any]] = {}
+"""The signals that were blocked before a fork, by the id of the thread that forks."""
+
+
+def python_command(*arguments: str) -> list[str]:
+    """Returns a command line that runs this Python with ``arguments``, and with the interpreter options of this
+    process, such as ``-O``, ``-X dev`` and ``-W error``."""
     import subprocess  # executors need only the rest of this module
 
     options = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # multiprocessing uses it too
-    return [sys.executable, *options, *words]
+    return [sys.executable, *options, *arguments]
 
 
 def prctl(option: int, value: int | bytes) -> bool:
@@ -57,34 +67,34 @@ def stop_signals() -> list[signal.Signals]:
 
 def restore_python_path() -> None:
     """Restores the user's PYTHONPATH for child processes. The ``sys.path`` of this process is unchanged."""
-    before = os.environ.pop(PYTHONPATH_BEFORE, None)
-    if before:
-        os.environ["PYTHONPATH"] = before
-    elif before is not None:
+    saved_path = os.environ.pop(PYTHONPATH_BEFORE, None)
+    if saved_path:
+        os.environ["PYTHONPATH"] = saved_path
+    elif saved_path is not None:
         os.environ.pop("PYTHONPATH", None)
 
 
 def handle_signal(number: int, handler: Callable[..., object]) -> None:
     """Installs a signal handler that child processes do not inherit. A forked child gets the previous handler back.
     An executed program gets the default action, which it would not if the signal were ignored."""
-    before = signal.signal(number, handler)
+    previous = signal.signal(number, handler)
     if not _handlers:
-        os.register_at_fork(before=_block, after_in_parent=_unblock, after_in_child=_restore_handlers)
-    _handlers[number] = handler, before
+        os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_restore_handlers)
+    _handlers[number] = _SignalHandlers(installed=handler, previous=previous)
 
 
-def _block() -> None:
+def _block_signals() -> None:
     """Blocks the handled signals during a fork. One that reached the child before its handlers are restored would be
     lost."""
     _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, _handlers)
 
 
-def _unblock() -> None:
+def _unblock_signals() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _masks.pop(threading.get_ident()))
 
 
 def _restore_handlers() -> None:
-    for number, (handler, before) in _handlers.items():
-        if signal.getsignal(number) is handler:  # otherwise the application has set its own
-            signal.signal(number, before)
-    _unblock()
+    for number, handlers in _handlers.items():
+        if signal.getsignal(number) is handlers.installed:  # Otherwise the application has set its own.
+            signal.signal(number, handlers.previous)
+    _unblock_signals()

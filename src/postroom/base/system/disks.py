@@ -8,9 +8,18 @@ from typing import Final
 
 from msgspec import Struct
 
-LOW: Final = (0.1, 5 << 30)
-"""A disk is nearly full if less than this share of it is free, and less than this number of bytes."""
-CRITICAL: Final = (0.03, 500 << 20)
+_MIB: Final = 2**20
+
+
+class FreeSpaceThreshold(Struct, frozen=True):
+    """A disk is below this threshold if less than this ``share`` of it is free, and less than ``size`` bytes."""
+
+    share: float
+    size: int
+
+
+LOW: Final = FreeSpaceThreshold(share=0.1, size=5 * 1024 * _MIB)
+CRITICAL: Final = FreeSpaceThreshold(share=0.03, size=500 * _MIB)
 
 
 class Disk(Struct, frozen=True):
@@ -23,30 +32,35 @@ class Disk(Struct, frozen=True):
 
     @property
     def critical(self) -> bool:
-        return self.has_less_than(*CRITICAL)
+        return self.is_below(CRITICAL)
 
-    def has_less_than(self, share: float, free: int) -> bool:
-        return self.free < min(share * self.size, free)
+    def is_below(self, threshold: FreeSpaceThreshold) -> bool:
+        return self.free < min(threshold.share * self.size, threshold.size)
 
     def describe(self) -> str:
         share = self.free / self.size
-        return f"only {self.free >> 20:,} MiB ({share:.0%}) are free on the disk of {self.path} on {self.host}"
+        return f"only {self.free // _MIB:,} MiB ({share:.0%}) are free on the disk of {self.path} on {self.host}"
 
 
 def find_nearly_full(paths: Iterable[str]) -> list[Disk]:
     """Returns the nearly full file systems that hold these paths, each once. Skips those that are read-only or cannot
     be reached. A network file system can block this call."""
-    found: dict[int, Disk] = {}
+    disks: dict[int, Disk] = {}
     for path in paths:
         with suppress(OSError):
             usage = os.statvfs(path)
-            size, free = usage.f_blocks * usage.f_frsize, usage.f_bavail * usage.f_frsize
-            disk = Disk(socket.gethostname(), os.path.realpath(path), free, size)
-            if disk.has_less_than(*LOW) and not usage.f_flag & os.ST_RDONLY:
-                found.setdefault(os.stat(path).st_dev, disk)  # noqa: PTH116 - a consumer starts without pathlib
-    return list(found.values())
+            disk = Disk(
+                host=socket.gethostname(),
+                path=os.path.realpath(path),
+                free=usage.f_bavail * usage.f_frsize,
+                size=usage.f_blocks * usage.f_frsize,
+            )
+            if disk.is_below(LOW) and not usage.f_flag & os.ST_RDONLY:
+                disks.setdefault(os.stat(path).st_dev, disk)  # noqa: PTH116 - a consumer starts without pathlib
+    return list(disks.values())
 
 
 def find_nearly_full_local_disks() -> list[Disk]:
     """Returns those disks of the working directory, the temporary files and the logs that are nearly full."""
-    return find_nearly_full((".", os.environ.get("TMPDIR") or "/tmp", "/var/log"))  # noqa: S108 - nothing is written
+    temporary_folder = os.environ.get("TMPDIR") or "/tmp"  # noqa: S108 - Nothing is written.
+    return find_nearly_full((".", temporary_folder, "/var/log"))

@@ -11,6 +11,8 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
+from msgspec import Struct
+
 from . import process_tree
 from .threads import ServiceThread, call_into_future
 
@@ -55,9 +57,17 @@ _this_thread: Final = _ThreadState()
 
 
 def note_interruption() -> None:
-    """Has the calling thread of a ``ShrinkingThreadPool`` end after its call, or after the pool's reservation. An
-    interruption may have broken its thread-local state."""
+    """Records that the calling thread was interrupted, which may have broken its thread-local state. A
+    ``ShrinkingThreadPool`` ends such a thread after its current call, or after the pool's reservation."""
     _this_thread.was_interrupted = True
+
+
+class _PooledCall(Struct):
+    """A call that waits for a thread. ``keeps_reservation`` says whether the thread is still reserved after it."""
+
+    future: Future[Any]
+    function: Callable[[], Any]
+    keeps_reservation: bool
 
 
 class ShrinkingThreadPool(Executor):
@@ -69,10 +79,9 @@ class ShrinkingThreadPool(Executor):
         self._name = name
         self._max_threads = max_threads
         self._lock = threading.Lock()
-        self._calls: deque[tuple[Future[Any], Callable[[], Any], bool]] = deque()
-        """Each call has its future, its function, and whether the thread is still reserved after it."""
+        self._calls: deque[_PooledCall] = deque()
         self._threads: set[threading.Thread] = set()
-        self._idle: list[threading.Condition] = []
+        self._idle_conditions: list[threading.Condition] = []
         """What each idle thread waits on. The latest is woken first, so that a trickle of calls keeps only one."""
         self._is_shut_down = False
         atexit.register(self._finish_calls, os.getpid())
@@ -82,7 +91,8 @@ class ShrinkingThreadPool(Executor):
         with self._lock:
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            self._calls.append((future, partial(function, *args, **kwargs), self.is_reserved))
+            call = _PooledCall(future, partial(function, *args, **kwargs), keeps_reservation=self.is_reserved)
+            self._calls.append(call)
         self._provide_thread()
         return future
 
@@ -91,7 +101,7 @@ class ShrinkingThreadPool(Executor):
         future: Future[None] = Future()
         with self._lock:
             self.is_reserved = False
-            self._calls.append((future, clean_up, False))
+            self._calls.append(_PooledCall(future, clean_up, keeps_reservation=False))
         self._provide_thread()
         return future
 
@@ -100,11 +110,11 @@ class ShrinkingThreadPool(Executor):
             self._is_shut_down = True
             calls = list(self._calls)
             threads = list(self._threads)
-            while self._idle:
-                self._idle.pop().notify()
+            while self._idle_conditions:
+                self._idle_conditions.pop().notify()
         if cancel_futures:
-            for future, _, _ in calls:
-                future.cancel()
+            for call in calls:
+                call.future.cancel()
         if wait:
             for thread in threads:
                 thread.join()
@@ -115,13 +125,14 @@ class ShrinkingThreadPool(Executor):
             self.shutdown()
 
     def _provide_thread(self) -> None:
+        """Wakes or starts a thread for the waiting calls. If the system refuses a new one, it tries again later."""
         import asyncio  # A process with only synchronous handlers does not need it.
 
         with self._lock:
             if not self._calls:
                 return
-            if self._idle:
-                self._idle.pop().notify()
+            if self._idle_conditions:
+                self._idle_conditions.pop().notify()
             elif len(self._threads) < self._max_threads and not self._start_thread():
                 asyncio.get_running_loop().call_later(START_RETRY_INTERVAL, self._provide_thread)
 
@@ -150,15 +161,15 @@ class ShrinkingThreadPool(Executor):
                 if has_expired or self._is_shut_down:
                     self._threads.remove(threading.current_thread())
                     return False
-                self._idle.append(wake_up)
+                self._idle_conditions.append(wake_up)
                 wake_up.wait(MAX_IDLE)
-                if wake_up in self._idle:
-                    self._idle.remove(wake_up)
+                if wake_up in self._idle_conditions:
+                    self._idle_conditions.remove(wake_up)
                     has_expired = not self.is_reserved and not has_children()
-            future, call, stays_reserved = self._calls.popleft()
-        if future.set_running_or_notify_cancel():
-            call_into_future(future, call)
-        if _this_thread.was_interrupted and not stays_reserved and not has_children():
+            call = self._calls.popleft()
+        if call.future.set_running_or_notify_cancel():
+            call_into_future(call.future, call.function)
+        if _this_thread.was_interrupted and not call.keeps_reservation and not has_children():
             return not self._leave()
         return True
 

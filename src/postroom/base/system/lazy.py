@@ -11,11 +11,14 @@ def lazy_names(module_name: str, names_by_module: dict[str, tuple[str, ...]]) ->
     A key of ``names_by_module`` is absolute or, with a leading dot, relative as in an import statement. No name may
     also be that of a submodule, because importing the submodule would replace it."""
     module = sys.modules[module_name]
-    origins = {name: origin for origin, names in names_by_module.items() for name in names}
+    origins: dict[str, str] = {}
+    for origin, names in names_by_module.items():
+        origins.update(dict.fromkeys(names, origin))
 
     def load(name: str) -> object:
         if name not in origins:
             raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
-        return vars(module).setdefault(name, getattr(import_module(origins[name], module.__package__), name))
+        origin_module = import_module(origins[name], module.__package__)
+        return vars(module).setdefault(name, getattr(origin_module, name))
 
     return load

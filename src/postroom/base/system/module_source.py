@@ -25,19 +25,25 @@ MAX_WRAPPERS: Final = 50
 """With more names than this, all modules are examined, because each name costs a search of all their texts."""
 
 _IMPORTERS: Final = frozenset({"import_module", "__import__", "import_string", "autodiscover_modules"})
-_TAKE_MODULES: Final = _IMPORTERS | {"include", "Celery"}
+_CALLS_WITH_MODULE_NAMES: Final = _IMPORTERS | {"include", "Celery"}
+
+# These patterns search a module's text, which is much faster than parsing it.
 _IMPORT: Final = re.compile(r"\n[ \t]*((?:from [\w.]+ )?import (?:\([^)]*\)|.*))")
 _DECORATOR: Final = re.compile(r"\n[ \t]*@([\w.]+)")
 _DEFINITION: Final = re.compile(r"(?m)^(?:def|async def|class) .*(?:\n(?:[ \t)#].*|$))*")
+"""Matches a top-level function or class with its whole body."""
+_BLOCK_START: Final = re.compile(r"(?m)^(?:def|async|class|if|@)")
 _CALL: Final = re.compile(r"(?<![\w.])([\w.]+)\(")
 _TEST: Final = re.compile(r"(?m)^(?:(?:async )?def (?=test)|class (?=\w*Test(?:s|Case)?\(|Test))(\w+)")
+"""Captures the name of a test function or a test class."""
 _TEST_IMPORT: Final = re.compile(r"(?m)^(?:from|import) (?:pytest|unittest|django\.test|postroom\.testing)\b")
 _NOT_AT_IMPORT: Final = r"__name__ == '__main__'|'__main__' == __name__|(\w+\.)?TYPE_CHECKING"
+"""Matches the conditions that are false while a module is imported."""
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 class Sources:
-    """The modules that one search has read. It never imports anything."""
+    """Finds modules without importing them, and caches them for the duration of one search."""
 
     def __init__(self) -> None:
         self._modules: dict[str, Module | None] = {}
@@ -45,15 +51,21 @@ class Sources:
     def find(self, name: str) -> "Module | None":
         """Returns the module with this full name, or None if there is none."""
         if name not in self._modules:
-            parent, _, last = name.rpartition(".")
-            spec = None
-            if not parent:
-                with suppress(ImportError, ValueError):
-                    spec = importlib.util.find_spec(name)
-            elif (package := self.find(parent)) and package.folders:
-                spec = PathFinder.find_spec(last, package.folders)
+            spec = self._find_spec(name)
             self._modules[name] = None if spec is None else Module(name, spec, self)
         return self._modules[name]
+
+    def _find_spec(self, name: str) -> ModuleSpec | None:
+        package_name, _, short_name = name.rpartition(".")
+        if not package_name:
+            try:
+                return importlib.util.find_spec(name)
+            except (ImportError, ValueError):
+                return None
+        package = self.find(package_name)
+        if package is None or not package.folders:
+            return None
+        return PathFinder.find_spec(short_name, package.folders)
 
     def close(self) -> None:
         """Frees the modules. They form cycles with this object."""
@@ -61,7 +73,7 @@ class Sources:
 
 
 class Module:
-    """A module that need not be imported. One without source, such as a compiled one, counts as empty."""
+    """The source of a module, which is analysed without importing it. A compiled module counts as empty."""
 
     def __init__(self, name: str, spec: ModuleSpec, sources: Sources) -> None:
         self.name = name
@@ -81,42 +93,45 @@ class Module:
         for name in ("_tree", "statements", "_import_lines"):
             vars(self).pop(name, None)
 
-    def submodules(self, with_folders: bool = False) -> Iterator["Module"]:
+    def submodules(self, *, with_folders: bool = False) -> Iterator["Module"]:
         """Yields the modules of this package, except its tests, its migrations and its script. ``with_folders``
         includes packages that have no ``__init__.py``."""
-        for module in self._children(with_folders):
+        for module in self._children(with_folders=with_folders):
             if not (module.name.endswith(".__main__") or module.is_test() or module._is_migrations()):
                 yield module
 
-    def descendants(self, with_folders: bool = False) -> Iterator["Module"]:
+    def descendants(self, *, with_folders: bool = False) -> Iterator["Module"]:
         """Yields the ``submodules`` at every depth."""
-        for module in self.submodules(with_folders):
+        for module in self.submodules(with_folders=with_folders):
             yield module
-            yield from module.descendants(with_folders)
+            yield from module.descendants(with_folders=with_folders)
 
     def declares(self) -> bool:
-        """Returns whether importing this module declares something of Postroom's, or it consists of imports of which
-        one does. A module with a syntax error counts if it has such a decorator, so that its import reports it."""
+        """Returns whether importing this module calls one of ``DECLARATIONS``.
+
+        A module that consists of imports counts if one of the imported modules does. A module with a syntax error
+        counts if it has such a decorator, so that it is imported and the error is reported.
+        """
         if self.may_declare() and (self._tree is None or any(self.declarations(DECLARATIONS))):
             return True
-        if re.search(r"(?m)^(?:def|async|class|if|@)", self.text) or self._tree is None:
+        if _BLOCK_START.search(self.text) or self._tree is None:
             return False
         if any(isinstance(node, ast.Call) for node in ast.walk(self._tree)):
             return False
-        imported = filter(None, map(self.follow, self.imports()))
-        return any(each.may_declare() and any(each.declarations(DECLARATIONS)) for each in imported)
+        imported_modules = filter(None, map(self.follow, self.imports()))
+        return any(module.may_declare() and any(module.declarations(DECLARATIONS)) for module in imported_modules)
 
     def imported_job_modules(self) -> Iterator["Module"]:
         """Yields the modules with handlers that this module imports under no condition."""
         # The text is searched first, because most modules import no job, and parsing them would delay the start.
-        if any(self._job_modules_of(self._import_lines)) and self._tree is not None:
-            yield from self._job_modules_of(self._tree.body)
+        if any(self._find_job_modules(self._import_lines)) and self._tree is not None:
+            yield from self._find_job_modules(self._tree.body)
 
-    def _job_modules_of(self, statements: Iterable[ast.AST]) -> Iterator["Module"]:
+    def _find_job_modules(self, statements: Iterable[ast.AST]) -> Iterator["Module"]:
         imports = [node for node in statements if isinstance(node, ast.Import | ast.ImportFrom)]
-        for module in filter(None, map(self.follow, self._imported_by(imports))):
-            is_ours = module.name.partition(".")[0] == "postroom"
-            if is_ours or not any(name in module.text for name in HANDLERS):
+        for module in filter(None, map(self.follow, self._imported_names(imports))):
+            is_postroom = _first_component(module.name) == "postroom"
+            if is_postroom or not any(name in module.text for name in HANDLERS):
                 continue
             if module.may_declare() and any(module.declarations(HANDLERS)):
                 yield module
@@ -126,17 +141,20 @@ class Module:
         return self._tree is None
 
     def declarations(self, kinds: frozenset[str]) -> Iterator[tuple[str, int]]:
-        """Yields the name and line of what this module declares, when it is imported, with one of Postroom's
-        functions named in ``kinds``. The name is empty for a call that is not written as a decorator, and may only
-        prepare one."""
+        """Yields the name and line of each declaration that this module makes at import with one of the functions of
+        Postroom in ``kinds``. The name is empty for a plain call, which may only prepare a decorator."""
+        if self._tree is None:
+            return
         search = _DecoratorSearch(kinds, self)
-        for node in _walk_at_import(self._tree.body if self._tree else ()):
+        for node in _walk_at_import(self._tree.body):
             if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
-                if any(search.finds(self, _dotted_name(each), True) for each in node.decorator_list):
+                decorators = map(_dotted_name, node.decorator_list)
+                if any(search.finds(self, name, is_decorator=True) for name in decorators):
                     yield node.name, node.decorator_list[0].lineno
             elif isinstance(node, ast.Call):
-                decorates = isinstance(node.func, ast.Call) and len(node.args) == 1  # as in task("low")(function)
-                if search.finds(self, _dotted_name(node), decorates):
+                # A decorator may be applied by hand, as in task("low")(function).
+                is_decorator = isinstance(node.func, ast.Call) and len(node.args) == 1
+                if search.finds(self, _dotted_name(node), is_decorator=is_decorator):
                     yield "", node.lineno
 
     def factory_calls(self) -> Iterator[tuple[str, int]]:
@@ -145,57 +163,66 @@ class Module:
         if self.may_declare() and self._tree is not None:
             search = _DecoratorSearch(HANDLERS, self)
             for node in _walk_at_import(self._tree.body):
-                if isinstance(node, ast.Call) and search.finds(self, _dotted_name(node), True):
+                if isinstance(node, ast.Call) and search.finds(self, _dotted_name(node), is_decorator=True):
                     yield _dotted_name(node), node.lineno
 
-    def imports(self, in_functions: bool = False) -> Iterator[str]:
+    def imports(self, *, in_functions: bool = False) -> Iterator[str]:
         """Yields the dotted names that this module imports when it is loaded, or with ``in_functions`` anywhere. They
         include attributes, strings passed to functions such as ``import_module``, and ``ANY_MODULE``."""
         if self._tree is None:
             return
-        yield from self._imported_by(ast.walk(self._tree) if in_functions else _walk_at_import(self._tree.body))
+        if in_functions:
+            yield from self._imported_names(ast.walk(self._tree))
+        else:
+            yield from self._imported_names(_walk_at_import(self._tree.body))
 
-    def _imported_by(self, nodes: Iterable[ast.AST]) -> Iterator[str]:
+    def _imported_names(self, nodes: Iterable[ast.AST]) -> Iterator[str]:
         for node in nodes:
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
-                yield (origin := self.origin(node))
+                origin = self.origin(node)
+                yield origin
                 yield from (f"{origin}.{alias.name}" for alias in node.names if alias.name != "*")
-            elif isinstance(node, ast.Call) and (called := _dotted_name(node).rpartition(".")[2]) in _TAKE_MODULES:
-                texts = [each.value for each in ast.walk(node) if isinstance(each, ast.Constant)]
-                yield from (each for each in texts if isinstance(each, str))
-                is_literal = node.args and isinstance(node.args[0], ast.Constant) and str(texts[0])[:1] != "."
-                if called == "autodiscover_modules" or (called in _IMPORTERS and not is_literal):
-                    yield ANY_MODULE
+            elif isinstance(node, ast.Call):
+                yield from _names_imported_by_call(node)
 
     @cached_property
     def statements(self) -> list[ast.AST]:
-        return [node for node in _walk_at_import(self._tree.body if self._tree else ()) if isinstance(node, ast.stmt)]
+        """The statements that run when the module is imported."""
+        if self._tree is None:
+            return []
+        return [node for node in _walk_at_import(self._tree.body) if isinstance(node, ast.stmt)]
 
     def origin(self, node: ast.ImportFrom) -> str:
         """Returns the full name of the module that this statement imports from."""
         if not node.level:
             return node.module or ""
-        parts = self.name.split(".") + ([""] if self.folders else [])
+        parts = self.name.split(".")
+        if self.folders:
+            parts.append("__init__")
         return ".".join(filter(None, (*parts[: -node.level], node.module)))
 
     def follow(self, name: str) -> "Module | None":
         """Returns the module with this full name, or None if it is missing or belongs to a library other than this
         module's own package."""
-        top = name.partition(".")[0]
-        package = self._sources.find(top)
-        if package is None or (is_library(package.file) and top != self.name.partition(".")[0]):
+        package_name = _first_component(name)
+        package = self._sources.find(package_name)
+        if package is None:
+            return None
+        if is_library(package.file) and package_name != _first_component(self.name):
             return None
         return self._sources.find(name)
 
-    def _children(self, with_folders: bool = False) -> Iterator["Module"]:
-        names = {each.name for each in pkgutil.iter_modules(self.folders)}
-        for folder in self.folders if with_folders else ():
-            with suppress(OSError), os.scandir(folder) as entries:
-                found = [each for each in entries if each.is_dir(follow_symlinks=False)]
-                names.update(each.name for each in found if each.name.isidentifier() and each.name != "__pycache__")
-        return filter(None, (self._sources.find(f"{self.name}.{name}") for name in sorted(names)))
+    def _children(self, *, with_folders: bool = False) -> Iterator["Module"]:
+        names = {module.name for module in pkgutil.iter_modules(self.folders)}
+        if with_folders:
+            for folder in self.folders:
+                with suppress(OSError), os.scandir(folder) as entries:
+                    subfolders = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
+                    names.update(name for name in subfolders if name.isidentifier() and name != "__pycache__")
+        modules = (self._sources.find(f"{self.name}.{name}") for name in sorted(names))
+        return filter(None, modules)
 
     def is_test(self) -> bool:
         """Returns whether this module or package holds tests. One with a name such as ``ab_tests`` or
@@ -206,16 +233,19 @@ class Module:
         return bool(re.fullmatch(r"test_.*|.*_tests?", name)) and self._has_tests()
 
     def _has_tests(self) -> bool:
-        if _TEST_IMPORT.search(self.text) or any(each._has_tests() for each in self._children()):
+        if _TEST_IMPORT.search(self.text) or any(child._has_tests() for child in self._children()):
             return True
         tests = set(_TEST.findall(self.text))
-        return bool(tests and tests.difference(name for name, _ in self.declarations(HANDLERS)))
+        if not tests:
+            return False
+        handlers = {name for name, _ in self.declarations(HANDLERS)}
+        return bool(tests - handlers)
 
     def _is_migrations(self) -> bool:
         """Returns whether this is a package ``migrations`` with Django's numbered modules or Alembic's ``env.py``."""
-        return self.name.endswith(".migrations") and any(
-            re.fullmatch(r"\d.*|env", each.name) for each in pkgutil.iter_modules(self.folders)
-        )
+        if not self.name.endswith(".migrations"):
+            return False
+        return any(re.fullmatch(r"\d.*|env", module.name) for module in pkgutil.iter_modules(self.folders))
 
     def may_declare(self) -> bool:
         """Returns whether the module mentions Postroom, or has a decorator or a top-level call that leads to one of
@@ -223,15 +253,21 @@ class Module:
         if "postroom" in self.text and self._tree is not None:
             return True
         search = _DecoratorSearch(DECLARATIONS, self)
-        names = {*_DECORATOR.findall("\n" + self.text), *(name for name in DECLARATIONS if name in self.text)}
-        names.update(_CALL.findall(_DEFINITION.sub("", self.text)))
-        return any(search.finds_in(self, self._import_lines, name, True) for name in names)
+        names = set(_DECORATOR.findall("\n" + self.text))
+        names.update(name for name in DECLARATIONS if name in self.text)
+        top_level_code = _DEFINITION.sub("", self.text)
+        names.update(_CALL.findall(top_level_code))
+        return any(search.finds_in(self, self._import_lines, name, is_decorator=True) for name in names)
 
     @cached_property
     def _import_lines(self) -> list[ast.stmt]:
         """The lines that look like imports, wherever they are."""
-        trees = filter(None, map(_parse, _IMPORT.findall("\n" + self.text)))
-        return [node for tree in trees for node in tree.body]
+        statements = []
+        for line in _IMPORT.findall("\n" + self.text):
+            tree = _parse(line)
+            if tree is not None:
+                statements += tree.body
+        return statements
 
     @cached_property
     def _tree(self) -> ast.Module | None:
@@ -242,21 +278,21 @@ def users_of_handlers(modules: list[Module]) -> list[Module]:
     """Returns the modules whose text has a call or a decorator that is named like one of ``HANDLERS``, or like a
     wrapper of one in these modules. Only those are worth parsing, which takes seconds for a whole project."""
     names = set(HANDLERS)
-    unsearched = set(HANDLERS)
+    pending_names = set(HANDLERS)
     users = set()
-    while unsearched:
+    while pending_names:
         if len(names) > MAX_WRAPPERS:
             return modules
-        name = unsearched.pop()
-        use = re.compile(rf"@[\w.]*\b{name}\b|\b{name}\(")
+        name = pending_names.pop()
+        decorator_or_call = re.compile(rf"@[\w.]*\b{name}\b|\b{name}\(")
         for module in modules:
             if name not in module.text or not re.search(rf"{name}\b", module.text):
                 continue
-            if use.search(module.text):
+            if decorator_or_call.search(module.text):
                 users.add(module)
             wrappers = _find_wrappers(name, module.text) - names
             names |= wrappers
-            unsearched |= wrappers
+            pending_names |= wrappers
     return [module for module in modules if module in users]
 
 
@@ -266,10 +302,11 @@ def _find_wrappers(name: str, text: str) -> set[str]:
     if name in HANDLERS and not re.search(rf"\b(?:postroom|{name})\b", imports):
         return set()  # Here it is an ordinary word.
     wrappers = set(re.findall(rf"\b{name} as (\w+)", imports))
+    # This matches assignments such as ``task = postroom.job`` and ``task = partial(job, queue="low")``.
     wrappers.update(re.findall(rf"(?m)^(\w+)(?::.*)? ?= ?(?:[\w.]+\(\s*)?[\w.]*\b{name}\b", text))
-    use = re.compile(rf"\n.*(?:(?:@|partial\()[\w.]*\b{name}\b|\b{name}\()")
+    use_in_body = re.compile(rf"\n.*(?:(?:@|partial\()[\w.]*\b{name}\b|\b{name}\()")
     for definition in _DEFINITION.findall(text):
-        if definition.startswith("def ") and name in definition and use.search(definition):
+        if definition.startswith("def ") and name in definition and use_in_body.search(definition):
             wrappers.update(re.findall(r"^def +(\w+)", definition))
     return wrappers
 
@@ -279,61 +316,63 @@ class _DecoratorSearch:
 
     def __init__(self, kinds: frozenset[str], start: Module) -> None:
         self._kinds = kinds
-        self._start = start
-        self._open: set[tuple[str, str]] = set()  # imports and functions may form cycles
-        self._found: dict[tuple[str, str, bool], bool] = {}
+        self._start_module = start
+        self._variables_in_progress: set[tuple[str, str]] = set()  # imports and functions may form cycles
+        self._results: dict[tuple[str, str, bool], bool] = {}
 
-    def finds(self, module: Module, name: str, decorates: bool) -> bool:
+    def finds(self, module: Module, name: str, *, is_decorator: bool) -> bool:
         """Returns whether the dotted name in the module resolves to one of ``kinds``, or to a wrapper of one.
 
-        A function that uses one is a wrapper if the name is used as a decorator (``decorates``), or if it is in the
+        A function that uses one is a wrapper if the name is used as a decorator, or if it is in the
         module where the search began. Any other may be an application factory, so it counts only if it returns what
         it has declared."""
-        key, variable = (module.name, name, decorates), (module.name, name.partition(".")[0])
-        if name and key not in self._found and variable not in self._open:
-            self._open.add(variable)
-            self._found[key] = self.finds_in(module, module.statements, name, decorates)
-            self._open.remove(variable)
-        return self._found.get(key, False)
+        key = (module.name, name, is_decorator)
+        variable = (module.name, _first_component(name))
+        if name and key not in self._results and variable not in self._variables_in_progress:
+            self._variables_in_progress.add(variable)
+            self._results[key] = self.finds_in(module, module.statements, name, is_decorator=is_decorator)
+            self._variables_in_progress.remove(variable)
+        return self._results.get(key, False)
 
-    def finds_in(self, module: Module, statements: Iterable[ast.AST], name: str, decorates: bool) -> bool:
-        return any(self._binds(module, node, name, decorates) for node in statements)
+    def finds_in(self, module: Module, statements: Iterable[ast.AST], name: str, *, is_decorator: bool) -> bool:
+        """Returns whether one of these statements binds the name to one of ``kinds``, or to a wrapper of one."""
+        return any(self._binds(module, node, name, is_decorator=is_decorator) for node in statements)
 
-    def _binds(self, module: Module, node: ast.AST, name: str, decorates: bool) -> bool:
-        first, dot, rest = name.partition(".")
-        if isinstance(node, ast.Import):
-            names = [each.name + dot + rest for each in node.names if each.asname == first]
-            names += [name for each in node.names if not each.asname and each.name.partition(".")[0] == first]
-        elif isinstance(node, ast.ImportFrom):
-            names = [each.name + dot + rest for each in node.names if (each.asname or each.name) == first]
-            names = [f"{module.origin(node)}.{each}" for each in ([name] if node.names[0].name == "*" else names)]
-        elif isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
+    def _binds(self, module: Module, node: ast.AST, name: str, *, is_decorator: bool) -> bool:
+        """Returns whether this statement binds the name to one of ``kinds``, or to a wrapper of one."""
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            full_names = _resolve_import(module, node, name)
+            return any(self._is_imported(module, full_name, is_decorator=is_decorator) for full_name in full_names)
+        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            return name in map(_dotted_name, targets) and self._is_used(module, [node.value], decorates)
-        elif isinstance(node, _FUNCTIONS):
-            may_wrap = decorates or module is self._start
-            return node.name == name and self._is_used(
-                module, node.body if may_wrap else _walk_return_values(node), decorates
-            )
-        else:
-            return False
-        return any(self._is_imported(module, each, decorates) for each in names)
+            if name in map(_dotted_name, targets):
+                return self._is_used(module, [node.value], is_decorator=is_decorator)
+        if isinstance(node, _FUNCTIONS) and node.name == name:
+            if is_decorator or module is self._start_module:
+                return self._is_used(module, node.body, is_decorator=is_decorator)
+            return self._is_used(module, _walk_return_values(node), is_decorator=is_decorator)
+        return False
 
-    def _is_used(self, module: Module, code: Iterable[ast.AST], decorates: bool) -> bool:
-        nodes = [node for each in code for node in ast.walk(each)]
-        local = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+    def _is_used(self, module: Module, code: Iterable[ast.AST], *, is_decorator: bool) -> bool:
+        """Returns whether any name in this code leads to one of ``kinds``."""
+        nodes = list(_walk_all(code))
+        local_imports = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
         names = {_dotted_name(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)}
-        return any(
-            self.finds_in(module, local, name, decorates) or self.finds(module, name, decorates) for name in names
-        )
+        for name in names:
+            if self.finds_in(module, local_imports, name, is_decorator=is_decorator):
+                return True
+            if self.finds(module, name, is_decorator=is_decorator):
+                return True
+        return False
 
-    def _is_imported(self, importer: Module, name: str, decorates: bool) -> bool:
+    def _is_imported(self, importer: Module, name: str, *, is_decorator: bool) -> bool:
+        """Returns whether a full name, such as ``shop.decorators.task``, leads to one of ``kinds``."""
         parts = name.split(".")
         if parts[0] == "postroom":
             return parts[-1] in self._kinds
         for length in range(len(parts) - 1, 0, -1):
             if module := importer.follow(".".join(parts[:length])):
-                return self.finds(module, ".".join(parts[length:]), decorates)
+                return self.finds(module, ".".join(parts[length:]), is_decorator=is_decorator)
         return False
 
 
@@ -341,6 +380,46 @@ def _parse(text: str) -> ast.Module | None:
     with warnings.catch_warnings(action="ignore"), suppress(SyntaxError, ValueError, RecursionError):
         return ast.parse(text)
     return None
+
+
+def _names_imported_by_call(call: ast.Call) -> Iterator[str]:
+    """Yields the strings in a call such as ``import_module("shop")``, and ``ANY_MODULE`` if its name is computed."""
+    _, _, function = _dotted_name(call).rpartition(".")
+    if function not in _CALLS_WITH_MODULE_NAMES:
+        return
+    constants = [node.value for node in ast.walk(call) if isinstance(node, ast.Constant)]
+    yield from (constant for constant in constants if isinstance(constant, str))
+    if function == "autodiscover_modules":
+        yield ANY_MODULE
+    elif function in _IMPORTERS:
+        is_literal = bool(call.args) and isinstance(call.args[0], ast.Constant)
+        if not is_literal or str(constants[0]).startswith("."):
+            yield ANY_MODULE
+
+
+def _resolve_import(module: Module, node: ast.Import | ast.ImportFrom, name: str) -> Iterator[str]:
+    """Yields the full names for which a dotted name may stand after this import statement of the module."""
+    variable, _, _ = name.partition(".")
+    attributes = name.removeprefix(variable)
+    for alias in node.names:
+        if isinstance(node, ast.ImportFrom):
+            if alias.name == "*":
+                yield f"{module.origin(node)}.{name}"
+            elif (alias.asname or alias.name) == variable:
+                yield f"{module.origin(node)}.{alias.name}{attributes}"
+        elif alias.asname == variable:
+            yield alias.name + attributes
+        elif not alias.asname and _first_component(alias.name) == variable:
+            yield name
+
+
+def _first_component(dotted_name: str) -> str:
+    return dotted_name.partition(".")[0]
+
+
+def _walk_all(roots: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    for root in roots:
+        yield from ast.walk(root)
 
 
 def _walk_at_import(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
@@ -359,7 +438,7 @@ def _walk_return_values(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Ite
     """Yields a function's imports, and the expressions and decorators that make the values which it returns."""
     nodes = list(_walk_at_import(function.body))
     values = [node.value for node in nodes if isinstance(node, ast.Return) and node.value is not None]
-    names = {each.id for value in values for each in ast.walk(value) if isinstance(each, ast.Name)}
+    names = {node.id for node in _walk_all(values) if isinstance(node, ast.Name)}
     yield from values
     for node in nodes:
         if isinstance(node, ast.Import | ast.ImportFrom):
@@ -375,5 +454,9 @@ def _dotted_name(node: ast.AST) -> str:
     if isinstance(node, ast.Call):
         return _dotted_name(node.func)
     if isinstance(node, ast.Attribute):
-        return f"{owner}.{node.attr}" if (owner := _dotted_name(node.value)) else ""
-    return node.id if isinstance(node, ast.Name) else ""
+        owner = _dotted_name(node.value)
+        if owner:
+            return f"{owner}.{node.attr}"
+    if isinstance(node, ast.Name):
+        return node.id
+    return ""

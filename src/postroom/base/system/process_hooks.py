@@ -14,20 +14,22 @@ publishing_at_exit: list[Callable[[], None]] = []
 disconnecting_at_exit: "WeakKeyDictionary[Any, Callable[[Any], None]]" = WeakKeyDictionary()
 """Maps each object that is connected to a broker to the function that disconnects it."""
 stopping_before_fork: list[Callable[[], None]] = []
+"""Functions that run first before a fork, while the connections are still open."""
 closing_before_fork: list[Callable[[], None]] = []
+"""Functions that then close what the child must not inherit."""
 
 
-def _call(hooks: list[Callable[[], None]]) -> None:
+def _run_hooks(hooks: list[Callable[[], None]]) -> None:
     for hook in hooks:
         hook()
 
 
 def at_exit() -> None:
-    _call(publishing_at_exit)
-    for connected, disconnect in list(disconnecting_at_exit.items()):
-        disconnect(connected)
+    _run_hooks(publishing_at_exit)
+    for client, disconnect in list(disconnecting_at_exit.items()):
+        disconnect(client)
 
 
 atexit.register(at_exit)
-register_at_fork(before=partial(_call, closing_before_fork))
-register_at_fork(before=partial(_call, stopping_before_fork))
+register_at_fork(before=partial(_run_hooks, closing_before_fork))
+register_at_fork(before=partial(_run_hooks, stopping_before_fork))

@@ -11,7 +11,12 @@ from .threads import sleep
 
 POLL_INTERVAL: Final = 0.01
 
-_STATE, _GROUP, _STARTED = 0, 2, 19  # the fields of /proc/PID/stat after the name
+# These are indexes of the fields that follow the name in /proc/PID/stat.
+_STATE: Final = 0
+_GROUP: Final = 2
+_STARTED: Final = 19
+
+_ZOMBIE: Final = b"Z"
 
 
 class Process(NamedTuple):
@@ -22,7 +27,7 @@ class Process(NamedTuple):
 
     def is_running(self) -> bool:
         fields = _read_stat(self.pid)
-        return bool(fields) and int(fields[_STARTED]) == self.started and fields[_STATE] != b"Z"
+        return bool(fields) and int(fields[_STARTED]) == self.started and fields[_STATE] != _ZOMBIE
 
     def is_in_our_group(self) -> bool:
         fields = _read_stat(self.pid)
@@ -56,40 +61,50 @@ def children_of_thread(thread: int) -> list[Process]:
 
 def with_descendants(processes: Iterable[Process]) -> set[Process]:
     """Returns those of the processes that are running, and all running processes below them."""
-    found: set[Process] = set()
-    waiting = list(processes)
-    while waiting:
-        process = waiting.pop()
-        if process not in found and process.is_running():
-            found.add(process)
-            tasks = f"/proc/{process.pid}/task"
-            waiting += [child for task in _list_folder(tasks) for child in _children(f"{tasks}/{task}")]
-    return found
+    tree: set[Process] = set()
+    stack = list(processes)
+    while stack:
+        process = stack.pop()
+        if process not in tree and process.is_running():
+            tree.add(process)
+            task_folder = f"/proc/{process.pid}/task"
+            for task in _list_folder(task_folder):
+                stack += _children(f"{task_folder}/{task}")
+    return tree
 
 
 def terminate(processes: Collection[Process], grace: float) -> None:
     """Sends SIGTERM to the processes and their descendants, and SIGKILL to those that are left after ``grace``
     seconds. It does not reap them, so that whoever waits for them gets their status."""
     deadline = time.monotonic() + grace
-    left = with_descendants(processes)
-    _send_signal(signal.SIGTERM, left)
-    while (left := with_descendants(left)) and time.monotonic() < deadline:
+    survivors = with_descendants(processes)
+    _send_signal(signal.SIGTERM, survivors)
+    while True:
+        survivors = with_descendants(survivors)
+        if not survivors or time.monotonic() >= deadline:
+            break
         sleep(POLL_INTERVAL)
-    _send_signal(signal.SIGKILL, left)
+    _send_signal(signal.SIGKILL, survivors)
 
 
 def _send_signal(number: int, processes: Iterable[Process]) -> None:
-    for process in sorted(processes, key=lambda each: (each.started, each.pid)):  # a parent could restart its child
+    # The oldest come first, because a parent could restart its child.
+    for process in sorted(processes, key=lambda process: (process.started, process.pid)):
         with suppress(ProcessLookupError, PermissionError):
             os.kill(process.pid, number)
 
 
-def _children(task: str) -> list[Process]:
-    pids = map(int, _read(f"{task}/children").split())
-    return [Process(pid, int(fields[_STARTED])) for pid in pids if (fields := _read_stat(pid))]
+def _children(task_folder: str) -> list[Process]:
+    children = []
+    for pid in map(int, _read(f"{task_folder}/children").split()):
+        fields = _read_stat(pid)
+        if fields:
+            children.append(Process(pid, started=int(fields[_STARTED])))
+    return children
 
 
 def _read_stat(pid: int) -> list[bytes]:
+    """Returns the fields that follow the name in a process's ``stat`` file, or nothing if the process is gone."""
     return _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
 
 

@@ -21,24 +21,47 @@ FORGET_AFTER: Final = 5.0
 _FORKED_WITHOUT_EXEC: Final = 0x40  # the kernel's PF_FORKNOEXEC
 
 # Indexes of the fields that follow the name in a ``stat`` file (https://man7.org/linux/man-pages/man5/proc.5.html).
-_STATE, _FLAGS, _MINOR_FAULTS, _USER_TIME, _SYSTEM_TIME = 0, 6, 7, 11, 12
+_STATE: Final = 0
+_FLAGS: Final = 6
+_MINOR_FAULTS: Final = 7
+_USER_TIME: Final = 11
+_SYSTEM_TIME: Final = 12
+
+# Indexes of the fields in a ``statm`` file.
+_TOTAL_PAGES: Final = 0
+_RESIDENT_PAGES: Final = 1
+_SHARED_PAGES: Final = 2
+
+_KIB: Final = 1024
+_NANOSECONDS_PER_SECOND: Final = 1e9
+_MAX_READ_BYTES: Final = 4096
 
 
 def resident(pid: int) -> int | None:
     """Returns the resident size of a process in bytes."""
     fields = _read(f"/proc/{pid}/statm").split()
-    return int(fields[1]) * mmap.PAGESIZE if fields else None
+    if not fields:
+        return None
+    return int(fields[_RESIDENT_PAGES]) * mmap.PAGESIZE
 
 
 def peak_resident(pid: int) -> int | None:
     """Returns the largest resident size that a process has had, in bytes."""
-    fields = _read(f"/proc/{pid}/status").partition(b"VmHWM:")[2].split(maxsplit=1)
-    return 1024 * int(fields[0]) if fields else None
+    _, _, after_label = _read(f"/proc/{pid}/status").partition(b"VmHWM:")
+    fields = after_label.split(maxsplit=1)
+    if not fields:
+        return None
+    return int(fields[0]) * _KIB
 
 
 class ThreadTimes(NamedTuple):
-    """The seconds for which a thread has run and has waited for a core, and how many ``turns`` it has had on one.
-    The last two are 0 if the system does not record them."""
+    """The scheduler's statistics for a thread.
+
+    Attributes:
+        ran: The seconds for which it has run.
+        waited: The seconds for which it has waited for a core, or 0 if the system does not record them.
+        turns: How often it was given a core, or 0 if the system does not record that.
+    """
 
     ran: float
     waited: float = 0.0
@@ -46,12 +69,17 @@ class ThreadTimes(NamedTuple):
 
 
 def thread_times(pid: int, thread: int) -> ThreadTimes | None:
+    """Returns the scheduler's statistics for the thread with this native id."""
     fields = _read(f"/proc/{pid}/task/{thread}/schedstat").split()
-    if fields and int(fields[0]):
-        return ThreadTimes(int(fields[0]) / 1e9, int(fields[1]) / 1e9, int(fields[2]))
-    if fields := _read_stat(pid, thread):  # some sandboxes have only this file
-        return ThreadTimes((int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])) / os.sysconf("SC_CLK_TCK"))
-    return None
+    if fields:
+        run_time, wait_time, turns = map(int, fields[:3])
+        if run_time:
+            return ThreadTimes(run_time / _NANOSECONDS_PER_SECOND, wait_time / _NANOSECONDS_PER_SECOND, turns)
+    fields = _read_stat(pid, thread)  # Some sandboxes have only this file.
+    if not fields:
+        return None
+    clock_ticks = int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])
+    return ThreadTimes(clock_ticks / os.sysconf("SC_CLK_TCK"))
 
 
 class _ThreadSample(Struct, frozen=True):
@@ -70,7 +98,9 @@ class _MemorySample(Struct, frozen=True):
     def estimate(self, pid: int) -> int:
         """Returns the size, corrected by what the process has allocated or freed since."""
         anonymous = _anonymous_memory(pid)
-        return 0 if anonymous is None else max(0, self.size + anonymous - self.anonymous)
+        if anonymous is None:
+            return 0
+        return max(0, self.size + anonymous - self.anonymous)
 
 
 class _Descendants(Struct):
@@ -97,27 +127,32 @@ class ChildrenMeter:
         now = time.monotonic()
         self._prune(now)
         previous = self._descendants.pop(thread, None)
-        if not (children := _children(self._pid, thread)):
+        children = _children(self._pid, thread)
+        if not children:
             return 0.0, 0
         previous = previous or _Descendants(now)
         current = self._descendants[thread] = _Descendants(now)
-        cores, memory = 0.0, 0
+        cores = 0.0
+        memory = 0
         for pid, threads in _walk(children):
-            for each in threads:
-                if (sample := _sample_thread(pid, each)) is not None:
-                    current.threads[each] = sample
-                    cores += _wanted_cores(previous.threads.get(each), sample, interval)
-            memory += self._memory(pid, previous, current)
+            for child_thread in threads:
+                sample = _sample_thread(pid, child_thread)
+                if sample is not None:
+                    current.threads[child_thread] = sample
+                    cores += _core_demand(previous.threads.get(child_thread), sample, interval)
+            memory += self._measure_memory(pid, previous, current)
         return cores, memory
 
     def _prune(self, now: float) -> None:
         if now - self._pruned_at >= FORGET_AFTER:
             self._descendants = {
-                thread: each for thread, each in self._descendants.items() if each.measured_at > now - FORGET_AFTER
+                thread: samples
+                for thread, samples in self._descendants.items()
+                if samples.measured_at > now - FORGET_AFTER
             }
             self._pruned_at = now
 
-    def _memory(self, pid: int, previous: _Descendants, current: _Descendants) -> int:
+    def _measure_memory(self, pid: int, previous: _Descendants, current: _Descendants) -> int:
         """Returns the bytes that a process uses. For a fork, these are the pages that it no longer shares."""
         fields = _read_stat(pid, pid)
         if not fields or _has_only_parents_memory(fields):
@@ -139,52 +174,58 @@ class TreeMeter:
 
     def __init__(self) -> None:
         self._samples: dict[int, _MemorySample] = {}
-        self._list_at = 0.0
-        self._survey_at = 0.0
+        self._next_listing_at = 0.0
+        self._next_survey_at = 0.0
 
     def measure(self, pid: int) -> int:
         """Returns the bytes that the process and its descendants use."""
         now = time.monotonic()
-        if pid not in self._samples or now >= self._survey_at:
+        if pid not in self._samples or now >= self._next_survey_at:
             self._survey(pid)
-        elif now >= self._list_at:
+        elif now >= self._next_listing_at:
             self._add_new_processes(pid)
         return sum(sample.estimate(member) for member, sample in self._samples.items())
 
     def _survey(self, pid: int) -> None:
         """Samples all processes together, because the share of each in a page depends on the others."""
-        started = time.thread_time()
-        self._samples = {member: _sample_proportional_memory(member) for member in self._list(pid)}
-        self._survey_at = _next_reading(started)
+        start_cpu_time = time.thread_time()
+        self._samples = {member: _sample_proportional_memory(member) for member in self._list_processes(pid)}
+        self._next_survey_at = _next_reading_time(start_cpu_time)
 
     def _add_new_processes(self, pid: int) -> None:
-        """What a new process shares with its parent is already counted, so only its private pages are added."""
+        """Samples the private pages of new processes. What they share with their parents is already counted."""
         self._samples = {
-            member: self._samples.get(member) or _sample_private_memory(member) for member in self._list(pid)
+            member: self._samples.get(member) or _sample_private_memory(member)
+            for member in self._list_processes(pid)
         }
 
-    def _list(self, pid: int) -> list[int]:
-        started = time.thread_time()
+    def _list_processes(self, pid: int) -> list[int]:
+        start_cpu_time = time.thread_time()
         members = [pid]
         for member, _ in _walk([pid]):
-            if member != pid and (fields := _read_stat(member, member)) and not _has_only_parents_memory(fields):
+            if member == pid:
+                continue
+            fields = _read_stat(member, member)
+            if fields and not _has_only_parents_memory(fields):
                 members.append(member)
-        self._list_at = _next_reading(started)
+        self._next_listing_at = _next_reading_time(start_cpu_time)
         return members
 
 
 def _walk(pids: list[int]) -> Iterator[tuple[int, list[int]]]:
     """Yields each of these processes and of their descendants, with the ids of its threads."""
-    pending, seen = set(pids), set()
-    while pending:
-        pid = pending.pop()
-        seen.add(pid)
+    pending_pids = set(pids)
+    seen_pids = set()
+    while pending_pids:
+        pid = pending_pids.pop()
+        seen_pids.add(pid)
         try:
             threads = [int(name) for name in os.listdir(f"/proc/{pid}/task")]  # noqa: PTH208 - a Path is slower
         except OSError:
             continue
         yield pid, threads
-        pending.update(child for thread in threads for child in _children(pid, thread) if child not in seen)
+        for thread in threads:
+            pending_pids.update(child for child in _children(pid, thread) if child not in seen_pids)
 
 
 def _children(pid: int, thread: int) -> list[int]:
@@ -192,20 +233,22 @@ def _children(pid: int, thread: int) -> list[int]:
 
 
 def _sample_thread(pid: int, thread: int) -> _ThreadSample | None:
-    times, fields = thread_times(pid, thread), _read_stat(pid, thread)
+    times = thread_times(pid, thread)
+    fields = _read_stat(pid, thread)
     if times is None or not fields:
         return None
     return _ThreadSample(times.ran, times.waited, is_runnable=fields[_STATE] == b"R")
 
 
-def _wanted_cores(previous: _ThreadSample | None, current: _ThreadSample, interval: float) -> float:
+def _core_demand(previous: _ThreadSample | None, current: _ThreadSample, interval: float) -> float:
     """Returns the share of the interval in which a thread has wanted a core.
 
     A new thread stands for those that have begun and ended unseen, so its present state counts for the whole
     interval. The time spent waiting for a core counts only if the thread still wants one: on a busy machine, a
     thread that mostly sleeps also waits each time it wakes up."""
     if previous is None or interval <= 0:
-        return float(current.is_runnable and current.ran > STARTUP_CPU)
+        is_computing = current.is_runnable and current.ran > STARTUP_CPU
+        return 1.0 if is_computing else 0.0
     if previous.is_runnable and current.is_runnable:
         return 1.0
     seconds = current.ran - previous.ran
@@ -221,34 +264,42 @@ def _has_only_parents_memory(stat: list[bytes]) -> bool:
 
 
 def _sample_private_memory(pid: int) -> _MemorySample:
-    started = time.thread_time()
-    sizes, anonymous = _page_totals(pid), _anonymous_memory(pid) or 0
-    return _MemorySample(sizes.get(b"Private_Dirty:", anonymous), anonymous, _next_reading(started))
+    start_cpu_time = time.thread_time()
+    sizes = _page_totals(pid)
+    anonymous_size = _anonymous_memory(pid) or 0
+    return _MemorySample(
+        sizes.get(b"Private_Dirty:", anonymous_size), anonymous_size, _next_reading_time(start_cpu_time)
+    )
 
 
 def _sample_proportional_memory(pid: int) -> _MemorySample:
-    sizes, anonymous = _page_totals(pid), _anonymous_memory(pid) or 0
-    in_memory = sizes.get(b"Pss:", anonymous) - sizes.get(b"Pss_File:", 0)
-    return _MemorySample(in_memory + sizes.get(b"SwapPss:", 0), anonymous)
+    sizes = _page_totals(pid)
+    anonymous_size = _anonymous_memory(pid) or 0
+    resident_size = sizes.get(b"Pss:", anonymous_size) - sizes.get(b"Pss_File:", 0)
+    return _MemorySample(resident_size + sizes.get(b"SwapPss:", 0), anonymous_size)
 
 
-def _next_reading(started: float) -> float:
-    """Returns the monotonic time at which to repeat a reading that began at the thread's CPU time ``started``."""
-    return time.monotonic() + COST_FACTOR * (time.thread_time() - started)
+def _next_reading_time(start_cpu_time: float) -> float:
+    """Returns the monotonic time at which to repeat a reading that began at this CPU time of the thread."""
+    return time.monotonic() + COST_FACTOR * (time.thread_time() - start_cpu_time)
 
 
 def _page_totals(pid: int) -> dict[bytes, int]:
     """Returns the fields of ``smaps_rollup`` in bytes. There are none for a process of another user."""
     lines = _read(f"/proc/{pid}/smaps_rollup").splitlines()[1:]
-    return {words[0]: 1024 * int(words[1]) for words in map(bytes.split, lines)}
+    sizes = {}
+    for line in lines:
+        name, kibibytes, *_ = line.split()
+        sizes[name] = int(kibibytes) * _KIB
+    return sizes
 
 
 def _anonymous_memory(pid: int) -> int | None:
     """Returns the resident bytes of a process that belong to no file, or None if it has ended."""
     fields = _read(f"/proc/{pid}/statm").split()
-    if not fields or not int(fields[0]):  # a zombie has no size
+    if not fields or not int(fields[_TOTAL_PAGES]):  # A zombie has no size.
         return None
-    return (int(fields[1]) - int(fields[2])) * mmap.PAGESIZE
+    return (int(fields[_RESIDENT_PAGES]) - int(fields[_SHARED_PAGES])) * mmap.PAGESIZE
 
 
 def _read_stat(pid: int, thread: int) -> list[bytes]:
@@ -261,7 +312,7 @@ def _read(path: str) -> bytes:
     except OSError:
         return b""
     try:
-        return os.read(descriptor, 4096)
+        return os.read(descriptor, _MAX_READ_BYTES)
     except OSError:
         return b""
     finally:

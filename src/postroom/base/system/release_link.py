@@ -19,9 +19,12 @@ PATH_VARIABLES: Final = ("PATH", "PYTHONPATH", PYTHONPATH_BEFORE, "POSTROOM_MANA
 def find_link(folder: Path, also_try: Iterable[Path] = ()) -> Path | None:
     """Returns the link through which this process has reached ``folder``, or None. It is looked for in the variable
     PWD, in the paths of Python and of the script, and in ``also_try``."""
-    typed = [os.environ.get("PWD", ""), sys.executable, *sys.argv[:1]]
-    paths = [*map(Path, typed), *also_try]
-    candidates = [candidate for path in paths if path.is_absolute() for candidate in (path, *path.parents)]
+    launch_paths = [os.environ.get("PWD", ""), sys.executable, *sys.argv[:1]]
+    paths = [*map(Path, launch_paths), *also_try]
+    candidates = []
+    for path in paths:
+        if path.is_absolute():
+            candidates += [path, *path.parents]
     # Unlike the methods of Path, these functions accept a forbidden folder and a loop of links.
     targets = {link: os.path.realpath(link) for link in candidates if os.path.islink(link)}  # noqa: PTH114
     links = [link for link, target in targets.items() if folder.resolve().is_relative_to(target)]
@@ -30,7 +33,9 @@ def find_link(folder: Path, also_try: Iterable[Path] = ()) -> Path | None:
 
 def with_folder_replaced(text: str, old: Path, new: Path) -> str:
     """Moves the paths within ``old`` to ``new``. ``text`` is a path, or a list of them as in PATH or in JSON."""
-    return re.sub(rf'(?<![^:"]){re.escape(str(old))}(?![^/:"])', lambda _: str(new), text)
+    # A path begins at the start, a colon or a quote. The folder's name ends at the end, a slash, a colon or a quote.
+    pattern = rf'(?<![^:"]){re.escape(str(old))}(?![^/:"])'
+    return re.sub(pattern, lambda _: str(new), text)
 
 
 class ReleaseLink:
@@ -40,9 +45,9 @@ class ReleaseLink:
 
     def __init__(self) -> None:
         self._link = find_link(Path.cwd())
-        self._entered: set[Path] = set()
+        self._entered_releases: set[Path] = set()
         self._release = Path.cwd() if self._link is None else self._link.resolve()
-        self._kept = self._release
+        self._kept_release = self._release
         self._subfolder = Path.cwd().relative_to(self._release)
         self._enter(self._release)
 
@@ -53,18 +58,18 @@ class ReleaseLink:
 
     def keep(self) -> None:
         """Makes the entered release the one to which ``go_back`` returns."""
-        self._kept = self._release
+        self._kept_release = self._release
 
     def go_back(self) -> None:
         """Returns to the release that was kept last, unless it has been deleted."""
         with suppress(OSError):
-            self._enter(self._kept)
+            self._enter(self._kept_release)
 
     def lasting_path(self, path: str | None) -> str | None:
         """Returns a name for a release's file that stays valid after that release has been deleted."""
         if self._link is None or path is None:
             return path
-        for release in self._entered:
+        for release in self._entered_releases:
             path = with_folder_replaced(path, release, self._link)
         return path
 
@@ -72,10 +77,10 @@ class ReleaseLink:
         if self._link is None:
             return
         os.chdir(release / self._subfolder)
-        for old in (self._release, self._link):
-            sys.executable = with_folder_replaced(sys.executable, old, release)
-            sys.path[:] = [with_folder_replaced(entry, old, release) for entry in sys.path]
+        for old_folder in (self._release, self._link):
+            sys.executable = with_folder_replaced(sys.executable, old_folder, release)
+            sys.path[:] = [with_folder_replaced(entry, old_folder, release) for entry in sys.path]
             for name in os.environ.keys() & PATH_VARIABLES:
-                os.environ[name] = with_folder_replaced(os.environ[name], old, release)
+                os.environ[name] = with_folder_replaced(os.environ[name], old_folder, release)
         self._release = release
-        self._entered.add(release)
+        self._entered_releases.add(release)

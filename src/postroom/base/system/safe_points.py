@@ -44,20 +44,22 @@ def raise_if_safe(thread: int, error: type[BaseException]) -> bool:
 def is_safe_for_signal() -> bool:
     """Returns whether a signal's handler may raise on the main thread. A signal ends a read without closing the
     connection, so a multiplexed one matters only while another thread uses it."""
-    main = threading.main_thread().ident
-    assert main is not None
-    frames = frames_of(main)
+    main_thread = threading.main_thread().ident
+    assert main_thread is not None
+    frames = frames_of(main_thread)
     if _is_logging(frames) or _is_preparing(frames):
         return False
     if not is_multiplexing(frames):
         return True
-    return not any(is_multiplexing(frames_of(thread)) for thread in sys._current_frames() if thread != main)
+    return not any(is_multiplexing(frames_of(thread)) for thread in sys._current_frames() if thread != main_thread)
 
 
 def raise_at_safe_point(thread: int, prepare: Prepare) -> None:
-    """Has the thread interrupt itself when it returns to a safe point. Polling alone would hardly ever find a job
-    outside the library in which it waits. The caller must still try again later, because nothing happens under a
-    debugger, or while a traceback keeps the frame that returns."""
+    """Makes the thread interrupt itself when it returns to a safe point.
+
+    Polling alone would hardly ever find a job outside the library in which it waits. The caller must still try again
+    later, because nothing happens under a debugger, or while a traceback keeps the frame that returns.
+    """
     frames = frames_of(thread)
     for depth, frame in enumerate(frames):
         if _is_safe(frames[depth + 1 :]):
@@ -105,18 +107,23 @@ class _RaiseAfterReturn:
 
 
 def _is_safe(frames: list[FrameType]) -> bool:
+    """Returns whether a thread with these frames, innermost first, may be interrupted."""
     if _is_logging(frames) or _is_preparing(frames):
         return False
     return not is_multiplexing(frames) or frames[0].f_code.co_name == _BETWEEN_READS
 
 
 def _is_logging(frames: list[FrameType]) -> bool:
-    """A log handler that waits for its server does not count. It keeps every other job from logging, and is within
-    the block that releases its lock."""
+    """Returns whether these frames are within ``logging``.
+
+    A log handler that waits for its server does not count, and may be interrupted. It keeps every other job from
+    logging, and is within the block that releases its lock.
+    """
     return _is_within(_LOGGING, frames) and not _is_within(_NETWORK, frames)
 
 
 def _is_preparing(frames: list[FrameType]) -> bool:
+    """Returns whether the thread is already about to interrupt itself."""
     return any(frame.f_code is _RaiseAfterReturn.__del__.__code__ for frame in frames)
 
 

@@ -12,6 +12,10 @@ from postroom.errors import PostroomError
 
 log = logging.getLogger("postroom")
 
+# watchfiles collects changes until there is a quiet period, or until the batch has lasted too long.
+_QUIET_MILLISECONDS = 50
+_MAX_BATCH_MILLISECONDS = 200
+
 
 def require_watchfiles() -> None:
     if find_spec("watchfiles") is None:
@@ -22,7 +26,7 @@ class SourceWatcher:
     """Watches a growing set of folders, and remembers a save until somebody waits for it."""
 
     def __init__(self) -> None:
-        self._saved = asyncio.Event()
+        self._save_event = asyncio.Event()
         self._tasks: dict[Path, asyncio.Task[None]] = {}
 
     def add(self, folders: Iterable[str]) -> None:
@@ -31,8 +35,8 @@ class SourceWatcher:
                 self._tasks[folder] = asyncio.create_task(self._watch(folder))
 
     async def wait_for_save(self) -> None:
-        await self._saved.wait()
-        self._saved.clear()
+        await self._save_event.wait()
+        self._save_event.clear()
 
     def close(self) -> None:
         for task in self._tasks.values():
@@ -40,14 +44,14 @@ class SourceWatcher:
 
     async def _watch(self, folder: Path) -> None:
         try:
-            await watch_sources([str(folder)], self._saved.set)
+            await watch_sources([str(folder)], self._save_event.set)
         except (OSError, RuntimeError, ExceptionGroup) as error:
             text = "saved files in %s are not reloaded: %r. Restart the worker with WATCHFILES_FORCE_POLLING=1"
             log.error(text, folder, error)
 
 
-async def watch_sources(folders: list[str], changed: Callable[[], None]) -> None:
-    """Calls ``changed`` when Python files below the folders were saved, created or deleted, after deleting their
+async def watch_sources(folders: list[str], on_change: Callable[[], None]) -> None:
+    """Calls ``on_change`` when Python files below the folders were saved, created or deleted, after deleting their
     bytecode. Changes within 50 ms cause one call."""
     import watchfiles
 
@@ -57,12 +61,17 @@ async def watch_sources(folders: list[str], changed: Callable[[], None]) -> None
         return is_source(change, path) or (change is watchfiles.Change.added and os.path.isdir(path))  # noqa: PTH112
 
     async for changes in watchfiles.awatch(
-        *folders, watch_filter=is_source_or_folder, debounce=200, step=50, ignore_permission_denied=True
+        *folders,
+        watch_filter=is_source_or_folder,
+        debounce=_MAX_BATCH_MILLISECONDS,
+        step=_QUIET_MILLISECONDS,
+        ignore_permission_denied=True,
     ):
         # The files of a new folder may have been written before it was watched.
         for change, path in list(changes):
             if change is watchfiles.Change.added:
-                changes.update((change, f"{folder}/{name}") for folder, _, names in os.walk(path) for name in names)
+                for folder, _, names in os.walk(path):
+                    changes.update((change, f"{folder}/{name}") for name in names)
         sources = [path for change, path in changes if is_source(change, path)]
         for path in sources:
             # Python compares only size and second of a source with its compiled file. So it would miss a second save
@@ -70,4 +79,4 @@ async def watch_sources(folders: list[str], changed: Callable[[], None]) -> None
             with suppress(OSError):
                 Path(cache_from_source(path)).unlink()
         if sources:
-            changed()
+            on_change()

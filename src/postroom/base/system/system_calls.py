@@ -14,6 +14,7 @@ MAX_POLLED: Final = 8
 """A thread that polls more descriptors is an event loop, which does not wait for any one of them."""
 
 _POLLFD: Final = struct.Struct("ihh")  # struct pollfd
+_C_INT_MASK: Final = 0xFFFF_FFFF
 
 
 class Wait(NamedTuple):
@@ -48,16 +49,19 @@ def read_wait(thread: int) -> Wait:
     and on systems other than 64-bit Linux on x86 or ARM."""
     try:
         with open(f"/proc/self/task/{thread}/syscall", "rb") as file:  # noqa: PTH123
-            fields = file.read().split()
-        kind = _kinds_by_number().get(fields[0])
+            number, *arguments = file.read().split()
+        kind = _kinds_by_number().get(number)
         if kind is None:
             return Wait()
         if kind is _SystemCallKind.POLL:
-            return Wait(descriptors=_read_polled_descriptors(int(fields[1], 16), int(fields[2], 16)))
+            descriptors = _read_polled_descriptors(address=int(arguments[0], 16), count=int(arguments[1], 16))
+            return Wait(descriptors=descriptors)
     except OSError:
         return Wait()
-    argument = int(fields[1], 16) & 0xFFFF_FFFF  # it is a C int
-    return Wait(processes=(argument,)) if kind is _SystemCallKind.WAIT else Wait(descriptors=(argument,))
+    first_argument = int(arguments[0], 16) & _C_INT_MASK
+    if kind is _SystemCallKind.WAIT:
+        return Wait(processes=(first_argument,))
+    return Wait(descriptors=(first_argument,))
 
 
 def are_waits_visible() -> bool:
@@ -67,8 +71,15 @@ def are_waits_visible() -> bool:
 
 @cache
 def _kinds_by_number() -> dict[bytes, _SystemCallKind]:
-    numbers = _NUMBERS.get(os.uname().machine, {}) if sys.maxsize > 2**32 else {}
-    return {b"%d" % number: kind for kind, each in numbers.items() for number in each}
+    """Returns the kinds of this machine's system calls, by their numbers as ``/proc`` spells them."""
+    is_64_bit = sys.maxsize > 2**32
+    if not is_64_bit:
+        return {}
+    kinds = {}
+    for kind, numbers in _NUMBERS.get(os.uname().machine, {}).items():
+        for number in numbers:
+            kinds[b"%d" % number] = kind
+    return kinds
 
 
 def _read_polled_descriptors(address: int, count: int) -> tuple[int, ...]:

@@ -27,10 +27,16 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_START_TIMEOUT: Final = 1.0
+"""Seconds for which a caller waits until a new ``ServiceThread`` runs."""
+
 
 def _get_unpatched(module: ModuleType, name: str) -> Any:
+    """Returns a module's attribute as it was before gevent's monkey patching."""
     monkey = imported("gevent.monkey")
-    return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
+    if monkey is None:
+        return getattr(module, name)
+    return monkey.get_original(module.__name__, name)
 
 
 Lock = _thread.LockType
@@ -45,11 +51,14 @@ def start(run: Callable[[], object], name: str) -> None:
     """Runs ``run`` on a new daemon thread. Raises RuntimeError when Python starts no more threads, as at the end of a
     program since 3.12."""
 
-    def named() -> None:
+    def run_with_name() -> None:
         threading.current_thread().name = name
         run()
 
-    _start_new_thread(_with_hub(run) if patched_by_gevent() else named, ())
+    if patched_by_gevent():
+        _start_new_thread(_with_hub(run), ())
+    else:
+        _start_new_thread(run_with_name, ())
 
 
 def _with_hub(run: Callable[[], object]) -> Callable[[], None]:
@@ -71,29 +80,29 @@ def _with_hub(run: Callable[[], object]) -> Callable[[], None]:
 def serve(run: Callable[[], object], name: str) -> None:
     """Starts a thread like ``start``, and marks it as a service thread, which other threads wait for."""
 
-    def marked() -> None:
-        _thread_local.serves = True
+    def run_as_service() -> None:
+        _thread_local.is_service = True
         run()
 
-    start(marked, name)
+    start(run_as_service, name)
 
 
 def is_service_thread() -> bool:
     """Returns whether this is a service thread. A destructor that publishes on one must not wait, or it deadlocks."""
-    return hasattr(_thread_local, "serves")
+    return hasattr(_thread_local, "is_service")
 
 
 _thread_local: Final = _get_unpatched(_thread, "_local")()
 """Marks service threads. Their ids would not do, because a forked child reuses the ids of its parent's threads."""
 
 
-def refuse_on_a_loop(name: str, twin: str) -> None:
+def refuse_on_a_loop(name: str, async_name: str) -> None:
     """Raises PostroomError if an event loop runs on this thread, unless it is a service thread. The message names the
-    blocking function ``name``, and recommends its async variant ``twin``."""
+    blocking function ``name``, and recommends its async variant ``async_name``."""
     # This avoids importing asyncio.
-    running_loop = getattr(imported("asyncio"), "_get_running_loop", None)
-    if running_loop is not None and running_loop() is not None and not is_service_thread():
-        raise PostroomError(f"{name} would block the running event loop: await {twin} instead")
+    get_running_loop = getattr(imported("asyncio"), "_get_running_loop", None)
+    if get_running_loop is not None and get_running_loop() is not None and not is_service_thread():
+        raise PostroomError(f"{name} would block the running event loop: await {async_name} instead")
 
 
 def gate() -> "Gate":
@@ -112,6 +121,8 @@ def patched_by_gevent() -> bool:
 
 
 class _ThreadGate:
+    """A one-shot event that blocks the waiting thread. ``open`` is a single call into C, so it is atomic."""
+
     def __init__(self) -> None:
         self._lock = new_lock()
         self._lock.acquire()
@@ -123,6 +134,8 @@ class _ThreadGate:
 
 
 class _GreenletGate:
+    """A one-shot event that blocks only the waiting greenlet. Any thread may open it."""
+
     def __init__(self) -> None:
         import gevent.event
 
@@ -149,33 +162,35 @@ def call_with_timeout(work: Callable[[], T], name: str, seconds: float) -> T:
     """
     if patched_by_gevent():
         return work()
-    returned: list[T] = []
-    raised: list[BaseException] = []
-    done = gate()
+    results: list[T] = []
+    errors: list[BaseException] = []
+    exit_gate = gate()
 
     def run() -> None:
         try:
-            returned.append(work())
+            results.append(work())
         except BaseException as error:  # noqa: BLE001 - raised where it is waited for
-            raised.append(error)
-        done.open()
+            errors.append(error)
+        exit_gate.open()
 
     try:
         serve(run, name)
     except RuntimeError:
         run()
-    if not done.wait(seconds):
+    if not exit_gate.wait(seconds):
         raise TimeoutError
-    if raised:
-        raise raised[0]
-    return returned[0]
+    if errors:
+        raise errors[0]
+    return results[0]
 
 
 def off_the_loop(work: Callable[[], T], seconds: float = 30.0) -> T:
     """Returns ``work()``. If an event loop runs on this thread, calls it on another, and waits up to ``seconds``."""
     import asyncio
 
-    return work() if asyncio._get_running_loop() is None else call_with_timeout(work, "postroom-results", seconds)
+    if asyncio._get_running_loop() is None:
+        return work()
+    return call_with_timeout(work, "postroom-results", seconds)
 
 
 def in_background(work: Callable[[], T], name: str = "postroom-background") -> "Future[T]":
@@ -198,16 +213,18 @@ def on_new_loop(work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
             return runner.run(work())
 
     if not patched_by_gevent():
-        return run_here() if asyncio._get_running_loop() is None else in_background(run_here, name).result()
+        if asyncio._get_running_loop() is None:
+            return run_here()
+        return in_background(run_here, name).result()
     outcome: Future[T] = Future()
-    ended = gate()
+    exit_gate = gate()
 
-    def run_and_tell() -> None:
+    def run_and_open_gate() -> None:
         call_into_future(outcome, run_here)
-        ended.open()
+        exit_gate.open()
 
-    start(run_and_tell, name)
-    while not ended.wait(60):
+    start(run_and_open_gate, name)
+    while not exit_gate.wait(60):
         pass
     return outcome.result()
 
@@ -231,7 +248,7 @@ class ServiceThread(Generic[T]):
         self, name: str, work: Callable[[list[T]], None], end: Callable[[], None], idle: float | None = None
     ) -> None:
         self._name = name
-        self._idle = idle
+        self._idle_timeout = idle
         self._work = work
         self._end = end
         # By process id. A forked child keeps its parent's entry, which it must neither use nor garbage-collect.
@@ -242,76 +259,80 @@ class ServiceThread(Generic[T]):
         shutdown, the work is done on the calling thread."""
         pid = os.getpid()
         state = self._states.get(pid) or self._states.setdefault(pid, _ProcessState())
-        state.waiting.put(item)
-        if not state.runs:
+        state.queue.put(item)
+        if not state.is_running:
             self._start(state)
 
     def waiting(self) -> bool:
         """Returns whether more items are queued. Only ``work`` may call this."""
-        return not self._states[os.getpid()].waiting.empty()
+        return not self._states[os.getpid()].queue.empty()
 
     def close(self, seconds: float) -> None:
         """Stops the thread after the queued items, and waits up to ``seconds`` for that."""
         state = self._states.get(os.getpid())
-        if state is not None and (state.runs or not state.waiting.empty()):
-            ended = gate()
-            state.waiting.put(_StopRequest(ended))
-            if not state.runs:
+        if state is not None and (state.is_running or not state.queue.empty()):
+            exit_gate = gate()
+            state.queue.put(_StopRequest(exit_gate))
+            if not state.is_running:
                 self._start(state)
-            ended.wait(seconds)
+            exit_gate.wait(seconds)
 
     def _start(self, state: "_ProcessState[T]") -> None:
-        begun: SimpleQueue[None] = SimpleQueue()
+        start_signal: SimpleQueue[None] = SimpleQueue()
         try:
-            serve(lambda: self._run(state, begun), self._name)
+            serve(lambda: self._run(state, start_signal), self._name)
         except RuntimeError:
-            state.waiting.put(_StopRequest(_ThreadGate()))
-            self._run(state, begun)
+            state.queue.put(_StopRequest(_ThreadGate()))
+            self._run(state, start_signal)
         with suppress(Empty):  # until it runs, every further item would start one more thread
-            begun.get(timeout=1.0)
+            start_signal.get(timeout=_START_TIMEOUT)
 
-    def _run(self, state: "_ProcessState[T]", begun: "SimpleQueue[None]") -> None:
-        while not state.waiting.empty() and state.role.acquire(blocking=False):  # or another thread has begun already
+    def _run(self, state: "_ProcessState[T]", start_signal: "SimpleQueue[None]") -> None:
+        """Processes the queue, unless another thread already does. After a stop it looks at the queue once more,
+        because ``put`` starts no thread for an item that arrives while this one is stopping."""
+        while not state.queue.empty() and state.runner_lock.acquire(blocking=False):
             try:
-                state.runs = True
-                begun.put(None)
-                while self._turn(state):
+                state.is_running = True
+                start_signal.put(None)
+                while self._process_batch(state):
                     pass
             finally:
-                state.runs = False
-                state.role.release()
-        begun.put(None)
+                state.is_running = False
+                state.runner_lock.release()
+        start_signal.put(None)
 
-    def _turn(self, state: "_ProcessState[T]") -> bool:
+    def _process_batch(self, state: "_ProcessState[T]") -> bool:
         """Waits for items and passes them to ``work``. Returns False if the thread is to stop."""
         try:
-            item = state.waiting.get(timeout=self._idle)
+            item = state.queue.get(timeout=self._idle_timeout)
         except Empty:
             self._end()
-            item = state.waiting.get()
+            item = state.queue.get()
         items: list[T] = []
         while not isinstance(item, _StopRequest):
             items.append(item)
-            if state.waiting.empty():
+            if state.queue.empty():
                 self._work(items)
                 return True
-            item = state.waiting.get()
+            item = state.queue.get()
         if items:
             self._work(items)
         self._end()
-        item.ended.open()
+        item.exit_gate.open()
         return False
 
 
 class _ProcessState(Generic[T]):
-    """The state of a ``ServiceThread`` in one process. Only the thread that holds ``role`` writes ``runs``."""
+    """The state of a ``ServiceThread`` in one process. Only the holder of ``runner_lock`` writes ``is_running``."""
 
     def __init__(self) -> None:
-        self.waiting: SimpleQueue[T | _StopRequest] = SimpleQueue()
-        self.role = new_lock()
-        self.runs = False
+        self.queue: SimpleQueue[T | _StopRequest] = SimpleQueue()
+        self.runner_lock = new_lock()
+        self.is_running = False
 
 
 class _StopRequest:
-    def __init__(self, ended: Gate) -> None:
-        self.ended = ended
+    """The item that stops a ``ServiceThread``, which then opens ``exit_gate``."""
+
+    def __init__(self, exit_gate: Gate) -> None:
+        self.exit_gate = exit_gate

@@ -101,8 +101,8 @@ class ListedQueue(Struct):
 
 
 class QueueListing(Struct):
-    """The state of several queues. ``delayed``: their delayed events in total; None if unknown. ``report_error``: why the
-    consumers cannot be asked; empty if they can."""
+    """The state of several queues. ``delayed``: their delayed events in total; None if unknown. ``report_error``: why
+    the consumers cannot be asked; empty if they can."""
 
     queues: list[ListedQueue]
     delayed: int | None

@@ -39,8 +39,8 @@ Samples = Iterable[tuple[Mapping[str, str], float | None]]
 
 
 def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinder) -> str:
-    """Returns all metrics in Prometheus's text format. While the broker is unavailable, only ``format_broker_up``, the
-    problems, the outboxes and live connections. Raises PostroomError if no queue is known."""
+    """Returns all metrics in Prometheus's text format. While the broker is unavailable, only ``format_broker_up``,
+    the problems, the outboxes and live connections. Raises PostroomError if no queue is known."""
     outboxes = read_outboxes()
     try:
         listed = list_queues(broker, [], outboxes, flows=True)
