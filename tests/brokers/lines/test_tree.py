@@ -79,7 +79,7 @@ class World:
         self.unfiled.clear()
         taken = lines.take(holder, room) + lines.take_duplicates(holder, room)
         lines.release(holder, [event.number for event in taken if event.number not in self.events])
-        for row in lines.changes():
+        for row in lines.changes(has_taken_events=bool(taken)):
             assert row.key == HEAD or row.is_new == (row.key not in self.rows)
             self.rows[row.key] = row
             if row.state is None:

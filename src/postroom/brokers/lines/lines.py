@@ -80,10 +80,13 @@ class Lines:
     def now(self) -> float:
         return self._tree.now
 
-    def changes(self) -> list[RowChange]:
-        """Ends the round, and returns the rows to store. If there are any, the last one is the head."""
+    def changes(self, *, has_taken_events: bool) -> list[RowChange]:
+        """Ends the round, and returns the rows to store. If there are any, the last one is the head.
+
+        A round that has taken events always stores the head, even if it has only put an event back and taken it
+        again. The head's new version fails any concurrent round that has read the broker's claims before."""
         self._unique.store_winners()
-        return self._tree.changes()
+        return self._tree.changes(force_head=has_taken_events)
 
     def begin(self, now: float) -> None:
         """Begins a round at the broker's time ``now``."""
@@ -394,7 +397,6 @@ class Lines:
     ) -> int:
         """Makes a session the holder of an event, and returns how often it was delivered without an outcome."""
         returns = self.head.returns.pop(number, 0)
-        self._tree.require_save()  # A broker claims nothing in a round without rows.
         self.head.holders.add(holder)
         self.held_events(holder)[number] = HeldEvent(path, priority, returns, winner)
         return returns

@@ -133,7 +133,7 @@ class LineStore(ABC):
         self, rows: Sequence[RowChange], replaces_all: bool, taken: Sequence[TakenEvent]
     ) -> tuple[int | None, dict[int, Delivery]]:
         """Stores the rows, and claims the events. Returns the new version, and the deliveries of the events that
-        still exist, by number."""
+        still exist, by number. If there are events to claim, ``rows`` has at least the head."""
 
     @abstractmethod
     def discard(self) -> None:
@@ -292,7 +292,7 @@ class KeyedSubscription:
                     taken = self._take(lines, start, is_filing=is_filing)
                     limits = self._collect_limits(lines, taken)
                     is_new = lines.is_new
-                    rows = lines.changes()
+                    rows = lines.changes(has_taken_events=bool(taken))
                     version, deliveries = self.store.commit(rows, replaces_all=is_new, taken=taken)
         except RoundConflict:
             self._conflicts += 1

@@ -137,12 +137,9 @@ class LineTree:
 
     # Saving
 
-    def require_save(self) -> None:
-        """Makes the round store its head, even if it ends with the lines that it has begun with."""
-        self._saved_head = b""
-
-    def changes(self) -> list[RowChange]:
-        """Ends the round, and returns the rows to store. If there are any, the last one is the head."""
+    def changes(self, *, force_head: bool) -> list[RowChange]:
+        """Ends the round, and returns the rows to store. If there are any, the last one is the head. With
+        ``force_head``, the head is stored even if nothing has changed."""
         for name, value in list(self.rows.used.items()):
             if isinstance(value, Line):
                 self.offer(name)  # Its timer may be due, and is about to be replaced.
@@ -158,7 +155,7 @@ class LineTree:
         busiest = sorted(self.head.busiest.items(), key=_busiest_first)
         self.head.busiest = dict(busiest[:MAX_BUSIEST])
         self.limits.load([QUEUE, *self.head.busiest])  # The report needs them after the round.
-        if not rows and msgpack.encode(self.head) == self._saved_head:
+        if not rows and not force_head and msgpack.encode(self.head) == self._saved_head:
             return []
         self.head.saved_at = self.now
         self._saved_head = msgpack.encode(self.head)
