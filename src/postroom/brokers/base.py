@@ -6,7 +6,7 @@ contract is in ``session`` (delivery to a consumer), ``stream``, ``questions`` a
 database, ``transactions``.
 
 A broker states its abilities as attributes, such as ``lists_queues``. Callers ask for the one that they need, and
-never for the kind of broker.
+never for the kind of broker. ``abilities`` has those that publishers need before the broker is imported.
 
 Add a new broker to ``connect``, to the import rules in ``pyproject.toml``, and, as a ``Site``, to
 ``tests/brokers/conformance/site.py``. A broker that stores events in database tables can build on ``tables``."""
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from postroom.base.wire.states import EventState
 
+from . import abilities
 from .interface.administration import Administration
 from .interface.consumer_questions import ConsumerQuestions
 from .interface.diagnosis import Diagnosis
@@ -45,15 +46,17 @@ class Broker(Publishing, Storage, ConsumerQuestions, Inspection, Administration,
     ``give_back`` and ``peek`` may increase it too, and ``reschedule`` and ``bury`` are not atomic: a crash can leave
     both the event and its copy."""
 
-    keeps_lines = True
-    """Whether the broker decides from a queue's whole backlog which events may start (``keyed``). Otherwise each
-    consumer decides from the events that it holds."""
-
     controls: "ControlStore | None" = None
     """The limits and pauses that are set at run time. Only a broker that ``keeps_lines`` has them."""
 
     file: "Path | None" = None
     """The file that stores the queues, if there is one."""
+
+    @property
+    def keeps_lines(self) -> bool:
+        """Whether the broker decides from a queue's whole backlog which events may start (see ``lines``). Otherwise
+        each consumer decides from the events that it holds."""
+        return abilities.keeps_lines(self.url)
 
     def shows_in_hand(self, queue: str, event_id: str) -> bool:
         """Returns whether the broker knows that a consumer holds the event. It tells a consumer that does not answer

@@ -75,11 +75,6 @@ def check_broker_url(url: str, *, has_database: bool = False) -> None:
         server(url, None, None)
 
 
-def keeps_lines(url: str) -> bool:
-    """Returns ``Broker.keeps_lines`` for a URL, without importing the broker."""
-    return not url.lower().startswith("amqp")
-
-
 def may_join_transactions(url: str) -> bool:
     """Returns whether the broker for ``url`` has ``Broker.transactions``, without importing it."""
     return url.startswith("postgres") and not IS_WINDOWS

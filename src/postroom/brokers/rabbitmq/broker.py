@@ -83,7 +83,6 @@ class RabbitMQBroker(Broker):
 
     keeps_positions = False
     knows_consumers = False
-    keeps_lines = False
     lists_queues = False
     counts_exactly = False
     shows_events = False

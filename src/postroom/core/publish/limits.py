@@ -9,7 +9,7 @@ import msgspec
 from postroom.base.policy.controls import Setting
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CONTROLS
-from postroom.brokers.connect import keeps_lines
+from postroom.brokers.abilities import keeps_lines
 from postroom.core.queues.limit_changes import controls_for
 from postroom.core.queues.named_keys import key_text
 from postroom.core.queues.queue import LimitOptions, Route

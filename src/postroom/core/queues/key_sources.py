@@ -8,7 +8,7 @@ from msgspec import structs
 from postroom.base.policy.key_rules import KeyRules
 from postroom.base.wire import headers as h
 from postroom.base.wire.stored_keys import KeySource, entry_name
-from postroom.brokers.connect import keeps_lines
+from postroom.brokers.abilities import keeps_lines
 from postroom.core.runtime.runtime import settings
 
 from .queue import Queue, Route
