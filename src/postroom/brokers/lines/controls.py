@@ -76,6 +76,20 @@ class LineLimits:
             return changes, changes[-1].version
         return changes, self.version
 
+    def advance_to(self, version: int) -> None:
+        """Moves on to a later version, and drops the cached limits of the keys whose controls have changed."""
+        changes = self._source.changed_controls(self.version, MAX_CHANGES)
+        self.version = version
+        if len(changes) == MAX_CHANGES:
+            self._cache.clear()
+            return
+        # Even a control that has no effect under these rules may have overwritten one that had.
+        for control in changes:
+            if control.is_total:
+                self._cache.pop(QUEUE, None)
+            elif self.rules.key_level is not None:
+                self._cache.pop(self.rules.key_level + control.key, None)
+
     def trim(self) -> None:
         """Empties the cache if it has grown too large."""
         if len(self._cache) > MAX_CACHED:

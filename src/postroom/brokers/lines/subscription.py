@@ -364,6 +364,9 @@ class KeyedSubscription:
 
     def _load_lines(self, start: RoundStart, cached_lines: Lines | None) -> Lines | None:
         """Returns the cached lines if they are current, or else the stored ones. Returns None if there are none."""
+        # A session that has kept taking events has missed no deletion of controls, so it can keep the unchanged ones.
+        if cached_lines is not None and self.prefetch and self._limits.version < start.controls_version:
+            self._limits.advance_to(start.controls_version)
         if cached_lines is None or start.version != self._version:
             head = decode_head(start.head)
         elif cached_lines.limits.version != start.controls_version:
