@@ -1,4 +1,4 @@
-"""What the memory broker can do beyond the promises of all: its clock and its forgetting."""
+"""Tests the behaviour that only the in-memory broker has. The conformance suite covers the rest."""
 
 import asyncio
 
@@ -16,7 +16,7 @@ def test_brokers_of_one_url_share_their_queues() -> None:
     assert MemoryBroker("memory://shared").queues() == []
 
 
-def test_a_moved_clock_wakes_the_waiting() -> None:
+def test_advancing_the_clock_delivers_a_delayed_event() -> None:
     broker = MemoryBroker("memory://wake")
     consumer = Consumer(broker)
     consumer.subscribe("q", 1)
@@ -29,7 +29,7 @@ def test_a_moved_clock_wakes_the_waiting() -> None:
     broker.reset()
 
 
-def test_what_a_publisher_does_to_its_message_afterwards_changes_nothing() -> None:
+def test_publishers_and_consumers_cannot_change_a_stored_message() -> None:
     broker = MemoryBroker("memory://copies")
     sent = Message("x", b"1", {"a": 1}, 1.0)
     broker.publish("q", [sent], 0, 30)
@@ -42,7 +42,7 @@ def test_what_a_publisher_does_to_its_message_afterwards_changes_nothing() -> No
     broker.reset()
 
 
-def test_a_hold_whose_loop_was_closed_gives_back_what_it_held() -> None:
+def test_a_session_whose_loop_was_closed_returns_its_events() -> None:
     broker = MemoryBroker("memory://loop")
 
     class Listener:
@@ -60,9 +60,9 @@ def test_a_hold_whose_loop_was_closed_gives_back_what_it_held() -> None:
         def on_resume(self, queue: str) -> None: ...
 
     loop = asyncio.new_event_loop()
-    hold = broker.session(loop, Listener(), "short-lived")
-    loop.run_until_complete(hold.open())
-    hold.subscribe("q", 5)
+    session = broker.session(loop, Listener(), "short-lived")
+    loop.run_until_complete(session.open())
+    session.subscribe("q", 5)
     broker.publish("q", messages(1), 0, 30)
     loop.run_forever()
     assert broker.figures("q").in_hand == 1

@@ -13,7 +13,7 @@ from postroom.base.policy.key_rules import TENANT, KeyRules, Throttle
 from postroom.base.policy.verdict import FailureKind, Moment
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.brokers.memory import MemoryBroker
-from postroom.brokers.memory.lines import QueuedEvent
+from postroom.brokers.memory.events import QueuedEvent
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.inline import InlineConsumer, InlineOutcome
 from postroom.core.consumer.queue_state import QueueState
@@ -184,7 +184,7 @@ class Drain(InlineConsumer):
         with self.broker.lock:
             versions = {
                 name: control.version
-                for name, controls in self.broker.controls.stored.items()
+                for name, controls in self.broker.controls.by_queue.items()
                 for control in controls.rows.values()
                 if control.setting is Setting.PAUSED
             }

@@ -26,7 +26,7 @@ def show(lines):
             print(f"{name}:", *(entry if isinstance(entry, int) else entry[1:] for entry in fifo.front + fifo.back))
 
 
-def test_the_example_is_true():
+def test_the_example_in_the_readme_prints_what_it_shows():
     lines = Lines(None, LineLimits(None, KeyRules(Throttle(at_once=1, by_key=True)), version=0), None)
     text = README.read_text().replace("```\n", "\n")
     example = doctest.DocTestParser().get_doctest(text, {"lines": lines, "job": job, "show": show}, "lines", None, 0)

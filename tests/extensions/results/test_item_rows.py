@@ -25,7 +25,7 @@ def tables(project):
         yield first.results, second.results
 
 
-def started(table, flow, count):
+def start_step(table, flow, count):
     """Stores the checkpoint of a parallel step, and returns the keys of its items."""
     FlowRows(table, "books").add(flow, "parse", 0, StepState.STARTED, "seed", b"%d" % count)
     return [StepKey("books", flow, "parse", item, count, "seed") for item in range(1, count + 1)]
@@ -35,33 +35,33 @@ def add(table, key):
     return ItemRows(key).add(table, StepState.DONE, "", b"1")
 
 
-def in_threads(tables, keys):
+def add_in_threads(tables, keys):
     with ThreadPoolExecutor(16) as threads:
         return list(threads.map(lambda key: add(tables[key.item % 2], key), keys))
 
 
-def in_tasks(tables, keys):
+def add_in_tasks(tables, keys):
     async def add_all():
-        adding = (ItemRows(key).add_async(tables[key.item % 2], StepState.DONE, "", b"1") for key in keys)
-        return await asyncio.gather(*adding)
+        coroutines = (ItemRows(key).add_async(tables[key.item % 2], StepState.DONE, "", b"1") for key in keys)
+        return await asyncio.gather(*coroutines)
 
     with ThreadPoolExecutor(1) as thread:  # Playwright may be running a loop on this thread.
         return thread.submit(asyncio.run, add_all()).result()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("add_all", [in_threads, in_tasks])
+@pytest.mark.parametrize("add_all", [add_in_threads, add_in_tasks])
 def test_the_last_items_wake_the_flow_and_no_earlier_one_does(tables, add_all):
     dice = random.Random(1)
     for flow in map(str, range(long_runs.size(12, 100))):
-        keys = started(tables[0], flow, dice.choice([1, 2, 3, 16, 64, 65, 130]))
+        keys = start_step(tables[0], flow, dice.choice([1, 2, 3, 16, 64, 65, 130]))
         dice.shuffle(keys)
-        last = dice.randint(1, min(len(keys), 8))
-        assert set(add_all(tables, keys[last:])) <= {(True, False)}
+        late_count = dice.randint(1, min(len(keys), 8))
+        assert set(add_all(tables, keys[late_count:])) <= {(True, False)}
         assert not is_complete(tables[0], "books", flow, "parse", len(keys))
-        assert [key for key in keys if ItemRows(key).is_awaited(tables[0])] == keys[:last]
+        assert [key for key in keys if ItemRows(key).is_awaited(tables[0])] == keys[:late_count]
 
-        added, wakes = zip(*add_all(tables, keys[:last]), strict=True)
+        added, wakes = zip(*add_all(tables, keys[:late_count]), strict=True)
         assert all(added)
         assert any(wakes)
         assert is_complete(tables[0], "books", flow, "parse", len(keys))
@@ -70,7 +70,7 @@ def test_the_last_items_wake_the_flow_and_no_earlier_one_does(tables, add_all):
 
 def test_an_item_that_a_requeue_has_deleted_is_missing_again(tables):
     table, _ = tables
-    first, second, third = started(table, "flow", 3)
+    first, second, third = start_step(table, "flow", 3)
     ItemRows(third).add(table, StepState.FAILED, "", b"1")
     FlowRows(table, "books").forget_failed_items("flow", "parse")
     for key in (first, second):

@@ -22,5 +22,5 @@ from postroom.extensions.results.results import ResultRow
         ("audit.stream", "", 2, "orders", b"{}", RowKind.DOCUMENT),
     ],
 )
-def test_the_kind_of_a_stored_row(queue, step, state, source, body, kind):
+def test_a_stored_row_is_classified_by_its_queue_and_columns(queue, step, state, source, body, kind):
     assert classify_row(queue, ResultRow(step, 0, state, source, body, 0.0)) is kind

@@ -1,4 +1,4 @@
-"""``MemoryBroker``, which publishes events and administers queues. ``session`` consumes them."""
+"""Publishes events and administers queues in memory. The module ``session`` delivers the events."""
 
 import asyncio
 import contextlib
@@ -38,7 +38,7 @@ from postroom.brokers.tables.results import InMemory
 from postroom.errors import BrokerError, Unsupported
 
 from .controls import MemoryControls
-from .lines import QueuedEvent
+from .events import QueuedEvent, QueuePlace
 from .queue import MemoryQueue, copy_message
 from .session import MemorySession
 
@@ -46,7 +46,7 @@ STREAM_LENGTH = 100_000
 """The maximum number of entries in a stream."""
 
 
-_shared: dict[str, dict[str, Any]] = {}
+_state_by_url: dict[str, dict[str, Any]] = {}
 
 
 class MemoryBroker(Broker):
@@ -62,34 +62,34 @@ class MemoryBroker(Broker):
     on_publish: Callable[[str, Sequence[Message]], None] = staticmethod(lambda queue, messages: None)
 
     def __init__(self, url: str = "memory://") -> None:
-        if url in _shared:
-            self.__dict__ = _shared[url]
+        if url in _state_by_url:
+            self.__dict__ = _state_by_url[url]
             return
         self.url = url
-        self.lock = threading.RLock()  # guards all attributes below
+        self.lock = threading.RLock()  # It guards all attributes below.
         self.sessions: list[MemorySession] = []
         self._queues: defaultdict[str, MemoryQueue] = defaultdict(MemoryQueue)
         self._streams: defaultdict[str, list[Entry]] = defaultdict(list)
         self._numbers = count(1)
         self.pending = PendingRequests()
         self._now: Callable[[], float] = time.time
-        self.ahead = 0.0  # seconds by which ``clock`` is ahead of ``_now``
+        self.ahead = 0.0  # The seconds by which ``advance`` has moved the clock.
         self.results = self._results = InMemory()
         self.controls = MemoryControls(
             self.lock,
-            lambda queue: self.queue(queue).lines.rows,
-            self.wake,
+            get_line_rows=lambda queue: self.queue(queue).lines.rows,
+            wake=self.wake,
             clock=lambda: self.clock(),
             closed_until=lambda queue: self.queue(queue).closed_until(self.clock()),
         )
-        self.__dict__ = _shared.setdefault(url, self.__dict__)
+        self.__dict__ = _state_by_url.setdefault(url, self.__dict__)  # Another thread may have been faster.
 
     def queue(self, name: str) -> MemoryQueue:
         """Returns the queue, new if necessary, after making its due events ready. The caller holds the lock."""
         queue = self._queues[name]
         while queue.delayed and queue.delayed[0].ready_at <= self.clock():
             event = queue.delayed.pop(0)
-            event.place = event.place[0], next(self._numbers)
+            event.renumber(next(self._numbers))
             queue.push(event)
         return queue
 
@@ -106,10 +106,10 @@ class MemoryBroker(Broker):
         if queue == CONTROLS:
             self.controls.change(decode_controls(messages))
         else:
-            self.put(queue, map(self._on_own_clock, messages), delay)
+            self.put(queue, map(self._convert_deadline, messages), delay)
         self.on_publish(queue, messages)
 
-    def _on_own_clock(self, message: Message) -> Message:
+    def _convert_deadline(self, message: Message) -> Message:
         """Converts a new event's deadline from the publisher's clock to the broker's, which runs ahead in tests."""
         deadline = h.moment(message.headers, h.DEADLINE)
         if deadline is None:
@@ -119,7 +119,7 @@ class MemoryBroker(Broker):
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
         message.headers[h.REPLY_TO] = self.url
         self.pending.add(queue, message.id, reply)
-        self.publish(queue, [message], 0, timeout)
+        self.publish(queue, [message], delay=0, timeout=timeout)
         self.on_request(queue, message.id)
 
     def put(self, name: str, messages: Iterable[Message], delay: float) -> None:
@@ -131,9 +131,10 @@ class MemoryBroker(Broker):
                 entries += [Entry(next(self._numbers), copy_message(message)) for message in messages]
                 del entries[:-STREAM_LENGTH]
                 return
-            queue, now = self.queue(name), self.clock()
+            queue = self.queue(name)
+            now = self.clock()
             for message in map(copy_message, messages):
-                place = not h.urgent(message.headers), next(self._numbers)
+                place = QueuePlace(is_ordinary=not h.urgent(message.headers), number=next(self._numbers))
                 if delay > 0:
                     insort(queue.delayed, QueuedEvent(place, message, now + delay), key=attrgetter("ready_at"))
                 else:
@@ -156,15 +157,15 @@ class MemoryBroker(Broker):
     def newest(self, stream: str) -> Entry:
         with self.lock:
             if not self._streams[stream]:
-                self.put(stream, [Message(new_id(), b"null", {}, self.clock())], 0)
+                self.put(stream, [Message(new_id(), b"null", {}, self.clock())], delay=0)
             return self._streams[stream][-1]
 
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
         if start is None:
             with self.lock:
                 since = self.clock() - age
-                entries = (entry.offset for entry in self._streams[stream] if entry.message.published >= since)
-                start = next(entries, next(self._numbers))
+                offsets = (entry.offset for entry in self._streams[stream] if entry.message.published >= since)
+                start = next(offsets, next(self._numbers))
         return PollingReader(partial(self._read_entries_after, stream), start - 1)
 
     def delete_stream(self, stream: str) -> None:
@@ -190,14 +191,17 @@ class MemoryBroker(Broker):
         with self.lock:
             state = self.queue(queue)
             now = self.clock()
-            dues = ((event, h.moment(event.message.headers, h.NOT_BEFORE) or 0.0) for event in state.ready)
-            ages = [now - max(event.ready_at, due) for event, due in dues if due <= now]
+            ages = []
+            for event in state.ready:
+                not_before = h.moment(event.message.headers, h.NOT_BEFORE) or 0.0
+                if not_before <= now:  # Otherwise the event awaits a retry in its line, and counts as delayed.
+                    ages.append(now - max(event.ready_at, not_before))
             return Figures(
                 ready=len(ages),
                 in_hand=sum(len(session.held[queue]) for session in self.sessions),
                 delayed=len(state.delayed) + len(state.ready) - len(ages),
                 dead=len(state.dead),
-                consumers=sum(session.takes(queue) for session in self.sessions),
+                consumers=len([session for session in self.sessions if session.is_subscribed(queue)]),
                 oldest=max(ages, default=None),
                 paused=state.paused,
                 held_for=max(0.0, state.held_until - self.clock()),
@@ -206,73 +210,89 @@ class MemoryBroker(Broker):
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         with self.lock:
             # An inline consumer cannot answer its own handler, which has its thread.
-            asked = [each.ask(question) for each in self.sessions if each.thread != threading.get_ident()]
-        answered: ThreadQueue[Future[Answer]] = ThreadQueue()  # a silent consumer must not delay the others
-        for answer in asked:
-            answer.add_done_callback(answered.put)
-        until = time.monotonic() + seconds
+            futures = [session.ask(question) for session in self.sessions if session.thread != threading.get_ident()]
+        finished_futures: ThreadQueue[Future[Answer]] = ThreadQueue()  # A silent consumer must not delay the others.
+        for future in futures:
+            future.add_done_callback(finished_futures.put)
+        deadline = time.monotonic() + seconds
         with contextlib.suppress(Empty):
-            for _ in asked:
-                answer = answered.get(timeout=max(0.0, until - time.monotonic()))
-                if take(str(asked.index(answer)), answer.result()):
+            for _ in futures:
+                future = finished_futures.get(timeout=max(0.0, deadline - time.monotonic()))
+                if take(str(futures.index(future)), future.result()):
                     return
 
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         with self.lock:
             state = self.queue(queue)
-            held = [event for session in self.sessions for event in session.held[queue].values()]
-            present = frozenset(event.message.id for event in (*held, *state.ready, *state.delayed))
-        return UnfinishedEvents(present.intersection(event_ids))
+            events = (*self._held_events(queue), *state.ready, *state.delayed)
+            unfinished_ids = frozenset(event.message.id for event in events)
+        return UnfinishedEvents(unfinished_ids.intersection(event_ids))
 
     def find(self, queue: str, event_id: str) -> InspectedEvent | None:
         with self.lock:
             state = self.queue(queue)
-            held = [event for session in self.sessions for event in session.held[queue].values()]
-            for event in (*held, *state.ready, *state.delayed):
-                if event.message.id != event_id:
-                    continue
-                if any(event is other for other in held):
+            for event in self._held_events(queue):
+                if event.message.id == event_id:
                     return InspectedEvent(EventState.IN_HAND, copy_message(event.message))
-                due = max(0.0, event.ready_at - self.clock())
-                message = copy_message(event.message)
-                if due:
-                    return InspectedEvent(EventState.DELAYED, message, due)
-                return apply_debounce(found_ready(message, self.clock()), state.lines.state, self.clock())
-            letters = (letter for letter in reversed(state.dead) if letter.id == event_id)
-            return next((InspectedEvent(EventState.DEAD, copy_message(letter)) for letter in letters), None)
+            for event in (*state.ready, *state.delayed):
+                if event.message.id == event_id:
+                    return self._inspect_waiting(state, event)
+            for letter in reversed(state.dead):
+                if letter.id == event_id:
+                    return InspectedEvent(EventState.DEAD, copy_message(letter))
+            return None
+
+    def _held_events(self, queue: str) -> list[QueuedEvent]:
+        """Returns the queue's events that any session holds. The caller holds the lock."""
+        events: list[QueuedEvent] = []
+        for session in self.sessions:
+            events.extend(session.held[queue].values())
+        return events
+
+    def _inspect_waiting(self, queue: MemoryQueue, event: QueuedEvent) -> InspectedEvent:
+        message = copy_message(event.message)
+        delay = event.ready_at - self.clock()
+        if delay > 0:
+            return InspectedEvent(EventState.DELAYED, message, delay)
+        return apply_debounce(found_ready(message, self.clock()), queue.lines.state, self.clock())
 
     def cancel(
         self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
     ) -> CancelOutcome:
         with self.lock:
-            found = self.find(queue, event_id)
+            event = self.find(queue, event_id)
             if self._delete_waiting(queue, lambda message: message.id == event_id, on_deleted):
                 return CancelOutcome.CANCELLED
         deadline = time.monotonic() + ANSWER_TIMEOUT
         outcome = self._cancel_held(queue, event_id, running, lambda: self._delete_held(queue, event_id))
-        if outcome is CancelOutcome.CANCELLED and found is not None:
-            on_deleted([found.message])
-        is_silent = found is not None and found.state is EventState.IN_HAND and time.monotonic() >= deadline
-        return CancelOutcome.TOO_LATE if outcome is CancelOutcome.UNCONFIRMED and not is_silent else outcome
+        if outcome is CancelOutcome.CANCELLED and event is not None:
+            on_deleted([event.message])
+        if outcome is not CancelOutcome.UNCONFIRMED:
+            return outcome
+        was_held = event is not None and event.state is EventState.IN_HAND
+        if was_held and time.monotonic() >= deadline:  # Its consumer has not answered.
+            return CancelOutcome.UNCONFIRMED
+        return CancelOutcome.TOO_LATE
 
     def _delete_waiting(self, queue: str, which: Callable[[Message], bool], on_deleted: DeletedCallback) -> int:
         with self.lock:
             state = self.queue(queue)
-            deleted = [event.message for event in (*state.ready, *state.delayed) if which(event.message)]
+            deleted_messages = [event.message for event in (*state.ready, *state.delayed) if which(event.message)]
             for events in (state.ready, state.delayed):
                 events[:] = [event for event in events if not which(event.message)]
-            if any(h.NOT_BEFORE in message.headers for message in deleted):  # its key must not wait for the retry
-                state.lines.check_retries()
+            if any(h.NOT_BEFORE in message.headers for message in deleted_messages):
+                state.lines.check_retries()  # A key must not wait for a retry that has been deleted.
                 self.wake()
-        on_deleted(deleted)
-        return len(deleted)
+        on_deleted(deleted_messages)
+        return len(deleted_messages)
 
     def _delete_held(self, queue: str, event_id: str) -> None:
         with self.lock:
-            ready = self.queue(queue).ready  # its consumer may have died since it answered
+            ready = self.queue(queue).ready  # The event's consumer may have died since it answered.
             ready[:] = [event for event in ready if event.message.id != event_id]
             for session in self.sessions:
-                for tag in [tag for tag, event in session.held[queue].items() if event.message.id == event_id]:
+                tags = [tag for tag, event in session.held[queue].items() if event.message.id == event_id]
+                for tag in tags:
                     session.delete(queue, tag)
             self.wake()
 
@@ -282,13 +302,12 @@ class MemoryBroker(Broker):
 
     def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         with self.lock:
-            held = [
-                copy_message(event.message) for session in self.sessions for event in session.held[queue].values()
-            ]
-        if state is not EventState.READY or not any(
-            visit(InspectedEvent(EventState.IN_HAND, event)) for event in held
-        ):
-            super().browse(queue, state, visit)
+            held_messages = [copy_message(event.message) for event in self._held_events(queue)]
+        if state is EventState.READY:
+            for message in held_messages:
+                if visit(InspectedEvent(EventState.IN_HAND, message)):
+                    return
+        super().browse(queue, state, visit)
 
     def peek(self, queue: str, limit: int) -> list[Message]:
         with self.lock:
@@ -297,27 +316,34 @@ class MemoryBroker(Broker):
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         with self.lock:
             delayed = [(event.ready_at - self.clock(), event) for event in self.queue(queue).delayed[:limit]]
-            first = sorted(delayed + self._retrying_in_place(queue), key=itemgetter(0))[:limit]
-            return [(due, copy_message(event.message)) for due, event in first]
+            earliest_events = sorted(delayed + self._find_retries_in_place(queue), key=itemgetter(0))[:limit]
+            return [(due, copy_message(event.message)) for due, event in earliest_events]
 
-    def _retrying_in_place(self, queue: str) -> list[tuple[float, QueuedEvent]]:
-        dues = ((found_ready(event.message, self.clock()).due, event) for event in self.queue(queue).ready)
-        return [(due, event) for due, event in dues if due]
+    def _find_retries_in_place(self, queue: str) -> list[tuple[float, QueuedEvent]]:
+        """Returns the events that await a retry in their lines, each after the seconds until it is due."""
+        retries = []
+        for event in self.queue(queue).ready:
+            delay = found_ready(event.message, self.clock()).due
+            if delay:
+                retries.append((delay, event))
+        return retries
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
         with self.lock:
             delayed = self.queue(queue).delayed
-            chosen = [event for event in delayed if which(copy_message(event.message))]
-            for event in chosen:
+            due_events = [event for event in delayed if which(copy_message(event.message))]
+            for event in due_events:
                 event.ready_at = self.clock()
             delayed.sort(key=attrgetter("ready_at"))
-            in_place = [event for _, event in self._retrying_in_place(queue) if which(copy_message(event.message))]
-            for event in in_place:
+            due_retries = [
+                event for _, event in self._find_retries_in_place(queue) if which(copy_message(event.message))
+            ]
+            for event in due_retries:
                 event.message.headers[h.NOT_BEFORE] = 0
-            if in_place:
+            if due_retries:
                 self.queue(queue).lines.check_retries()
         self.wake()
-        return len(chosen) + len(in_place)
+        return len(due_events) + len(due_retries)
 
     def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
         with self.lock:
@@ -327,8 +353,9 @@ class MemoryBroker(Broker):
     def purge_dead(self, queue: str) -> int:
         with self.lock:
             state = self.queue(queue)
-            purged, state.dead = len(state.dead), []
-            return purged
+            letter_count = len(state.dead)
+            state.dead = []
+            return letter_count
 
     def delete_queue(self, queue: str) -> bool:
         with self.lock:
@@ -336,7 +363,7 @@ class MemoryBroker(Broker):
             if figures.ready or figures.in_hand or figures.delayed or figures.dead or figures.consumers:
                 return False
             del self._queues[queue]
-            self.controls.stored.pop(queue, None)
+            self.controls.by_queue.pop(queue, None)
             return True
 
     def set_paused(self, queue: str, paused: bool) -> None:
@@ -351,16 +378,16 @@ class MemoryBroker(Broker):
         with self.lock:
             letters = list(self.queue(queue).dead)
         for letter in letters:
-            action = judge(copy_message(letter))  # without the lock: it may take its time, or use this broker
+            action = judge(copy_message(letter))  # It runs without the lock, because it may be slow.
             with self.lock:
                 dead = self.queue(queue).dead
                 if letter not in dead:
-                    continue  # purged or swept by another thread meanwhile
+                    continue  # Another thread has purged or swept the letter meanwhile.
                 counts[action] += 1
                 if action is not SweepAction.KEEP:
                     dead.remove(letter)
                 if action is SweepAction.REQUEUE:
-                    self.put(queue, [copy_message(letter, h.for_requeue(letter.headers))], 0)
+                    self.put(queue, [copy_message(letter, h.for_requeue(letter.headers))], delay=0)
         return counts
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
@@ -399,20 +426,22 @@ class MemoryBroker(Broker):
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
         """Stops the clock inside the block. Only ``advance`` moves it then."""
-        before, now = self._now, self._now()
+        previous_clock = self._now
+        now = self._now()
         self._now = lambda: now
         try:
             yield
         finally:
-            self._now = before
+            self._now = previous_clock
 
     def double(self, delivery: Delivery) -> Delivery:
         """Returns a duplicate of a delivery, held by the same session. This simulates a publisher that publishes
         again after a lost confirmation."""
         with self.lock:
-            session = next(each for each in self.sessions if delivery.tag in each.held[delivery.queue])
-            event = QueuedEvent((True, next(self._numbers)), copy_message(delivery.message), self.clock())
-            session.doubles.add(event)
+            session = next(session for session in self.sessions if delivery.tag in session.held[delivery.queue])
+            place = QueuePlace(is_ordinary=True, number=next(self._numbers))
+            event = QueuedEvent(place, copy_message(delivery.message), self.clock())
+            session.duplicates.add(event)
             return session.hand_out(delivery.queue, event)
 
     def reset(self) -> None:
@@ -420,11 +449,12 @@ class MemoryBroker(Broker):
         with self.lock:
             self._queues.clear()
             self._streams.clear()
-            self.controls.stored.clear()
+            self.controls.by_queue.clear()
             for session in self.sessions:
                 session.held.clear()
                 session.keyed.clear()
-            self.results = self._results  # a test may have replaced it
+            self.results = self._results  # A test may have replaced it.
             self.results("DELETE FROM results", (), True)
-            self._now, self.ahead = time.time, 0.0
+            self._now = time.time
+            self.ahead = 0.0
         self.wake()

@@ -2,10 +2,10 @@
 
 import heapq
 import math
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import count
+from itertools import chain, count
 from operator import attrgetter
+from typing import Final
 
 from msgspec import Struct, msgpack
 
@@ -17,23 +17,12 @@ from postroom.brokers.lines.subscription import LineStore, RoundStart
 from postroom.brokers.session import Delivery
 
 from .controls import StoredControls
+from .events import QueuedEvent, QueuePlace, count_before, count_urgent
+
+_LAST_FILED: Final = "last_filed"
+"""The cursor's only entry, which is the number of the last event that has been filed."""
 
 _versions = count(1)
-_place = attrgetter("place")
-
-
-class QueuedEvent(Struct, eq=False):
-    """A message in a queue. Ready events are sorted by ``place``, which puts urgent ones first. ``since`` is the time
-    at which the event became or will become ready."""
-
-    place: tuple[bool, int]
-    message: Message
-    ready_at: float
-    returns: int = 0
-
-    @property
-    def number(self) -> int:
-        return self.place[1]
 
 
 class StoredLines:
@@ -48,7 +37,10 @@ class StoredLines:
         self.version = None
 
     def state(self, key: str) -> bytes | None:
-        return self.rows[key].state if key in self.rows else None
+        """Returns the encoded value of a row, or None if it does not exist."""
+        if key not in self.rows:
+            return None
+        return self.rows[key].state
 
     def check_retries(self) -> None:
         """Makes the next round check whether the events that lines wait for were cancelled, or made due."""
@@ -56,15 +48,15 @@ class StoredLines:
         if head is None:
             return
         head.next_timer = 0.0
-        self.rows = {
-            key: row if row.timer is None else RowChange(key, row.state, 0.0) for key, row in self.rows.items()
-        }
+        for key, row in self.rows.items():
+            if row.timer is not None:
+                self.rows[key] = RowChange(key, row.state, timer=0.0)
         self.rows[HEAD] = RowChange(HEAD, msgpack.encode(head))
         self.version = next(_versions)
 
 
 class QueueView(Struct, frozen=True):
-    """What the lines need to know of a queue. ``held`` has the events of each session."""
+    """The state of a queue during one round. ``held`` maps each session's number to the events that it holds."""
 
     now: float
     lines: StoredLines
@@ -77,38 +69,43 @@ class QueueView(Struct, frozen=True):
 
 
 class MemoryLines(LineStore):
-    """The caller of a round holds the broker's lock. ``view`` returns the queue as it is now, ``hand_out`` makes the
-    session the holder of an event, and ``wake`` wakes all sessions."""
+    """One session's access to the lines of a queue. The caller of a round must hold the broker's lock.
+
+    Args:
+        holder: The number of the session.
+        make_view: Returns the current state of the queue.
+        hand_out: Makes the session the holder of an event.
+        wake: Wakes all sessions.
+    """
 
     reconcile_interval = 0.0
-    retry_check = math.inf  # a test's clock would stop at each check, so the broker asks for them
+    retry_check = math.inf  # A test's clock would stop at each check, so the broker calls ``check_retries`` instead.
 
     def __init__(
         self,
         holder: int,
-        view: Callable[[], QueueView],
+        make_view: Callable[[], QueueView],
         hand_out: Callable[[QueuedEvent], Delivery],
         wake: Callable[[], None],
     ) -> None:
         self.holder = holder
-        self._new_view = view
-        self._view = view()
+        self._make_view = make_view
+        self._view = make_view()
         self._hand_out = hand_out
         self._wake = wake
 
     def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
-        view = self._view = self._new_view()
-        head = view.lines.rows.get(HEAD)
-        strangers = frozenset(holder for holder, events in view.held.items() if events) - view.subscribers
-        state = None if head is None else head.state
+        view = self._view = self._make_view()
+        holders = frozenset(holder for holder, events in view.held.items() if events)
+        unsubscribed_holders = holders - view.subscribers
         return RoundStart(
-            view.now,
-            view.lines.version,
-            state,
-            view.subscribers,
+            now=view.now,
+            version=view.lines.version,
+            head=view.lines.state(HEAD),
+            subscribers=view.subscribers,
             is_paused=view.is_paused,
             has_foreign=view.has_foreign,
-            holders=strangers,
+            holders=unsubscribed_holders,
             controls_version=view.controls.version,
         )
 
@@ -121,7 +118,7 @@ class MemoryLines(LineStore):
         return [(key, timer) for timer, key in heapq.nsmallest(limit, timers)]
 
     def existing(self, numbers: Collection[int]) -> Mapping[int, Headers]:
-        return {number: message.headers for number, message in self._messages(numbers).items()}
+        return {number: message.headers for number, message in self._find_messages(numbers).items()}
 
     def controls(self, keys: Collection[str]) -> list[Control]:
         return self._view.controls.of_keys(keys)
@@ -130,34 +127,38 @@ class MemoryLines(LineStore):
         return [control for control in self._view.controls.rows.values() if control.version > after][:limit]
 
     def bodies(self, numbers: Collection[int]) -> Mapping[int, bytes]:
-        return {number: message.body for number, message in self._messages(numbers).items()}
+        return {number: message.body for number, message in self._find_messages(numbers).items()}
 
-    def _messages(self, numbers: Collection[int]) -> dict[int, Message]:
-        events = {event.number: event for events in self._view.held.values() for event in events}
-        events |= {
-            number: self._view.ready[index] for number in numbers if (index := self._index_of(number)) is not None
-        }
-        return {number: events[number].message for number in numbers if number in events}
+    def _find_messages(self, numbers: Collection[int]) -> dict[int, Message]:
+        """Returns the messages of those of these events that are ready or held, by number."""
+        held_events = {event.number: event for event in chain.from_iterable(self._view.held.values())}
+        messages = {}
+        for number in numbers:
+            index = self._find_ready_index(number)
+            if index is not None:
+                messages[number] = self._view.ready[index].message
+            elif number in held_events:
+                messages[number] = held_events[number].message
+        return messages
 
     def claims(self) -> list[ClaimedEvent]:
-        return [
-            ClaimedEvent(
-                event.number, holder, event.returns, event.message.headers, event.message.published, event.message.id
-            )
-            for holder, events in self._view.held.items()
-            for event in events
-        ]
+        claims: list[ClaimedEvent] = []
+        for holder, events in self._view.held.items():
+            claims.extend(_make_claim(event, holder) for event in events)
+        return claims
 
     def arrivals(self, cursor: dict[str, bytes], limit: int) -> tuple[list[Arrival], bool]:
-        ready, last = self._view.ready, int(cursor.get("", b"0"))
-        urgent = ready[bisect_right(ready, (False, last), key=_place) : bisect_left(ready, (True, 0), key=_place)]
-        events = sorted(urgent + ready[bisect_right(ready, (True, last), key=_place) :], key=attrgetter("number"))
-        if events:
-            cursor[""] = b"%d" % events[-1].number
-        return [
-            Arrival(event.number, event.message.headers, event.message.published, event.ready_at, event.message.id)
-            for event in events
-        ], False
+        """Returns all events that are not filed yet, regardless of ``limit``."""
+        ready_events = self._view.ready
+        next_number = int(cursor.get(_LAST_FILED, b"0")) + 1
+        urgent_start = count_before(ready_events, QueuePlace(is_ordinary=False, number=next_number))
+        urgent_end = count_urgent(ready_events)
+        ordinary_start = count_before(ready_events, QueuePlace(is_ordinary=True, number=next_number))
+        new_events = ready_events[urgent_start:urgent_end] + ready_events[ordinary_start:]
+        new_events.sort(key=attrgetter("number"))
+        if new_events:
+            cursor[_LAST_FILED] = b"%d" % new_events[-1].number
+        return [_make_arrival(event) for event in new_events], False
 
     def commit(
         self, rows: Sequence[RowChange], replaces_all: bool, taken: Sequence[TakenEvent]
@@ -174,7 +175,8 @@ class MemoryLines(LineStore):
             lines.version = next(_versions)
         deliveries = {}
         for event in taken:
-            if (index := self._index_of(event.number)) is not None:
+            index = self._find_ready_index(event.number)
+            if index is not None:
                 deliveries[event.number] = self._hand_out(self._view.ready.pop(index))
         return lines.version, deliveries
 
@@ -184,10 +186,35 @@ class MemoryLines(LineStore):
     def wake_others(self) -> None:
         self._wake()
 
-    def _index_of(self, number: int) -> int | None:
-        ready = self._view.ready
-        for place in ((True, number), (False, number)):
-            index = bisect_left(ready, place, key=_place)
-            if index < len(ready) and ready[index].place == place:
+    def _find_ready_index(self, number: int) -> int | None:
+        """Returns the index of an event among the ready ones, or None if it is not ready."""
+        ready_events = self._view.ready
+        for is_ordinary in (True, False):
+            place = QueuePlace(is_ordinary=is_ordinary, number=number)
+            index = count_before(ready_events, place)
+            if index < len(ready_events) and ready_events[index].place == place:
                 return index
         return None
+
+
+def _make_claim(event: QueuedEvent, holder: int) -> ClaimedEvent:
+    message = event.message
+    return ClaimedEvent(
+        number=event.number,
+        holder=holder,
+        returns=event.returns,
+        headers=message.headers,
+        published=message.published,
+        id=message.id,
+    )
+
+
+def _make_arrival(event: QueuedEvent) -> Arrival:
+    message = event.message
+    return Arrival(
+        number=event.number,
+        headers=message.headers,
+        published=message.published,
+        ready_at=event.ready_at,
+        id=message.id,
+    )

@@ -6,7 +6,8 @@ from operator import attrgetter
 
 from postroom.base.wire.message import Headers, Message
 
-from .lines import QueuedEvent, StoredLines
+from .events import QueuedEvent
+from .lines import StoredLines
 
 
 class MemoryQueue:
@@ -24,7 +25,9 @@ class MemoryQueue:
         """Returns when the queue's hold ends. It is infinite while the queue is paused, and 0 while it is open."""
         if self.paused:
             return math.inf
-        return self.held_until if self.held_until > now else 0.0
+        if self.held_until > now:
+            return self.held_until
+        return 0.0
 
     def push(self, event: QueuedEvent) -> None:
         """Inserts an event among the ready ones, at its place."""
@@ -33,4 +36,6 @@ class MemoryQueue:
 
 def copy_message(message: Message, headers: Headers | None = None) -> Message:
     """Returns a copy of the message, with other headers if they are given."""
-    return Message(message.id, message.body, dict(message.headers if headers is None else headers), message.published)
+    if headers is None:
+        headers = message.headers
+    return Message(message.id, message.body, dict(headers), message.published)

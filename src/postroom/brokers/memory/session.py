@@ -3,13 +3,11 @@
 import asyncio
 import math
 import threading
-from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Coroutine, Iterable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from itertools import count
-from operator import attrgetter
 from typing import Any, Protocol
 
 from msgspec import Struct
@@ -26,12 +24,15 @@ from postroom.brokers.questions import Answer, Question
 from postroom.brokers.session import Delivery, HoldingSession, KeyDemand, Listener
 
 from .controls import MemoryControls
-from .lines import MemoryLines, QueuedEvent, QueueView
+from .events import QueuedEvent, count_urgent
+from .lines import MemoryLines, QueueView
 from .queue import MemoryQueue, copy_message
+
+MIN_TIMER_DELAY = 0.001
 
 
 class SharedState(Protocol):
-    """What sessions use of their ``MemoryBroker``."""
+    """The part of ``MemoryBroker`` that its sessions use."""
 
     lock: "threading.RLock"
     sessions: "list[MemorySession]"
@@ -47,28 +48,43 @@ class SharedState(Protocol):
 
 
 class MemorySubscription(Struct):
-    """A session's subscription to a queue. ``taken`` counts the slots that were free while urgent events were ready.
-    ``closed_until`` is the queue's state that was last reported to the listener."""
+    """A session's subscription to a queue.
+
+    Attributes:
+        prefetch: How many events the session may hold.
+        keys: The session's rules and slots, if it consumes the queue through its lines.
+        beyond: How many urgent events it may hold even if the prefetch is used up.
+        contested_slots: How many slots have been free while urgent events were ready. It decides when ordinary
+            events have their turn.
+        closed_until: The end of the queue's pause or hold, as it was last reported to the listener.
+    """
 
     prefetch: int = 0
     keys: KeyDemand | None = None
     beyond: int = 0
-    taken: int = 0
+    contested_slots: int = 0
     closed_until: float = 0.0
 
 
 class MemorySession(HoldingSession):
-    """A consumer's session with a ``MemoryBroker``. ``held`` has its events, by queue and delivery tag, and
-    ``thread`` runs its loop. ``number`` names it in the lines, which know nothing of its ``doubles``."""
+    """A consumer's session with a ``MemoryBroker``.
 
-    _tags = count(1)  # of all sessions, so that settling an event late finds nothing
+    Attributes:
+        held: The events that the session holds, by queue and delivery tag.
+        thread: The id of the thread that runs its event loop.
+        number: The session's id in the lines.
+        keyed: The subscriptions to the queues that have lines.
+        duplicates: The held events that ``MemoryBroker.double`` has made. The lines do not know them.
+    """
+
+    _tags = count(1)  # All sessions share it, so that a late settlement never matches another delivery.
 
     def __init__(self, broker: SharedState, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
         self.held: defaultdict[str, dict[int, QueuedEvent]] = defaultdict(dict)
         self.thread: int | None = None
         self.number = 0
         self.keyed: dict[str, KeyedSubscription] = {}
-        self.doubles: set[QueuedEvent] = set()
+        self.duplicates: set[QueuedEvent] = set()
         self._broker = broker
         self._loop = loop
         self._listener = listener
@@ -85,8 +101,10 @@ class MemorySession(HoldingSession):
 
     def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None = None, beyond: int = 0) -> None:
         with self._broker.lock:
-            state = self._subscriptions.setdefault(queue, MemorySubscription())
-            state.prefetch, state.keys, state.beyond = prefetch, keys, beyond
+            subscription = self._subscriptions.setdefault(queue, MemorySubscription())
+            subscription.prefetch = prefetch
+            subscription.keys = keys
+            subscription.beyond = beyond
             if keys is None:
                 self.keyed.pop(queue, None)
         self.wake()
@@ -104,18 +122,20 @@ class MemorySession(HoldingSession):
                 self.delete(delivery.queue, delivery.tag)
             queues = {delivery.queue for delivery in deliveries}
             if any(queue in self.keyed or self._broker.queue(queue).ready for queue in queues):
-                self._broker.wake()  # some events may have waited for these
+                self._broker.wake()  # Other events may have waited for these.
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         queue = delivery.queue
         with self._broker.lock:
-            event, keyed = self.held[queue].get(delivery.tag), self.keyed.get(queue)
+            event = self.held[queue].get(delivery.tag)
+            keyed = self.keyed.get(queue)
             if event is None:
                 return False
             if keyed is not None and keyed.demand.rules.retries_in_place(headers):
-                event.message, event.returns = copy_message(event.message, headers), 0
+                event.message = copy_message(event.message, headers)
+                event.returns = 0
                 keyed.on_retried(event.number, delay)
-                self._return(queue, delivery.tag)
+                self._make_ready(queue, delivery.tag)
                 self._broker.wake()
             else:
                 self.delete(queue, delivery.tag)
@@ -138,25 +158,33 @@ class MemorySession(HoldingSession):
             event = self.held[delivery.queue].get(delivery.tag)
             if event is not None:
                 event.message = copy_message(event.message, headers)
-        return asyncio.sleep(0, event is not None)
+        return asyncio.sleep(0, result=event is not None)
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         with self._broker.lock:
             for delivery in deliveries:
                 if delivery.tag in self.held[delivery.queue]:
-                    self._return(delivery.queue, delivery.tag)
+                    self._make_ready(delivery.queue, delivery.tag)
             self._broker.wake()
 
     def hold(self, delivery: Delivery, seconds: float, *, whole_queue: bool = False) -> None:
         with self._broker.lock:
-            keyed = None if whole_queue else self.keyed.get(delivery.queue)
-            if keyed is not None and (line := keyed.demand.rules.held_line(delivery.message.headers)):
-                keyed.hold(line, seconds)
-                self.wake()  # first, so that its round stores the hold before another session has one
-            else:
+            if whole_queue or not self._hold_key(delivery, seconds):
                 queue = self._broker.queue(delivery.queue)
                 queue.held_until = max(queue.held_until, self._broker.clock() + seconds)
             self._broker.wake()
+
+    def _hold_key(self, delivery: Delivery, seconds: float) -> bool:
+        """Closes the line of an event's key. Returns False if the event has no such line."""
+        keyed = self.keyed.get(delivery.queue)
+        if keyed is None:
+            return False
+        line = keyed.demand.rules.held_line(delivery.message.headers)
+        if not line:
+            return False
+        keyed.hold(line, seconds)
+        self.wake()  # This session wakes first, so that it stores the hold before another one runs a round.
+        return True
 
     def delete(self, queue: str, tag: int) -> QueuedEvent | None:
         """Removes and returns an event if this session holds it. The caller holds the lock."""
@@ -165,12 +193,12 @@ class MemorySession(HoldingSession):
             self.keyed[queue].on_deleted([event.number])
         return event
 
-    def _return(self, queue: str, tag: int) -> None:
+    def _make_ready(self, queue: str, tag: int) -> None:
         """Makes a held event ready again. The caller holds the lock."""
         event = self.held[queue].pop(tag)
-        if event in self.doubles:  # with a new number it is filed like a new event
-            self.doubles.remove(event)
-            event.place = event.place[0], self._broker.next_number()
+        if event in self.duplicates:  # With a new number, it is filed like a new event.
+            self.duplicates.remove(event)
+            event.renumber(self._broker.next_number())
         elif queue in self.keyed:
             self.keyed[queue].on_returned([event.number])
         self._broker.queue(queue).push(event)
@@ -178,18 +206,23 @@ class MemorySession(HoldingSession):
     # Status
 
     def key_backlog(self, queue: str) -> KeyBacklog | None:
-        return self.keyed[queue].backlog if queue in self.keyed else None
+        if queue not in self.keyed:
+            return None
+        return self.keyed[queue].backlog
 
     def queues_with_key_backlog(self) -> list[str]:
         return [queue for queue, keyed in self.keyed.items() if keyed.backlog.waiting]
 
     async def owed(self, queue: str) -> int:
-        return 0  # deliveries never stall: they arrive in the loop's next iteration
+        return 0  # Deliveries never stall: they arrive in the loop's next iteration.
 
     async def shared(self, queue: str) -> bool:
-        return self._broker.figures(queue).consumers > int(self.takes(queue))
+        consumer_count = self._broker.figures(queue).consumers
+        if self.is_subscribed(queue):
+            return consumer_count > 1
+        return consumer_count > 0
 
-    def takes(self, queue: str) -> bool:
+    def is_subscribed(self, queue: str) -> bool:
         return queue in self._subscriptions
 
     def ask(self, question: Question) -> Future[Answer]:
@@ -210,84 +243,104 @@ class MemorySession(HoldingSession):
                 return
             try:
                 self._loop.call_soon_threadsafe(self._poll)
-            except RuntimeError:  # the loop was closed and the session was not: in effect its process is gone
+            except RuntimeError:  # The loop was closed before the session, which is like the death of its process.
                 self.crash()
             else:
                 self._is_poll_scheduled = True
 
     def _poll(self) -> None:
+        """Tells the listener of pauses and holds that have changed, and delivers the events that may start."""
         with self._broker.lock:
             self._is_poll_scheduled = False
             if self not in self._broker.sessions:
                 return
             queues = {name: self._broker.queue(name) for name in self._subscriptions}
             now = self._broker.clock()
-            closed = {name: queue.closed_until(now) for name, queue in queues.items()}
-            changed = [name for name, state in self._subscriptions.items() if state.closed_until != closed[name]]
-            for name in changed:
-                self._subscriptions[name].closed_until = closed[name]
-            taken = self._take_from_lines()
-            for name, queue in queues.items():
-                if not closed[name] and self._subscriptions[name].keys is None:
-                    taken += self._take(name, queue)
-            delays = [queue.delayed[0].ready_at for queue in queues.values() if queue.delayed]
-            delays += filter(None, closed.values())
-            due = min([*delays, *(keyed.timer for keyed in self.keyed.values())], default=math.inf)
-            if self._timer is not None:
-                self._timer.cancel()
-            if due < math.inf:
-                self._timer = self._loop.call_later(max(0.001, due - self._broker.clock()), self.wake)
-        for name in changed:
-            if not closed[name]:
+            changed_closures = {}
+            for name, subscription in self._subscriptions.items():
+                closed_until = queues[name].closed_until(now)
+                if closed_until != subscription.closed_until:
+                    subscription.closed_until = closed_until
+                    changed_closures[name] = closed_until
+            deliveries = self._take_from_lines()
+            for name, subscription in self._subscriptions.items():
+                if not subscription.closed_until and subscription.keys is None:
+                    deliveries += self._take(name, queues[name])
+            self._set_timer(queues.values())
+        for name, closed_until in changed_closures.items():
+            if not closed_until:
                 self._listener.on_resume(name)
-            elif closed[name] == math.inf:
+            elif closed_until == math.inf:
                 self._listener.on_pause(name)
             else:
-                self._listener.on_hold(name, closed[name] - now)
-        if taken:
-            self._listener.on_deliveries(taken)
+                self._listener.on_hold(name, closed_until - now)
+        if deliveries:
+            self._listener.on_deliveries(deliveries)
+
+    def _set_timer(self, queues: Iterable[MemoryQueue]) -> None:
+        """Wakes the session when the next delayed event is due, a hold ends, or a line opens."""
+        times = [queue.delayed[0].ready_at for queue in queues if queue.delayed]
+        times += [keyed.timer for keyed in self.keyed.values()]
+        for subscription in self._subscriptions.values():
+            if subscription.closed_until:
+                times.append(subscription.closed_until)
+        wake_at = min(times, default=math.inf)
+        if self._timer is not None:
+            self._timer.cancel()
+        if wake_at < math.inf:
+            delay = max(MIN_TIMER_DELAY, wake_at - self._broker.clock())
+            self._timer = self._loop.call_later(delay, self.wake)
 
     def _take_from_lines(self) -> list[Delivery]:
         """Runs a round for each queue with lines, and returns the deliveries."""
-        for name, state in self._subscriptions.items():
-            if state.keys is not None and name not in self.keyed:
+        for name, subscription in self._subscriptions.items():
+            if subscription.keys is not None and name not in self.keyed:
                 store = MemoryLines(
-                    self.number, partial(self._view, name), partial(self.hand_out, name), self._broker.wake
+                    holder=self.number,
+                    make_view=partial(self._make_view, name),
+                    hand_out=partial(self.hand_out, name),
+                    wake=self._broker.wake,
                 )
-                self.keyed[name] = KeyedSubscription(store, state.prefetch, state.keys, partial(self._recall, name))
-        taken = []
+                self.keyed[name] = KeyedSubscription(
+                    store, subscription.prefetch, subscription.keys, partial(self._recall, name)
+                )
+        deliveries = []
         for name, keyed in self.keyed.items():
-            state = self._subscriptions.get(name, MemorySubscription())
-            keyed.change(state.prefetch, state.keys or keyed.demand)
+            subscription = self._subscriptions.get(name, MemorySubscription())
+            keyed.change(subscription.prefetch, subscription.keys or keyed.demand)
             keyed.on_arrived()
-            taken += keyed.run()
+            deliveries += keyed.run()
             if keyed.has_more:
                 self.wake()
-        return taken
+        return deliveries
 
     def _recall(self, queue: str, deliveries: set[Delivery]) -> None:
         self._loop.call_soon_threadsafe(self._listener.on_recall, queue, deliveries.__contains__)
 
-    def _view(self, name: str) -> QueueView:
-        sessions, queue = self._broker.sessions, self._broker.queue(name)
-        demands = {session.number: session._subscriptions[name].keys for session in sessions if session.takes(name)}
-        subscribers = frozenset(number for number, demand in demands.items() if demand is not None)
-        held = {
-            session.number: [event for event in session.held[name].values() if event not in session.doubles]
-            for session in sessions
-        }
-        has_foreign = len(subscribers) < len(demands)
+    def _make_view(self, name: str) -> QueueView:
+        queue = self._broker.queue(name)
+        held_events = {}
+        subscribers = set()
+        has_foreign = False
+        for session in self._broker.sessions:
+            events = session.held[name].values()
+            held_events[session.number] = [event for event in events if event not in session.duplicates]
+            if not session.is_subscribed(name):
+                continue
+            if session._subscriptions[name].keys is None:
+                has_foreign = True
+            else:
+                subscribers.add(session.number)
         now = self._broker.clock()
-        is_closed = bool(queue.closed_until(now))
         return QueueView(
-            now,
-            queue.lines,
-            queue.ready,
-            held,
-            subscribers,
-            has_foreign,
-            is_closed,
-            self._broker.controls.stored[name],
+            now=now,
+            lines=queue.lines,
+            ready=queue.ready,
+            held=held_events,
+            subscribers=frozenset(subscribers),
+            has_foreign=has_foreign,
+            is_paused=bool(queue.closed_until(now)),
+            controls=self._broker.controls.by_queue[name],
         )
 
     def _take(self, name: str, queue: MemoryQueue) -> list[Delivery]:
@@ -295,30 +348,41 @@ class MemorySession(HoldingSession):
         returns their deliveries."""
         if not queue.ready:
             return []
-        state, held = self._subscriptions[name], self.held[name]
-        room = max(0, state.prefetch - len(held))
-        urgent = bisect_left(queue.ready, (True,), key=attrgetter("place"))  # the number of ready urgent events
+        subscription = self._subscriptions[name]
+        held_events = self.held[name].values()
+        room = max(0, subscription.prefetch - len(held_events))
+        urgent_count = count_urgent(queue.ready)
         if not room:
-            most = state.beyond - sum(h.urgent(event.message.headers) for event in held.values())
-        elif urgent:
-            most = max(urgent_quota(state.taken, room), room - (len(queue.ready) - urgent))
-            state.taken += room
+            held_urgent_events = [event for event in held_events if h.urgent(event.message.headers)]
+            max_urgent = subscription.beyond - len(held_urgent_events)
+        elif urgent_count:
+            # Urgent events get their share of the room, and also what the ordinary ones cannot fill.
+            ordinary_count = len(queue.ready) - urgent_count
+            max_urgent = max(urgent_quota(subscription.contested_slots, room), room - ordinary_count)
+            subscription.contested_slots += room
         else:
-            most = 0
-        taken: list[QueuedEvent] = []
-        left: list[QueuedEvent] = []
+            max_urgent = 0
+        taken_events: list[QueuedEvent] = []
+        remaining_events = []
         running_keys = self._running_keys(name)
-        for number, event in enumerate(queue.ready):
-            wanted = number < most if number < urgent else len(taken) < room
-            may_start = wanted and h.key(event.message.headers) not in running_keys
-            (taken if may_start else left).append(event)
-        queue.ready = left
-        return [self.hand_out(name, event) for event in taken]
+        for index, event in enumerate(queue.ready):
+            if index < urgent_count:
+                has_room = index < max_urgent
+            else:
+                has_room = len(taken_events) < room
+            if has_room and h.key(event.message.headers) not in running_keys:
+                taken_events.append(event)
+            else:
+                remaining_events.append(event)
+        queue.ready = remaining_events
+        return [self.hand_out(name, event) for event in taken_events]
 
     def _running_keys(self, name: str) -> set[str]:
         """Returns the ordering keys of the events that sessions have taken from the queue's lines."""
-        sessions = (session for session in self._broker.sessions if name in session.keyed)
-        keys = (h.key(event.message.headers) for session in sessions for event in session.held[name].values())
+        keys = []
+        for session in self._broker.sessions:
+            if name in session.keyed:
+                keys += [h.key(event.message.headers) for event in session.held[name].values()]
         return {key for key in keys if key is not None}
 
     def hand_out(self, queue: str, event: QueuedEvent) -> Delivery:
@@ -333,22 +397,24 @@ class MemorySession(HoldingSession):
         with self._broker.lock:
             self._subscriptions.clear()
             if self in self._broker.sessions:
-                self._take_from_lines()  # it takes none, and stores the delays of retries
-        self._leave(counted=False)
+                self._take_from_lines()  # This last round takes nothing, but stores the delays of retries.
+        self._leave(has_crashed=False)
 
     def crash(self) -> None:
         """Simulates SIGKILL: the held events are requeued with one more return, and the listener gets no calls."""
-        self._leave(counted=True)
+        self._leave(has_crashed=True)
 
-    def _leave(self, counted: bool) -> None:
+    def _leave(self, *, has_crashed: bool) -> None:
+        """Removes the session from the broker, and makes its events ready again."""
         with self._broker.lock:
             if self in self._broker.sessions:
                 self._broker.sessions.remove(self)
             self._subscriptions.clear()
             for queue, events in self.held.items():
                 for tag, event in list(events.items()):
-                    event.returns += counted
-                    self._return(queue, tag)
+                    if has_crashed:
+                        event.returns += 1
+                    self._make_ready(queue, tag)
             self.held.clear()
             self.keyed = {}
         self._broker.wake()

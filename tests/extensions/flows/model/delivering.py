@@ -17,7 +17,7 @@ from postroom.base.policy.blame import ExitCause, ExitKind
 from postroom.base.policy.report import ConsumerReport, RunningEventReport
 from postroom.base.wire import headers as h
 from postroom.brokers.memory import MemorySession
-from postroom.brokers.memory.lines import QueuedEvent
+from postroom.brokers.memory.events import QueuedEvent
 from postroom.brokers.memory.queue import copy_message
 from postroom.core.consumer.inline import InlineConsumer
 from postroom.core.consumer.recording.log import ConsumerLog
@@ -157,17 +157,17 @@ class WatchedSession(Session):
             return await super().reschedule(delivery, headers, delay)
         self.held[delivery.queue][delivery.tag].message = copy_message(delivery.message, headers)
         self.consumer.world.network.hold_up(self.consumer.offer, delay)
-        self._return(delivery.queue, delivery.tag)
+        self._make_ready(delivery.queue, delivery.tag)
         return True
 
     def delete(self, queue, tag):
         self._loop.call_soon(os._exit, 0)
         return super().delete(queue, tag)
 
-    def _return(self, queue, tag):
+    def _make_ready(self, queue, tag):
         if self._subscriptions:  # otherwise its process has ended already
             self._loop.call_soon(os._exit, 0)
-        super()._return(queue, tag)
+        super()._make_ready(queue, tag)
 
 
 class WatchedConsumer(InlineConsumer):
