@@ -16,8 +16,9 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretBytes, SecretStr, field_serializer
 
 from postroom import NeedsNewerCode, Run, Secret, flow, job, notify_flow
-from postroom.base.wire.codec import BadBody, Codec, arguments_type
+from postroom.base.wire.codec import BadBody, Codec
 from postroom.base.wire.encryption import MARKER, masked_json
+from postroom.base.wire.pydantic_types import arguments_type
 from postroom.base.wire.values import ANY, ValueType
 from postroom.errors import SettingsError, WrongPayload
 

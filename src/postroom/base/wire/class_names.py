@@ -5,9 +5,8 @@ from contextlib import suppress
 from pkgutil import resolve_name
 from typing import Any
 
-from .codec import is_pydantic
+from .records import is_pydantic, type_parameters, without_parameters
 from .round_trip.expected import JSON_SCALARS
-from .round_trip.records import type_parameters, without_parameters
 
 
 def stored_name(cls: type) -> str:

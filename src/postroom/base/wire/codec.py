@@ -6,12 +6,11 @@ Payloads, the arguments of jobs, their results and the results of steps all go t
 import datetime
 import math
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from importlib import import_module
-from types import NoneType, UnionType
-from typing import Any, Final, Generic, TypeVar, Union, cast, get_args, get_origin
+from typing import Any, Final, Generic, TypeVar, cast, get_origin
 
 import msgspec
 
@@ -20,6 +19,9 @@ from postroom.base.system.libraries import imported
 from postroom.errors import DeclarationError, WrongPayload
 
 from . import encryption, mismatch
+from .model_dumping import drop_subclass_fields
+from .pydantic_types import adapter_for_json, arguments_type, decoded_by_pydantic, typed_dict_for_pydantic
+from .records import is_pydantic
 from .round_trip.changes import ChangeKind, ValueChange, first_error, warn_of_changes
 from .round_trip.comparison import compare
 from .round_trip.compounding import mark_compounding
@@ -34,7 +36,6 @@ SAFE_DEPTH: Final = 100
 TOO_DEEP: Final = f"is nested too deeply for Python's recursion limit (stay within {SAFE_DEPTH} levels)"
 
 _MASK: Final = MASK.encode()
-_BASE64: Final = {"val_json_bytes": "base64"}
 
 MAX_ERROR_DEPTH: Final = 20
 """How many levels of a payload are searched for the cause of an error. A payload may contain itself."""
@@ -118,15 +119,6 @@ def _get_adapter(cls: Any) -> Any:
     return import_module("pydantic").TypeAdapter(cls)
 
 
-def _adapter_for_json(annotation: Any) -> Any:
-    """Returns pydantic's validator for a type, which reads bytes as msgspec writes them."""
-    pydantic = import_module("pydantic")
-    try:
-        return pydantic.TypeAdapter(annotation, config=_BASE64)
-    except pydantic.PydanticUserError:  # It has a configuration of its own.
-        return pydantic.TypeAdapter(annotation)
-
-
 def encode_custom_value(value: Any) -> Any:
     """Converts a pydantic model to raw JSON for msgspec's encoder, encrypts a secret, and converts any other value as
     ``_to_plain_value`` does."""
@@ -195,7 +187,7 @@ class Codec(Generic[P]):
         self._decode: Callable[[bytes], P]
         try:
             if self._contains_models:
-                self._adapter = _adapter_for_json(type)
+                self._adapter = adapter_for_json(type)
                 self._decode = partial(self._adapter.validate_json, **self._names)
             elif not self._pydantic:
                 self._decode = msgspec.json.Decoder(type, dec_hook=_build).decode
@@ -214,7 +206,7 @@ class Codec(Generic[P]):
                 body, arriving = self._dump(payload)
             else:
                 body, arriving = self.round_trip(payload)
-                if self._contains_models and (declared := _drop_subclass_fields(payload, arriving)) != payload:
+                if self._contains_models and (declared := drop_subclass_fields(payload, arriving)) != payload:
                     body, _ = self.round_trip(declared)
             # JSON has no NaN: msgspec writes null, which would arrive as something else than was sent.
             loses_nan = b"null" in body and has_nan(payload)
@@ -387,7 +379,7 @@ codec_of_class: Final[Callable[[Any], Codec[Any]]] = lru_cache(1000)(Codec)
 
 @lru_cache(1000)
 def _codec_of_part(cls: Any, *, by_pydantic: bool) -> Codec[Any]:
-    create_type = _typed_dict_for_pydantic if by_pydantic else arguments_type
+    create_type = typed_dict_for_pydantic if by_pydantic else arguments_type
     return Codec(create_type("Part", {"part": cls}))
 
 
@@ -400,69 +392,12 @@ def _has_plain_secrets(body: bytes, arriving: Any) -> bool:
     return encryption.has_key() or any(isinstance(secret, Secret) for secret in secrets)
 
 
-def arguments_type(name: str, fields: Mapping[str, Any]) -> Any:
-    """Returns the TypedDict by which a ``Codec`` converts named values. pydantic validates it if one of the fields
-    needs that, and otherwise msgspec."""
-    if not any(map(_needs_pydantic, fields.values())):
-        return import_module("typing").TypedDict(name, fields)
-    typed = _typed_dict_for_pydantic(name, fields)
-    if mentions_secret(typed) and not any(map(decoded_by_pydantic, fields.values())):
-        pydantic = import_module("pydantic")
-        try:
-            pydantic.TypeAdapter(typed)
-        except pydantic.PydanticSchemaGenerationError:  # Only msgspec knows a neighbour of the secret.
-            return import_module("typing").TypedDict(name, fields)
-    return typed
-
-
-def _typed_dict_for_pydantic(name: str, fields: Mapping[str, Any]) -> Any:
-    # Before Python 3.12, pydantic refuses the TypedDict of the standard library.
-    typed = import_module("typing_extensions").TypedDict(name, fields)
-    typed.__pydantic_config__ = dict(_BASE64)
-    return typed
-
-
-def _needs_pydantic(annotation: Any) -> bool:
-    """Returns whether an annotation contains a model, a type or a constraint that only pydantic can validate."""
-    aliased = getattr(annotation, "__value__", annotation)
-    return (
-        (hasattr(annotation, "__get_pydantic_core_schema__") and annotation is not Secret)
-        or hasattr(aliased, "__pydantic_fields__")
-        or type(annotation).__module__.startswith(("pydantic", "annotated_types"))
-        or any(map(_needs_pydantic, get_args(aliased)))
-    )
-
-
 def check_argument(subject: str, changes: list[ValueChange]) -> None:
     """Raises BadBody if one of an argument's changes is an error, and otherwise warns of them."""
     error = first_error(changes)
     if error is not None:
         raise BadBody(error.describe_error())
     warn_of_changes(subject, changes)
-
-
-def _drop_subclass_fields(sent: Any, arriving: Any) -> Any:
-    """Returns the payload ``sent`` without the fields that subclasses add to its models. ``arriving`` is the same
-    payload after decoding. The handler would not get those fields, and they may be secret, like the password that a
-    ``UserCreate`` adds to a ``UserBase``."""
-    if isinstance(sent, dict) and isinstance(arriving, dict):
-        return {
-            key: _drop_subclass_fields(each, arriving.get(key if key in arriving else str(key)))
-            for key, each in sent.items()
-        }
-    if isinstance(sent, list | tuple | set | frozenset):
-        if isinstance(arriving, list | tuple) and len(sent) == len(arriving):
-            return list(map(_drop_subclass_fields, sent, arriving))
-        if isinstance(arriving, set | frozenset) and len(set(map(type, arriving))) == 1:
-            # A set has lost the order, so one item stands for all: one that keeps extra fields, if any does.
-            item = max(arriving, key=lambda each: bool(getattr(each, "model_extra", None)))
-            return [_drop_subclass_fields(each, item) for each in sent] if is_pydantic(type(item)) else sent
-    model = type(arriving)
-    if isinstance(sent, dict) and is_pydantic(model):
-        return _drop_subclass_fields(sent, vars(arriving))
-    if is_pydantic(model) and model in type(sent).__mro__[1:] and not arriving.model_extra:
-        return model.model_construct(**{name: getattr(sent, name) for name in model.model_fields})
-    return sent
 
 
 def union_hint(problem: str) -> str:
@@ -520,39 +455,6 @@ def _refused(value: Any) -> Exception | None:
     return None
 
 
-def is_pydantic(type: Any) -> bool:
-    # If pydantic is not imported, the type cannot be one of its models.
-    pydantic = imported("pydantic")
-    return pydantic is not None and isinstance(type, pydantic.BaseModel.__class__)
-
-
-def mentions_pydantic(type: Any) -> bool:
-    """Returns whether a type is a pydantic model, or has one among its arguments, as ``list[Model]`` has."""
-    return is_pydantic(type) or any(map(mentions_pydantic, get_args(type)))
-
-
-def decoded_by_pydantic(type: Any) -> bool:
-    """Returns whether a payload type needs pydantic: it mentions a model or another class of pydantic, also behind a
-    ``type`` statement, or it is a TypedDict with a configuration for pydantic."""
-    type = getattr(type, "__value__", type)
-    is_configured = hasattr(type, "__pydantic_config__") and hasattr(type, "__required_keys__")
-    return is_configured or mentions_pydantic(type) or _mentions_class_of_pydantic(type)
-
-
-def _mentions_class_of_pydantic(annotation: Any) -> bool:
-    """Returns whether an annotation has a class such as ``HttpUrl``, also among its arguments. A secret counts only
-    in a union with another type, because msgspec can decode it elsewhere."""
-    if is_secret_type(annotation):
-        return False
-    if get_origin(annotation) in (Union, UnionType):
-        members = [member for member in get_args(annotation) if member is not NoneType]
-        if len(members) > 1 and any(is_secret_type(member) and member is not Secret for member in members):
-            return True
-    if isinstance(annotation, type):
-        return annotation.__module__.startswith("pydantic") and hasattr(annotation, "__get_pydantic_core_schema__")
-    return any(map(_mentions_class_of_pydantic, get_args(annotation)))
-
-
 def has_nan(value: Any) -> bool:
     """Returns whether the value contains NaN or infinity, which JSON cannot represent."""
     pending = [value]  # recursion would fail at a depth that JSON still carries
@@ -573,19 +475,6 @@ def has_nan(value: Any) -> bool:
             fields = imported("dataclasses").fields(each)
             pending += (getattr(each, field.name, None) for field in fields)
     return False
-
-
-def fields_of(value: Any) -> dict[str, Any]:
-    """Returns the fields of a dataclass, a struct, a model or a named tuple, and nothing for other values."""
-    kind = type(value)
-    names: Iterable[str]
-    if is_pydantic(kind):
-        names = sorted(value.model_fields_set)  # a default may be the time, or random
-    else:
-        declared = ("__struct_fields__", "__dataclass_fields__", *(["_fields"] if isinstance(value, tuple) else []))
-        names = next((getattr(kind, attribute) for attribute in declared if hasattr(kind, attribute)), ())
-        names = names or [attribute.name for attribute in getattr(kind, "__attrs_attrs__", ())]
-    return {name: getattr(value, name, None) for name in names}
 
 
 def name_of(type: Any) -> str:

@@ -8,7 +8,9 @@ from typing import Any, get_args
 
 import msgspec.inspect as kinds
 
-from .codec import decoded_by_pydantic, is_built_by_hook, is_pydantic, mentions_pydantic, name_of
+from .codec import is_built_by_hook, name_of
+from .pydantic_types import decoded_by_pydantic, mentions_pydantic
+from .records import is_pydantic
 
 _JSON_SAMPLES: tuple[Any, ...] = (None, True, 1, 1.5, "", [], {})
 _INVALID_KEY_TYPES = (

@@ -16,7 +16,8 @@ import msgspec
 from postroom.base.signals import NeedsNewerCode
 from postroom.errors import SettingsError
 
-from .secret import MASK, SET_A_KEY, Secret, attributes_of, is_masked, is_secret_type
+from .records import attributes_of
+from .secret import MASK, SET_A_KEY, Secret, is_masked, is_secret_type
 
 P = ParamSpec("P")
 R = TypeVar("R")

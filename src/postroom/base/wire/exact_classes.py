@@ -14,10 +14,10 @@ import msgspec
 from postroom.errors import DeclarationError
 
 from .class_names import find_class, stored_name
-from .codec import BadBody, codec_of_class, is_pydantic, parse_exactly, to_json
+from .codec import BadBody, codec_of_class, parse_exactly, to_json
+from .records import field_names, is_pydantic, is_record, without_parameters
 from .round_trip.changes import Path, ValueChange, warn_once
 from .round_trip.expected import ANYTHING, ExpectedType, expected_fields
-from .round_trip.records import field_names, is_record, without_parameters
 
 _KEY: Final = "exact"
 """The key that is added to a shape. It lists places with their classes. Release 0.6 ignores it."""

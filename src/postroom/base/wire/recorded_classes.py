@@ -21,18 +21,10 @@ from msgspec import Struct
 from postroom.base.system.annotations import field_hints, field_types, union_members
 from postroom.errors import DeclarationError
 
-from .codec import (
-    TOO_DEEP,
-    BadBody,
-    arguments_type,
-    decoded_by_pydantic,
-    fields_of,
-    is_pydantic,
-    name_of,
-    parse,
-    to_json,
-)
+from .codec import TOO_DEEP, BadBody, name_of, parse, to_json
 from .exact_classes import read_records
+from .pydantic_types import arguments_type, decoded_by_pydantic
+from .records import fields_of, is_pydantic
 from .reply import WrongReply
 from .round_trip.changes import warn_once
 from .round_trip.expected import ExpectedType

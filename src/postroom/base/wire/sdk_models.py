@@ -8,8 +8,8 @@ from typing import Any, Literal, get_args, get_origin
 
 from postroom.base.system.libraries import imported
 
+from .records import field_names
 from .round_trip.expected import ExpectedType, expected_fields
-from .round_trip.records import field_names
 
 
 def mentions_sdk_model(expected: ExpectedType) -> bool:

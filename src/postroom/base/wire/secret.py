@@ -11,6 +11,8 @@ from postroom.base.system.annotations import field_types
 from postroom.base.system.libraries import imported
 from postroom.errors import SettingsError
 
+from .records import attributes_of
+
 MASK: Final = "**********"
 """What is shown in the place of a secret. pydantic writes the same."""
 
@@ -114,16 +116,6 @@ def secrets_in(value: Any) -> Iterator[Any]:
             pending += part
         else:
             pending += attributes_of(part).values()
-
-
-def attributes_of(value: Any) -> dict[str, Any]:
-    """Returns all fields of a model, a dataclass, a struct or an attrs class, and nothing for other values."""
-    cls = type(value)
-    if hasattr(cls, "model_fields"):
-        return dict(vars(value)) | (value.model_extra or {})
-    names = next((getattr(cls, name) for name in _FIELD_ATTRIBUTES if hasattr(cls, name)), None)
-    names = names or [attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())]
-    return {name: getattr(value, name, None) for name in names}
 
 
 @contextmanager

@@ -24,18 +24,9 @@ from postroom.base.system.annotations import type_hint, without_metadata
 from postroom.errors import DeclarationError
 
 from . import exact_classes
-from .codec import (
-    TOO_DEEP,
-    BadBody,
-    Codec,
-    ConvertedTwice,
-    arguments_type,
-    check_argument,
-    decoded_by_pydantic,
-    fields_of,
-    name_of,
-    refuse_unknown,
-)
+from .codec import TOO_DEEP, BadBody, Codec, ConvertedTwice, check_argument, name_of, refuse_unknown
+from .pydantic_types import arguments_type, decoded_by_pydantic
+from .records import fields_of
 from .reply import WrongReply, check_result, encode_result
 from .round_trip.changes import ChangeKind, ValueChange, first_error, warn_of_changes
 from .round_trip.comparison import compare, is_builtin

@@ -15,9 +15,10 @@ from postroom.base.system.annotations import signature, type_hint, unreadable_an
 from postroom.base.system.durations import Duration
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import headers as h
-from postroom.base.wire.codec import Codec, mentions_pydantic, name_of
+from postroom.base.wire.codec import Codec, name_of
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Content, Headers, Message
+from postroom.base.wire.pydantic_types import mentions_pydantic
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 

@@ -10,8 +10,9 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin
 import msgspec
 
 from postroom.base.system.annotations import field_hints
-from postroom.base.wire.codec import BadBody, Codec, is_pydantic, name_of, parse, to_json
+from postroom.base.wire.codec import BadBody, Codec, name_of, parse, to_json
 from postroom.base.wire.key_text import NoKey
+from postroom.base.wire.records import is_pydantic
 from postroom.base.wire.secret import is_secret_type, mentions_secret, secrets_in
 from postroom.base.wire.stored_keys import ENCRYPTED, PARSED_TYPES, WHOLE_PAYLOAD, KeyField, KeyType
 from postroom.errors import WrongPayload

@@ -16,9 +16,10 @@ from postroom.base.system.annotations import signature as signature_of
 from postroom.base.system.annotations import type_hint, unreadable_annotations
 from postroom.base.text.guesses import argument_hint
 from postroom.base.wire import headers as h
-from postroom.base.wire.codec import arguments_type, decoded_by_pydantic, union_hint
+from postroom.base.wire.codec import union_hint
 from postroom.base.wire.decodable import find_decoding_problem
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.pydantic_types import arguments_type, decoded_by_pydantic
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
 from postroom.errors import DeclarationError, WrongPayload
 from postroom.extend import PublishOptions

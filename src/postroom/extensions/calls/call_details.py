@@ -8,8 +8,8 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.codec import is_pydantic
 from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers
+from postroom.base.wire.records import is_pydantic
 
 MAX_MODEL_DEPTH: Final = 5
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from postroom.base.wire.codec import fields_of, is_pydantic
+from postroom.base.wire.records import fields_of, is_pydantic
 
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 OPAQUE: Final = "?"

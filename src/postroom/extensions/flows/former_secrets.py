@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import combinations, islice
 from typing import Any, Final
 
-from postroom.base.wire.codec import fields_of
+from postroom.base.wire.records import fields_of
 from postroom.base.wire.secret import is_masked, is_secret_type
 
 from .fingerprint import Revealed

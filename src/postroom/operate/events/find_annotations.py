@@ -7,7 +7,8 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from postroom.base.system.annotations import field_hints, union_members
-from postroom.base.wire.codec import BadBody, is_pydantic, name_of, to_json
+from postroom.base.wire.codec import BadBody, name_of, to_json
+from postroom.base.wire.records import is_pydantic
 from postroom.base.wire.values import ValueType
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 

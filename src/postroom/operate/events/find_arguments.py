@@ -10,7 +10,8 @@ from postroom.base.wire.codec import BadBody, parse, to_json
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
-from postroom.base.wire.secret import MASK, attributes_of, secrets_in
+from postroom.base.wire.records import attributes_of
+from postroom.base.wire.secret import MASK, secrets_in
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Route
 from postroom.errors import PostroomError

@@ -7,8 +7,9 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.wire.records import is_record
+
 from .expected import ExpectedType
-from .records import is_record
 
 Path = tuple[str | int, ...]
 """Leads to a part of a value, by the names of fields, the keys that are text, and otherwise by positions."""

@@ -18,12 +18,12 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.wire.records import field_values, is_model, is_record, without_parameters
 from postroom.base.wire.secret import is_masked, is_only_mask, is_secret_type
 
 from .changes import ChangeKind, Path, ValidatedOwner, ValueChange
 from .expected import ANYTHING, JSON_SCALARS, JSON_TYPES, ExpectedType, expected_fields
 from .fingerprint import outline
-from .records import field_values, is_model, is_record, without_parameters
 
 SAMPLE_SIZE: Final = 20
 """How many items of a field's collections are walked in any case, and how many more if they differ."""

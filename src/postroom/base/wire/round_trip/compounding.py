@@ -10,9 +10,10 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from postroom.base.wire.records import is_record
+
 from .changes import ChangeKind, ValidatedOwner, ValueChange
 from .comparison import compare
-from .records import is_record
 
 Reread = Callable[[Any, type], Any]
 """Writes a value as JSON, and reads that as the given class."""

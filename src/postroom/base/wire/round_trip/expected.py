@@ -5,8 +5,7 @@ from functools import cached_property, lru_cache
 from typing import Any, Final, Literal, get_args, get_origin
 
 from postroom.base.system.annotations import union_members
-
-from .records import field_annotations, field_names, without_parameters
+from postroom.base.wire.records import field_annotations, field_names, without_parameters
 
 JSON_SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 JSON_TYPES: Final = JSON_SCALARS | {list, dict}

@@ -7,9 +7,8 @@ from typing import Any
 
 import msgspec
 
+from postroom.base.wire.records import field_values, is_record, without_parameters
 from postroom.base.wire.secret import MASK, is_secret_type
-
-from .records import field_values, is_record, without_parameters
 
 
 def fingerprint(value: Any) -> str:

@@ -1,11 +1,14 @@
 """Reads the fields of records: pydantic models, dataclasses, structs, named tuples and attrs classes."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
 
 from postroom.base.system.annotations import field_hints
+from postroom.base.system.libraries import imported
+
+_FIELD_ATTRIBUTES: Final = ("__struct_fields__", "__dataclass_fields__")
 
 
 def is_record(value: Any) -> bool:
@@ -64,3 +67,32 @@ def without_parameters(cls: type) -> type:
 def type_parameters(cls: type) -> tuple[Any, ...]:
     """Returns ``(Item,)`` for the generic model ``Page[Item]``."""
     return tuple(getattr(cls, "__pydantic_generic_metadata__", {}).get("args", ()))
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Returns all fields of a model, a dataclass, a struct or an attrs class, and nothing for other values."""
+    cls = type(value)
+    if hasattr(cls, "model_fields"):
+        return dict(vars(value)) | (value.model_extra or {})
+    names = next((getattr(cls, name) for name in _FIELD_ATTRIBUTES if hasattr(cls, name)), None)
+    names = names or [attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())]
+    return {name: getattr(value, name, None) for name in names}
+
+
+def fields_of(value: Any) -> dict[str, Any]:
+    """Returns the fields of a dataclass, a struct, a model or a named tuple, and nothing for other values."""
+    kind = type(value)
+    names: Iterable[str]
+    if is_pydantic(kind):
+        names = sorted(value.model_fields_set)  # a default may be the time, or random
+    else:
+        declared = ("__struct_fields__", "__dataclass_fields__", *(["_fields"] if isinstance(value, tuple) else []))
+        names = next((getattr(kind, attribute) for attribute in declared if hasattr(kind, attribute)), ())
+        names = names or [attribute.name for attribute in getattr(kind, "__attrs_attrs__", ())]
+    return {name: getattr(value, name, None) for name in names}
+
+
+def is_pydantic(type: Any) -> bool:
+    # If pydantic is not imported, the type cannot be one of its models.
+    pydantic = imported("pydantic")
+    return pydantic is not None and isinstance(type, pydantic.BaseModel.__class__)
