@@ -163,11 +163,11 @@ def test_what_cannot_be_put_back_costs_only_that_event(
         asyncio.get_running_loop().set_exception_handler(lambda _, context: mistakes.append(context))
         session: Any = Broken()
         in_flight = InFlightEvents()
-        its = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, ConsumerLog())
+        settlement = Settlement(session, in_flight, {"q": queue_state(DECLARATION)}, ConsumerLog())
         event = running(in_flight)
         event.delivery.message.headers["strange"] = "x"
-        its.too_large(event, 1)
-        await its.finish(10)
+        settlement.bury_oversized(event, 1)
+        await settlement.finish(10)
         await asyncio.sleep(0)
         assert mistakes == []
         assert ["strange" in headers for headers in tried] == [True, False]

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -26,24 +26,29 @@ class NoAnswer(PostroomError):
     """The process cannot be started, has exited, or has not answered in time."""
 
 
+class _ConnectedProcess(NamedTuple):
+    process: subprocess.Popen[bytes]
+    connection: socket.socket
+
+
 class ApplicationProcess(Generic[T]):
     """Runs ``python -m MODULE``, which must call ``serve``. The process starts with the first call, and again after a
     failure or ``max_age`` seconds. With ``quiet``, its output is discarded."""
 
-    def __init__(self, module: str, answer_type: Any, quiet: bool = False, max_age: float = math.inf) -> None:
+    def __init__(self, module: str, answer_type: Any, *, quiet: bool = False, max_age: float = math.inf) -> None:
         self._module = module
         self._decode: Callable[[bytes], T] = msgspec.json.Decoder(answer_type).decode
         self._output = subprocess.DEVNULL if quiet else None
         self._max_age = max_age
-        self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None
-        self._started = 0.0
+        self._child: _ConnectedProcess | None = None
+        self._started_at = 0.0
 
     def call(self, question: Start | SearchScope, timeout: float) -> T:
         """Sends the question to the process, and returns its answer. Raises NoAnswer."""
-        if time.monotonic() - self._started > self._max_age:
+        if time.monotonic() - self._started_at > self._max_age:
             self.close()
         try:
-            process, connection = self._running or self._start()
+            process, connection = self._child or self._start()
             connection.settimeout(timeout)
             connection.sendall(msgspec.json.encode(question) + b"\n")
             with connection.makefile("rb") as reader:
@@ -57,29 +62,31 @@ class ApplicationProcess(Generic[T]):
         self.close()
         raise NoAnswer(problem)
 
-    def _start(self) -> "tuple[subprocess.Popen[bytes], socket.socket]":
-        ours, theirs = socket.socketpair()
-        with theirs:
+    def _start(self) -> _ConnectedProcess:
+        parent_socket, child_socket = socket.socketpair()
+        with child_socket:
             try:
                 process = subprocess.Popen(
-                    python_command("-m", self._module, str(theirs.fileno())),
+                    python_command("-m", self._module, str(child_socket.fileno())),
                     stdin=subprocess.DEVNULL,
                     stdout=self._output,
                     stderr=self._output,
-                    pass_fds=[theirs.fileno()],
+                    pass_fds=[child_socket.fileno()],
                 )
             except OSError:
-                ours.close()
+                parent_socket.close()
                 raise
-        self._running = process, ours
-        self._started = time.monotonic()
-        return process, ours
+        child = _ConnectedProcess(process, parent_socket)
+        self._child = child
+        self._started_at = time.monotonic()
+        return child
 
     def close(self) -> None:
         """Ends the process. Any thread may call this."""
-        running, self._running = self._running, None
-        if running is not None:
-            process, connection = running
+        child = self._child
+        self._child = None
+        if child is not None:
+            process, connection = child
             process.kill()
             process.wait()
             connection.close()

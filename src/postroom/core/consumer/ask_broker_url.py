@@ -29,18 +29,18 @@ class BrokerURL:
         """Asks the application for the broker URL and returns it. Returns the known URL instead if another thread has
         just renewed it, or if asking brought no new one within the last ``ASK_INTERVAL``. Raises PostroomError
         if the application does not answer."""
-        known = self._url
+        previous_url = self._url
         with self._lock:
-            if self._url == known and time.monotonic() >= self._fresh_until:
+            if self._url == previous_url and time.monotonic() >= self._fresh_until:
                 try:
-                    self._url = _ask(self._start)
+                    self._url = _ask_application(self._start)
                 finally:
-                    if self._url == known:
+                    if self._url == previous_url:
                         self._fresh_until = time.monotonic() + ASK_INTERVAL
             return self._url
 
 
-def _ask(start: Start) -> str:
+def _ask_application(start: Start) -> str:
     with closing(ApplicationProcess[str](__name__, str)) as process:
         try:
             return process.call(start, IMPORT_TIMEOUT)
@@ -48,7 +48,7 @@ def _ask(start: Start) -> str:
             raise PostroomError(f"{describe_app(start.app)} cannot be imported: {error}") from error
 
 
-def _answer(start: Start) -> str:
+def _read_broker_url(start: Start) -> str:
     """Imports the application and returns its broker URL. Runs in the short-lived process."""
     from postroom.core.executor.executor import load
     from postroom.core.runtime.runtime import settings
@@ -58,4 +58,4 @@ def _answer(start: Start) -> str:
 
 
 if __name__ == "__main__":
-    serve(_answer)
+    serve(_read_broker_url)

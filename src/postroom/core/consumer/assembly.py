@@ -31,8 +31,11 @@ from .until_empty import DrainMonitor
 
 
 class ConsumerParts(Struct, frozen=True, kw_only=True):
-    """The result of ``assemble``. The caller takes what it needs, and neither keeps this nor passes it on, so that
-    each class names its collaborators in its signature."""
+    """The connected parts of a consumer, as ``assemble`` returns them.
+
+    The caller takes the parts that it needs, and neither keeps this record nor passes it on. In that way, each class
+    names its collaborators in its signature.
+    """
 
     session: Session
     queues: Mapping[str, QueueState]
@@ -59,8 +62,11 @@ def assemble(
     report: Callable[[Collection[str]], list[ConsumerReport]] = lambda queues: [],
     moment: Callable[[], Moment] = current_moment,
 ) -> ConsumerParts:
-    """Returns the parts of the consumer ``name``, whose session is not open yet. ``executors`` is None if handlers
-    run in this process. ``report`` answers status requests. ``hooks`` and ``moment`` are for the ``Settlement``."""
+    """Creates and connects the parts of the consumer ``name``. Its session is not open yet.
+
+    ``executors`` is None if handlers run in this process. ``report`` answers requests for the status of queues.
+    ``hooks`` are called when an event is buried, and ``moment`` supplies the time and the random number of a verdict.
+    """
     queues: dict[str, QueueState] = {}
     active = ActiveQueues[QueueState]()
     in_flight = InFlightEvents()
@@ -101,7 +107,7 @@ def assemble(
         subscriptions=subscriptions,
         recoveries=recoveries,
     )
-    answers = QuestionResponder(
+    responder = QuestionResponder(
         queues=queues, in_flight=in_flight, settlement=settlement, executors=executors, report=report
     )
     listener.attach(
@@ -113,7 +119,7 @@ def assemble(
         holds=holds,
         subscriptions=subscriptions,
         recoveries=recoveries,
-        answers=answers,
+        answers=responder,
     )
 
     schedules = SchedulePublishers(broker, missed_ticks.is_blocked)

@@ -63,29 +63,42 @@ log = logging.getLogger("postroom")
 
 SLOW_CONNECT: Final = 1.0  # seconds; if connecting takes longer, we assume that the broker was unavailable
 MAX_LOGGED_QUEUES: Final = 50
-BEYOND_GRACE: Final = (
+GC_THRESHOLDS: Final = (10_000, 10, 10)
+BEYOND_GRACE_MESSAGE: Final = (
     "%s may outlast the grace period of %g s, and would then start over after a restart: raise --grace, or deploy"
     " with SIGHUP"
 )
-UPDATED: Final = (
+UPDATED_MESSAGE: Final = (
     "Postroom itself has been updated, so no executor can start here any more: this worker ends with status 1, for"
     " its supervisor to start the new version"
 )
 
 
 class ConsumerOptions(Struct, frozen=True):
-    """The options of ``worker`` or ``process_queue``. ``grace`` is the seconds that running events get at shutdown;
-    with None they get the default, or any time if their queue ``delays_shutdown``. ``kill_after`` is the seconds
-    between the soft and the hard time limit. ``each`` prints a line for every event.
-    ``health`` is the address of the health endpoint. ``pool`` sizes the pool that all queues share, if there
-    is one. ``forks`` allows executors to be forked from a template. With ``until_empty``, the consumer stops when
-    nothing is ready or running. With ``reload``, it reloads the code when a file is saved, and supports debuggers."""
+    """The options of the commands ``worker`` and ``process_queue``.
+
+    Attributes:
+        app: The application to import.
+        queues: The queues to serve.
+        flags: The settings that were given on the command line.
+        grace: The seconds that running events get at a shutdown. With None they get the preset's default, or
+            unlimited time if their queue has ``delays_shutdown``.
+        each: Whether a line is printed for each event that succeeds.
+        health: The host and the port of the health endpoint, if there is one.
+        log: The style of the log.
+        kill_after: The seconds between the soft and the hard time limit.
+        pool: The size of the pool that all queues share, if there is one.
+        preset: The defaults in which the two commands differ.
+        forks: Whether executors may be forked from a template.
+        until_empty: Whether the consumer stops when nothing is ready or running.
+        reload: Whether the consumer reloads the code when a file is saved, and supports debuggers.
+    """
 
     app: str
     queues: QueueSelection
     flags: dict[str, str]
     grace: float | None
-    each: bool
+    monitor: bool
     health: tuple[str, int] | None
     log: LogStyle
     kill_after: float
@@ -103,41 +116,41 @@ class ConsumerOptions(Struct, frozen=True):
         return masked(super().__repr__())
 
 
-Watch = Callable[[Broker, str], Coroutine[Any, Any, None]]
+AlertWatcher = Callable[[Broker, str], Coroutine[Any, Any, None]]
 """Sends alerts until it is cancelled. Receives the broker and the setting ``alerts``."""
 
 
-async def consume(options: ConsumerOptions, watch: Watch) -> int:
+async def consume(options: ConsumerOptions, watch_alerts: AlertWatcher) -> int:
     """Runs a consumer until it is told to stop. Returns the exit status: 0, or 1 if the consumer gave up. Raises
     PostroomError if it cannot start."""
     loop = asyncio.get_running_loop()
     stop = StopRequest(loop)
     systemd = SystemdNotifier()
-    foreground = sys.stdin.isatty()
-    hangs_up = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # which nohup sets
-    reload_asked = asyncio.Event()
-    if hangs_up:
+    is_foreground = sys.stdin.isatty()
+    handles_sighup = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # nohup ignores the signal.
+    reload_request = asyncio.Event()
+    if handles_sighup:
         # With a terminal, SIGHUP means that the terminal was closed. Without one it asks for a reload, which has to
         # wait until the consumer has started.
-        loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else reload_asked.set)
-    named = options.queues.named
+        loop.add_signal_handler(signal.SIGHUP, stop.request if is_foreground else reload_request.set)
     start = Start(
-        options.app,
-        options.flags,
-        sys.path,
-        foreground,
-        options.log,
-        PROTOCOL,
-        options.forks,
-        named,
-        options.pool,
+        app=options.app,
+        flags=options.flags,
+        path=sys.path,
+        foreground=is_foreground,
+        log=options.log,
+        protocol=PROTOCOL,
+        forks=options.forks,
+        queues=options.queues.named,
+        pool=options.pool,
         is_development=options.reload,
         finds_database=options.preset.budgets_connections,
     )
     executors = Executors(
-        start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED)
+        start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED_MESSAGE)
     )
-    health, endpoint = HealthPages(), None
+    health = HealthPages()
+    endpoint = None
     sources = SourceWatcher()
     try:
         if options.reload:
@@ -145,19 +158,22 @@ async def consume(options: ConsumerOptions, watch: Watch) -> int:
         if options.health is not None:
             endpoint = await serve(options.health, health.pages())
         # The first executor imports the application. Then we know where the broker is.
-        importing = loop.create_task(
+        import_task = loop.create_task(
             start_first_executor(
                 executors, options.app, sources, reload=options.reload, until_empty=options.until_empty
             )
         )
         if options.until_empty:
-            reporting = loop.create_task(report_slow_import(options.app))
-            importing.add_done_callback(lambda _: reporting.cancel())
-        if not await stop.unless_before(importing):
-            importing.cancel()
-            return int(stop.failed)
-        consumer = Consumer(options, executors, stop, reload_asked, sources, *importing.result())
-        status = await consumer.run(systemd, health, hangs_up and not foreground, watch)
+            progress_task = loop.create_task(report_slow_import(options.app))
+            import_task.add_done_callback(lambda _: progress_task.cancel())
+        if not await stop.wait_unless_stopped(import_task):
+            import_task.cancel()
+            return stop.exit_status
+        first_executor, declared = import_task.result()
+        consumer = Consumer(options, executors, stop, reload_request, sources, first_executor, declared)
+        status = await consumer.run(
+            systemd, health, watch_alerts, reload_on_sighup=handles_sighup and not is_foreground
+        )
         if options.until_empty:
             executors.finish_search()
         return status
@@ -179,12 +195,12 @@ class Consumer:
         options: ConsumerOptions,
         executors: Executors,
         stop: StopRequest,
-        reload_asked: asyncio.Event,
+        reload_request: asyncio.Event,
         sources: SourceWatcher,
-        first: ExecutorProcess,
+        first_executor: ExecutorProcess,
         declared: Declared,
     ) -> None:
-        current_url = BrokerURL(Start(options.app, options.flags, sys.path, False), declared.broker)
+        current_url = BrokerURL(Start(options.app, options.flags, sys.path, foreground=False), declared.broker)
         secrets = executors.release.lasting_path(declared.secrets)
         self._broker = new_broker(declared.broker, secrets, current_url=current_url)
         if not self._broker.other_processes:
@@ -195,27 +211,29 @@ class Consumer:
         self._options = options
         self._executors = executors
         self._stop = stop
-        self._reload_asked = reload_asked
+        self._reload_request = reload_request
         self._sources = sources
         sources.add(declared.source_folders)
-        self._first = first
+        self._first_executor = first_executor
         self._jobs_beyond_grace = ""
         self._declared = declared
-        self._served = select_queues(declared, options.queues)
-        require_support(self._served, self._broker)
-        own_name = f"consumer {abbreviate_names([queue.name for queue in self._served])} (pid {os.getpid()})"
+        self._initial_queues = select_queues(declared, options.queues)
+        require_support(self._initial_queues, self._broker)
+        consumer_name = (
+            f"consumer {abbreviate_names([queue.name for queue in self._initial_queues])} (pid {os.getpid()})"
+        )
 
         loop = asyncio.get_running_loop()
-        self._log = ConsumerLog(options.each, options.log.as_json, self._forward_failure)
+        self._log = ConsumerLog(prints=options.each, as_json=options.log.as_json, forward=self._forward_failure)
         self._hooks = BurialHooks(executors, declared)
         parts = assemble(
-            self._broker, loop, own_name, self._log, self._hooks, executors=executors, report=self._reports
+            self._broker, loop, consumer_name, self._log, self._hooks, executors=executors, report=self._reports
         )
         self._session = parts.session
         self._queues = parts.queues
         self._active = parts.active
         self._schedules = parts.schedules
-        self._until_empty = parts.until_empty
+        self._drain_monitor = parts.until_empty
 
         # Only a consumer with executors has the remaining parts.
         create_pool = partial(
@@ -236,8 +254,8 @@ class Consumer:
             create_pool,
             options.pool,
             options.preset,
-            self._choose,
-            self._serves,
+            self._adopt_declarations,
+            self._on_queues_served,
         )
         self._announcer = Announcer(executors, declared.startup)
         self._watchdog = Watchdog(parts.session, parts.queues, parts.cycle, stop.give_up)
@@ -251,7 +269,7 @@ class Consumer:
             executors=executors,
             watchdog=self._watchdog,
             reload_state=self._pools.reload_state,
-            name=own_name,
+            name=consumer_name,
             project=declared.project,
         )
         self._shutdown = Shutdown(
@@ -275,66 +293,56 @@ class Consumer:
         """Returns the reports of the queues that have work or have had attempts, or of all if they are few."""
         if len(self._queues) <= FEW_QUEUES:
             return self._reports(self._queues)
-        active = {queue.name for queue in self._active.all()}
-        return self._reports(sorted(active.union(self._log.metrics.counts)))
+        active_names = {queue.name for queue in self._active.all()}
+        return self._reports(sorted(active_names.union(self._log.metrics.counts)))
 
-    async def run(self, systemd: SystemdNotifier, health: HealthPages, reloads: bool, watch: Watch) -> int:
-        """Consumes until shutdown and returns the exit status. With ``reloads``, SIGHUP reloads the code."""
+    async def run(
+        self, systemd: SystemdNotifier, health: HealthPages, watch_alerts: AlertWatcher, *, reload_on_sighup: bool
+    ) -> int:
+        """Consumes until shutdown and returns the exit status. With ``reload_on_sighup``, SIGHUP reloads the code."""
         background = BackgroundTasks()
         if self._declared.alerts is not None:  # before connecting, because the broker may be what is wrong
-            background.start(watch(self._broker, self._declared.alerts))
+            background.start(watch_alerts(self._broker, self._declared.alerts))
         try:
-            return await self._run(systemd, health, reloads, background)
+            return await self._run(systemd, health, background, reload_on_sighup=reload_on_sighup)
         finally:
             background.cancel()
 
     async def _run(
-        self, systemd: SystemdNotifier, health: HealthPages, reloads: bool, background: BackgroundTasks
+        self, systemd: SystemdNotifier, health: HealthPages, background: BackgroundTasks, *, reload_on_sighup: bool
     ) -> int:
         loop = asyncio.get_running_loop()
-        began = time.monotonic()
-        until_empty, connecting = self._options.until_empty, self._session.open()
-        opening = loop.create_task(connect_with_timeout(connecting, self._broker) if until_empty else connecting)
-        if not await self._stop.unless_before(opening):
-            opening.cancel()
-            return int(self._stop.failed)
-        opening.result()
-        self._keep_history(self._served)
-        self._pools.start(self._first, self._declared, self._served)
-        if time.monotonic() - began > SLOW_CONNECT:
+        started_at = time.monotonic()
+        connect_task = loop.create_task(self._connect())
+        if not await self._stop.wait_unless_stopped(connect_task):
+            connect_task.cancel()
+            return self._stop.exit_status
+        connect_task.result()
+        self._keep_history(self._initial_queues)
+        self._pools.start(self._first_executor, self._declared, self._initial_queues)
+        if time.monotonic() - started_at > SLOW_CONNECT:
             for queue in self._queues.values():
                 queue.recovery.note_outage()
-        if reloads:
+        if reload_on_sighup:
             loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
-        if self._reload_asked.is_set():  # The first executor may have imported the old code.
+        if self._reload_request.is_set():  # The first executor may have imported the old code.
             self._pools.reload()
-        if self._declared.broker_warning:
-            log.error("%s", self._declared.broker_warning)
-        log.info("%s: consuming %s", self._broker.url, format_names(sorted(self._queues), MAX_LOGGED_QUEUES))
-        dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
-        if self._options.queues.only_shared and dedicated:
-            log.info("these queues are dedicated, so each needs a worker of its own: %s", dedicated)
+        self._log_start()
         # By default, the garbage collector would scan the prefetched events again and again.
         gc.freeze()
-        gc.set_threshold(10_000, 10, 10)
-        for each in (self._watchdog, self._status, self._metrics):
-            background.start(each.run())
-        if self._options.preset.logs_backlogs:
-            background.start(BacklogLog(self._broker, self._status.full_queues).run())
-        background.start(look_for_other_projects(self._broker, list(self._queues), self._declared.project))
-        if prefixes := tuple({queue.policy.sibling_prefix for queue in self._served} - {""}):
-            background.start(look_for_unserved(self._broker, prefixes, self._queues))
+        gc.set_threshold(*GC_THRESHOLDS)
+        self._start_monitors(background)
         self._watchdog.begin()
-        health.check = self._status.healthy
+        health.check = self._status.is_healthy
         health.serves_all_queues = self._status.serves_all_queues
         systemd.notify("READY=1")
         self._announcer.announce("ready")
-        background.start(systemd.beat(self._status.healthy))
-        if until_empty:
+        background.start(systemd.beat(self._status.is_healthy))
+        if self._options.until_empty:
             background.start(self._stop_when_empty())
         if self._options.reload:
             background.start(self._reload_after_saves())
-        await self._stop.asked.wait()
+        await self._stop.requested.wait()
         systemd.notify("STOPPING=1")
         self._announcer.announce("stopping")
         self._status.stopping = True
@@ -342,9 +350,33 @@ class Consumer:
         background.cancel()
         await self._shutdown.run(self._status.release)
         self._announcer.announce("stopped")
-        if not self._stop.at_once.is_set():
+        if not self._stop.immediate.is_set():
             await self._announcer.finish()
-        return 1 if self._stop.failed else 0
+        return self._stop.exit_status
+
+    async def _connect(self) -> None:
+        if self._options.until_empty:
+            await connect_with_timeout(self._session.open(), self._broker)
+        else:
+            await self._session.open()
+
+    def _log_start(self) -> None:
+        if self._declared.broker_warning:
+            log.error("%s", self._declared.broker_warning)
+        log.info("%s: consuming %s", self._broker.url, format_names(sorted(self._queues), MAX_LOGGED_QUEUES))
+        dedicated_names = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
+        if self._options.queues.only_shared and dedicated_names:
+            log.info("these queues are dedicated, so each needs a worker of its own: %s", dedicated_names)
+
+    def _start_monitors(self, background: BackgroundTasks) -> None:
+        for monitor in (self._watchdog, self._status, self._metrics):
+            background.start(monitor.run())
+        if self._options.preset.logs_backlogs:
+            background.start(BacklogLog(self._broker, self._status.full_queues).run())
+        background.start(look_for_other_projects(self._broker, list(self._queues), self._declared.project))
+        prefixes = {queue.policy.sibling_prefix for queue in self._initial_queues if queue.policy.sibling_prefix}
+        if prefixes:
+            background.start(look_for_unserved(self._broker, tuple(prefixes), self._queues))
 
     async def _reload_after_saves(self) -> None:
         while True:
@@ -356,11 +388,11 @@ class Consumer:
             self._executors.forward_failure(failure)
 
     async def _stop_when_empty(self) -> None:
-        if problem := await self._until_empty.wait(self._executors.drain_outboxes):
+        if problem := await self._drain_monitor.wait(self._executors.drain_outboxes):
             self._stop.give_up(problem)
-        self._stop.asked.set()
+        self._stop.requested.set()
 
-    def _choose(self, declared: Declared) -> list[QueueDeclaration]:
+    def _adopt_declarations(self, declared: Declared) -> list[QueueDeclaration]:
         """Adopts the declarations of a reload, and returns the queues to serve. Raises PostroomError if they name
         another broker, or have options that this one cannot enforce."""
         self._sources.add(declared.source_folders)
@@ -371,23 +403,25 @@ class Consumer:
         self._declared = declared
         return queues
 
-    def _serves(self, queues: list[QueueDeclaration]) -> None:
+    def _on_queues_served(self, queues: list[QueueDeclaration]) -> None:
         """Updates the schedules, the history and the burial hooks when new executors have taken over these queues.
         Warns about time limits that exceed the broker's."""
         check_broker_time_limit(queues, self._options.kill_after, self._session.in_hand_limit)
-        self._compare_with_grace(queues)
+        self._log_jobs_beyond_grace(queues)
         self._schedules.serve(queues)
         self._keep_history(queues)
         self._hooks.reload(self._declared)
         self._status.release = self._declared.release
 
-    def _compare_with_grace(self, queues: list[QueueDeclaration]) -> None:
+    def _log_jobs_beyond_grace(self, queues: list[QueueDeclaration]) -> None:
         """Logs the jobs that a shutdown may interrupt, unless they are the same as before a reload."""
         grace = self._options.usual_grace
-        timeouts = {job: seconds for queue in queues for job, seconds in queue.declared_timeouts.items()}
+        timeouts: dict[str, float] = {}
+        for queue in queues:
+            timeouts.update(queue.declared_timeouts)
         jobs = name_longer_jobs(timeouts, grace)
         if jobs and jobs != self._jobs_beyond_grace:
-            log.info(BEYOND_GRACE, jobs, grace)
+            log.info(BEYOND_GRACE_MESSAGE, jobs, grace)
         self._jobs_beyond_grace = jobs
 
     def _keep_history(self, queues: list[QueueDeclaration]) -> None:

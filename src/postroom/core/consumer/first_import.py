@@ -23,8 +23,10 @@ log = logging.getLogger("postroom")
 def guess_source_folders(app: str) -> list[str]:
     """Returns the folders to watch until the application has been imported, and can name its own."""
     folders = [".", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    module_name = app.partition(":")[0]
+    top_level_name = module_name.partition(".")[0]
     with suppress(ImportError, ValueError):
-        if spec := find_spec(app.partition(":")[0].partition(".")[0]):
+        if spec := find_spec(top_level_name):
             folders += spec.submodule_search_locations or ()
     return [folder for folder in folders if not is_library(folder)]
 
@@ -36,7 +38,7 @@ async def start_first_executor(
     unless ``reload`` lets it wait for a correction. A dead executor is restarted with backoff, except with
     ``until_empty``."""
     app_name = describe_app(app)
-    failures = 0
+    failure_count = 0
     while True:
         try:
             return await executors.import_application()
@@ -49,7 +51,7 @@ async def start_first_executor(
         except ChildProcessError as error:
             if until_empty:
                 raise DeclarationError(f"{app_name} cannot be imported: {error}") from None
-            if failures == 0:
+            if failure_count == 0:
                 log.error("cannot import %s: %s; Postroom keeps trying", app_name, error)
-        await asyncio.sleep(restart_delay(failures, random.random()))
-        failures += 1
+        await asyncio.sleep(restart_delay(failure_count, random.random()))
+        failure_count += 1

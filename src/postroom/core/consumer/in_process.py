@@ -1,6 +1,6 @@
-"""``process_queue --in-process``: the handlers run in the consumer's own process, on its main thread.
+"""Runs the handlers on the main thread of the consumer's own process, for ``--in-process``.
 
-For pdb, coverage and other debuggers. The connection has its own thread, so it survives a breakpoint.
+This mode is for pdb, coverage and other debuggers. The connection has its own thread, so it survives a breakpoint.
 """
 
 import asyncio
@@ -17,10 +17,11 @@ from postroom.base.policy.startup import PoolFlags
 from postroom.base.system.child_processes import handle_signal
 from postroom.base.system.endpoint import serve
 from postroom.base.system.threads import in_background
+from postroom.brokers.base import Broker
 from postroom.core.executor.callers_loop import CallersLoop
 from postroom.core.executor.executor import announce_and_log, around_serving, load, start_up
 from postroom.core.executor.housekeeping import Housekeeping
-from postroom.core.executor.protocol import CleanUp, ForwardLeftovers, Start
+from postroom.core.executor.protocol import CleanUp, ForwardLeftovers, QueueDeclaration, Start
 from postroom.core.queues.search_scope import capture_scope
 from postroom.core.relay.until_empty import drain_outboxes
 from postroom.core.runtime.handler_loop import current_loop
@@ -51,61 +52,64 @@ def run(
     stdout for every consumed event. ``/healthz`` at the address ``health`` always answers 200, even at a breakpoint.
     With ``until_empty``, it also stops when nothing is ready or running. Raises PostroomError if the consumer cannot
     start."""
-    start = Start(app, flags, [], True, queues=queues.named, pool=PoolFlags(processes=1))
+    start = Start(app, flags, path=[], foreground=True, queues=queues.named, pool=PoolFlags(processes=1))
     load(start)
     declared = start_up(start)
     if declared.broker_warning:
         logging.getLogger("postroom").error("%s", declared.broker_warning)
     search = UnimportedSearch(capture_scope(app))
     try:
-        serving = select_queues(declared, queues)
+        declarations = select_queues(declared, queues)
     except (DeclarationError, UnknownQueue):
         search.finish()  # An unimported job may explain the error.
         raise
     search.start()
-    broker, log, loop = new_broker(declared.broker, declared.secrets), ConsumerLog(prints), asyncio.new_event_loop()
+    broker = new_broker(declared.broker, declared.secrets)
+    log = ConsumerLog(prints=prints)
+    loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()
-    current_loop.set(handlers_loop := CallersLoop())
+    handlers_loop = CallersLoop()
+    current_loop.set(handlers_loop)
 
     def wait(coroutine: Coroutine[Any, Any, T]) -> T:
         # The tasks that a lifespan has started run meanwhile.
         return handlers_loop.result(asyncio.run_coroutine_threadsafe(coroutine, loop))
 
-    log.keep_history(broker, declared, serving)
+    log.keep_history(broker, declared, declarations)
     consumer = InlineConsumer(broker, loop, wait, log)
     streams = sys.stdout, sys.stderr
-    surrounding = around_serving([queue.name for queue in serving])
-    sys.stdout, sys.stderr = streams  # an extension may redirect them, but a debugger needs them
-    for queue in serving:
+    serving_context = around_serving([queue.name for queue in declarations])
+    sys.stdout, sys.stderr = streams  # An extension may redirect them, but a debugger needs them.
+    for queue in declarations:
         consumer.start(queue.name)
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
-        handle_signal(number, lambda *_: loop.call_soon_threadsafe(consumer.stop))
-    probes = HealthPages()
+    for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+        handle_signal(signal_number, lambda *_: loop.call_soon_threadsafe(consumer.stop))
+    health_pages = HealthPages()
     if health is not None:
-        wait(serve(health, probes.pages()))
-    wait(connect_with_timeout(consumer.open(serving), broker) if until_empty else consumer.open(serving))
+        wait(serve(health, health_pages.pages()))
+    wait(_connect(consumer, declarations, broker, with_timeout=until_empty))
     housekeeping = _start_housekeeping(loop)
     schedules = consumer.schedules
     metrics = MetricsWriter(broker, log.metrics)
-    loop.call_soon_threadsafe(schedules.serve, serving)
-    writing = asyncio.run_coroutine_threadsafe(metrics.run(), loop)
-    emptying: Future[str] = Future()
+    loop.call_soon_threadsafe(schedules.serve, declarations)
+    metrics_future = asyncio.run_coroutine_threadsafe(metrics.run(), loop)
+    drain_future: Future[str] = Future()
     if until_empty:
-        waiting = consumer.until_empty.wait(_drain_outboxes)
-        emptying = asyncio.run_coroutine_threadsafe(waiting, loop)
-        emptying.add_done_callback(lambda _: loop.call_soon_threadsafe(consumer.stop))
-    probes.check = lambda: True
+        drain_future = asyncio.run_coroutine_threadsafe(consumer.until_empty.wait(_drain_outboxes), loop)
+        drain_future.add_done_callback(lambda _: loop.call_soon_threadsafe(consumer.stop))
+    health_pages.check = lambda: True
     announce_and_log("ready")
-    with surrounding:
+    with serving_context:
         consumer.run()
-        probes.check = None
+        health_pages.check = None
         housekeeping.stop(is_shutdown=True)
-        problem = "" if emptying.cancel() else emptying.result()
+        was_stopped_by_signal = drain_future.cancel()
+        problem = "" if was_stopped_by_signal else drain_future.result()
         if problem:
             logging.getLogger("postroom").error("%s", problem)
         announce_and_log("stopping")
     announce_and_log("stopped")
-    writing.cancel()
+    metrics_future.cancel()
     wait(schedules.stop())
     wait(metrics.finish())
     wait(log.finish())
@@ -116,15 +120,24 @@ def run(
     return 1 if problem else 0
 
 
+async def _connect(
+    consumer: InlineConsumer, queues: list[QueueDeclaration], broker: Broker, *, with_timeout: bool
+) -> None:
+    if with_timeout:
+        await connect_with_timeout(consumer.open(queues), broker)
+    else:
+        await consumer.open(queues)
+
+
 def _start_housekeeping(loop: asyncio.AbstractEventLoop) -> Housekeeping:
     housekeeping = Housekeeping()
 
-    def cleaned_up() -> None:
+    def on_cleaned_up() -> None:
         loop.call_soon_threadsafe(timer.cleaned_up)
 
     def serve_request(request: CleanUp | ForwardLeftovers) -> None:
         if isinstance(request, CleanUp):
-            housekeeping.clean_up(cleaned_up)
+            housekeeping.clean_up(on_cleaned_up)
         else:
             housekeeping.forward(request.relay)
 

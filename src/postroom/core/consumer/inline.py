@@ -9,7 +9,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from postroom.base.policy.verdict import Moment
 from postroom.base.wire.headers import is_suspect
@@ -39,11 +39,17 @@ from .state.in_flight import InFlightEvent, InFlightState
 log = logging.getLogger("postroom")
 
 FINISH_TIMEOUT = 2.0  # seconds to settle the remaining events at shutdown
-
-InlineOutcome = tuple[list[InFlightEvent], Done | Failed, BaseException | None]
-"""The events of one run, their outcome, and the exception that the handler raised, if any."""
+MIN_WAKEUP_DELAY = 0.001  # seconds
 
 Callback = Callable[[], None]
+
+
+class InlineOutcome(NamedTuple):
+    """The events of one run, their outcome, and the exception that the handler raised, if any."""
+
+    events: list[InFlightEvent]
+    outcome: Done | Failed
+    error: BaseException | None
 
 
 class InlineConsumer:
@@ -80,21 +86,21 @@ class InlineConsumer:
         self._messages: list[Done | Failed | Logged | UsedDatabase] = []  # what an executor would send
         self._errors: dict[int, BaseException] = {}  # what handlers have raised, by the place of the event
         self.outcomes: list[InlineOutcome] = []
-        self._calls: deque[Callback] = deque()  # pending calls of on_buried hooks
-        self._changed = asyncio.Event()
-        self._stopping = False
-        self._finishing: asyncio.Task[None] | None = None
+        self._hook_calls: deque[Callback] = deque()  # pending calls of on_buried hooks
+        self._wakeup = asyncio.Event()
+        self._is_stopping = False
+        self._finish_task: asyncio.Task[None] | None = None
 
-    async def open(self, serving: list[QueueDeclaration]) -> None:
+    async def open(self, declarations: list[QueueDeclaration]) -> None:
         await self._session.open()
-        self.serve(serving)
+        self.serve(declarations)
 
     def run(self) -> None:
         """Runs handlers and hooks on this thread until ``stop``. Then disconnects, and stops the handlers and
         lifespans."""
         try:
-            while (job := self._wait(self._next())) is not None:
-                job()
+            while (callback := self._wait(self._next_callback())) is not None:
+                callback()
         finally:
             self._wait(self._disconnect())
             try:
@@ -106,23 +112,23 @@ class InlineConsumer:
 
     def stop(self) -> None:
         """Stops taking events. ``run`` returns once the current ones are settled. Call this on the loop."""
-        self._stopping = True
+        self._is_stopping = True
         for report in list(self.reports.values()):
             report.runner.stopping.set()
-        self._changed.set()
+        self._wakeup.set()
 
-    def serve(self, serving: list[QueueDeclaration]) -> None:
+    def serve(self, declarations: list[QueueDeclaration]) -> None:
         """Subscribes to these queues. Call this on the loop."""
-        self._served_queues.serve(serving)
-        new = [queue for queue in self._queues.values() if not queue.is_subscribed]
-        plan = plan_inline([queue.declaration for queue in new])
-        PoolSize(plan).serve(new, [])
-        for queue in new:
+        self._served_queues.serve(declarations)
+        new_queues = [queue for queue in self._queues.values() if not queue.is_subscribed]
+        plan = plan_inline([queue.declaration for queue in new_queues])
+        PoolSize(plan).serve(new_queues, [])
+        for queue in new_queues:
             queue.attach(self)
             self._subscriptions.subscribe(queue, 1)
 
     def feed(self) -> None:
-        self._changed.set()
+        self._wakeup.set()
 
     def isolate(self, suspect: InFlightEvent) -> bool:
         return False
@@ -130,44 +136,52 @@ class InlineConsumer:
     def running_suspects(self, queue: QueueState) -> list[InFlightEvent]:
         return []
 
-    def room_beside_suspects(self, queue: QueueState, most: int) -> int:
-        return most
+    def room_beside_suspects(self, queue: QueueState, max_events: int) -> int:
+        return max_events
 
-    async def _next(self) -> Callback | None:
+    async def _next_callback(self) -> Callback | None:
         """Settles finished events, then waits for and returns the next function to call on the handlers' thread: a
         burial hook, or the run of an event or batch. Returns None once the shutdown is complete."""
-        outcomes, self.outcomes = self.outcomes, []
+        outcomes = self.outcomes
+        self.outcomes = []
         self.settle(outcomes)
-        while self._finishing is None or not self._finishing.done():
-            if self._calls:
-                return self._calls.popleft()
-            if not self._stopping:
+        while self._finish_task is None or not self._finish_task.done():
+            if self._hook_calls:
+                return self._hook_calls.popleft()
+            if not self._is_stopping:
                 for _, queue in sorted(self._queues.items()):
-                    if events := self.take(queue):
-                        for event in events:
-                            event.state = InFlightState.RUNNING
-                            event.is_outcome_stale = False
-                        if not await queue.recovery.record_starts(events):
-                            self.settlement.wait_again(events)
-                            self._loop.call_soon(self._changed.set)
-                            continue
-                        for event in events:
-                            if is_suspect(event.delivery.message.headers):
-                                await self.settlement.note_alone(event)
+                    events = self.take(queue)
+                    if events and await self._prepare_start(queue, events):
                         return partial(self.consume, queue, events)
-            elif self._finishing is None:
-                self._finishing = self._loop.create_task(self._finish())
-            self._changed.clear()
-            await self._changed.wait()
+            elif self._finish_task is None:
+                self._finish_task = self._loop.create_task(self._finish())
+            self._wakeup.clear()
+            await self._wakeup.wait()
         return None
+
+    async def _prepare_start(self, queue: QueueState, events: list[InFlightEvent]) -> bool:
+        """Marks the events as running, and records their start. If that fails, puts them back and returns False."""
+        for event in events:
+            event.state = InFlightState.RUNNING
+            event.is_outcome_stale = False
+        if not await queue.recovery.record_starts(events):
+            self.settlement.wait_again(events)
+            self._loop.call_soon(self._wakeup.set)
+            return False
+        for event in events:
+            if is_suspect(event.delivery.message.headers):
+                await self.settlement.note_alone(event)
+        return True
 
     def take(self, queue: QueueState) -> list[InFlightEvent]:
         """Removes and returns the queue's next event or batch, or an empty list if none may start now."""
         if queue.suspects.groups:
             return queue.suspects.groups.popleft()
-        events, due = queue.gate.take(1, lambda _: ((), ())) if queue.waiting else ([], None)
-        if due is not None:
-            self._loop.call_later(max(0.001, due), self._changed.set)
+        if not queue.waiting:
+            return []
+        events, delay = queue.gate.take(1, lambda _: ((), ()))  # There are no executors that could hold events.
+        if delay is not None:
+            self._loop.call_later(max(MIN_WAKEUP_DELAY, delay), self._wakeup.set)
         return events
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
@@ -178,7 +192,7 @@ class InlineConsumer:
         for queue in self._queues.values():
             self._subscriptions.unsubscribe(queue)
         await self.settlement.finish(FINISH_TIMEOUT)
-        self._changed.set()
+        self._wakeup.set()
 
     def stores_endings(self, queue: str, headers: Headers) -> bool:
         return bool(burial.recorders(queue, headers))
@@ -186,30 +200,31 @@ class InlineConsumer:
     async def record(self, event: Delivery, headers: Headers) -> str:
         """Has the extensions store an ending on the handlers' thread. Returns their errors as text, or an empty
         string."""
-        is_needed = self.stores_endings(event.queue, headers)
-        errors = await self._call(burial.record, event, headers) if is_needed else []
+        if not self.stores_endings(event.queue, headers):
+            return ""
+        errors = await self._call_hooks(burial.record, event, headers)
         return "; ".join(map(repr, errors))
 
     async def notify(self, event: Delivery, headers: Headers) -> None:
         """Runs the application's ``on_buried`` hooks on the handlers' thread, and logs what they raise."""
         if burial.observers(Interest.DEAD_LETTERS):
-            await self._call(partial(burial.notify, lifespans=self._lifespans), event, headers)
+            await self._call_hooks(partial(burial.notify, lifespans=self._lifespans), event, headers)
 
-    async def _call(
+    async def _call_hooks(
         self, hooks: Callable[[str, Message], list[BaseException]], event: Delivery, headers: Headers
     ) -> list[BaseException]:
         """Calls the hooks on the thread that runs the handlers, and returns what they have raised."""
         letter = Item(event.message.id, event.message.body, headers, event.message.published, 0, event.epoch)
-        called: asyncio.Future[list[BaseException]] = self._loop.create_future()
+        errors_future: asyncio.Future[list[BaseException]] = self._loop.create_future()
 
         def call() -> None:
             errors = hooks(event.queue, letter)
             self.buried(event, errors)
-            self._loop.call_soon_threadsafe(called.set_result, errors)
+            self._loop.call_soon_threadsafe(errors_future.set_result, errors)
 
-        self._calls.append(call)
-        self._changed.set()
-        return await called
+        self._hook_calls.append(call)
+        self._wakeup.set()
+        return await errors_future
 
     # On the thread that runs the handlers
 
@@ -240,10 +255,12 @@ class InlineConsumer:
         report = self.reports.get(queue.name) or self.start(queue.name)
         items = []
         for place, event in enumerate(events, 1):
-            message, epoch = event.delivery.message, event.delivery.epoch
+            message = event.delivery.message
+            epoch = event.delivery.epoch
             returns = event.delivery.returns
             items.append(Item(message.id, message.body, message.headers, message.published, place, epoch, returns))
-        slot, runner = self._slot, report.runner
+        slot = self._slot
+        runner = report.runner
         if runner.kind.is_async:
             self._scoreboard.mark_all([item.place for item in items], SENT)
             consume_here(report, items, slot)
@@ -260,5 +277,6 @@ class InlineConsumer:
                 self._loop.call_soon_threadsafe(self._log.logged, outcome)
             elif not isinstance(outcome, UsedDatabase):
                 error = self._errors.pop(outcome.places[0], None)
-                self.outcomes.append(([events[place - 1] for place in outcome.places], outcome, error))
+                ended_events = [events[place - 1] for place in outcome.places]
+                self.outcomes.append(InlineOutcome(ended_events, outcome, error))
         self._messages.clear()

@@ -21,8 +21,14 @@ HANDLER_LOCATIONS: Final = (
 
 
 class QueueSelection(Struct, frozen=True, kw_only=True):
-    """What a command asks to serve. ``names`` and ``excluded`` are groups or queues, and ``queues`` only queues. If
-    it names nothing to serve, it means all queues, or with ``only_shared`` those that are not ``dedicated``."""
+    """The queues that a command asks to serve. If it names none, it selects all.
+
+    Attributes:
+        names: The names of groups or queues to serve.
+        queues: Further names to serve, which can only be those of queues.
+        excluded: The names of groups or queues to leave out.
+        only_shared: Whether the ``dedicated`` queues are left out when nothing is named.
+    """
 
     names: list[str] = []
     queues: list[str] = []
@@ -34,67 +40,78 @@ class QueueSelection(Struct, frozen=True, kw_only=True):
         return [*self.names, *self.queues]
 
 
-def select_queues(declared: Declared, choice: QueueSelection) -> list[QueueDeclaration]:
+def select_queues(declared: Declared, selection: QueueSelection) -> list[QueueDeclaration]:
     """Returns the selected queues and their companions, without duplicates. Raises DeclarationError if no queue is
     selected, and UnknownQueue if a name is neither a group nor a queue with a handler."""
-    known = {queue.name: queue for queue in declared.queues}
-    if not known:
+    queues_by_name = {queue.name: queue for queue in declared.queues}
+    if not queues_by_name:
         raise DeclarationError(
             f"no queue has a handler in this application: assign one with @job or @assign_queue, "
             f"{HANDLER_LOCATIONS}. "
             f"{NAME_THE_FACTORY}"
         )
-    groups = groups_of(known)
-    selected = (
-        _select_named_queues(declared, choice, known, groups)
-        if choice.named
-        else _select_default_queues(declared, choice)
-    )
-    if not selected:
+    groups = groups_of(queues_by_name)
+    if selection.named:
+        selected_queues = _select_named_queues(declared, selection, queues_by_name, groups)
+    else:
+        selected_queues = _select_default_queues(declared, selection)
+    if not selected_queues:
         raise DeclarationError("every queue is declared dedicated=True: start a worker for each with --queue Q")
-    remaining = _without_excluded(selected, choice, known, groups)
-    if not remaining:
-        raise DeclarationError(f"no queue is left after excluding {abbreviate_names(choice.excluded)}: exclude fewer")
-    return remaining
+    remaining_queues = _without_excluded(selected_queues, selection, queues_by_name, groups)
+    if not remaining_queues:
+        raise DeclarationError(
+            f"no queue is left after excluding {abbreviate_names(selection.excluded)}: exclude fewer"
+        )
+    return remaining_queues
 
 
-def select_queues_after_reload(declared: Declared, choice: QueueSelection) -> list[QueueDeclaration]:
+def select_queues_after_reload(declared: Declared, selection: QueueSelection) -> list[QueueDeclaration]:
     """Like ``select_queues``, but only warns if a name is unknown or no queue is left. The choice was valid at the
     start, so a release has removed those queues, and the next one may bring them back."""
-    known = {queue.name: queue for queue in declared.queues}
-    groups = groups_of(known)
-    if choice.named:
-        names = _expand_names(declared, choice, known, groups)
+    queues_by_name = {queue.name: queue for queue in declared.queues}
+    groups = groups_of(queues_by_name)
+    if selection.named:
+        names = _expand_names(declared, selection, queues_by_name, groups)
         for name in names:
-            if name not in known:
+            if name not in queues_by_name:
                 log.warning("%r is no longer declared: remove it from this worker's command before a restart", name)
-        selected = _with_companions([name for name in names if name in known], known)
+        selected_queues = _with_companions([name for name in names if name in queues_by_name], queues_by_name)
     else:
-        selected = _select_default_queues(declared, choice)
-    remaining = _without_excluded(selected, choice, known, groups)
-    if not remaining:
+        selected_queues = _select_default_queues(declared, selection)
+    remaining_queues = _without_excluded(selected_queues, selection, queues_by_name, groups)
+    if not remaining_queues:
         log.warning("the new code has no queue for this worker, which is idle until a reload brings one")
-    return remaining
+    return remaining_queues
 
 
 def _without_excluded(
-    selected: list[QueueDeclaration], choice: QueueSelection, known: dict[str, QueueDeclaration], groups: Groups
+    selected_queues: list[QueueDeclaration],
+    selection: QueueSelection,
+    queues_by_name: dict[str, QueueDeclaration],
+    groups: Groups,
 ) -> list[QueueDeclaration]:
-    """An unknown name gets only a warning, because a worker must be able to restart after a release has removed the
-    last job of a group that it excludes."""
-    excluded: set[str] = set()
-    for name in choice.excluded:
+    """Returns the selected queues without the excluded ones and the companions that only those need.
+
+    An unknown name gets only a warning, because a worker must be able to restart after a release has removed the last
+    job of a group that it excludes.
+    """
+    excluded_names: set[str] = set()
+    for name in selection.excluded:
         try:
-            excluded |= excluded_queues([name], groups, known)
+            excluded_names |= excluded_queues([name], groups, queues_by_name)
         except UnknownQueue as error:
             log.warning("%s", error)
     # Celery's queues have the same companions, which stay as long as one of those queues does.
-    needed = {name for queue in selected if queue.name not in excluded for name in queue.companions}
-    excluded |= {name for queue in excluded for name in known[queue].companions} - needed
-    return [queue for queue in selected if queue.name not in excluded]
+    needed_companions: set[str] = set()
+    for queue in selected_queues:
+        if queue.name not in excluded_names:
+            needed_companions.update(queue.companions)
+    for name in list(excluded_names):
+        excluded_names |= set(queues_by_name[name].companions) - needed_companions
+    return [queue for queue in selected_queues if queue.name not in excluded_names]
 
 
-def _select_default_queues(declared: Declared, choice: QueueSelection) -> list[QueueDeclaration]:
+def _select_default_queues(declared: Declared, selection: QueueSelection) -> list[QueueDeclaration]:
     """Returns all queues or the shared ones, and warns about queues without a handler."""
     if declared.without_worker:
         log.warning(
@@ -102,52 +119,67 @@ def _select_default_queues(declared: Declared, choice: QueueSelection) -> list[Q
             abbreviate_names(declared.without_worker),
             HANDLER_LOCATIONS,
         )
-    if not choice.only_shared:
+    if not selection.only_shared:
         return declared.queues
     return [queue for queue in declared.queues if not queue.dedicated]
 
 
 def _select_named_queues(
-    declared: Declared, choice: QueueSelection, known: dict[str, QueueDeclaration], groups: Groups
+    declared: Declared, selection: QueueSelection, queues_by_name: dict[str, QueueDeclaration], groups: Groups
 ) -> list[QueueDeclaration]:
-    names = _expand_names(declared, choice, known, groups)
+    """Returns the named queues with their companions. Raises UnknownQueue, with a hint, for a wrong name."""
+    names = _expand_names(declared, selection, queues_by_name, groups)
     for name in names:
-        if name in known:
+        if name in queues_by_name:
             continue
         if name in groups:
             raise UnknownQueue(f"{name!r} is a group, and not a queue: write postroom worker {name}")
         if name in declared.without_worker:
             raise UnknownQueue(f"no handler here for {name}: handlers are found {HANDLER_LOCATIONS}")
-        if (own_name := name.removeprefix(CELERY_PREFIX)) in known:
-            raise UnknownQueue(f"{own_name!r} is not one of Celery's queues, as -Q expects: use --queue {own_name}")
-        if own_name in groups:
-            raise UnknownQueue(f"{own_name!r} is a group, and -Q is for Celery: write postroom worker {own_name}")
-        with_job = [queue.name for queue in declared.queues if name in (queue.jobs or ())]
-        hint = job_is_on(name, with_job) or did_you_mean(name, [*groups, *known])
+        short_name = name.removeprefix(CELERY_PREFIX)
+        if short_name in queues_by_name:
+            raise UnknownQueue(
+                f"{short_name!r} is not one of Celery's queues, as -Q expects: use --queue {short_name}"
+            )
+        if short_name in groups:
+            raise UnknownQueue(f"{short_name!r} is a group, and -Q is for Celery: write postroom worker {short_name}")
+        queues_with_job = [queue.name for queue in declared.queues if name in (queue.jobs or ())]
+        hint = job_is_on(name, queues_with_job) or did_you_mean(name, [*groups, *queues_by_name])
         raise UnknownQueue(f"no handler is assigned to a queue {name!r}{hint}")
-    return _with_companions(names, known)
+    return _with_companions(names, queues_by_name)
 
 
 def _expand_names(
-    declared: Declared, choice: QueueSelection, known: dict[str, QueueDeclaration], groups: Groups
+    declared: Declared, selection: QueueSelection, queues_by_name: dict[str, QueueDeclaration], groups: Groups
 ) -> list[str]:
-    named_groups = {name: groups[name] for name in choice.names if name in groups}
-    return expand_groups(declared.startup.queues or choice.named, named_groups, known)
+    """Returns the selected names, with each group replaced by the names of its queues."""
+    named_groups = {name: groups[name] for name in selection.names if name in groups}
+    return expand_groups(declared.startup.queues or selection.named, named_groups, queues_by_name)
 
 
-def _with_companions(names: list[str], known: dict[str, QueueDeclaration]) -> list[QueueDeclaration]:
-    with_companions = [each for name in names for each in (name, *known[name].companions) if each in known]
-    return [known[name] for name in dict.fromkeys(with_companions)]
+def _with_companions(names: list[str], queues_by_name: dict[str, QueueDeclaration]) -> list[QueueDeclaration]:
+    """Returns the named queues, each followed by the queues that must be served with it, without duplicates."""
+    all_names = []
+    for name in names:
+        all_names += [name, *queues_by_name[name].companions]
+    return [queues_by_name[name] for name in dict.fromkeys(all_names) if name in queues_by_name]
 
 
 def abbreviate_names(names: list[str]) -> str:
     """Joins the first few names, and appends how many were left out."""
-    more = len(names) - MAX_NAMES
-    return ", ".join(names[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+    text = ", ".join(names[:MAX_NAMES])
+    if len(names) > MAX_NAMES:
+        text += f" and {len(names) - MAX_NAMES} more"
+    return text
 
 
 def require_support(queues: Iterable[QueueDeclaration], broker: Broker) -> None:
     """Raises DeclarationError if one of the queues has options that the broker cannot enforce."""
-    for queue in () if broker.keeps_lines else queues:
-        if queue.keys is not None and (problem := queue.keys.why_lines_are_needed()):
+    if broker.keeps_lines:
+        return
+    for queue in queues:
+        if queue.keys is None:
+            continue
+        problem = queue.keys.why_lines_are_needed()
+        if problem:
             raise DeclarationError(f"queue {queue.name!r}: {problem}")

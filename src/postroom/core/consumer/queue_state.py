@@ -51,14 +51,17 @@ class ServingPool(Protocol):
     def running_suspects(self, queue: "QueueState") -> list[InFlightEvent]:
         """Returns the queue's events that run in isolation."""
 
-    def room_beside_suspects(self, queue: "QueueState", most: int) -> int:
-        """Returns how many of ``most`` events of the queue may start in the slots that suspects leave."""
+    def room_beside_suspects(self, queue: "QueueState", max_events: int) -> int:
+        """Returns how many of ``max_events`` events of the queue may start in the slots that suspects leave."""
 
 
 class QueueState:
-    """The local state of one queue. It outlives executors: a reload replaces ``declaration``, and if necessary
-    ``gate`` and ``recovery``, which come from ``gate_for`` and ``recovery_for``. The consumer ``origin`` has served
-    it from the monotonic time ``since``."""
+    """What one consumer knows about one queue, including the events that wait for an executor.
+
+    The state outlives executors. A reload replaces its ``declaration``, and if necessary its ``gate`` and its
+    ``recovery``. ``origin`` identifies the consumer, and ``since`` is the monotonic time at which that began to serve
+    the queue.
+    """
 
     def __init__(
         self,
@@ -66,8 +69,8 @@ class QueueState:
         active: "ActiveQueues[QueueState]",
         origin: Origin,
         since: float,
-        gate_for: Callable[["QueueState"], Gate],
-        recovery_for: Callable[["QueueState"], Recovery],
+        create_gate: Callable[["QueueState"], Gate],
+        create_recovery: Callable[["QueueState"], Recovery],
     ) -> None:
         self.active = active
         self.declaration = declaration
@@ -83,8 +86,8 @@ class QueueState:
         self.cannot_start = ""  # why no executor can start, as last logged
         self.failures = FailureTracker(origin)
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
-        self.gate = gate_for(self)
-        self.recovery = recovery_for(self)
+        self.gate = create_gate(self)
+        self.recovery = create_recovery(self)
 
     def attach(self, pool: ServingPool) -> None:
         """Makes ``pool`` run the queue's events from now on."""
@@ -124,16 +127,18 @@ class QueueState:
         if self.declaration.policy.may_take_last_thread:
             return False
         timeout = self.declaration.timeout
-        long_limit = self.timing.had_long_limit or timeout is None or timeout > DEFAULT_TIMEOUT
-        return long_limit or (self.timing.tally.mean or 0.0) >= LONG_EVENT
+        has_long_limit = self.timing.had_long_limit or timeout is None or timeout > DEFAULT_TIMEOUT
+        return has_long_limit or (self.timing.tally.mean or 0.0) >= LONG_EVENT
 
     # The events that wait
 
     def add(self, event: InFlightEvent) -> None:
+        """Adds an event to those that wait for an executor."""
         headers = event.delivery.message.headers
-        has_own_limit = h.TIMEOUT in headers or h.HARD_TIMEOUT in headers
-        if has_own_limit and (h.time_limits(headers, None)[0] or 0.0) > DEFAULT_TIMEOUT:
-            self.timing.had_long_limit = True
+        if h.TIMEOUT in headers or h.HARD_TIMEOUT in headers:
+            soft_limit = h.time_limits(headers, None)[0]
+            if soft_limit is not None and soft_limit > DEFAULT_TIMEOUT:
+                self.timing.had_long_limit = True
         self.waiting.add(event)
 
     def add_suspects(self, group: list[InFlightEvent]) -> None:
@@ -142,15 +147,16 @@ class QueueState:
         self.active.add_with_suspects(self)
 
     def expect_suspect(self) -> None:
+        """Notes that a suspect of this queue is about to need isolation."""
         self.suspects.is_expected = True
         self.active.add_with_suspects(self)
 
-    def withdraw(self, which: Callable[[InFlightEvent], bool] = lambda _: True) -> list[InFlightEvent]:
-        """Removes and returns the events that ``which`` selects and that have not started. With ``order_by``, it must
-        select all events of a key or none."""
-        gone = self.suspects.withdraw(which) + self.waiting.withdraw(which)
-        gone += self.recovery.withdraw(which)
-        return self.gate.withdraw(gone, which)
+    def withdraw(self, predicate: Callable[[InFlightEvent], bool] = lambda _: True) -> list[InFlightEvent]:
+        """Removes and returns the events that ``predicate`` selects and that have not started. With ``order_by``, it
+        must select all events of a key or none."""
+        events = self.suspects.withdraw(predicate) + self.waiting.withdraw(predicate)
+        events += self.recovery.withdraw(predicate)
+        return self.gate.withdraw(events, predicate)
 
     def remove(self, event: InFlightEvent) -> None:
         """Removes the event from wherever it waits."""
@@ -164,17 +170,19 @@ class QueueState:
         self.recovery.undecided.clear()
         self.gate.clear()
 
-    def take_excess(self, most: int) -> list[InFlightEvent]:
-        """Removes and returns the waiting events beyond the first ``most``, with the later events of their ordered
-        keys. Returns none if no other consumer may run them."""
-        if len(self.waiting) <= most or self.gate.owns_keys:
+    def take_excess(self, max_events: int) -> list[InFlightEvent]:
+        """Removes and returns the waiting events beyond the first ``max_events``, with the later events of their
+        ordered keys. Returns none if no other consumer may run them."""
+        if len(self.waiting) <= max_events or self.gate.owns_keys:
             return []
-        events = self.waiting.take_beyond(most)
+        events = self.waiting.take_beyond(max_events)
         return self.gate.withdraw(events, set(events).__contains__)
 
-    def room_beside_suspects(self, most: int) -> int:
-        """Returns how many of ``most`` waiting events may start in the slots that suspects leave."""
-        return most if self.pool is None else self.pool.room_beside_suspects(self, most)
+    def room_beside_suspects(self, max_events: int) -> int:
+        """Returns how many of ``max_events`` waiting events may start in the slots that suspects leave."""
+        if self.pool is None:
+            return max_events
+        return self.pool.room_beside_suspects(self, max_events)
 
     # Prefetch
 
@@ -186,7 +194,7 @@ class QueueState:
         running = self.pool.running_suspects(self)
         if not running and not self.suspects.groups:
             return 0
-        return sum(event.crash is not None for event in chain(running, *self.suspects.groups))
+        return sum(1 for event in chain(running, *self.suspects.groups) if event.crash is not None)
 
     def room(self, load: int, slots: int) -> int:
         """Returns how many more events to send to an executor that holds ``load`` events of this queue, and runs
@@ -194,30 +202,40 @@ class QueueState:
         if self.is_batch:
             size = self.declaration.batch_size
             # A second batch is sent ahead only if batches are so short that waiting for the next one would matter.
-            ahead = size if self.timing.mean is not None and self.timing.mean * size < prefetch.AHEAD_SECONDS else 0
-            return size if load <= ahead else 0
+            is_short = self.timing.mean is not None and self.timing.mean * size < prefetch.AHEAD_SECONDS
+            max_load = size if is_short else 0
+            if load > max_load:
+                return 0
+            return size
         if not self.gate.sends_ahead or self.skips_ticks:  # a later tick could not replace one that was sent ahead
             return slots - load
-        most = slots + self.recovery.events_ahead(slots)
-        # Refill when half is gone, so that events travel together.
-        return most - load if load <= most - (most - slots) // 2 - 1 else 0
+        events_ahead = self.recovery.events_ahead(slots)
+        room = slots + events_ahead - load
+        # The executor is refilled only when half of its waiting events are gone, so that events travel together.
+        if room <= events_ahead // 2:
+            return 0
+        return room
 
     @property
     def extra_urgent_prefetch(self) -> int:
         """How many urgent events to fetch beyond the prefetch: one for each slot, if other events wait locally, and
         otherwise one if the pool has a reserve for it."""
-        slots = self.capacity.slots * (self.declaration.batch_size if self.is_batch else 1)
-        return slots if self.subscription.prefetch > slots else int(self.capacity.has_reserve)
+        slots = self.capacity.slots
+        if self.is_batch:
+            slots *= self.declaration.batch_size
+        if self.subscription.prefetch > slots:
+            return slots
+        return 1 if self.capacity.has_reserve else 0
 
     def target_prefetch(self) -> int:
         """Returns the prefetch to request from the broker."""
         if self.declaration.prefetch is None:
-            wanted = self.gate.prefetch(len(self.recovery.undecided))
+            target = self.gate.prefetch(len(self.recovery.undecided))
         else:
-            wanted = self.declaration.prefetch + self.gate.room_for_retries()
-        wanted += self.capacity.with_old_code
+            target = self.declaration.prefetch + self.gate.room_for_retries()
+        target += self.capacity.with_old_code
         if self.suspects.are_recent:
-            wanted = min(wanted, MAX_PREFETCH_WITH_SUSPECTS)
+            target = min(target, MAX_PREFETCH_WITH_SUSPECTS)
         if self.declaration.prefetch is None:
-            wanted += self.held_suspects
-        return wanted
+            target += self.held_suspects
+        return target

@@ -1,4 +1,4 @@
-"""What the consumer may ask of a queue's recovery."""
+"""The interface of a queue's recovery. The package ``recoveries`` has the implementations."""
 
 # ruff: noqa: B027 - a recovery that doubts no event has none to examine
 
@@ -16,7 +16,10 @@ NotSent = Callable[[ExecutorProcess, Work], None]
 
 
 class Recovery(ABC):
-    """The methods that are not abstract suit a recovery which records nothing and holds no events."""
+    """Decides what becomes of an event whose executor or consumer may have died while it ran.
+
+    The methods that are not abstract suit a recovery which records nothing and holds no events.
+    """
 
     isolates_suspects: bool
     """Whether the events that were running in a dead executor go to the quarantine."""
@@ -77,12 +80,12 @@ class Recovery(ABC):
         none."""
         return False
 
-    def withdraw(self, which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
-        """Removes and returns the undecided events that ``which`` selects."""
-        selected = [event for event in self.undecided if which(event)]
-        for event in selected:
+    def withdraw(self, predicate: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
+        """Removes and returns the undecided events that ``predicate`` selects."""
+        events = [event for event in self.undecided if predicate(event)]
+        for event in events:
             del self.undecided[event]
-        return selected
+        return events
 
     def add_to(self, report: ConsumerReport) -> ConsumerReport:
         """Returns the queue's report with the figures of this recovery."""

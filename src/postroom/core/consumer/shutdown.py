@@ -24,11 +24,18 @@ from .stop_request import StopRequest
 log = logging.getLogger("postroom")
 
 CLEANUP_TIMEOUT: Final = 2.0  # seconds after the grace period in which interrupted handlers can clean up
+MIN_SETTLEMENT_TIME: Final = 3.0  # seconds for storing retries and dead letters, even after the grace period
+GRACE_POLL_INTERVAL: Final = 0.01  # seconds between checks whether the executors have finished
+KILL_POLL_INTERVAL: Final = 0.005  # seconds between checks whether the killed executors have exited
+INTERRUPT_INTERVAL: Final = 0.05  # seconds between interruptions of an executor that is still running
 
 
 class GracePeriod:
-    """The ``seconds`` that running events get at a shutdown. If it ``is_extensible``, it lasts as long as an event of
-    a queue that ``delays_shutdown`` runs."""
+    """The time that running events get to finish at a shutdown.
+
+    It lasts ``seconds``. With ``is_extensible``, it is extended while an event runs whose queue has the policy
+    ``delays_shutdown``.
+    """
 
     def __init__(self, executors: Executors, stop: StopRequest, seconds: float, *, is_extensible: bool) -> None:
         self._executors = executors
@@ -38,27 +45,27 @@ class GracePeriod:
         self._deadline = 0.0
 
     def describe(self) -> str:
-        if any(map(self._is_awaited, self._executors.all)):
+        if any(map(self._delays_shutdown, self._executors.all)):
             return "as long as it takes"
         return f"up to {self._seconds:g} s"
 
     async def wait(self) -> None:
         """Begins the period, and waits until it is over or all executors have exited."""
         self._deadline = time.monotonic() + self._seconds
-        while self._executors.all and time.monotonic() < self._deadline and not self._stop.at_once.is_set():
+        while self._executors.all and time.monotonic() < self._deadline and not self._stop.immediate.is_set():
             if all(executor.workload.is_debugged for executor in self._executors.all):
                 break  # Nobody would answer its prompt.
-            await asyncio.sleep(0.01)
-            if any(map(self._is_awaited, self._executors.all)):
+            await asyncio.sleep(GRACE_POLL_INTERVAL)
+            if any(map(self._delays_shutdown, self._executors.all)):
                 self._deadline = time.monotonic() + self._seconds
 
     @property
     def seconds_left(self) -> float:
-        if self._stop.at_once.is_set():
+        if self._stop.immediate.is_set():
             return 0.0
         return self._deadline - time.monotonic()
 
-    def _is_awaited(self, executor: ExecutorProcess) -> bool:
+    def _delays_shutdown(self, executor: ExecutorProcess) -> bool:
         """Returns whether the shutdown waits for this executor without a deadline."""
         queues = (executor.workload.queues[slot[0].delivery.queue] for slot in executor.workload.running())
         return self._is_extensible and any(queue.policy.delays_shutdown for queue in queues)
@@ -101,7 +108,7 @@ class Shutdown:
         self._log_start()
         self._pools.stop()
         self._executors.is_shutting_down = True
-        unscheduled = asyncio.ensure_future(self._schedules.stop())
+        schedules_task = asyncio.ensure_future(self._schedules.stop())
         for queue in self._queues.values():
             self._subscriptions.unsubscribe(queue)
         for executor in self._executors.all:
@@ -110,29 +117,29 @@ class Shutdown:
             else:
                 executor.kill()
         await self._grace_period.wait()
-        unfinished = self._name_running_events()
-        cut_off = cut_offs.still_running(self._executors)
-        recording = asyncio.ensure_future(cut_offs.record(self._broker, cut_off, release))
+        unfinished_names = self._describe_running_events()
+        cut_off_events = cut_offs.find_running_events(self._executors)
+        recording_task = asyncio.ensure_future(cut_offs.record(self._broker, cut_off_events, release))
         await self._interrupt()
         for executor in self._executors.all:
             executor.kill()
         while self._executors.all:
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(KILL_POLL_INTERVAL)
         for queue in self._queues.values():  # the events of executors that were killed
             self._settlement.give_back(queue.withdraw())
-        await unscheduled
+        await schedules_task
         # Retries that are still being stored get the rest of the grace period. RabbitMQ may need to create queues.
-        await self._settlement.finish_before_exit(max(3.0, self._grace_period.seconds_left))
+        await self._settlement.finish_before_exit(max(MIN_SETTLEMENT_TIME, self._grace_period.seconds_left))
         await asyncio.gather(self._metrics.finish(), self._log.finish())
-        await recording
+        await recording_task
         await self._disconnect()
-        if unfinished:
-            log.warning("stopped; not finished, and back in the queue: %s", abbreviate_names(unfinished))
+        if unfinished_names:
+            log.warning("stopped; not finished, and back in the queue: %s", abbreviate_names(unfinished_names))
         else:
             log.info("stopped")
 
     def _log_start(self) -> None:
-        job_count = len(self._name_running_events())
+        job_count = len(self._describe_running_events())
         summary = "nothing is running"
         if job_count:
             jobs_have = "job has" if job_count == 1 else "jobs have"
@@ -141,25 +148,28 @@ class Shutdown:
 
     async def _interrupt(self) -> None:
         """Interrupts the running events, and waits up to ``CLEANUP_TIMEOUT`` for their executors to exit."""
-        busy = [executor for executor in self._executors.all if executor.ready and executor.workload.events]
-        for executor in busy:
+        busy_executors = [executor for executor in self._executors.all if executor.ready and executor.workload.events]
+        for executor in busy_executors:
             for event, seconds in executor.workload.cut_off().items():
                 event.cut_off_after = seconds
         deadline = time.monotonic() + CLEANUP_TIMEOUT
-        while (busy := [executor for executor in busy if executor.status is None]) and time.monotonic() < deadline:
-            for executor in busy:
-                executor.interrupt_for_shutdown()  # it is raised only once, but a flow may have begun another step
-            await asyncio.sleep(0.05)
-        if blocked := self._name_running_events():
+        while True:
+            busy_executors = [executor for executor in busy_executors if executor.status is None]
+            if not busy_executors or time.monotonic() >= deadline:
+                break
+            for executor in busy_executors:
+                # A handler is interrupted only once, but a flow may have begun another step.
+                executor.interrupt_for_shutdown()
+            await asyncio.sleep(INTERRUPT_INTERVAL)
+        if blocked_names := self._describe_running_events():
             text = "killed before their cleanup has ended, perhaps because they are blocked in a call: %s"
-            log.warning(text, abbreviate_names(blocked))
+            log.warning(text, abbreviate_names(blocked_names))
 
-    def _name_running_events(self) -> list[str]:
+    def _describe_running_events(self) -> list[str]:
         """Returns the queue and id of each running event, for the log. An overdue one has failed already."""
-        return [
-            describe_event(event.delivery)
-            for executor in self._executors.all
-            for events in executor.workload.running()
-            if executor.workload.overdue.isdisjoint(events)
-            for event in events
-        ]
+        descriptions = []
+        for executor in self._executors.all:
+            for events in executor.workload.running():
+                if executor.workload.overdue.isdisjoint(events):
+                    descriptions += [describe_event(event.delivery) for event in events]
+        return descriptions

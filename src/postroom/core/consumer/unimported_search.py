@@ -19,7 +19,7 @@ from .application_process import ApplicationProcess, NoAnswer, serve
 
 log = logging.getLogger("postroom")
 
-DELAY: Final = 2.0  # seconds for which the executors that are starting have the processors to themselves
+START_DELAY: Final = 2.0  # seconds for which the executors that are starting have the processors to themselves
 TIMEOUT: Final = 600.0
 NICENESS: Final = 10
 
@@ -31,7 +31,7 @@ class UnimportedSearch:
         self._scope = scope
         self._process: ApplicationProcess[list[str]] = ApplicationProcess(__name__, list[str], quiet=True)
         self._has_ended = threading.Event()
-        self._ending = threading.Lock()
+        self._end_lock = threading.Lock()
 
     def start(self) -> None:
         """Starts the search in the background."""
@@ -44,15 +44,15 @@ class UnimportedSearch:
     def finish(self) -> None:
         """Searches in this process, unless the search has ended. It is for a worker that is about to exit, and so has
         no job to delay."""
-        with self._ending:
+        with self._end_lock:
             if self._has_ended.is_set():
                 return
             self._has_ended.set()
         self._process.close()
-        _log(_search(self._scope))
+        _log_warnings(_search(self._scope))
 
     def _ask_process(self) -> None:
-        if self._has_ended.wait(DELAY):
+        if self._has_ended.wait(START_DELAY):
             return
         try:
             with closing(self._process):
@@ -62,13 +62,14 @@ class UnimportedSearch:
         self._end(warnings)
 
     def _end(self, warnings: list[str]) -> None:
-        with self._ending:
+        """Marks the search as ended and logs its warnings, unless it has already ended."""
+        with self._end_lock:
             if not self._has_ended.is_set():
                 self._has_ended.set()
-                _log(warnings)
+                _log_warnings(warnings)
 
 
-def _log(warnings: list[str]) -> None:
+def _log_warnings(warnings: list[str]) -> None:
     for warning in warnings:
         log.warning("%s", warning)
 
@@ -76,18 +77,18 @@ def _log(warnings: list[str]) -> None:
 def _search(scope: SearchScope) -> list[str]:
     from postroom.core.queues.unimported import search_project  # Most consumers never need the parser.
 
-    own_path = sys.path
+    original_path = sys.path
     sys.path = scope.path
     try:
         return search_project(scope)
     finally:
-        sys.path = own_path
+        sys.path = original_path
 
 
 if __name__ == "__main__":
     # These signals may be sent to all processes of a worker. The consumer ends this one.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
+    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signal_number, signal.SIG_IGN)
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     os.nice(NICENESS)
     serve(_search, SearchScope)

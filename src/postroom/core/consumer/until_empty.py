@@ -1,4 +1,4 @@
-"""``process_queue --until-empty``: decides when a consumer has nothing left to do, or cannot finish."""
+"""Decides when a consumer with ``--until-empty`` has nothing left to do, or cannot finish."""
 
 import asyncio
 import logging
@@ -36,12 +36,18 @@ DrainOutboxes = Callable[[list[str]], Awaitable[str]]
 
 
 class DrainPending(Struct, frozen=True):
-    """Why the consumer cannot exit yet. It waits for its own ``work`` however long that takes, and for anything else
-    only while there is progress, such as a falling number of ``ready`` events."""
+    """The result of a check which has found that the consumer cannot exit yet.
+
+    Attributes:
+        reason: What the consumer waits for, as the log shows it.
+        is_own_work: Whether the consumer waits for its own work, which may take any time. It waits for anything else
+            only while there is progress.
+        event_count: The number of remaining events, if it is known. A falling number counts as progress.
+    """
 
     reason: str
-    work: bool = False
-    ready: float = math.inf
+    is_own_work: bool = False
+    event_count: float = math.inf
 
 
 class DrainFinished(Struct, frozen=True):
@@ -69,8 +75,12 @@ async def report_slow_import(app: str) -> None:
 
 
 class DrainMonitor:
-    """Checks the places of an event in the order in which it passes them: the handler that publishes it, the outbox,
-    the broker, and this consumer. It finishes when two checks in a row find nothing, and no event has arrived."""
+    """Waits until a consumer has emptied its queues.
+
+    It checks the places of an event in the order in which the event passes them: the handler that publishes it, the
+    outbox, the broker, and this consumer. It finishes when two checks in a row find nothing, and no event has
+    arrived.
+    """
 
     def __init__(
         self,
@@ -98,83 +108,100 @@ class DrainMonitor:
     async def wait(self, drain_outboxes: DrainOutboxes) -> str:
         """Waits until nothing is ready or running, and returns an empty string. Returns the reason instead if the
         queues cannot be emptied, or if nothing has moved for ``PATIENCE`` seconds."""
-        progressed = reported = time.monotonic()
-        before: DrainFinished | DrainPending | None = None
-        turns, ready = self._cycle.turns, math.inf
+        progressed_at = logged_at = time.monotonic()
+        previous_state: DrainFinished | DrainPending | None = None
+        previous_turns = self._cycle.turns
+        previous_count = math.inf
         while True:
-            state, now = await self._check(drain_outboxes), time.monotonic()
-            arrived, turns = turns != self._cycle.turns, self._cycle.turns
+            state = await self._check(drain_outboxes)
+            now = time.monotonic()
+            has_arrivals = self._cycle.turns != previous_turns
+            previous_turns = self._cycle.turns
             if isinstance(state, DrainFinished):
-                if state == before and not arrived:
+                if state == previous_state and not has_arrivals:
                     if state.problems:
                         return f"the queues may not be empty: {'; '.join(state.problems)}"
                     log.info("nothing is ready or running")
                     return ""
             else:
-                if arrived or state.work or state.ready < ready < math.inf:
-                    progressed = now
-                elif now - progressed >= PATIENCE:
+                is_shrinking = state.event_count < previous_count < math.inf
+                if has_arrivals or state.is_own_work or is_shrinking:
+                    progressed_at = now
+                elif now - progressed_at >= PATIENCE:
                     return f"the queues may not be empty, and nothing has moved for {PATIENCE:g} s: {state.reason}"
-                if now - reported >= PATIENCE:
+                if now - logged_at >= PATIENCE:
                     log.info("not finished yet: %s", state.reason)
-                    reported = now
-                ready = state.ready
-            before = state
+                    logged_at = now
+                previous_count = state.event_count
+            previous_state = state
             await asyncio.sleep(CHECK_INTERVAL)
 
     async def _check(self, drain_outboxes: DrainOutboxes) -> DrainFinished | DrainPending:
         # Later ticks are left to the next run. Otherwise a handler that is slower than its schedule would never end.
-        if not (late := self._schedules.catching_up()):
+        late_schedules = self._schedules.catching_up()
+        if not late_schedules:
             await self._schedules.stop()
-        if (unfinished := self._in_consumer()) is not None:
-            return unfinished
-        if late:
-            return DrainPending(f"the schedules of {abbreviate_names(late)} have not enqueued the jobs that are due")
+        local_work = self._check_consumer()
+        if local_work is not None:
+            return local_work
+        if late_schedules:
+            return DrainPending(
+                f"the schedules of {abbreviate_names(late_schedules)} have not enqueued the jobs that are due"
+            )
         names = list(self._queues)
-        asking = "the outbox"
+        awaited_service = "the outbox"
         try:
             async with asyncio.timeout(PATIENCE):
-                can_run = any(queue.subscription.executors for queue in self._queues.values())
-                if can_run and (problem := await drain_outboxes(names)):
-                    return DrainPending(f"the outbox cannot be emptied: {problem}")
-                asking = self._broker.url
-                in_broker = await self._in_broker(names)
+                if any(queue.subscription.executors for queue in self._queues.values()):
+                    problem = await drain_outboxes(names)
+                    if problem:
+                        return DrainPending(f"the outbox cannot be emptied: {problem}")
+                awaited_service = self._broker.url
+                broker_state = await self._check_broker(names)
         except TimeoutError:
-            return DrainPending(f"{asking} does not answer")
+            return DrainPending(f"{awaited_service} does not answer")
         except BrokerError as error:
             return DrainPending(f"the ready jobs cannot be counted: {error}")
-        return self._in_consumer() or in_broker
+        return self._check_consumer() or broker_state
 
-    def _in_consumer(self) -> DrainPending | None:
+    def _check_consumer(self) -> DrainPending | None:
         """Returns the work that this consumer has yet to do, or None. An ordered event that awaits its retry does not
         count, and nor do the events behind it."""
         queues = self._queues.values()
-        if running := {event.delivery.queue for event in self._in_flight.running()}:
-            return DrainPending(f"jobs of {abbreviate_names(sorted(running))} are running", work=True)
+        running_names = {event.delivery.queue for event in self._in_flight.running()}
+        if running_names:
+            return DrainPending(f"jobs of {abbreviate_names(sorted(running_names))} are running", is_own_work=True)
         if not self._is_connected():
             return DrainPending(f"{self._broker.url} is unreachable")
-        if starting := [
+        starting_names = [
             queue.name for queue in queues if not queue.subscription.executors and not queue.cannot_start
-        ]:
-            return DrainPending(f"the handlers of {abbreviate_names(starting)} are starting", work=True)
-        if waiting := [
+        ]
+        if starting_names:
+            return DrainPending(f"the handlers of {abbreviate_names(starting_names)} are starting", is_own_work=True)
+        waiting_queues = [
             queue for queue in queues if queue.waiting or queue.suspects.groups or queue.suspects.is_expected
-        ]:
-            names = abbreviate_names([queue.name for queue in waiting])
-            can_start = not all(queue.cannot_start for queue in waiting)
-            return DrainPending(f"jobs of {names} wait for a limit, a batch or an executor", work=can_start)
-        if undecided := [queue.name for queue in queues if queue.recovery.undecided]:
-            return DrainPending(f"jobs of {abbreviate_names(undecided)} may still run in another worker", work=True)
+        ]
+        if waiting_queues:
+            names = abbreviate_names([queue.name for queue in waiting_queues])
+            can_start = not all(queue.cannot_start for queue in waiting_queues)
+            return DrainPending(f"jobs of {names} wait for a limit, a batch or an executor", is_own_work=can_start)
+        undecided_names = [queue.name for queue in queues if queue.recovery.undecided]
+        if undecided_names:
+            return DrainPending(
+                f"jobs of {abbreviate_names(undecided_names)} may still run in another worker", is_own_work=True
+            )
         if time.monotonic() < self._settlement.postponed_until + RETURN_MARGIN:
             can_start = not any(queue.cannot_start and queue.subscription.executors for queue in queues)
-            return DrainPending("jobs are postponed for a limit, or until they can run in isolation", work=can_start)
+            return DrainPending(
+                "jobs are postponed for a limit, or until they can run in isolation", is_own_work=can_start
+            )
         if self._session.has_undelivered:
             return DrainPending("jobs are being moved within the broker")
         if tasks := self._settlement.tasks.running:
-            return DrainPending("retries or dead letters are being stored", ready=len(tasks))
+            return DrainPending("retries or dead letters are being stored", event_count=len(tasks))
         return None
 
-    async def _in_broker(self, names: list[str]) -> DrainFinished | DrainPending:
+    async def _check_broker(self, names: list[str]) -> DrainFinished | DrainPending:
         """Returns ``DrainPending`` if these queues have ready events that could run here. Otherwise returns
         ``DrainFinished``, with a problem for each queue that cannot start, or is paused with ready events. Raises
         BrokerError."""
@@ -184,33 +211,37 @@ class DrainMonitor:
         ]
         names = [name for name in names if queues[name].subscription.executors]
         # A daemon thread, so that a broker which hangs cannot keep the process alive.
-        answers = await asyncio.wrap_future(in_background(partial(self._broker.all_figures, names)))
-        ready = {}
-        for name, figures in answers.items():
+        figures_by_queue = await asyncio.wrap_future(in_background(partial(self._broker.all_figures, names)))
+        ready_counts = {}
+        for name, figures in figures_by_queue.items():
             if isinstance(figures, BrokerError):
                 raise figures
-            if figures.ready and figures.paused:
+            if not figures.ready:
+                continue
+            if figures.paused:
                 problems.append(f"{name} is paused and has ready jobs; to resume: postroom resume {name}")
-            elif figures.ready and (figures.held_for or self._holds.seconds_left(queues[name])):
-                return DrainPending(f"jobs of {name} wait until the hold of a Retry has ended", work=True)
-            elif figures.ready and (backlog := self._session.key_backlog(name)) is not None:
+                continue
+            if figures.held_for or self._holds.seconds_left(queues[name]):
+                return DrainPending(f"jobs of {name} wait until the hold of a Retry has ended", is_own_work=True)
+            backlog = self._session.key_backlog(name)
+            if backlog is not None:
                 if backlog.paused:
                     problems.append(f"{name} has ready jobs of paused keys; to list the keys: postroom limits {name}")
-                blocked = backlog.behind_retries + backlog.paused
-                if figures.ready <= blocked:
+                blocked_count = backlog.behind_retries + backlog.paused
+                if figures.ready <= blocked_count:
                     continue
-                if backlog.has_timer and backlog.waiting > backlog.retrying + blocked:
-                    return DrainPending(f"jobs of {name} wait for a limit or a debounce", work=True)
-                ready[name] = figures.ready
-            elif figures.ready and not await self._are_behind_retries(queues[name], figures):
-                ready[name] = figures.ready
-        if not ready:
+                if backlog.has_timer and backlog.waiting > backlog.retrying + blocked_count:
+                    return DrainPending(f"jobs of {name} wait for a limit or a debounce", is_own_work=True)
+                ready_counts[name] = figures.ready
+            elif not await self._are_behind_retries(queues[name], figures):
+                ready_counts[name] = figures.ready
+        if not ready_counts:
             return DrainFinished(problems)
         return DrainPending(
-            f"{abbreviate_names(list(ready))} has ready jobs that the broker does not deliver here; "
+            f"{abbreviate_names(list(ready_counts))} has ready jobs that the broker does not deliver here; "
             "another worker may"
             " hold their keys or their limit, or a job of their key may wait for its retry",
-            ready=sum(ready.values()),
+            event_count=sum(ready_counts.values()),
         )
 
     async def _are_behind_retries(self, queue: QueueState, figures: Figures) -> bool:

@@ -34,20 +34,20 @@ def event(key: str | int = "") -> InFlightEvent:
 
 
 def test_a_higher_rate_applies_at_once(clock: Clock) -> None:
-    its = RateLimits(Throttle(interval=17_280))
-    assert its.start_next([event()], [], []) is not None
-    its.change(Throttle(interval=0.6))
+    limits = RateLimits(Throttle(interval=17_280))
+    assert limits.start_next([event()], [], []) is not None
+    limits.change(Throttle(interval=0.6))
     clock.now += 0.6
-    assert its.start_next([event()], [], []) is not None
+    assert limits.start_next([event()], [], []) is not None
 
 
 def test_a_reload_keeps_the_wait_of_a_rate_that_was_changed_and_changed_back(clock: Clock) -> None:
     limits = RateLimits(Throttle(interval=10))
-    limits.started(event())
+    limits.count_start(event())
     limits.change(Throttle(interval=1))
     limits.change(Throttle(interval=10))
     clock.now += 60
-    limits.started(event())
+    limits.count_start(event())
     limits.change(Throttle(interval=10))
     clock.now += 5
     assert limits.start_next([event()], [], []) is None
@@ -63,67 +63,67 @@ def test_foreign_events_whose_keys_are_not_text_share_one_limit(clock: Clock) ->
 
 def test_an_executor_that_starts_late_gets_no_further_events(clock: Clock) -> None:
     """Or all of them would start when it goes on."""
-    its = RateLimits(Throttle(interval=0.01))
-    late = its.start_next([event()], [], [])
+    limits = RateLimits(Throttle(interval=0.01))
+    late = limits.start_next([event()], [], [])
     assert late is not None
     for _ in range(20):
         clock.now += 0.01
-        assert its.start_next([event()], [late], [late]) is None
+        assert limits.start_next([event()], [late], [late]) is None
     clock.now += 0.01
-    assert its.start_next([event()], [late], []) is not None
-    assert its.start_next([event()], [late], []) is None
+    assert limits.start_next([event()], [late], []) is not None
+    assert limits.start_next([event()], [late], []) is None
 
 
 def test_an_event_that_becomes_due_right_after_it_was_refused_is_tried_again(clock: Clock) -> None:
     """Nothing else may happen that makes the consumer look at the queue."""
-    its, waiting = RateLimits(Throttle(interval=1.0)), [event()]
-    assert its.start_next([event()], [], []) is not None
+    limits, waiting = RateLimits(Throttle(interval=1.0)), [event()]
+    assert limits.start_next([event()], [], []) is not None
     clock.now += 0.9
-    assert its.start_next(waiting, [], []) is None
+    assert limits.start_next(waiting, [], []) is None
     clock.now += 0.2
-    assert its.due_in(waiting) == 0
-    assert its.start_next(waiting, [], []) is not None
+    assert limits.due_in(waiting) == 0
+    assert limits.start_next(waiting, [], []) is not None
 
 
 def test_one_slow_event_sends_no_others_away(clock: Clock) -> None:
-    its = RateLimits(Throttle(at_once=1))
-    assert its.to_postpone([event() for _ in range(100)], 60.0, 1) == []
+    limits = RateLimits(Throttle(at_once=1))
+    assert limits.choose_postponements([event() for _ in range(100)], 60.0, 1) == []
 
 
 def test_the_rate_says_how_long_events_wait_in_the_broker(clock: Clock) -> None:
-    its = RateLimits(Throttle(interval=10, by_key=True))
+    limits = RateLimits(Throttle(interval=10, by_key=True))
     waiting = [event() for _ in range(6)]
-    assert [seconds for _, seconds in its.to_postpone(waiting, None, 4)] == [40, 50]
+    assert [seconds for _, seconds in limits.choose_postponements(waiting, None, 4)] == [40, 50]
 
 
 @pytest.mark.parametrize(("interval", "taken"), [(0.6, 54), (0.01, 256), (60, 4)])
 def test_a_rate_for_all_leaves_later_events_in_the_queue(clock: Clock, interval: float, taken: int) -> None:
-    its = RateLimits(Throttle(interval=interval))
-    assert its.prefetch(4) == taken
-    assert its.to_postpone([event() for _ in range(taken)], None, 4) == []
+    limits = RateLimits(Throttle(interval=interval))
+    assert limits.prefetch(4) == taken
+    assert limits.choose_postponements([event() for _ in range(taken)], None, 4) == []
 
 
 def test_nothing_is_held_for_longer_than_rabbitmq_allows(clock: Clock) -> None:
-    its = RateLimits(Throttle(interval=17_280))
-    assert [seconds for _, seconds in its.to_postpone([event(), event()], None, 4)] == [3600]
+    limits = RateLimits(Throttle(interval=17_280))
+    assert [seconds for _, seconds in limits.choose_postponements([event(), event()], None, 4)] == [3600]
 
 
 def test_a_customer_with_very_many_leaves_room_for_others(clock: Clock) -> None:
-    its = RateLimits(Throttle(at_once=1, by_key=True))
+    limits = RateLimits(Throttle(at_once=1, by_key=True))
     waiting = [event("7") for _ in range(250)] + [event("8")]
-    put_off = its.to_postpone(waiting, None, 4)
-    assert len(put_off) == 250 - rate_limits.MAX_SHARE
-    assert {seconds <= 2 for _, seconds in put_off} == {True}
+    postponements = limits.choose_postponements(waiting, None, 4)
+    assert len(postponements) == 250 - rate_limits.MAX_SHARE
+    assert {seconds <= 2 for _, seconds in postponements} == {True}
 
 
 def test_several_busy_customers_leave_room_for_others(clock: Clock) -> None:
     waiting = [event(str(number % 4)) for number in range(rate_limits.MAX_PREFETCH)]
-    put_off = RateLimits(Throttle(at_once=1, by_key=True)).to_postpone(waiting, None, 20)
-    assert len(waiting) - len(put_off) < rate_limits.CROWDED
+    postponements = RateLimits(Throttle(at_once=1, by_key=True)).choose_postponements(waiting, None, 20)
+    assert len(waiting) - len(postponements) < rate_limits.CROWDED_BACKLOG
 
 
 def test_a_customer_with_very_many_does_not_leave_the_queue_idle(clock: Clock) -> None:
-    its, mean, slots = RateLimits(Throttle(at_once=2, by_key=True)), 0.01, 4
+    limits, mean, slots = RateLimits(Throttle(at_once=2, by_key=True)), 0.01, 4
     ready = deque(event("7") for _ in range(3000))
     delayed: list[tuple[float, int, InFlightEvent]] = []
     waiting: list[InFlightEvent] = []
@@ -131,9 +131,9 @@ def test_a_customer_with_very_many_does_not_leave_the_queue_idle(clock: Clock) -
     while done < 3000:
         while delayed and delayed[0][0] <= clock.now:
             ready.append(heappop(delayed)[2])
-        while ready and len(waiting) < its.prefetch(slots):
+        while ready and len(waiting) < limits.prefetch(slots):
             waiting.append(ready.popleft())
-        for each, seconds in its.to_postpone(waiting, mean, slots):
+        for each, seconds in limits.choose_postponements(waiting, mean, slots):
             waiting.remove(each)
             headers = each.delivery.message.headers
             headers[h.PUT_OFF] = h.number(headers, h.PUT_OFF) + 1
@@ -145,18 +145,18 @@ def test_a_customer_with_very_many_does_not_leave_the_queue_idle(clock: Clock) -
 
 
 def test_suspects_run_within_the_limit() -> None:
-    its = RateLimits(Throttle(at_once=2, by_key=True))
-    assert its.has_room(event("7"), [event("7"), event("8"), event("8")])
-    assert not its.has_room(event("7"), [event("7"), event("7")])
+    limits = RateLimits(Throttle(at_once=2, by_key=True))
+    assert limits.has_room(event("7"), [event("7"), event("8"), event("8")])
+    assert not limits.has_room(event("7"), [event("7"), event("7")])
 
 
 def test_a_suspect_counts_for_the_rate_and_waits_for_it_a_moment(clock: Clock) -> None:
-    its = RateLimits(Throttle(interval=0.5))
-    its.started(event())
-    assert not its.has_room(event(), [])
-    assert its.start_next([event()], [], []) is None
+    limits = RateLimits(Throttle(interval=0.5))
+    limits.count_start(event())
+    assert not limits.has_room(event(), [])
+    assert limits.start_next([event()], [], []) is None
     clock.now += 0.5
-    assert its.has_room(event(), [])
+    assert limits.has_room(event(), [])
     slow = RateLimits(Throttle(interval=3600))
-    slow.started(event())
+    slow.count_start(event())
     assert slow.has_room(event(), [])

@@ -38,11 +38,12 @@ class BurialHooks:
         self._declared = declared
         self._recorder = _HookExecutor(executors)
         self._notifier = _HookExecutor(executors)
-        self._waiting = 0
+        self._waiting_count = 0
 
     def stores_endings(self, queue: str, headers: Headers) -> bool:
-        triggers = UNRECORDED, *self._declared.on_buried_headers
-        return queue in self._declared.on_buried or not headers.keys().isdisjoint(triggers)
+        """Returns whether an extension must store the ending of an event with this queue and these headers."""
+        trigger_headers = UNRECORDED, *self._declared.on_buried_headers
+        return queue in self._declared.on_buried or not headers.keys().isdisjoint(trigger_headers)
 
     async def record(self, event: Delivery, headers: Headers) -> str:
         """Has the extensions store an ending. Returns why they have not succeeded, or an empty string."""
@@ -54,7 +55,7 @@ class BurialHooks:
         except TimeoutError:
             return f"it has waited for {TURN_TIMEOUT:g} s behind other burials"
         try:
-            return await self._record(RecordBurial(event.queue, _item(event, headers)))
+            return await self._record(RecordBurial(event.queue, _dead_letter_item(event, headers)))
         finally:
             self._recorder.lock.release()
 
@@ -75,20 +76,21 @@ class BurialHooks:
     async def notify(self, event: Delivery, headers: Headers) -> None:
         """Tells the extensions that observe dead letters, such as the application's ``on_buried`` hooks.
         Failures are only logged. Skips the event if ``MAX_WAITING`` others wait for their hooks."""
-        crashed = number(headers, CRASHES) > number(event.message.headers, CRASHES)
-        if not (self._declared.has_burial_listeners or (self._declared.on_crash and crashed)):
+        has_crashed = number(headers, CRASHES) > number(event.message.headers, CRASHES)
+        reports_crash = self._declared.on_crash and has_crashed
+        if not self._declared.has_burial_listeners and not reports_crash:
             return
-        if self._waiting >= MAX_WAITING:
+        if self._waiting_count >= MAX_WAITING:
             log.error(
-                "%s: on_buried is not called, because %d jobs wait for it", describe_event(event), self._waiting
+                "%s: on_buried is not called, because %d jobs wait for it", describe_event(event), self._waiting_count
             )
             return
-        self._waiting += 1
+        self._waiting_count += 1
         try:
             async with self._notifier.lock:
-                await self._notify(event, CallHooks(event.queue, _item(event, headers), crashed))
+                await self._notify(event, CallHooks(event.queue, _dead_letter_item(event, headers), has_crashed))
         finally:
-            self._waiting -= 1
+            self._waiting_count -= 1
 
     async def _notify(self, event: Delivery, message: CallHooks) -> None:
         for _ in range(MAX_TRIES):
@@ -107,15 +109,15 @@ class BurialHooks:
         )
 
     async def _start_notifier(self) -> None:
-        failures = 0
+        failure_count = 0
         while True:
             try:
                 return await self._notifier.start()
             except (DeclarationError, ChildProcessError) as error:
-                if failures == 0:
+                if failure_count == 0:
                     log.error("on_buried cannot be called yet; Postroom keeps trying. The reason:\n%s", error)
-            await asyncio.sleep(restart_delay(failures, random.random()))
-            failures += 1
+            await asyncio.sleep(restart_delay(failure_count, random.random()))
+            failure_count += 1
 
     def reload(self, declared: Declared) -> None:
         """Switches to new declarations, and ends the hook executors, so that the next event starts ones with the new
@@ -162,5 +164,5 @@ class _HookExecutor:
             self._process.end()
 
 
-def _item(event: Delivery, headers: Headers) -> Item:
+def _dead_letter_item(event: Delivery, headers: Headers) -> Item:
     return Item(event.message.id, event.message.body, headers, event.message.published, 0, event.epoch)

@@ -51,7 +51,9 @@ class Cycle:
         self._settlement = settlement
         self._missed_ticks = missed_ticks
         self._holds = holds
-        self._admitted: dict[str, QueueState] = {}  # the queues that admitted events in this iteration of the loop
+        self._queues_to_feed: dict[
+            str, QueueState
+        ] = {}  # the queues that admitted events in this iteration of the loop
 
     # 1. Receive
 
@@ -59,7 +61,7 @@ class Cycle:
         """Records the delivered events, and passes them to their gates, which call ``admit``."""
         self.turns += 1
         queue = None
-        in_doubt: dict[QueueState, list[InFlightEvent]] = {}
+        doubtful_events: dict[QueueState, list[InFlightEvent]] = {}
         for delivery in deliveries:
             if queue is None or queue.name != delivery.queue:
                 queue = self._queues[delivery.queue]
@@ -72,7 +74,7 @@ class Cycle:
             if is_new and delivery.is_duplicate and h.BURYING not in delivery.message.headers:
                 self._settlement.drop_duplicate(event, delivery.replaced_by)
             elif is_new and queue.recovery.is_in_doubt(event):
-                in_doubt.setdefault(queue, []).append(event)
+                doubtful_events.setdefault(queue, []).append(event)
             elif is_new and not queue.is_subscribed:
                 # The queue is unsubscribed. An event is not returned merely because its executor is being replaced,
                 # since the broker would redeliver it in a loop.
@@ -81,8 +83,8 @@ class Cycle:
                 # once=True deduplicates by id, so the event needs a stable one.
                 self._settlement.give_id(event)
             else:
-                queue.gate.arrived(event)
-        for queue, events in in_doubt.items():
+                queue.gate.receive(event)
+        for queue, events in doubtful_events.items():
             queue.recovery.examine(events)
 
     # 2. Admit
@@ -93,7 +95,7 @@ class Cycle:
         self.turns += 1
         delivery = event.delivery
         queue = self._queues[delivery.queue]
-        declared = queue.declaration
+        declaration = queue.declaration
         if event.state is InFlightState.RUNNING:
             return
         if event.state is InFlightState.SETTLED:  # It has ended while its delivery was invalid.
@@ -102,23 +104,23 @@ class Cycle:
         if h.BURYING in delivery.message.headers:
             self._settlement.resume_burial(event)
             return
-        if len(delivery.message.body) > declared.max_bytes:
-            self._settlement.bury_oversized(event, declared.max_bytes)
+        if len(delivery.message.body) > declaration.max_bytes:
+            self._settlement.bury_oversized(event, declaration.max_bytes)
             return
         if h.NOT_BEFORE in delivery.message.headers:
-            delay = self._until_due(event, queue)
+            delay = self._remaining_delay(event, queue)
             if delay:
                 self._settlement.postpone(event, delay)
                 return
         if queue.recovery.divert(event):
             return
-        if self._holds.postpones(queue, event):
+        if self._holds.postpone_if_held(queue, event):
             return
-        if declared.schedule is not None and self._missed_ticks.drop_if_replaced(event, queue):
+        if declaration.schedule is not None and self._missed_ticks.drop_if_replaced(event, queue):
             return
-        if declared.jobs and queue.gate.has_rate:
+        if declaration.jobs and queue.gate.has_rate:
             # In an executor, an event that needs newer code would count as a start, and delay the other jobs.
-            reason = _why_newer(event, declared.jobs)
+            reason = _reason_for_newer_code(event, declaration.jobs)
             if reason:
                 self._settlement.postpone_for_newer_code(event, reason)
                 return
@@ -129,24 +131,24 @@ class Cycle:
         duplicate = queue.gate.add(event)
         if duplicate is not None:
             self._settlement.drop_duplicate(duplicate, queue.waiting.find_replacement_id(duplicate))
-        if not self._admitted:
+        if not self._queues_to_feed:
             asyncio.get_running_loop().call_soon(self._feed)
-        self._admitted[queue.name] = queue
+        self._queues_to_feed[queue.name] = queue
 
-    def _until_due(self, event: InFlightEvent, queue: QueueState) -> float:
+    def _remaining_delay(self, event: InFlightEvent, queue: QueueState) -> float:
         """Returns the rest of an event's delay, if it was to wait in a line that a deploy has removed."""
         if queue.gate.retries_in_broker(event) or queue.gate.keeps_place(event):
             return 0.0
-        due = h.moment(event.delivery.message.headers, h.NOT_BEFORE) or 0.0
-        return max(0.0, due - self._settlement.moment().now)
+        due_at = h.moment(event.delivery.message.headers, h.NOT_BEFORE) or 0.0
+        return max(0.0, due_at - self._settlement.moment().now)
 
     # 3. Dispatch
 
     def _feed(self) -> None:
         """Tells the pools that events wait, once for all that have arrived together. A pool's ``Dispatcher`` takes as
         many from each queue's gate as its executors have room for, and the pool then calls ``dispatch``."""
-        queues = self._admitted.values()
-        self._admitted = {}
+        queues = self._queues_to_feed.values()
+        self._queues_to_feed = {}
         for queue in queues:
             for event, delay in queue.gate.take_postponed():
                 self._settlement.postpone(event, delay)
@@ -159,9 +161,9 @@ class Cycle:
     ) -> None:
         """Sends ``work``, which has these events of the queue, to the executor that the pool has chosen."""
         queue.recovery.send(executor, events, work, not_sent)
-        saved_up = queue.gate.saved_up(events[0])
-        if saved_up:
-            self._settlement.give_back(queue.withdraw(saved_up.__contains__))
+        surplus = queue.gate.find_rate_surplus(events[0])
+        if surplus:
+            self._settlement.give_back(queue.withdraw(surplus.__contains__))
 
     # 4. Settle
 
@@ -177,7 +179,7 @@ class Cycle:
         self._settlement.settle(events, outcome)
 
 
-def _why_newer(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:
+def _reason_for_newer_code(event: InFlightEvent, jobs: dict[str, JobDeclaration]) -> str:
     """Returns why an event of a shared queue needs newer code, or an empty string. One that has expired or names no
     job is left to an executor, which ends it."""
     headers = event.delivery.message.headers

@@ -48,41 +48,45 @@ class Holds:
         self._executors = executors
         self._unsubscribe = unsubscribe
         self._subscribe = subscribe
-        self._local: dict[QueueState, Timers] = {}  # the ends of the holds that only this consumer keeps, by line
-        self._reported: dict[QueueState, float] = {}  # the loop's time at which the broker's hold of a queue ends
-        self._recalled: set[InFlightEvent] = set()  # executors will give these back
+        self._local_holds: dict[
+            QueueState, Timers
+        ] = {}  # the ends of the holds that only this consumer keeps, by line
+        self._broker_hold_ends: dict[
+            QueueState, float
+        ] = {}  # the loop's time at which the broker's hold of a queue ends
+        self._recalled_events: set[InFlightEvent] = set()  # executors will give these back
 
     def begin(self, queue: QueueState, events: Sequence[InFlightEvent], outcome: Done | Failed) -> None:
         """Begins the hold that an outcome asks for, if any. Call it before the events are settled."""
         if not isinstance(outcome, Failed) or not outcome.hold:
             return
         (event,) = events
-        line = QUEUE if outcome.hold == "queue" else self._line_of(queue, event)
+        line = QUEUE if outcome.hold == "queue" else self._find_line(queue, event)
         seconds = outcome.after
         if isinstance(self._session, HoldingSession) and (line == QUEUE or queue.name not in self.local_rules):
             self._session.hold(event.delivery, seconds, whole_queue=line == QUEUE)
-            self._take_back(queue, line)
+            self._give_back_line(queue, line)
         elif line == QUEUE:
             if not self.keeps_queue(queue):
                 self._log_hold(queue, seconds)
-            self._keep(queue, line, seconds)
+            self._hold_locally(queue, line, seconds)
             self._unsubscribe(queue)
-            self._take_back(queue, line)
+            self._give_back_line(queue, line)
         else:
             limit = self._session.in_hand_limit
             if limit is not None and queue.gate.keeps_place(event):
                 seconds = min(seconds, IN_HAND_SHARE * limit.seconds)
-            self._keep(queue, line, seconds)
-            which = partial(self._is_in_line, queue, line)
-            self._recall(queue, which)
-            for waiting in queue.waiting.withdraw(which):
-                self._postpone(queue, waiting, seconds)
+            self._hold_locally(queue, line, seconds)
+            predicate = partial(self._is_in_line, queue, line)
+            self._recall(queue, predicate)
+            for waiting_event in queue.waiting.withdraw(predicate):
+                self._postpone(queue, waiting_event, seconds)
 
-    def postpones(self, queue: QueueState, event: InFlightEvent) -> bool:
+    def postpone_if_held(self, queue: QueueState, event: InFlightEvent) -> bool:
         """Postpones an unstarted event if this consumer holds its key. Returns whether it does."""
-        if queue not in self._local:
+        if queue not in self._local_holds:
             return False
-        seconds = self._seconds_kept(queue, self._line_of(queue, event))
+        seconds = self._local_seconds_left(queue, self._find_line(queue, event))
         if seconds < MIN_DELAY or self.keeps_queue(queue):
             return False
         self._postpone(queue, event, seconds)
@@ -91,38 +95,38 @@ class Holds:
     def without_recalled(self, queues: Mapping[str, QueueState], events: list[InFlightEvent]) -> list[InFlightEvent]:
         """Takes the events that an executor has given back. Sends those away that a hold has recalled, and returns
         the others."""
-        others = []
+        other_events = []
         for event in events:
             queue = queues[event.delivery.queue]
-            if event not in self._recalled or not event.is_delivery_valid or event.cancelled is not None:
-                others.append(event)
-            elif not self.postpones(queue, event):
+            if event not in self._recalled_events or not event.is_delivery_valid or event.cancelled is not None:
+                other_events.append(event)
+            elif not self.postpone_if_held(queue, event):
                 self._settlement.give_back([event, *queue.gate.withdraw_followers(event)])
-        self._recalled.difference_update(events)
-        return others
+        self._recalled_events.difference_update(events)
+        return other_events
 
     # Whole queues
 
     def reported(self, queue: QueueState, seconds: float) -> None:
         """Follows a hold of the whole queue that the broker has stored, for this consumer or another."""
-        if queue not in self._reported:
+        if queue not in self._broker_hold_ends:
             self._log_hold(queue, seconds)
-        self._reported[queue] = asyncio.get_running_loop().time() + seconds
-        self._take_back(queue, QUEUE)
+        self._broker_hold_ends[queue] = asyncio.get_running_loop().time() + seconds
+        self._give_back_line(queue, QUEUE)
 
     def forget(self, queue: QueueState) -> bool:
         """Forgets the hold that the broker has reported, and returns whether there was one."""
-        return self._reported.pop(queue, None) is not None
+        return self._broker_hold_ends.pop(queue, None) is not None
 
     def keeps_queue(self, queue: QueueState) -> bool:
         """Returns whether this consumer holds the whole queue itself, and so must not subscribe to it."""
-        return queue in self._local and QUEUE in self._local[queue]
+        return queue in self._local_holds and QUEUE in self._local_holds[queue]
 
     def seconds_left(self, queue: QueueState) -> float:
         """Returns for how long the whole queue is still held, or 0."""
-        if queue in self._reported:
-            return max(0.0, self._reported[queue] - asyncio.get_running_loop().time())
-        return self._seconds_kept(queue, QUEUE)
+        if queue in self._broker_hold_ends:
+            return max(0.0, self._broker_hold_ends[queue] - asyncio.get_running_loop().time())
+        return self._local_seconds_left(queue, QUEUE)
 
     def _log_hold(self, queue: QueueState, seconds: float) -> None:
         log.info(
@@ -131,26 +135,30 @@ class Holds:
 
     # The events that have not started
 
-    def _line_of(self, queue: QueueState, event: InFlightEvent) -> str:
+    def _find_line(self, queue: QueueState, event: InFlightEvent) -> str:
+        """Returns the name of the line that a hold by this event stops: that of its key, or ``QUEUE`` for all."""
         rules = self.local_rules.get(queue.name, queue.declaration.keys)
-        return QUEUE if rules is None else rules.held_line(event.delivery.message.headers)
+        if rules is None:
+            return QUEUE
+        return rules.held_line(event.delivery.message.headers)
 
     def _is_in_line(self, queue: QueueState, line: str, event: InFlightEvent) -> bool:
-        return line == QUEUE or self._line_of(queue, event) == line
+        return line == QUEUE or self._find_line(queue, event) == line
 
-    def _take_back(self, queue: QueueState, line: str) -> None:
+    def _give_back_line(self, queue: QueueState, line: str) -> None:
         """Returns the line's unstarted events to the broker."""
         self.give_back(queue, partial(self._is_in_line, queue, line))
 
-    def give_back(self, queue: QueueState, which: Callable[[InFlightEvent], bool]) -> None:
+    def give_back(self, queue: QueueState, predicate: Callable[[InFlightEvent], bool]) -> None:
         """Returns the selected events to the broker unless they have started, also those that executors have."""
-        self._recall(queue, which)
-        self._settlement.give_back(queue.withdraw(which))
+        self._recall(queue, predicate)
+        self._settlement.give_back(queue.withdraw(predicate))
 
-    def _recall(self, queue: QueueState, which: Callable[[InFlightEvent], bool]) -> None:
+    def _recall(self, queue: QueueState, predicate: Callable[[InFlightEvent], bool]) -> None:
+        """Asks the executors to give back the selected events that they have not started."""
         if self._executors is not None:
-            self._recalled = {event for event in self._recalled if event.state is InFlightState.RUNNING}
-            self._recalled.update(self._executors.recall_unstarted(queue.name, which))
+            self._recalled_events = {event for event in self._recalled_events if event.state is InFlightState.RUNNING}
+            self._recalled_events.update(self._executors.recall_unstarted(queue.name, predicate))
 
     def _postpone(self, queue: QueueState, event: InFlightEvent, seconds: float) -> None:
         event.state = InFlightState.WAITING
@@ -159,20 +167,21 @@ class Holds:
 
     # The holds that only this consumer keeps
 
-    def _keep(self, queue: QueueState, line: str, seconds: float) -> None:
-        if seconds > self._seconds_kept(queue, line):
-            timers = self._local.setdefault(queue, Timers())
+    def _hold_locally(self, queue: QueueState, line: str, seconds: float) -> None:
+        """Holds the line for ``seconds``, unless it is already held for longer."""
+        if seconds > self._local_seconds_left(queue, line):
+            timers = self._local_holds.setdefault(queue, Timers())
             timers.cancel(line)
-            timers.at(line, seconds, partial(self._end, queue, line))
+            timers.at(line, seconds, partial(self._end_local_hold, queue, line))
 
-    def _seconds_kept(self, queue: QueueState, line: str) -> float:
-        if queue not in self._local or line not in self._local[queue]:
+    def _local_seconds_left(self, queue: QueueState, line: str) -> float:
+        if queue not in self._local_holds or line not in self._local_holds[queue]:
             return 0.0
-        return max(0.0, self._local[queue][line].when() - asyncio.get_running_loop().time())
+        return max(0.0, self._local_holds[queue][line].when() - asyncio.get_running_loop().time())
 
-    def _end(self, queue: QueueState, line: str) -> None:
-        if not self._local[queue]:
-            del self._local[queue]
+    def _end_local_hold(self, queue: QueueState, line: str) -> None:
+        if not self._local_holds[queue]:
+            del self._local_holds[queue]
         if line == QUEUE:
             log.info("%s is no longer held", queue.name)
             self._subscribe(queue)

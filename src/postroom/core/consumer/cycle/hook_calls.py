@@ -17,6 +17,7 @@ log = logging.getLogger("postroom")
 T = TypeVar("T")
 
 HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the application's ``on_buried`` hooks
+ABOUT_TO_EXIT: Final = "the worker is about to exit"
 
 
 class Hooks(Protocol):
@@ -33,10 +34,10 @@ class Hooks(Protocol):
 
 
 class HookCalls:
-    """Runs the ``hooks``, if there are any, among the settlement's ``tasks``."""
+    """Runs the hooks of burials as background tasks, so that a burial can stop waiting for them."""
 
     def __init__(self, hooks: Hooks | None, tasks: BackgroundTasks) -> None:
-        self.held_up: set[asyncio.Task[Any]] = set()  # tasks that run ``on_buried`` hooks or wait for them
+        self.blocked_tasks: set[asyncio.Task[Any]] = set()  # tasks that run ``on_buried`` hooks or wait for them
         self._hooks = hooks
         self._tasks = tasks
 
@@ -48,36 +49,40 @@ class HookCalls:
         hooks, which may keep running. Returns why the recording has failed, or an empty string."""
         if self._hooks is None:
             return ""
-        burial = asyncio.current_task()
-        assert burial is not None
-        self.held_up.add(burial)
+        burial_task = asyncio.current_task()
+        assert burial_task is not None
+        self.blocked_tasks.add(burial_task)
         try:
-            recording = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
-            if problem := recording.result() if recording.done() else "the worker is about to exit":
+            record_task = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
+            if not record_task.done():
+                return ABOUT_TO_EXIT
+            problem = record_task.result()
+            if problem:
                 return problem
             if h.UNRECORDED in headers:
                 return ""
-            notifying = await self._wait_for_hooks(self._hooks.notify(delivery, headers), HOOKS_TIMEOUT)
+            notify_task = await self._wait_for_hooks(self._hooks.notify(delivery, headers), HOOKS_TIMEOUT)
         finally:
-            self.held_up.discard(burial)
-        if not notifying.done():
-            why = "the worker is about to exit" if self._hurry.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
-            log.warning("%s is buried before on_buried is done, because %s", describe_event(delivery), why)
+            self.blocked_tasks.discard(burial_task)
+        if not notify_task.done():
+            reason = ABOUT_TO_EXIT if self._exit_notice.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
+            log.warning("%s is buried before on_buried is done, because %s", describe_event(delivery), reason)
         return ""
 
     def stop_waiting(self) -> None:
         """Lets all burials go on without their hooks, because the consumer is about to exit."""
-        self._hurry.set_result(None)
+        self._exit_notice.set_result(None)
 
     async def _wait_for_hooks(self, call: Coroutine[Any, Any, T], timeout: float | None) -> asyncio.Task[T]:
+        """Starts the call, and returns its task when that ends, the timeout passes, or the consumer must exit."""
         task = self._tasks.start(call)
-        self.held_up.add(task)
-        task.add_done_callback(self.held_up.discard)
-        either: set[asyncio.Future[Any]] = {task, self._hurry}
-        await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        self.blocked_tasks.add(task)
+        task.add_done_callback(self.blocked_tasks.discard)
+        futures: set[asyncio.Future[Any]] = {task, self._exit_notice}
+        await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         return task
 
     @cached_property
-    def _hurry(self) -> asyncio.Future[None]:
+    def _exit_notice(self) -> asyncio.Future[None]:
         """A future that completes shortly before the consumer exits, when burials must no longer wait for hooks."""
         return asyncio.get_running_loop().create_future()

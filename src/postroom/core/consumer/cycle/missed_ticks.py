@@ -15,11 +15,12 @@ from postroom.core.consumer.state.in_flight import InFlightEvent
 
 from .settlement import Settlement
 
-_NOT_ON_NEW_TICKS: Final = h.ALL_NAMES - {h.SCHEDULE}
+_HEADERS_OF_EARLIER_ATTEMPTS: Final = h.ALL_NAMES - {h.SCHEDULE}
 
 
 class MissedTicks:
-    """``load`` returns how many events of a queue the executors hold."""
+    """Drops the outdated ticks, which are the events that schedules publish, and tells when a queue has no room for a
+    new one. ``load`` must return how many events of a queue the executors hold."""
 
     def __init__(self, queues: Mapping[str, QueueState], settlement: Settlement, load: Callable[[str], int]) -> None:
         self._queues = queues
@@ -29,17 +30,18 @@ class MissedTicks:
     def drop_if_replaced(self, event: InFlightEvent, queue: QueueState) -> bool:
         """Drops an arriving event if it is a tick that a later time of its schedule has replaced. Returns whether it
         did."""
-        replaced = self._is_replaced(event, queue)
-        if replaced:
+        is_replaced = self._is_replaced(event, queue)
+        if is_replaced:
             self._settlement.drop_missed_tick(event)
-        return replaced
+        return is_replaced
 
     def is_blocked(self, name: str) -> bool:
         """Drops the queue's waiting ticks that are replaced, and returns whether a new tick would have to wait."""
         queue = self._queues.get(name)
         if queue is None or not queue.skips_ticks:
             return False
-        for event in [each for each in queue.waiting if self._is_replaced(each, queue)]:
+        replaced_ticks = [event for event in queue.waiting if self._is_replaced(event, queue)]
+        for event in replaced_ticks:
             queue.remove(event)
             self._settlement.drop_missed_tick(event)
         return (
@@ -53,10 +55,14 @@ class MissedTicks:
         """Returns whether the event is an unstarted tick that a later time of its schedule has replaced. A
         redelivery, a retry or a requeued dead letter never is. Nor is a tick of a queue with companions, where its
         work may have begun without leaving a header."""
-        message, schedule = event.delivery.message, queue.declaration.schedule
+        message = event.delivery.message
+        schedule = queue.declaration.schedule
         if schedule is None or not queue.skips_ticks or queue.declaration.companions or event.delivery.returns:
             return False
-        due = due_of(queue.name, message.id) if _NOT_ON_NEW_TICKS.isdisjoint(message.headers) else None
-        return due is not None and schedule.has_replaced(
-            due, datetime.fromtimestamp(self._settlement.moment().now, UTC)
-        )
+        if not _HEADERS_OF_EARLIER_ATTEMPTS.isdisjoint(message.headers):
+            return False
+        due_at = due_of(queue.name, message.id)
+        if due_at is None:
+            return False
+        now = datetime.fromtimestamp(self._settlement.moment().now, UTC)
+        return schedule.has_replaced(due_at, now)

@@ -15,7 +15,7 @@ from postroom.core.consumer.recording.log import ConsumerLog, format_run_time
 from postroom.core.consumer.state.in_flight import InFlightEvent
 from postroom.core.executor.protocol import Failed
 
-_NO_EXCEPTIONS: Final = {
+_ERROR_TYPES_BY_KIND: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
     FailureKind.RETRY: "Retry",
 }
@@ -34,18 +34,18 @@ class CancelStage(Enum):
     """It was running, and ended only with its executor."""
 
 
-def cancellation_reason(stage: CancelStage, failed: Failed | None) -> str:
-    """Describes a cancellation. ``failed`` is the outcome of an event that was ``RUNNING``."""
+def cancellation_reason(stage: CancelStage, failure: Failed | None) -> str:
+    """Describes a cancellation. ``failure`` is the outcome of an event that was ``RUNNING``."""
     if stage is CancelStage.UNSTARTED:
         return "it was cancelled before it started"
     if stage is CancelStage.KILLED:
         return "it was cancelled, and its process was killed, because it did not end"
-    if stage is CancelStage.RUNNING and failed is not None:
-        return f"it was cancelled after {format_run_time(failed.seconds)}"
+    if stage is CancelStage.RUNNING and failure is not None:
+        return f"it was cancelled after {format_run_time(failure.seconds)}"
     return "it was cancelled"
 
 
-def fate_of(verdict: Verdict) -> Fate:
+def verdict_to_fate(verdict: Verdict) -> Fate:
     if isinstance(verdict, BuryVerdict):
         return "buried"
     if isinstance(verdict, RescheduleVerdict):
@@ -60,51 +60,53 @@ class OutcomeLog:
         self._log = log
         self._queues = queues
 
-    def succeeded(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
+    def record_successes(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
         """Logs and counts successful events of one queue. ``seconds`` is the run time of each, if known."""
         self._log.consumed([event.delivery for event in events], seconds)
-        failures = self._failures_of(events[0].delivery)
+        failures = self._failures_for_update(events[0].delivery)
         failures.consumed(time.monotonic(), len(events))
         if failures.has_retries:
             failures.end_retries({h.name_of(event.delivery.message.headers) for event in events})
 
-    def failed(self, delivery: Delivery, failed: Failed, verdict: Verdict) -> None:
+    def record_failure(self, delivery: Delivery, failure: Failed, verdict: Verdict) -> None:
         """Logs and counts an attempt that did not succeed, together with its verdict."""
-        if failed.kind is FailureKind.DROP:
-            self._log.dropped(delivery, failed.error, failed.seconds)
-        elif failed.kind is FailureKind.REPUBLISHED:
-            self._log.republished(delivery, failed.error, failed.traceback, failed.seconds)
-            if failed.traceback:
-                self.count_failure(delivery, failed.info.type or "Retry", failed.error, "retried")
-        elif failed.kind is FailureKind.EXPIRED:
-            self._log.expired(delivery, failed.error)
-            self._failures_of(delivery).expired(time.monotonic(), h.name_of(delivery.message.headers))
-        elif failed.kind is FailureKind.NEWER:
+        if failure.kind is FailureKind.DROP:
+            self._log.dropped(delivery, failure.error, failure.seconds)
+        elif failure.kind is FailureKind.REPUBLISHED:
+            self._log.republished(delivery, failure.error, failure.traceback, failure.seconds)
+            if failure.traceback:
+                self.count_failure(delivery, failure.info.type or "Retry", failure.error, "retried")
+        elif failure.kind is FailureKind.EXPIRED:
+            self._log.expired(delivery, failure.error)
+            self._failures_for_update(delivery).expired(time.monotonic(), h.name_of(delivery.message.headers))
+        elif failure.kind is FailureKind.NEWER:
             self._queues[delivery.queue].failures.newer(time.monotonic())
             if isinstance(verdict, RescheduleVerdict):
-                self._log.needs_newer_code(delivery, failed.error, verdict.delay)
+                self._log.needs_newer_code(delivery, failure.error, verdict.delay)
             else:
-                self._log.verdict(delivery, verdict)
-        elif failed.kind is FailureKind.RETRY and isinstance(verdict, RescheduleVerdict):
-            self._log.retry_requested(delivery, verdict.delay, failed.error, failed.seconds)
-            if failed.max_attempts is None:
+                self._log.record_verdict(delivery, verdict)
+        elif failure.kind is FailureKind.RETRY and isinstance(verdict, RescheduleVerdict):
+            self._log.retry_requested(delivery, verdict.delay, failure.error, failure.seconds)
+            if failure.max_attempts is None:
                 job_name = h.name_of(delivery.message.headers)
                 failures = self._queues[delivery.queue].failures
-                failures.retried(time.monotonic(), delivery.message.id, job_name, failed.error, verdict.delay)
+                failures.retried(time.monotonic(), delivery.message.id, job_name, failure.error, verdict.delay)
         else:
-            self._log_error(delivery, failed, verdict)
+            self._log_error(delivery, failure, verdict)
 
-    def _log_error(self, delivery: Delivery, failed: Failed, verdict: Verdict) -> None:
-        is_deliberate = failed.kind is FailureKind.BURY
-        traceback = "" if is_deliberate else failed.traceback
+    def _log_error(self, delivery: Delivery, failure: Failed, verdict: Verdict) -> None:
+        is_deliberate = failure.kind is FailureKind.BURY
+        traceback = "" if is_deliberate else failure.traceback
         # The first word of a handler's own reason could pass for a type, so the history gets the burial's reason.
-        is_own_reason = failed.kind in (FailureKind.BURY, FailureKind.RETRY) and not failed.info.type
-        error = "" if is_own_reason else failed.error
-        self._log.verdict(delivery, verdict, failed.seconds, traceback, error)
+        is_own_reason = failure.kind in (FailureKind.BURY, FailureKind.RETRY) and not failure.info.type
+        error = "" if is_own_reason else failure.error
+        self._log.record_verdict(delivery, verdict, failure.seconds, traceback, error)
         if isinstance(verdict, AckVerdict):
-            self._log.request_failed(delivery, failed.error, failed.traceback, failed.seconds)
+            self._log.request_failed(delivery, failure.error, failure.traceback, failure.seconds)
         if not is_deliberate:
-            self.count_failure(delivery, _error_type(failed), failed.error, fate_of(verdict), step=failed.step)
+            self.count_failure(
+                delivery, _error_type(failure), failure.error, verdict_to_fate(verdict), step=failure.step
+            )
 
     def count_failure(
         self, delivery: Delivery, error_type: str, message: str = "", fate: Fate = "", step: str = ""
@@ -113,20 +115,20 @@ class OutcomeLog:
         job_name = h.name_of(delivery.message.headers)
         if job_name:
             error_type += f" in {job_name}"
-        failures = self._failures_of(delivery)
+        failures = self._failures_for_update(delivery)
         failures.failed(time.monotonic(), delivery.message.id, error_type, message, fate, job_name, step)
 
-    def _failures_of(self, delivery: Delivery) -> FailureTracker:
+    def _failures_for_update(self, delivery: Delivery) -> FailureTracker:
         """Returns the failures of the event's queue for an update, which the next record of the metrics stores."""
         failures = self._queues[delivery.queue].failures
         self._log.metrics.failures[delivery.queue] = failures
         return failures
 
 
-def _error_type(failed: Failed) -> str:
+def _error_type(failure: Failed) -> str:
     """Returns the name under which ``FailureTracker`` counts this failure."""
-    if failed.kind in _NO_EXCEPTIONS:
-        return _NO_EXCEPTIONS[failed.kind]
-    if failed.steps is not None and failed.steps.error_type:
-        return failed.steps.error_type
-    return failed.info.type or "NeedsNewerCode"
+    if failure.kind in _ERROR_TYPES_BY_KIND:
+        return _ERROR_TYPES_BY_KIND[failure.kind]
+    if failure.steps is not None and failure.steps.error_type:
+        return failure.steps.error_type
+    return failure.info.type or "NeedsNewerCode"

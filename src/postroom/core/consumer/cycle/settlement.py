@@ -41,7 +41,7 @@ from postroom.errors import PostroomError
 
 from .delayed_ticks import DelayedTicks
 from .hook_calls import HookCalls, Hooks
-from .outcome_log import CancelStage, OutcomeLog, cancellation_reason, fate_of
+from .outcome_log import CancelStage, OutcomeLog, cancellation_reason, verdict_to_fate
 
 log = logging.getLogger("postroom")
 
@@ -91,19 +91,21 @@ class Settlement:
         steps = outcome.steps
         if steps is not None:
             delivery = events[0].delivery
-            self._log.steps(delivery, steps, outcome.seconds, isinstance(outcome, Done))
-            for caught in steps.caught:
-                self._outcomes.count_failure(delivery, caught.error.type, str(caught.error), step=caught.step)
+            self._log.record_steps(delivery, steps, outcome.seconds, is_done=isinstance(outcome, Done))
+            for step_failure in steps.caught:
+                self._outcomes.count_failure(
+                    delivery, step_failure.error.type, str(step_failure.error), step=step_failure.step
+                )
         if isinstance(outcome, Failed):
             for event in events:
-                self._failed(event, outcome)
+                self._settle_failure(event, outcome)
         elif steps is not None and steps.caught:  # The event is done, but it is no success.
             reply = None if outcome.reply is None else Reply({}, outcome.reply)
             self._carry_out(events[0], AckVerdict(), reply)
         elif outcome.reply is None:
             self.settle_successes(events, outcome.seconds / len(events))
         else:
-            self._outcomes.succeeded(events, outcome.seconds)
+            self._outcomes.record_successes(events, outcome.seconds)
             for event in events:
                 self._carry_out(event, AckVerdict(), Reply({}, outcome.reply))
 
@@ -111,7 +113,7 @@ class Settlement:
         """Acknowledges successful events of one queue. ``seconds`` is the run time of each, if known."""
         events = self._without_stale(events)
         if events:
-            self._outcomes.succeeded(events, seconds)
+            self._outcomes.record_successes(events, seconds)
             self._acknowledge(events)
 
     def _without_stale(self, events: Sequence[InFlightEvent]) -> Sequence[InFlightEvent]:
@@ -120,14 +122,14 @@ class Settlement:
         if not self._in_flight.rewound:
             return events
         cause = ExitCause(ExitKind.DATABASE_RESET)
-        stale = [event for event in events if event.is_outcome_stale]
-        for event in stale:
+        stale_events = [event for event in events if event.is_outcome_stale]
+        for event in stale_events:
             if event.is_start_recorded:
                 self.count_interruption(event, cause)
             else:
                 self.record_interruption([event], cause.describe())
-        unsettled = [event for event in stale if event.state is not InFlightState.SETTLED]
-        for queue in self.wait_again(unsettled):
+        unsettled_events = [event for event in stale_events if event.state is not InFlightState.SETTLED]
+        for queue in self.wait_again(unsettled_events):
             asyncio.get_running_loop().call_soon(queue.feed)
         return [event for event in events if not event.is_outcome_stale]
 
@@ -143,9 +145,9 @@ class Settlement:
         if len(valid_deliveries) < len(events):
             for event in events:
                 if not event.is_delivery_valid:
-                    self._keep(event, AckVerdict())
+                    self._keep_for_redelivery(event, AckVerdict())
             events = [event for event in events if event.is_delivery_valid]
-        gate.finished(events)
+        gate.note_finished(events)
 
     def wait_again(self, events: Iterable[InFlightEvent], alone: bool = False) -> list[QueueState]:
         """Puts events without an outcome back among the waiting ones, or returns them to the broker if their queue is
@@ -181,38 +183,38 @@ class Settlement:
     def settle_cancellation(
         self,
         event: InFlightEvent,
-        cancelled: PendingCancellation,
+        cancellation: PendingCancellation,
         stage: CancelStage = CancelStage.TAKEN_BACK,
-        failed: Failed | None = None,
+        failure: Failed | None = None,
     ) -> None:
-        """Drops or buries a cancelled event. ``failed`` is the outcome of its handler, if there is one."""
-        reason = cancellation_reason(stage, failed)
+        """Drops or buries a cancelled event. ``failure`` is the outcome of its handler, if there is one."""
+        reason = cancellation_reason(stage, failure)
         headers = event.delivery.message.headers
-        traceback = "" if failed is None else failed.traceback
+        traceback = "" if failure is None else failure.traceback
         burial = policy.make_burial(headers, reason, traceback, self.moment())
         verdict: Verdict
-        if cancelled.bury:
+        if cancellation.bury:
             verdict = burial
             ending = UnrecordedEnding.CANCELLED
-            self._log.verdict(event.delivery, burial)
+            self._log.record_verdict(event.delivery, burial)
         else:
             verdict = AckVerdict()
             ending = UnrecordedEnding.DISCARDED
             self._log.cancelled(event.delivery, reason)
         may_have_started = event.is_start_recorded or h.CRASHES in headers
-        if may_have_started and self._is_unrecorded(event, failed):
+        if may_have_started and self._must_record_ending(event, failure):
             verdict = policy.mark_unrecorded(burial, ending)
         self._carry_out(event, verdict, error_reply("EventCancelled", reason))
 
-    def _failed(self, event: InFlightEvent, failed: Failed) -> None:
+    def _settle_failure(self, event: InFlightEvent, failure: Failed) -> None:
         if event.cancelled is not None:
-            self.settle_cancellation(event, event.cancelled, CancelStage.RUNNING, failed)
+            self.settle_cancellation(event, event.cancelled, CancelStage.RUNNING, failure)
             return
-        verdict = policy.after_failure(event.delivery.message, failed, self.retry_options(event), self.moment())
-        self._outcomes.failed(event.delivery, failed, verdict)
-        if isinstance(verdict, BuryVerdict) and self._is_unrecorded(event, failed):
+        verdict = policy.after_failure(event.delivery.message, failure, self.retry_options(event), self.moment())
+        self._outcomes.record_failure(event.delivery, failure, verdict)
+        if isinstance(verdict, BuryVerdict) and self._must_record_ending(event, failure):
             verdict = policy.mark_unrecorded(verdict, UnrecordedEnding.FAILED)
-        self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.info, verdict))
+        self._carry_out(event, verdict, policy.reply_to_failure(failure.kind, failure.info, verdict))
 
     def settle_crash(self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None) -> None:
         """Retries or buries an event that killed its executor, or settles it as cancelled if it was."""
@@ -221,18 +223,18 @@ class Settlement:
             return
         verdict = policy.after_crash(event.delivery.message, cause, self.retry_options(event), self.moment())
         error = cause.describe()
-        self._outcomes.count_failure(event.delivery, f"a crash: {error}", "", fate_of(verdict))
-        if isinstance(verdict, RescheduleVerdict) and self._is_unrecorded(event):
+        self._outcomes.count_failure(event.delivery, f"a crash: {error}", "", verdict_to_fate(verdict))
+        if isinstance(verdict, RescheduleVerdict) and self._must_record_ending(event):
             self.record_interruption([event], error, seconds)  # Its handler decides whether it runs again.
         else:
-            self._log.verdict(event.delivery, verdict, seconds, error=error)
-        if isinstance(verdict, BuryVerdict) and self._is_unrecorded(event):
+            self._log.record_verdict(event.delivery, verdict, seconds, error=error)
+        if isinstance(verdict, BuryVerdict) and self._must_record_ending(event):
             verdict = policy.mark_unrecorded(verdict, UnrecordedEnding.FAILED)
         self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
 
-    def _is_unrecorded(self, event: InFlightEvent, failed: Failed | None = None) -> bool:
+    def _must_record_ending(self, event: InFlightEvent, failure: Failed | None = None) -> bool:
         """Returns whether only the consumer can tell the extensions, if the event ends with this outcome."""
-        return self._queues[event.delivery.queue].recovery.must_record_ending(failed)
+        return self._queues[event.delivery.queue].recovery.must_record_ending(failure)
 
     def apply_reported_verdict(self, event: InFlightEvent, verdict: Verdict) -> None:
         """Carries out the verdict of the consumer that had the event before, and has logged its outcome."""
@@ -241,9 +243,9 @@ class Settlement:
     def record_interruption(self, events: Sequence[InFlightEvent], reason: str, seconds: float | None = None) -> None:
         """Records in the history that events of one queue were interrupted, except cancelled ones. It settles
         none."""
-        uncancelled = [event.delivery for event in events if event.cancelled is None]
-        if uncancelled:
-            self._log.interrupted(uncancelled, reason, seconds)
+        deliveries = [event.delivery for event in events if event.cancelled is None]
+        if deliveries:
+            self._log.interrupted(deliveries, reason, seconds)
 
     def count_interruption(
         self, event: InFlightEvent, cause: ExitCause, seconds: float | None = None, *, is_cut_off: bool = False
@@ -275,12 +277,13 @@ class Settlement:
                 )
             else:
                 self.record_interruption([event], CUT_OFF, event.cut_off_after)
-        return self.wait_again([event for event in events if event.state is not InFlightState.SETTLED], alone)
+        unsettled_events = [event for event in events if event.state is not InFlightState.SETTLED]
+        return self.wait_again(unsettled_events, alone=alone)
 
     def bury_oversized(self, event: InFlightEvent, max_bytes: int) -> None:
         """Buries an event that exceeds its queue's ``max_bytes``."""
         verdict = policy.bury_oversized(event.delivery.message, max_bytes, self.moment())
-        self._log.verdict(event.delivery, verdict)
+        self._log.record_verdict(event.delivery, verdict)
         self._carry_out(event, verdict, policy.reply_to_burial("TooLarge", verdict))
 
     def resume_burial(self, event: InFlightEvent) -> None:
@@ -290,16 +293,18 @@ class Settlement:
     def postpone_for_newer_code(self, event: InFlightEvent, reason: str) -> None:
         """Postpones an event that only newer code can read, as if an executor had found that out."""
         error = ErrorInfo("", reason)
-        failed = Failed(FailureKind.NEWER, error, "", 0.0, 0.0, queue=event.delivery.queue, places=[])
-        self._failed(event, failed)
+        failure = Failed(FailureKind.NEWER, error, "", 0.0, 0.0, queue=event.delivery.queue, places=[])
+        self._settle_failure(event, failure)
 
     def drop_duplicate(self, event: InFlightEvent, kept_id: str) -> None:
         """Drops an event that ``unique_by`` has found to be a duplicate. ``kept_id`` is the id of the event that does
         its work, if that is known."""
         rules = self._queues[event.delivery.queue].declaration.keys
-        uniqueness = None if rules is None else rules.uniqueness_of(event.delivery.message.headers)
-        keeps_first = uniqueness is not None and uniqueness.keep == "first"
-        reason = SKIPPED if keeps_first else REPLACED
+        reason = REPLACED
+        if rules is not None:
+            uniqueness = rules.uniqueness_of(event.delivery.message.headers)
+            if uniqueness is not None and uniqueness.keep == "first":
+                reason = SKIPPED
         if kept_id:
             reason += f": {kept_id}"
         self._log.replaced(event.delivery, reason)
@@ -343,21 +348,21 @@ class Settlement:
     def give_back(self, events: Sequence[InFlightEvent]) -> None:
         """Returns unstarted events to the broker. A suspect that need not keep its place is marked, so that any
         consumer isolates it. An event whose start may have been recorded is replaced by a copy."""
-        unchanged = []
+        unchanged_events = []
         for event in events:
             queue = self._queues[event.delivery.queue]
-            queue.gate.returned(event)
+            queue.gate.note_returned(event)
             if event.is_start_recorded:  # A copy has no record of a start.
                 self._carry_out(event, RescheduleVerdict(h.rescheduled(event.delivery.message.headers), 0.0))
             elif queue.recovery.must_mark(event):
                 self.mark_suspect(event)
             else:
-                unchanged.append(event)
-        if unchanged:
-            for event in unchanged:
+                unchanged_events.append(event)
+        if unchanged_events:
+            for event in unchanged_events:
                 self._in_flight.count_return(event.delivery)
-            self._in_flight.remove(unchanged)
-            self._session.give_back([event.delivery for event in unchanged])
+            self._in_flight.remove(unchanged_events)
+            self._session.give_back([event.delivery for event in unchanged_events])
 
     def _carry_out(self, event: InFlightEvent, verdict: Verdict, reply: Reply | None = None) -> None:
         """Marks the event as settled, and acknowledges, reschedules or buries it as the verdict says. If the event is
@@ -365,11 +370,11 @@ class Settlement:
         event.state = InFlightState.SETTLED
         event.verdict = verdict
         if reply is not None and h.REPLY_TO in event.delivery.message.headers:
-            self.tasks.start(self._answer(event, verdict, reply))
+            self.tasks.start(self._send_reply(event, reply))
         else:
             self.resume(event)
 
-    async def _answer(self, event: InFlightEvent, verdict: Verdict, reply: Reply) -> None:
+    async def _send_reply(self, event: InFlightEvent, reply: Reply) -> None:
         if h.ERROR in reply.headers:
             self._log.answered(event.delivery, str(reply.headers[h.ERROR]))
         try:
@@ -384,16 +389,16 @@ class Settlement:
         if verdict is None:  # The event was redelivered during ``_record_ending``.
             return
         if not event.is_delivery_valid:
-            self._keep(event, verdict)
+            self._keep_for_redelivery(event, verdict)
         elif isinstance(verdict, BuryVerdict) and h.UNRECORDED in verdict.headers:
             event.verdict = None
             self.tasks.start(self._record_ending(event, verdict))
         elif isinstance(verdict, AckVerdict):
             self._acknowledge([event])
-        elif isinstance(verdict, RescheduleVerdict) and self._gate_of(event).retry_here(event, verdict):
+        elif isinstance(verdict, RescheduleVerdict) and self._get_gate(event).retry_here(event, verdict):
             # Store the attempts for the next consumer, if the broker can.
-            noted = {name: value for name, value in verdict.headers.items() if name != h.HELD}
-            self.tasks.start(self._session.note(event.delivery, noted))
+            headers = {name: value for name, value in verdict.headers.items() if name != h.HELD}
+            self.tasks.start(self._session.note(event.delivery, headers))
         else:
             self.tasks.start(self._replace(event, verdict))
 
@@ -424,7 +429,7 @@ class Settlement:
             reason = f"it could not be put back: {type(error).__name__}: {error}"
             hooks_have_run = isinstance(verdict, BuryVerdict)
             verdict = policy.make_burial({}, reason, "", self.moment())
-            self._log.verdict(delivery, verdict)
+            self._log.record_verdict(delivery, verdict)
             try:
                 # The hooks need the event's own headers, which say who waits for it.
                 headers = policy.make_burial(delivery.message.headers, reason, "", self.moment()).headers
@@ -442,16 +447,15 @@ class Settlement:
                     self.give_back([event])
                 return
         if not is_stored:
-            self._keep(event, verdict)
+            self._keep_for_redelivery(event, verdict)
             return
         self._in_flight.note_acknowledged([event.delivery])
         self._in_flight.forget(event)
-        gate = self._gate_of(event)
-        if isinstance(
-            verdict, RescheduleVerdict
-        ):  # Its followers must wait for the retry, which any consumer may run.
+        gate = self._get_gate(event)
+        if isinstance(verdict, RescheduleVerdict):
+            # Its followers must wait for the retry, which any consumer may run.
             self.give_back(gate.withdraw_followers(event))
-        gate.finished([event])
+        gate.note_finished([event])
 
     async def _require_burial_record(self, delivery: Delivery, headers: Headers) -> None:
         """Calls the hooks of a burial, and raises PostroomError if they cannot record it."""
@@ -463,11 +467,12 @@ class Settlement:
         self, event: InFlightEvent, verdict: RescheduleVerdict | BuryVerdict
     ) -> RescheduleVerdict | BuryVerdict:
         """Adds the time of a retry in place to the verdict's headers, so that any consumer can find it."""
-        if isinstance(verdict, BuryVerdict) or not self._gate_of(event).retries_in_broker(event):
+        if isinstance(verdict, BuryVerdict) or not self._get_gate(event).retries_in_broker(event):
             return verdict
         return RescheduleVerdict(verdict.headers | {h.NOT_BEFORE: self.moment().now + verdict.delay}, verdict.delay)
 
     async def _store(self, delivery: Delivery, verdict: RescheduleVerdict | BuryVerdict) -> bool:
+        """Has the broker store the retry or the dead letter, and returns whether it has."""
         if isinstance(verdict, RescheduleVerdict):
             if h.NEWER_SINCE in verdict.headers:  # An event that waits for newer code has used no rate.
                 delivery.is_unstarted = True
@@ -478,13 +483,13 @@ class Settlement:
     def _postpone_burial(self, event: InFlightEvent, verdict: BuryVerdict, problem: str) -> None:
         """Logs the ``problem``, and reschedules the event so that its burial is tried again later. It waits like a
         retry, and so occupies no part of its queue's prefetch."""
-        later = policy.postpone_burial(verdict, self.moment().now)
+        postponement = policy.postpone_burial(verdict, self.moment().now)
         text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
-        log.error(text, describe_event(event.delivery), format_run_time(later.delay), problem)
+        log.error(text, describe_event(event.delivery), format_run_time(postponement.delay), problem)
         self._outcomes.count_failure(event.delivery, "a burial that cannot be recorded")
-        self._carry_out(event, later)
+        self._carry_out(event, postponement)
 
-    def _keep(self, event: InFlightEvent, verdict: Verdict) -> None:
+    def _keep_for_redelivery(self, event: InFlightEvent, verdict: Verdict) -> None:
         event.state = InFlightState.SETTLED
         event.verdict = verdict
         self._in_flight.remember(event)
@@ -498,16 +503,17 @@ class Settlement:
         if await self._session.note(event.delivery, headers):
             event.delivery.message.headers = headers
 
-    def call_after_pending_tasks(self, act: Callable[[], None]) -> None:
-        """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""
-        under_way = self.tasks.running.keys() - self._hooks.held_up
-        if not under_way:
-            act()
+    def call_after_pending_tasks(self, callback: Callable[[], None]) -> None:
+        """Calls ``callback`` once the current background tasks are done, not counting those held up by
+        ``on_buried``."""
+        pending_tasks = self.tasks.running.keys() - self._hooks.blocked_tasks
+        if not pending_tasks:
+            callback()
             return
 
         async def wait() -> None:
-            await asyncio.wait(under_way)
-            act()
+            await asyncio.wait(pending_tasks)
+            callback()
 
         self.tasks.start(wait())
 
@@ -522,30 +528,31 @@ class Settlement:
         self._hooks.stop_waiting()
         deadline = time.monotonic() + STORING_TIME
         while self.tasks.running:  # A burial may start another task.
-            remaining = deadline - time.monotonic()
-            if remaining <= 0:
+            seconds_left = deadline - time.monotonic()
+            if seconds_left <= 0:
                 return
-            await self.tasks.wait(remaining)
+            await self.tasks.wait(seconds_left)
 
-    def _gate_of(self, event: InFlightEvent) -> Gate:
+    def _get_gate(self, event: InFlightEvent) -> Gate:
         return self._queues[event.delivery.queue].gate
 
     def retry_options(self, event: InFlightEvent) -> RetryOptions:
-        declared = self._queues[event.delivery.queue].declaration
-        gate = self._gate_of(event)
-        max_attempts = declared.max_attempts
-        backoff = declared.backoff
-        if declared.jobs:
-            job = declared.jobs.get(h.name_of(event.delivery.message.headers))
+        """Returns the options that decide about the event's retries. A job on a shared queue has its own."""
+        declaration = self._queues[event.delivery.queue].declaration
+        gate = self._get_gate(event)
+        max_attempts = declaration.max_attempts
+        backoff = declaration.backoff
+        if declaration.jobs:
+            job = declaration.jobs.get(h.name_of(event.delivery.message.headers))
             if job is not None:
                 max_attempts = job.max_attempts
                 backoff = job.backoff
         return RetryOptions(
             max_attempts=max_attempts,
             backoff=backoff,
-            max_crashes=declared.max_crashes,
+            max_crashes=declaration.max_crashes,
             in_place=gate.keeps_place(event),
-            handles_last_crash=declared.policy.handles_last_crash,
+            handles_last_crash=declaration.policy.handles_last_crash,
             in_lines=gate.stores_retries,
             until_next_run=until_next_run(event.delivery.message.headers, self.moment().now),
         )

@@ -17,7 +17,7 @@ from postroom.core.executor.protocol import QueueDeclaration
 
 MAX_BATCH_PREFETCH: Final = 20_000
 
-WithExecutors = Callable[[str], tuple[Iterable[InFlightEvent], Iterable[InFlightEvent]]]
+FindExecutorEvents = Callable[[str], tuple[Iterable[InFlightEvent], Iterable[InFlightEvent]]]
 """Given a queue's name, returns its events that executors have, and those of them that have not started."""
 
 
@@ -32,14 +32,16 @@ class GatedQueue(Protocol):
     capacity: Capacity
 
     def add(self, event: InFlightEvent) -> None: ...
-    def room_beside_suspects(self, most: int) -> int: ...
+    def room_beside_suspects(self, max_events: int) -> int: ...
     @property
     def held_suspects(self) -> int: ...
 
 
 class Gate:
-    """Lets every event start, in the order of delivery. It calls ``on_turn`` with an event when no earlier one keeps
-    it from being admitted, which is at once."""
+    """Decides which of a queue's events may start. This base class lets all start, in the order of delivery.
+
+    A gate calls ``on_turn`` with an event as soon as no earlier event keeps it from being admitted.
+    """
 
     delays_starts = False
     """Whether an event may have to wait although a slot is free."""
@@ -72,7 +74,7 @@ class Gate:
 
     # Arrivals
 
-    def arrived(self, event: InFlightEvent) -> None:
+    def receive(self, event: InFlightEvent) -> None:
         """Takes a delivered event, and calls ``on_turn`` with it now or later."""
         self._on_turn(event)
 
@@ -87,27 +89,27 @@ class Gate:
 
     # Starts
 
-    def take(self, most: int, with_executors: WithExecutors) -> tuple[list[InFlightEvent], float | None]:
-        """Removes and returns the next events for an executor with room for ``most``, or a batch for a batch handler.
-        If none may start yet, the second value is the seconds until it is worth trying again, or None if running
-        events must finish first."""
-        most = self._queue.room_beside_suspects(most)
-        if not most:
+    def take(self, max_events: int, executor_events: FindExecutorEvents) -> tuple[list[InFlightEvent], float | None]:
+        """Removes and returns the next events for an executor with room for ``max_events``, or a batch for a batch
+        handler. If none may start yet, the second value is the seconds until it is worth trying again, or None if
+        running events must finish first."""
+        max_events = self._queue.room_beside_suspects(max_events)
+        if not max_events:
             return [], None
         waiting = self._queue.waiting
-        declared = self._queue.declaration
-        if declared.kind.is_batch:
-            most = declared.batch_size
-            due_in = waiting.since + declared.batch_seconds - time.monotonic()
-            if len(waiting) < most and due_in > 0:
+        declaration = self._queue.declaration
+        if declaration.kind.is_batch:
+            max_events = declaration.batch_size
+            due_in = waiting.since + declaration.batch_seconds - time.monotonic()
+            if len(waiting) < max_events and due_in > 0:
                 return [], due_in
-        return waiting.take(most), None
+        return waiting.take(max_events), None
 
-    def saved_up(self, started: InFlightEvent) -> set[InFlightEvent] | None:
+    def find_rate_surplus(self, started_event: InFlightEvent) -> set[InFlightEvent] | None:
         """Returns the waiting events that would exceed the rate of all consumers after this start, if any."""
         return None
 
-    def has_room_for(self, suspects: Sequence[InFlightEvent], with_executors: Iterable[InFlightEvent]) -> bool:
+    def has_room_for(self, suspects: Sequence[InFlightEvent], executor_events: Iterable[InFlightEvent]) -> bool:
         """Returns whether these suspects may start in isolation, beside the events that executors hold."""
         return True
 
@@ -140,18 +142,20 @@ class Gate:
         """Removes and returns the events that wait behind this one."""
         return []
 
-    def finished(self, events: Iterable[InFlightEvent]) -> None:
+    def note_finished(self, events: Iterable[InFlightEvent]) -> None:
         """Lets the events run that have waited for these, which the broker has deleted or replaced."""
 
-    def returned(self, event: InFlightEvent) -> None:
+    def note_returned(self, event: InFlightEvent) -> None:
         """Forgets an event that goes back to the broker, without letting the next one of its key run."""
 
     # Taking events out
 
-    def withdraw(self, gone: list[InFlightEvent], which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
-        """Returns ``gone``, the admitted events that ``which`` has selected, together with the selected events that
-        the gate still holds. It forgets them all."""
-        return gone
+    def withdraw(
+        self, admitted_events: list[InFlightEvent], predicate: Callable[[InFlightEvent], bool]
+    ) -> list[InFlightEvent]:
+        """Returns ``admitted_events``, the admitted events that ``predicate`` has selected, together with the
+        selected events that the gate still holds. It forgets them all."""
+        return admitted_events
 
     def remove(self, event: InFlightEvent) -> None:
         """Takes out an unstarted event that is about to be settled."""
@@ -161,13 +165,13 @@ class Gate:
 
     # Prefetch
 
-    def prefetch(self, undecided: int) -> int:
-        """Returns the prefetch for a queue that declares none. Its recovery holds ``undecided`` events."""
+    def prefetch(self, undecided_count: int) -> int:
+        """Returns the prefetch for a queue that declares none. Its recovery holds ``undecided_count`` events."""
         queue = self._queue
         if queue.declaration.kind.is_batch:
             return min(MAX_BATCH_PREFETCH, queue.declaration.batch_size * (queue.capacity.slots + 1))
-        held = prefetch.prefetch_count(queue.timing.mean, queue.capacity.slots)
-        return max(held, queue.capacity.least_prefetch) + undecided
+        event_count = prefetch.prefetch_count(queue.timing.mean, queue.capacity.slots)
+        return max(event_count, queue.capacity.least_prefetch) + undecided_count
 
     def room_for_retries(self) -> int:
         """Returns how many events to fetch in addition, because as many await a retry in this consumer."""
@@ -181,8 +185,9 @@ class Gate:
         """Returns whether the broker must learn of this demand, even if the prefetch stays."""
         return False
 
-    def may_have_surplus(self, wanted: int, had: int) -> bool:
-        """Returns whether to offer events to other consumers when the prefetch changes from ``had`` to ``wanted``."""
+    def may_have_surplus(self, target: int, current: int) -> bool:
+        """Returns whether to offer events to other consumers when the prefetch changes from ``current`` to
+        ``target``."""
         return True
 
     # Reports
@@ -195,10 +200,10 @@ class Gate:
         """Returns whether events await a retry in this consumer, and the gate holds fewer than ``prefetch``."""
         return False
 
-    def limited(self, backlog: KeyBacklog | None) -> LimitReport | None:
+    def report_limits(self, backlog: KeyBacklog | None) -> LimitReport | None:
         """Returns the state of the queue's limit and rate, if it has any."""
         return None
 
-    def busiest(self, backlog: KeyBacklog | None) -> KeyShare | None:
+    def find_busiest_key(self, backlog: KeyBacklog | None) -> KeyShare | None:
         """Returns the key with the most waiting events."""
         return None

@@ -15,7 +15,7 @@ from postroom.brokers.session import KeyDemand
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightState
 from postroom.core.executor.protocol import QueueDeclaration
 
-from .gate import Gate, GatedQueue, WithExecutors
+from .gate import FindExecutorEvents, Gate, GatedQueue
 from .key_order import KeyOrder
 from .rate_limits import RateLimits
 
@@ -64,17 +64,17 @@ class KeyedGate(Gate):
         self.sends_ahead = throttle is None  # Events that are sent ahead would count as running.
         self.has_rate = self._has_run_time_rate or (declaration.keys is not None and declaration.keys.has_rate)
 
-    def _order_of(self, event: InFlightEvent) -> KeyOrder | None:
-        """Returns None if the queue is unordered, or the event has no key."""
+    def _find_order(self, event: InFlightEvent) -> KeyOrder | None:
+        """Returns the order that the event must keep, or None if the queue is unordered or the event has no key."""
         return self._order if h.KEY in event.delivery.message.headers else None
 
     # Arrivals
 
-    def arrived(self, event: InFlightEvent) -> None:
+    def receive(self, event: InFlightEvent) -> None:
         if self._order is None:
             self._on_turn(event)
         else:
-            self._order.arrived(event)
+            self._order.receive(event)
 
     def add(self, event: InFlightEvent) -> InFlightEvent | None:
         if self._limits is not None and self._limits.throttle.unique:
@@ -83,14 +83,14 @@ class KeyedGate(Gate):
 
     # Starts
 
-    def take(self, most: int, with_executors: WithExecutors) -> tuple[list[InFlightEvent], float | None]:
-        """With limits, it returns one event at most."""
+    def take(self, max_events: int, executor_events: FindExecutorEvents) -> tuple[list[InFlightEvent], float | None]:
+        """Removes and returns the next events that may start. If the queue has limits, that is one event at most."""
         if self._limits is None:
-            return super().take(most, with_executors)
+            return super().take(max_events, executor_events)
         queue = self._queue
-        if not queue.room_beside_suspects(most):
+        if not queue.room_beside_suspects(max_events):
             return [], None
-        running, unstarted = with_executors(queue.name)
+        running, unstarted = executor_events(queue.name)
         # Suspects count as running, so that there will be room for them.
         event = self._limits.start_next(queue.waiting, chain(running, *queue.suspects.groups), unstarted)
         if event is None:
@@ -98,15 +98,15 @@ class KeyedGate(Gate):
         queue.waiting.take_out_of_turn(event)
         return [event], None
 
-    def has_room_for(self, suspects: Sequence[InFlightEvent], with_executors: Iterable[InFlightEvent]) -> bool:
+    def has_room_for(self, suspects: Sequence[InFlightEvent], executor_events: Iterable[InFlightEvent]) -> bool:
         if self._limits is None:
             return True
         (suspect,) = suspects  # A queue with limits has no batches.
-        return self._limits.has_room(suspect, with_executors)
+        return self._limits.has_room(suspect, executor_events)
 
     def started_alone(self, suspect: InFlightEvent) -> None:
         if self._limits is not None:
-            self._limits.started(suspect)
+            self._limits.count_start(suspect)
 
     def is_exclusive(self, event: InFlightEvent) -> bool:
         rules = self._declaration.keys
@@ -117,48 +117,53 @@ class KeyedGate(Gate):
     # Retries and endings
 
     def keeps_place(self, event: InFlightEvent) -> bool:
-        return self._order_of(event) is not None
+        return self._find_order(event) is not None
 
     def retry_here(self, event: InFlightEvent, verdict: RescheduleVerdict) -> bool:
-        order = self._order_of(event)
+        order = self._find_order(event)
         if order is None or self.retries_in_broker(event):
             return False
         order.retry(event, verdict.headers, verdict.delay)
         return True
 
     def delay_here(self, event: InFlightEvent, seconds: float) -> bool:
-        order = self._order_of(event)
+        order = self._find_order(event)
         if order is None:
             return False
         order.delay(event, seconds)
         return True
 
     def withdraw_followers(self, event: InFlightEvent) -> list[InFlightEvent]:
-        order = self._order_of(event)
+        order = self._find_order(event)
         if order is None:
             return []
         return order.withdraw([], lambda leader: leader is event)
 
-    def finished(self, events: Iterable[InFlightEvent]) -> None:
+    def note_finished(self, events: Iterable[InFlightEvent]) -> None:
         if self._order is not None:
             for event in events:
-                self._order.left(event)
+                self._order.finish(event)
 
-    def returned(self, event: InFlightEvent) -> None:
+    def note_returned(self, event: InFlightEvent) -> None:
         if self._order is not None:
-            self._order.withdrawn(event)
+            self._order.remove_head(event)
 
     # Taking events out
 
-    def withdraw(self, gone: list[InFlightEvent], which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
-        return gone if self._order is None else self._order.withdraw(gone, which)
+    def withdraw(
+        self, admitted_events: list[InFlightEvent], predicate: Callable[[InFlightEvent], bool]
+    ) -> list[InFlightEvent]:
+        if self._order is None:
+            return admitted_events
+        return self._order.withdraw(admitted_events, predicate)
 
     def remove(self, event: InFlightEvent) -> None:
         if self._order is not None:
             self._order.remove(event)
 
     def clear(self) -> None:
-        """An event that awaits a retry keeps its headers for the redelivery, and so its attempts and its wait."""
+        """Forgets all events. One that awaits a retry keeps its headers for the redelivery, and so its attempts and
+        its wait."""
         if self._order is None:
             return
         for event in self._order.retrying:
@@ -172,7 +177,9 @@ class KeyedGate(Gate):
 
     def room_for_retries(self) -> int:
         # An event that awaits a retry is unacknowledged, and must not keep other keys from being delivered.
-        return 0 if self._order is None else min(len(self._order.retrying), MAX_RETRYING)
+        if self._order is None:
+            return 0
+        return min(len(self._order.retrying), MAX_RETRYING)
 
     def target_demand(self) -> KeyDemand | None:
         queue = self._queue
@@ -185,90 +192,104 @@ class KeyedGate(Gate):
         if queue.declaration.prefetch is not None:
             return KeyDemand(rules, queue.capacity.slots, queue.declaration.prefetch, is_strict=True)
         followers = prefetch.follower_count(queue.timing.mean)
-        announced = 0 if self.demand is None else self.demand.followers
-        if announced // 2 < followers < 2 * announced:  # A small change is not worth a request to the broker.
-            followers = announced
+        announced_followers = 0 if self.demand is None else self.demand.followers
+        if (
+            announced_followers // 2 < followers < 2 * announced_followers
+        ):  # A small change is not worth a request to the broker.
+            followers = announced_followers
         return KeyDemand(rules, slots, followers)
 
     # Reports
 
     def has_postponed(self) -> bool:
-        return self._limits is not None and self._limits.put_off > 0
+        return self._limits is not None and self._limits.postponed_count > 0
 
     def awaits_retries_below(self, prefetch: int) -> bool:
         if self._order is None or not self._order.retrying:
             return False
-        return self._order.by_key().total() < prefetch
+        return self._order.count_by_key().total() < prefetch
 
-    def limited(self, backlog: KeyBacklog | None) -> LimitReport | None:
-        return None if self._limits is None else self._limits.limited(self._queue.waiting)
+    def report_limits(self, backlog: KeyBacklog | None) -> LimitReport | None:
+        if self._limits is None:
+            return None
+        return self._limits.report_limits(self._queue.waiting)
 
-    def busiest(self, backlog: KeyBacklog | None) -> KeyShare | None:
-        if backlog is not None and (keys := backlog.open_keys) and keys[0].key:
-            return KeyShare(keys[0].key, keys[0].waiting, max(keys[0].waiting, backlog.waiting - backlog.paused))
+    def find_busiest_key(self, backlog: KeyBacklog | None) -> KeyShare | None:
+        if backlog is not None and backlog.open_keys and backlog.open_keys[0].key:
+            top_key = backlog.open_keys[0]
+            total = max(top_key.waiting, backlog.waiting - backlog.paused)
+            return KeyShare(top_key.key, top_key.waiting, total)
         if self._limits is not None:
-            return most_frequent_key(self._limits.by_key(self._queue.waiting))
+            return most_frequent_key(self._limits.count_by_key(self._queue.waiting))
         if self._order is not None:
-            return most_frequent_key(self._order.by_key())
+            return most_frequent_key(self._order.count_by_key())
         return None
 
 
 class BrokerLines(KeyedGate):
-    """The broker keeps lines, and delivers only events that may start, and followers. This gate paces the
-    followers."""
+    """The gate for a broker that keeps a line for each key, and so enforces the order and the limits itself.
+
+    Such a broker delivers the events that may start, and a few *followers* behind each. This gate makes the followers
+    wait for their turn.
+    """
 
     stores_retries = True
     returns_in_place = True
 
-    def arrived(self, event: InFlightEvent) -> None:
+    def receive(self, event: InFlightEvent) -> None:
         """Begins to pace the starts when a rate is first set at run time."""
         lines = event.delivery.limits
         if lines is not None and not self.has_rate and any(limits.interval for _, limits in lines):
             self._has_run_time_rate = True
             self.change(self._declaration)
-        super().arrived(event)
+        super().receive(event)
 
-    def saved_up(self, started: InFlightEvent) -> set[InFlightEvent] | None:
-        return None if self._limits is None else self._limits.saved_up(started, self._queue.waiting)
+    def find_rate_surplus(self, started_event: InFlightEvent) -> set[InFlightEvent] | None:
+        if self._limits is None:
+            return None
+        return self._limits.find_rate_surplus(started_event, self._queue.waiting)
 
     def retries_in_broker(self, event: InFlightEvent) -> bool:
         rules = self._declaration.keys
         return rules is not None and rules.retries_in_place(event.delivery.message.headers)
 
-    def prefetch(self, undecided: int) -> int:
+    def prefetch(self, undecided_count: int) -> int:
         queue = self._queue
         # Events that wait here are ahead of other tenants and priorities, and would use up a rate before they start.
         if self.has_rate:
-            return queue.capacity.least_prefetch + undecided
-        ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead_count(queue.timing.mean, queue.capacity.slots))
-        return queue.capacity.least_prefetch + ahead + undecided
+            return queue.capacity.least_prefetch + undecided_count
+        events_ahead = min(prefetch.MAX_HELD, 2 * prefetch.ahead_count(queue.timing.mean, queue.capacity.slots))
+        return queue.capacity.least_prefetch + events_ahead + undecided_count
 
-    def limited(self, backlog: KeyBacklog | None) -> LimitReport | None:
+    def report_limits(self, backlog: KeyBacklog | None) -> LimitReport | None:
         """Returns the limits in force under which the backlog takes longest: the queue's, or those of a busy key."""
-        declared, rules = super().limited(backlog), self._declaration.keys
+        declared_limits = super().report_limits(backlog)
+        rules = self._declaration.keys
         if backlog is None or backlog.total is None or rules is None:
-            return declared
+            return declared_limits
         candidates = [LimitReport(backlog.total.at_once, backlog.total.interval, put_off=0, most=None)]
-        is_by_key = declared is not None and declared.most is not None
+        is_by_key = declared_limits is not None and declared_limits.most is not None
         for key in backlog.open_keys:
             # The keys of order_by and unique_by run one event at a time, which is not reported as a limit.
             if key.limits is not None and (is_by_key or rules.key_level == TENANT or key.limits.interval):
                 candidates.append(LimitReport(key.limits.at_once, key.limits.interval, put_off=0, most=key.waiting))
-        if declared is not None and is_by_key and not backlog.open_keys:
-            candidates.append(declared)
-        events, mean = max(0, backlog.waiting - backlog.blocked), self._queue.timing.mean or 0.0
-        limits = [limited for limited in candidates if limited.at_once or limited.interval]
-        return max(limits, key=lambda limited: limited.least_time(events, mean), default=None)
+        if declared_limits is not None and is_by_key and not backlog.open_keys:
+            candidates.append(declared_limits)
+        event_count = max(0, backlog.waiting - backlog.blocked)
+        mean_seconds = self._queue.timing.mean or 0.0
+        candidates = [limits for limits in candidates if limits.at_once or limits.interval]
+        return max(candidates, key=lambda limits: limits.least_time(event_count, mean_seconds), default=None)
 
     def must_announce(self, demand: KeyDemand) -> bool:
         return demand != self.demand
 
-    def may_have_surplus(self, wanted: int, had: int) -> bool:
-        return wanted <= had // 2  # Followers exceed the prefetch anyway.
+    def may_have_surplus(self, target: int, current: int) -> bool:
+        return target <= current // 2  # Followers exceed the prefetch anyway.
 
 
 class LocalKeys(KeyedGate):
-    """The broker delivers all events of a key to one consumer, so this gate alone decides when they start."""
+    """The gate for RabbitMQ, which delivers all events of a key to one consumer. This gate alone decides when they
+    start."""
 
     owns_keys = True
 
@@ -282,16 +303,16 @@ class LocalKeys(KeyedGate):
         if self._limits is None:
             return []
         queue = self._queue
-        postponed = self._limits.to_postpone(queue.waiting, queue.timing.mean, queue.capacity.slots)
-        for event, _ in postponed:
+        postponements = self._limits.choose_postponements(queue.waiting, queue.timing.mean, queue.capacity.slots)
+        for event, _ in postponements:
             queue.waiting.discard(event)
-        return postponed
+        return postponements
 
-    def prefetch(self, undecided: int) -> int:
+    def prefetch(self, undecided_count: int) -> int:
         queue = self._queue
         if self._limits is not None:
             return self._limits.prefetch(queue.capacity.slots)
         if self._order is not None:
             # A consumer that holds an event holds its key. So hold few, and leave keys for others.
             return queue.capacity.least_prefetch + prefetch.ahead_count(queue.timing.mean) + self.room_for_retries()
-        return super().prefetch(undecided)
+        return super().prefetch(undecided_count)

@@ -12,7 +12,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from postroom.base.policy.key_rules import LimitedLines, StartLimits, Throttle
 from postroom.base.policy.report import LimitReport
@@ -26,42 +26,55 @@ MAX_SAVED_UP: Final = 0.1  # seconds of a rate that the events which wait for a 
 MAX_HOLD: Final = 30.0  # seconds; events that cannot start by then are postponed
 MAX_HOLD_WITHOUT_KEYS: Final = 900.0  # seconds; RabbitMQ takes events back after 30 minutes
 MAX_PREFETCH: Final = 256
-CROWDED: Final = 200  # waiting events from which one key must leave room for others
+CROWDED_BACKLOG: Final = 200  # waiting events from which one key must leave room for others
 MAX_SHARE: Final = 64  # events of one key that stay when the queue is crowded
 MAX_DELAY: Final = 3600.0  # seconds by which the rate limit postpones an event
 MAX_DELAY_CROWDED: Final = 300.0  # seconds by which an event is postponed to make room for other keys
-EARLY: Final = 0.7  # postpone by this part of the expected wait, because a late event leaves a slot idle
+EARLY_RETURN_FACTOR: Final = (
+    0.7  # postpone by this part of the expected wait, because a late event leaves a slot idle
+)
 DOUBLE_AFTER: Final = 8  # postponements of an event before its delays double
 MAX_DOUBLINGS: Final = 8
-MAX_KEYS: Final = 10_000
+MAX_KEYS: Final = 10_000  # start times from which the past ones are forgotten
+DEFAULT_BACKLOG_SECONDS: Final = 1.0  # the estimate for a backlog while no run time is known
 
 Pace = tuple[str, float]
 """A line's name with its interval. When a control changes the rate, the broker alone times the next start."""
 
 
+class _PostponedEvent(NamedTuple):
+    due_at: float
+    key: str
+
+
 class RateLimits:
+    """Decides which of a queue's waiting events its limits and rates allow to start.
+
+    It counts by *line*, which is either the whole queue or the events that share a key.
+    """
+
     def __init__(self, throttle: Throttle) -> None:
         self._set_throttle(throttle)
-        self._next: dict[Pace, float] = {}  # when the next event may start, by time.monotonic
-        self._checked = 0.0  # when ``start_next`` last read the clock
-        self._put_off: list[tuple[float, str]] = []  # a heap of postponed events: (due time, key)
-        self._put_off_of: Counter[str] = Counter()  # their number by key
+        self._next_starts: dict[Pace, float] = {}  # when the next event may start, by time.monotonic
+        self._checked_at = 0.0  # when ``start_next`` last read the clock
+        self._postponements: list[_PostponedEvent] = []  # a heap
+        self._postponed_by_key: Counter[str] = Counter()  # their number by key
 
     def change(self, throttle: Throttle) -> None:
         """Applies new limits after a reload."""
         if throttle != self.throttle:  # the estimates for postponed events no longer hold
-            self._put_off.clear()
-            self._put_off_of.clear()
-        latest = time.monotonic() + throttle.interval
-        for (line, interval), moment in list(self._next.items()):
+            self._postponements.clear()
+            self._postponed_by_key.clear()
+        latest_start = time.monotonic() + throttle.interval
+        for (line, interval), start_at in list(self._next_starts.items()):
             if interval == self.throttle.interval:
-                self._next[line, throttle.interval] = min(moment, latest)
+                self._next_starts[line, throttle.interval] = min(start_at, latest_start)
         self._set_throttle(throttle)
 
     def _set_throttle(self, throttle: Throttle) -> None:
         self.throttle = throttle
         self._level = throttle.level
-        self._declared = StartLimits(throttle.at_once, throttle.interval)
+        self._declared_limits = StartLimits(throttle.at_once, throttle.interval)
 
     def prefetch(self, slots: int) -> int:
         """Returns the prefetch for a queue with these limits and ``slots``. With one rate for the whole queue, it is
@@ -78,39 +91,49 @@ class RateLimits:
         """Returns the oldest waiting event that may start now, if any, and counts it as started. ``running`` are the
         events in executors, and ``unstarted`` those of them that have not begun. An unstarted event blocks its key,
         because a busy machine could otherwise start several at the same moment."""
-        now = self._checked = time.monotonic()
-        has_rate = bool(self._next)
-        for event in unstarted if has_rate else ():
-            for pace in self._paces(event):
-                self._next[pace] = max(self._next.get(pace, 0.0), now + min(UNSTARTED_INTERVAL, pace[1]))
-        busy = self._count_by_line(running)
+        now = self._checked_at = time.monotonic()
+        has_rate = bool(self._next_starts)
+        if has_rate:
+            for event in unstarted:
+                for pace in self._paces(event):
+                    _, interval = pace
+                    next_check = now + min(UNSTARTED_INTERVAL, interval)
+                    self._next_starts[pace] = max(self._next_starts.get(pace, 0.0), next_check)
+        running_counts = self._count_by_line(running)
         for event in waiting:
             headers = event.delivery.message.headers
             if h.DEADLINE in headers and self._paces(event) and h.has_expired(headers, time.time()):
                 return event  # Its executor only drops it.
-            if self._is_below_limits(event, busy) and (not has_rate or self._next_start(event) <= now):
-                self.started(event)
+            if not self._is_below_limits(event, running_counts):
+                continue
+            if not has_rate or self._next_start(event) <= now:
+                self.count_start(event)
                 return event
         return None
 
-    def started(self, event: InFlightEvent) -> None:
+    def count_start(self, event: InFlightEvent) -> None:
         """Counts the event's start against the rate limits."""
         now = time.monotonic()
         event.delivery.is_unstarted = False
-        if len(self._next) > MAX_KEYS:
-            self._next = {pace: moment for pace, moment in self._next.items() if moment > now}
+        if len(self._next_starts) > MAX_KEYS:
+            self._next_starts = {pace: start_at for pace, start_at in self._next_starts.items() if start_at > now}
         for pace in self._paces(event):
-            self._next[pace] = max(self._next.get(pace, 0.0), now - START_TOLERANCE) + pace[1]
+            _, interval = pace
+            self._next_starts[pace] = max(self._next_starts.get(pace, 0.0), now - START_TOLERANCE) + interval
 
-    def saved_up(self, started: InFlightEvent, waiting: Collection[InFlightEvent]) -> set[InFlightEvent]:
-        """Returns the events that have piled up behind ``started``, in its lines, while no thread was free.
+    def find_rate_surplus(
+        self, started_event: InFlightEvent, waiting: Collection[InFlightEvent]
+    ) -> set[InFlightEvent]:
+        """Returns the events that have piled up behind ``started_event``, in its lines, while no thread was free.
 
         A broker with lines counts an event against the rate when it delivers it, and gives the following starts to
         any consumer. So these events would start on top of the rate, and must be delivered again."""
         surplus: set[InFlightEvent] = set()
-        for pace in self._paces(started):
-            behind = [event for event in waiting if pace in self._paces(event) and not event.is_start_recorded]
-            surplus.update(behind[int(MAX_SAVED_UP / pace[1]) :])
+        for pace in self._paces(started_event):
+            followers = [event for event in waiting if pace in self._paces(event) and not event.is_start_recorded]
+            _, interval = pace
+            allowed_count = int(MAX_SAVED_UP / interval)
+            surplus.update(followers[allowed_count:])
         for event in surplus:
             event.delivery.is_unstarted = False  # The late start has used its share of the rate.
         return surplus
@@ -126,105 +149,120 @@ class RateLimits:
     def due_in(self, waiting: Iterable[InFlightEvent]) -> float | None:
         """Returns the seconds until the rate lets one of the events start, or None if it blocked none when
         ``start_next`` last looked. An event that has become due since then counts, or nothing would start it."""
+        if not self._next_starts:
+            return None
         now = time.monotonic()
-        moments = map(self._next_start, waiting if self._next else ())
-        return min((max(0.0, moment - now) for moment in moments if moment > self._checked), default=None)
+        start_times = map(self._next_start, waiting)
+        earliest_start = min((start_at for start_at in start_times if start_at > self._checked_at), default=None)
+        if earliest_start is None:
+            return None
+        return max(0.0, earliest_start - now)
 
-    def to_postpone(
-        self, waiting: Sequence[InFlightEvent], mean: float | None, slots: int
+    def choose_postponements(
+        self, waiting: Sequence[InFlightEvent], mean_seconds: float | None, slots: int
     ) -> list[tuple[InFlightEvent, float]]:
         """Returns the events to postpone in the broker, each with its delay, and counts them as postponed: those that
-        the rate would block for too long and, if many are waiting, those that would crowd out other keys. ``mean`` is
-        an event's average run time, if known. ``slots`` is the number of events that can run at once."""
-        interval, now = self.throttle.interval, time.monotonic()
-        crowded = self.throttle.by_key and len(waiting) >= CROWDED
-        held = MAX_HOLD if self.throttle.by_key else MAX_HOLD_WITHOUT_KEYS
-        if not crowded and interval * len(waiting) < held:
+        the rate would block for too long and, if many are waiting, those that would crowd out other keys.
+        ``mean_seconds`` is an event's average run time, if known. ``slots`` is the number of events that can run at
+        once."""
+        interval = self.throttle.interval
+        now = time.monotonic()
+        is_crowded = self.throttle.by_key and len(waiting) >= CROWDED_BACKLOG
+        max_wait = MAX_HOLD if self.throttle.by_key else MAX_HOLD_WITHOUT_KEYS
+        if not is_crowded and interval * len(waiting) < max_wait:
             return []
         self._forget_returned(now)
-        of_key = Counter(map(self._key, waiting))
-        share = max(1, min(MAX_SHARE, CROWDED // (len(of_key) + 1)))  # so that a further key always finds room
-        before: Counter[str] = Counter()
-        chosen = []
+        waiting_counts = Counter(map(self._key, waiting))
+        share = max(
+            1, min(MAX_SHARE, CROWDED_BACKLOG // (len(waiting_counts) + 1))
+        )  # so that a further key always finds room
+        earlier_counts: Counter[str] = Counter()
+        postponements = []
         for event in waiting:
             key = self._key(event)
-            wait = max(0.0, self._next_start(event) - now) + before[key] * interval
-            if wait > held:
-                chosen.append((event, min(MAX_DELAY, wait)))
-            elif crowded and before[key] >= share:
-                work = self._time_for(
-                    self._put_off_of[key] + of_key[key], len(self._put_off) + len(waiting), mean, slots
-                )
-                chosen.append((event, _until_needed(event, work)))
-            before[key] += 1
-        for event, wait in chosen:
-            heapq.heappush(self._put_off, (now + wait, self._key(event)))
-            self._put_off_of[self._key(event)] += 1
-        return chosen
+            wait = max(0.0, self._next_start(event) - now) + earlier_counts[key] * interval
+            if wait > max_wait:
+                postponements.append((event, min(MAX_DELAY, wait)))
+            elif is_crowded and earlier_counts[key] >= share:
+                key_count = self._postponed_by_key[key] + waiting_counts[key]
+                total_count = len(self._postponements) + len(waiting)
+                backlog_seconds = self._estimate_seconds(key_count, total_count, mean_seconds, slots)
+                postponements.append((event, _random_delay(event, backlog_seconds)))
+            earlier_counts[key] += 1
+        for event, wait in postponements:
+            heapq.heappush(self._postponements, _PostponedEvent(now + wait, self._key(event)))
+            self._postponed_by_key[self._key(event)] += 1
+        return postponements
 
-    def _time_for(self, of_key: int, of_all: int, mean: float | None, slots: int) -> float:
-        """Estimates the seconds needed for ``of_key`` events of one key, among ``of_all`` events in total."""
-        if mean is None:
-            return 1.0
+    def _estimate_seconds(self, key_count: int, total_count: int, mean_seconds: float | None, slots: int) -> float:
+        """Estimates the seconds needed for ``key_count`` events of one key, among ``total_count`` events in total."""
+        if mean_seconds is None:
+            return DEFAULT_BACKLOG_SECONDS
         at_once = min(slots, self.throttle.at_once or slots)
-        return max(of_key * max(self.throttle.interval, mean / at_once), of_all * mean / slots)
+        return max(
+            key_count * max(self.throttle.interval, mean_seconds / at_once), total_count * mean_seconds / slots
+        )
 
     @property
-    def put_off(self) -> int:
+    def postponed_count(self) -> int:
         """The number of postponed events. Those that an earlier consumer postponed are unknown until they return."""
         self._forget_returned(time.monotonic())
-        return len(self._put_off)
+        return len(self._postponements)
 
-    def limited(self, waiting: Iterable[InFlightEvent]) -> LimitReport:
+    def report_limits(self, waiting: Iterable[InFlightEvent]) -> LimitReport:
         """Returns the state of the limits for the consumer's status report."""
-        put_off, most = self.put_off, None
+        postponed_count = self.postponed_count
+        largest_backlog = None
         if self.throttle.by_key:
-            most = max(self.by_key(waiting).values(), default=0)
-        return LimitReport(self.throttle.at_once, self.throttle.interval, put_off, most)
+            largest_backlog = max(self.count_by_key(waiting).values(), default=0)
+        return LimitReport(self.throttle.at_once, self.throttle.interval, postponed_count, largest_backlog)
 
-    def by_key(self, waiting: Iterable[InFlightEvent]) -> Counter[str]:
+    def count_by_key(self, waiting: Iterable[InFlightEvent]) -> Counter[str]:
         """Counts the waiting and the postponed events of each key."""
-        return self._put_off_of + Counter(map(self._key, waiting))
+        return self._postponed_by_key + Counter(map(self._key, waiting))
 
     def _lines(self, event: InFlightEvent) -> LimitedLines:
         """Returns the lines whose limits apply to the event."""
-        return event.delivery.limits or ((self._level + self._key(event), self._declared),)
+        return event.delivery.limits or ((self._level + self._key(event), self._declared_limits),)
 
     def _paces(self, event: InFlightEvent) -> list[Pace]:
         return [(line, limits.interval) for line, limits in self._lines(event) if limits.interval]
 
     def _next_start(self, event: InFlightEvent) -> float:
         """Returns the time from which all of the event's rates let it start."""
-        moment = 0.0
+        start_at = 0.0
         for line, limits in self._lines(event):
             if limits.interval:
-                moment = max(moment, self._next.get((line, limits.interval), 0.0))
-        return moment
+                start_at = max(start_at, self._next_starts.get((line, limits.interval), 0.0))
+        return start_at
 
     def _count_by_line(self, events: Iterable[InFlightEvent]) -> Counter[str]:
         return Counter([line for event in events for line, _ in self._lines(event)])
 
-    def _is_below_limits(self, event: InFlightEvent, busy: Counter[str]) -> bool:
+    def _is_below_limits(self, event: InFlightEvent, running_counts: Counter[str]) -> bool:
         for line, limits in self._lines(event):  # noqa: SIM110 - A generator is slower, and this runs for each start.
-            if 0 < limits.at_once <= busy[line]:
+            if 0 < limits.at_once <= running_counts[line]:
                 return False
         return True
 
     def _key(self, event: InFlightEvent) -> str:
         """Returns the event's limit key. Events from foreign programs have none, and are counted together."""
-        return (h.key(event.delivery.message.headers, h.LIMIT_KEY) or "") if self.throttle.by_key else ""
+        if not self.throttle.by_key:
+            return ""
+        return h.key(event.delivery.message.headers, h.LIMIT_KEY) or ""
 
     def _forget_returned(self, now: float) -> None:
-        while self._put_off and self._put_off[0][0] <= now:
-            _, key = heapq.heappop(self._put_off)
-            self._put_off_of[key] -= 1
-            if not self._put_off_of[key]:
-                del self._put_off_of[key]
+        while self._postponements and self._postponements[0].due_at <= now:
+            key = heapq.heappop(self._postponements).key
+            self._postponed_by_key[key] -= 1
+            if not self._postponed_by_key[key]:
+                del self._postponed_by_key[key]
 
 
-def _until_needed(event: InFlightEvent, work: float) -> float:
-    """Returns a random delay for an event whose key has ``work`` seconds of backlog, so that events return about as
-    fast as they can run. The delay doubles with each postponement beyond ``DOUBLE_AFTER``."""
+def _random_delay(event: InFlightEvent, backlog_seconds: float) -> float:
+    """Returns a random delay for an event whose key has ``backlog_seconds`` seconds of backlog, so that events return
+    about as fast as they can run. The delay doubles with each postponement beyond ``DOUBLE_AFTER``."""
     # An event that keeps returning too early shows that other work occupies the slots.
-    doubled = min(MAX_DOUBLINGS, max(0, h.number(event.delivery.message.headers, h.PUT_OFF) - DOUBLE_AFTER))
-    return min(MAX_DELAY_CROWDED, random.uniform(0.0, EARLY * work) * float(2**doubled))
+    postponement_count = h.number(event.delivery.message.headers, h.PUT_OFF)
+    doublings = min(MAX_DOUBLINGS, max(0, postponement_count - DOUBLE_AFTER))
+    return min(MAX_DELAY_CROWDED, random.uniform(0.0, EARLY_RETURN_FACTOR * backlog_seconds) * float(2**doublings))

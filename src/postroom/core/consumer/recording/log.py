@@ -35,6 +35,7 @@ _log = logging.getLogger("postroom")
 TRACEBACK_INTERVAL: Final = 3600.0  # seconds before the same traceback is logged again
 MAX_TRACEBACKS: Final = 1000  # distinct tracebacks to remember
 FLUSH_TIMEOUT: Final = 2.0  # seconds for which a shutdown waits for the history
+ROUNDS_TO_A_SECOND: Final = 0.9995  # the least duration whose milliseconds do not fit into three digits
 
 
 class ConsumerLog:
@@ -46,6 +47,7 @@ class ConsumerLog:
 
     def __init__(
         self,
+        *,
         prints: bool = False,
         as_json: bool = False,
         forward: Callable[[str, LogFailure], None] = lambda queue, failure: None,
@@ -53,11 +55,11 @@ class ConsumerLog:
         self._forward = forward
         self._as_json = as_json
         self.metrics = Metrics()
-        self._writes_consumed = prints or _log.isEnabledFor(logging.DEBUG)
+        self._logs_successes = prints or _log.isEnabledFor(logging.DEBUG)
         self._prints = prints
         self._tracebacks: OrderedDict[tuple[str, int], float] = OrderedDict()  # when each kind was last written
         self._history: HistoryRecorder | None = None
-        self._suspended: Delivery | None = None  # the latest event whose flow has only begun to wait
+        self._suspended_delivery: Delivery | None = None  # the latest event whose flow has only begun to wait
         self._roles: dict[str, QueueRole | None] = {}
         self._thread_hazards: set[str] = set()
 
@@ -91,14 +93,16 @@ class ConsumerLog:
     # Events
 
     def consumed(self, deliveries: Sequence[Delivery], seconds: float | None) -> None:
+        """Counts, records and logs successful events of one queue."""
         self.metrics.consumed(deliveries, seconds)
         if self._history is not None:
             self._history.record(deliveries, seconds, "consumed")
-        if not self._writes_consumed:
+        if not self._logs_successes:
             return
-        took = "" if seconds is None else f" in {format_run_time(seconds)}"
-        is_suspension = len(deliveries) == 1 and deliveries[0] is self._suspended
-        outcome = f"suspended{took}" if is_suspension else f"succeeded{took}"
+        is_suspension = len(deliveries) == 1 and deliveries[0] is self._suspended_delivery
+        outcome = "suspended" if is_suspension else "succeeded"
+        if seconds is not None:
+            outcome += f" in {format_run_time(seconds)}"
         for delivery in deliveries:
             self._write(logging.DEBUG, delivery, "%s", outcome)
         if self._prints and not is_suspension:  # The flow logs what it waits for.
@@ -113,26 +117,32 @@ class ConsumerLog:
         fields = {"time": round(time.time(), 3), "level": "info", "message": f"{describe_event(delivery)} {outcome}"}
         return json_line(fields | {"queue": delivery.queue, "event": delivery.message.id})
 
-    def steps(self, delivery: Delivery, report: StepReport, seconds: float, is_done: bool) -> None:
-        """Takes the report of an attempt whose outcome is logged next. Each caught failure is logged, counted and
-        recorded as a failed attempt. If the event ``is_done``, the last of them stands for its outcome."""
+    def record_steps(self, delivery: Delivery, report: StepReport, seconds: float, *, is_done: bool) -> None:
+        """Records the steps of a flow's attempt. Call it before the attempt's outcome is logged.
+
+        Each failure that the flow has caught is logged, counted and recorded as a failed attempt. With ``is_done``,
+        the last of them stands for the outcome of the event.
+        """
         if is_done and not report.caught:
             if h.STEP_OPTIONS in delivery.message.headers:  # In its own queue, the job has succeeded like any other.
                 return
             role = self._roles.get(delivery.queue) or role_by_name(delivery.queue)
             if report.step and not report.ending and role is not QueueRole.STEPS:
-                self._suspended = delivery
+                self._suspended_delivery = delivery
         if report.ending == "done":
             self.metrics.flow_ended(delivery.queue, report.failed_steps)
         for failure in report.caught:
-            is_outcome = is_done and failure is report.caught[-1]
-            step_report = report if is_outcome else StepReport()
+            step_report = StepReport()
+            run_time = None
+            final_outcome = ""
+            if is_done and failure is report.caught[-1]:  # This failure is the outcome of the attempt.
+                step_report = report
+                run_time = seconds
+                if h.STEP_OPTIONS in delivery.message.headers:
+                    final_outcome = Outcome.FAILED
             self._annotate(delivery, structs.replace(step_report, step=failure.step))
-            is_final = is_outcome and h.STEP_OPTIONS in delivery.message.headers
-            final = Outcome.FAILED if is_final else ""
-            run_time = seconds if is_outcome else None
             error = str(failure.error)
-            self._not_consumed(delivery, run_time, "failed", error, failure.traceback, final)
+            self._record_unsuccessful(delivery, run_time, "failed", error, failure.traceback, final_outcome)
             text = "step %s was given up: %s"
             self._write_failure(
                 logging.WARNING, delivery, text, (failure.step, error), failure.traceback, step=failure.step
@@ -144,7 +154,7 @@ class ConsumerLog:
         if self._history is not None:
             self._history.annotate(delivery, report)
 
-    def verdict(
+    def record_verdict(
         self,
         delivery: Delivery,
         verdict: Verdict,
@@ -159,7 +169,7 @@ class ConsumerLog:
         headers = verdict.headers
         if isinstance(verdict, BuryVerdict):
             reason = h.text(headers, h.REASON).rstrip(".")
-            self._not_consumed(delivery, seconds, "buried", error or reason, traceback)
+            self._record_unsuccessful(delivery, seconds, "buried", error or reason, traceback)
             text = "is a dead letter: %s; see: postroom dead show %s"
             self._write_failure(
                 logging.ERROR, delivery, text, (reason, f"{delivery.queue} {delivery.message.id}"), traceback
@@ -168,7 +178,7 @@ class ConsumerLog:
         attempt = h.number(headers, h.ATTEMPTS)
         delay = verdict.delay
         error = h.text(headers, h.LAST_ERROR)
-        self._not_consumed(delivery, seconds, "failed", error, traceback)
+        self._record_unsuccessful(delivery, seconds, "failed", error, traceback)
         text = "attempt %d failed, next in %.1f s: %s"
         values = attempt, delay, error
         self._write_failure(logging.WARNING, delivery, text, values, traceback, attempt=attempt, next_try=delay)
@@ -176,7 +186,7 @@ class ConsumerLog:
     def request_failed(self, delivery: Delivery, error: str, traceback: str, seconds: float) -> None:
         """Counts and records a failed request as dropped. Logs it only if its traceback is new, because the
         caller gets the error, and may expect it."""
-        self._not_consumed(delivery, seconds, "dropped", error, traceback, Outcome.FAILED)
+        self._record_unsuccessful(delivery, seconds, "dropped", error, traceback, Outcome.FAILED)
         new_traceback = self._traceback_if_new(delivery, traceback)
         if new_traceback:
             text = "failed, which is the answer to its request: %s"
@@ -184,36 +194,38 @@ class ConsumerLog:
 
     def needs_newer_code(self, delivery: Delivery, reason: str, delay: float) -> None:
         """Records that the event waits for newer code. Only its first try is a warning."""
-        self._not_consumed(delivery, 0.0, "retried", f"it waits for newer code: {reason}")
+        self._record_unsuccessful(delivery, 0.0, "retried", f"it waits for newer code: {reason}")
         level = logging.DEBUG if h.NEWER_SINCE in delivery.message.headers else logging.WARNING
         self._write(level, delivery, "waits for newer code, next try in %.1f s: %s", delay, reason, next_try=delay)
 
     def retry_requested(self, delivery: Delivery, delay: float, reason: str, seconds: float | None) -> None:
-        self._not_consumed(delivery, seconds, "retried", reason)
+        """Records that the handler raised ``Retry``."""
+        self._record_unsuccessful(delivery, seconds, "retried", reason)
         self._write(logging.INFO, delivery, "runs again in %g s: %s", delay, reason)
 
     def republished(self, delivery: Delivery, reason: str, traceback: str, seconds: float) -> None:
         """Records an attempt whose handler has published and logged its retry. Only a failure has a ``traceback``."""
         outcome = "failed" if traceback else "retried"
-        self._not_consumed(delivery, seconds, outcome, reason, traceback)
+        self._record_unsuccessful(delivery, seconds, outcome, reason, traceback)
 
     def dropped(self, delivery: Delivery, reason: str, seconds: float | None) -> None:
         """Records that the handler raised ``Drop``."""
-        self._not_consumed(delivery, seconds, "dropped", reason)
+        self._record_unsuccessful(delivery, seconds, "dropped", reason)
         self._write(logging.WARNING, delivery, "dropped: %s", reason)
 
     def cancelled(self, delivery: Delivery, reason: str) -> None:
-        self._not_consumed(delivery, None, "dropped", reason, final=Outcome.CANCELLED)
+        """Records that the event was dropped because of a cancellation."""
+        self._record_unsuccessful(delivery, None, "dropped", reason, final_outcome=Outcome.CANCELLED)
         self._write(logging.WARNING, delivery, "dropped: %s", reason)
 
     def expired(self, delivery: Delivery, reason: str) -> None:
         """Records that the event expired before it started."""
-        self._not_consumed(delivery, 0.0, "dropped", reason)
+        self._record_unsuccessful(delivery, 0.0, "dropped", reason)
         self._write(logging.INFO, delivery, "is not started: %s", reason)
 
     def replaced(self, delivery: Delivery, reason: str) -> None:
         """Records that ``unique_by`` dropped the event in favour of another with the same key."""
-        self._not_consumed(delivery, 0.0, "dropped", reason, final=Outcome.DROPPED)
+        self._record_unsuccessful(delivery, 0.0, "dropped", reason, final_outcome=Outcome.DROPPED)
         self._write(logging.DEBUG, delivery, "is dropped: %s", reason)
 
     def interrupted(self, deliveries: Sequence[Delivery], reason: str, seconds: float | None = None) -> None:
@@ -245,18 +257,18 @@ class ConsumerLog:
             logging.WARNING, delivery, "has run for %.1f s of its %g s", seconds, limit, traceback=stack.rstrip()
         )
 
-    def _not_consumed(
+    def _record_unsuccessful(
         self,
         delivery: Delivery,
         seconds: float | None,
         outcome: str,
         error: str,
         traceback: str = "",
-        final: str = "",
+        final_outcome: str = "",
     ) -> None:
         self.metrics.not_consumed(delivery, outcome)
         if self._history is not None:
-            self._history.record([delivery], seconds, outcome, error, traceback, final)
+            self._history.record([delivery], seconds, outcome, error, traceback, final_outcome)
 
     def _write_failure(
         self, level: int, delivery: Delivery, text: str, values: tuple[object, ...], traceback: str, **fields: object
@@ -290,12 +302,12 @@ class ConsumerLog:
         if not traceback:
             return ""
         now = time.monotonic()
-        kind = (delivery.queue, hash(traceback_locations(traceback)))
-        logged_at = self._tracebacks.get(kind, float("-inf"))
+        fingerprint = (delivery.queue, hash(traceback_locations(traceback)))
+        logged_at = self._tracebacks.get(fingerprint, float("-inf"))
         if now - logged_at < TRACEBACK_INTERVAL:
             return ""
-        self._tracebacks[kind] = now
-        self._tracebacks.move_to_end(kind)
+        self._tracebacks[fingerprint] = now
+        self._tracebacks.move_to_end(fingerprint)
         if len(self._tracebacks) > MAX_TRACEBACKS:
             self._tracebacks.popitem(last=False)
         return traceback.rstrip()
@@ -317,7 +329,9 @@ class ConsumerLog:
 
 def format_run_time(seconds: float) -> str:
     """Formats a duration: ``0.41 ms``, ``12.3 ms``, ``2.0 s``."""
-    return f"{1000 * seconds:.3g} ms" if seconds < 0.9995 else f"{seconds:,.1f} s"
+    if seconds < ROUNDS_TO_A_SECOND:
+        return f"{1000 * seconds:.3g} ms"
+    return f"{seconds:,.1f} s"
 
 
 def describe_event(delivery: Delivery) -> str:

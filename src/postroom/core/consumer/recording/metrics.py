@@ -54,7 +54,7 @@ class Metrics:
 
     def __init__(self) -> None:
         self.counts: defaultdict[str, Counts] = defaultdict(Counts)
-        self._named: defaultdict[str, dict[str, Outcomes]] = defaultdict(dict)
+        self._outcomes_by_name: defaultdict[str, dict[str, Outcomes]] = defaultdict(dict)
         self.failures: dict[str, FailureTracker] = {}  # of the queues with attempts since the last record
         self._timings: defaultdict[str, Timings] = defaultdict(Timings)
         self._flows: dict[str, EndedFlows] = {}
@@ -71,38 +71,44 @@ class Metrics:
 
     def consumed(self, events: Sequence[Delivery], seconds: float | None) -> None:
         """Counts successful events of one queue, which took ``seconds`` each."""
-        first, number, now = events[0], len(events), time.time()
-        counts = self.counts[first.queue]
-        counts.consumed += number
+        first_event = events[0]
+        event_count = len(events)
+        now = time.time()
+        counts = self.counts[first_event.queue]
+        counts.consumed += event_count
         if seconds is not None:
-            counts.seconds += number * seconds
-            counts.durations[bisect_left(BOUNDS, seconds)] += number
-            timings, bucket = self._timings[first.queue], bisect_left(FINE_BOUNDS, seconds)
-            timings.durations[bucket] = timings.durations.get(bucket, 0) + number
-            headers = first.message.headers
+            counts.seconds += event_count * seconds
+            counts.durations[bisect_left(BOUNDS, seconds)] += event_count
+            timings = self._timings[first_event.queue]
+            bucket = bisect_left(FINE_BOUNDS, seconds)
+            timings.durations[bucket] = timings.durations.get(bucket, 0) + event_count
+            headers = first_event.message.headers
             # Only a first start counts: if the event was rescheduled, then only by its queue's limits. The
             # wake-ups and timers of a flow are continuations, whose delay is no wait for a worker.
-            if not headers or (
+            is_first_start = not headers or (
                 h.number(headers, h.GENERATION) == h.number(headers, h.PUT_OFF) and not h.is_continuation(headers)
-            ):
-                waited = max(0.0, now - number * seconds - first.message.published)
-                counts.waited += number * waited
-                counts.waits[bisect_left(BOUNDS, waited)] += number
-                bucket = bisect_left(FINE_BOUNDS, waited)
-                timings.waits[bucket] = timings.waits.get(bucket, 0) + number
+            )
+            if is_first_start:
+                wait_seconds = max(0.0, now - event_count * seconds - first_event.message.published)
+                counts.waited += event_count * wait_seconds
+                counts.waits[bisect_left(BOUNDS, wait_seconds)] += event_count
+                bucket = bisect_left(FINE_BOUNDS, wait_seconds)
+                timings.waits[bucket] = timings.waits.get(bucket, 0) + event_count
         for event in events:
-            if h.NAME in event.message.headers and (name := h.name_of(event.message.headers)):
-                named = get_or_add_outcomes(self._named[first.queue], name)
-                named.consumed += 1
-                named.seconds += seconds or 0.0
+            if h.NAME not in event.message.headers:
+                continue
+            if name := h.name_of(event.message.headers):
+                outcomes = get_or_add_outcomes(self._outcomes_by_name[first_event.queue], name)
+                outcomes.consumed += 1
+                outcomes.seconds += seconds or 0.0
 
     def not_consumed(self, event: Delivery, outcome: str) -> None:
         """Counts an unsuccessful attempt. ``outcome`` is the name of a field of ``Outcomes``."""
         counts = self.counts[event.queue]
         setattr(counts, outcome, getattr(counts, outcome) + 1)
         if name := h.name_of(event.message.headers):
-            named = get_or_add_outcomes(self._named[event.queue], name)
-            setattr(named, outcome, getattr(named, outcome) + 1)
+            outcomes = get_or_add_outcomes(self._outcomes_by_name[event.queue], name)
+            setattr(outcomes, outcome, getattr(outcomes, outcome) + 1)
 
     def flow_ended(self, queue: str, failed_steps: Sequence[str]) -> None:
         """Counts a flow that has returned, and the steps whose failure it has caught."""
@@ -118,32 +124,46 @@ class Metrics:
     ) -> MetricsRecord | None:
         """Returns a record of the counts and ``backlog``, and resets the counts. Returns None if nothing was counted
         and nothing waits, or if the counts were already taken in this minute."""
-        now, backlog = now or time.time(), backlog or {}
-        has_backlog = any(each.ready or each.prefetched for each in backlog.values())
+        now = now or time.time()
+        backlog = backlog or {}
+        has_backlog = any(sample.ready or sample.prefetched for sample in backlog.values())
         if not (self.has_counts or has_backlog) or now // 60 <= self.minute:
             return None
         self.minute = int(now // 60)
         self._count_executors()
-        taken = self.counts, dict(self._named)
-        self.counts, self._named = defaultdict(Counts), defaultdict(dict)
-        as_of = time.monotonic() - (time.time() - now)  # readers count the ages in a report from the record's time
-        failures = {queue: strip_for_storage(its.report(as_of, self.release)) for queue, its in self.failures.items()}
-        self.failures = {}
-        flows, self._flows = self._flows, {}
-        timings, self._timings = self._timings, defaultdict(Timings)
-        at = now - APPEND_INTERVAL  # within the past interval
-        return MetricsRecord(
-            socket.gethostname(), os.getpid(), at, *taken, self.release, failures, timings, backlog, flows
+        # Readers count the ages in a report from the time of its record.
+        report_time = time.monotonic() - (time.time() - now)
+        failure_reports = {
+            queue: strip_for_storage(failures.report(report_time, self.release))
+            for queue, failures in self.failures.items()
+        }
+        record = MetricsRecord(
+            host=socket.gethostname(),
+            pid=os.getpid(),
+            at=now - APPEND_INTERVAL,  # This time lies within the past interval.
+            queues=self.counts,
+            named=dict(self._outcomes_by_name),
+            release=self.release,
+            failures=failure_reports,
+            timings=self._timings,
+            backlog=backlog,
+            flows=self._flows,
         )
+        self.counts = defaultdict(Counts)
+        self._outcomes_by_name = defaultdict(dict)
+        self.failures = {}
+        self._timings = defaultdict(Timings)
+        self._flows = {}
+        return record
 
     def _count_executors(self) -> None:
         """Moves the executors' starts and deaths to the counts of their queues. It leaves out most of the idle
         queues, because a shared pool serves every declared job."""
-        active = set(self.counts)
-        for served in self.started.keys() | self.died.keys():
-            for queue in active.intersection(served).union(served[:ALWAYS_COUNTED]):
-                self.counts[queue].started += self.started[served]
-                self.counts[queue].died += self.died[served]
+        active_queues = set(self.counts)
+        for served_queues in self.started.keys() | self.died.keys():
+            for queue in active_queues.intersection(served_queues).union(served_queues[:ALWAYS_COUNTED]):
+                self.counts[queue].started += self.started[served_queues]
+                self.counts[queue].died += self.died[served_queues]
         self.started.clear()
         self.died.clear()
 
@@ -154,39 +174,43 @@ class MetricsWriter:
 
     def __init__(self, broker: Broker, metrics: Metrics, reports: Callable[[], list[ConsumerReport]] = list) -> None:
         self._reports = reports
-        self._measured = 0.0  # when the backlog was last measured, in minutes since the epoch
+        self._measured_minute = 0.0  # when the backlog was last measured, in minutes since the epoch
         self._broker = broker
         self._metrics = metrics
-        self._waiting: list[Message] = []
-        self._failing = False
-        self._succeeded = time.monotonic()
+        self._pending_records: list[Message] = []
+        self._is_failing = False
+        self._succeeded_at = time.monotonic()
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(APPEND_INTERVAL)
-            if not self._waiting:
-                self._take(time.time(), await self._backlog())  # a slow broker must not change the record's minute
+            if not self._pending_records:
+                now = time.time()  # A slow broker must not change the record's minute.
+                self._prepare_record(now, await self._measure_backlog())
             await self._append()
 
     async def finish(self) -> None:
         """Appends the remaining metrics at shutdown, unless the broker is unavailable."""
         self._metrics.minute = 0
-        if not self._failing:
-            self._take(time.time(), {}, stopped=True)
+        if not self._is_failing:
+            self._prepare_record(time.time(), {}, stopped=True)
             await self._append()
 
-    async def _backlog(self) -> dict[str, BacklogSample]:
+    async def _measure_backlog(self) -> dict[str, BacklogSample]:
         """Measures the backlog if a record is due. Without counts, it does so only once a minute."""
         minute = time.time() // 60
-        if minute <= self._metrics.minute or (minute == self._measured and not self._metrics.has_counts):
+        if minute <= self._metrics.minute:
             return {}
-        self._measured = minute
+        if minute == self._measured_minute and not self._metrics.has_counts:
+            return {}
+        self._measured_minute = minute
         return await measure_backlog(self._broker, self._reports(), self._metrics.counts)
 
-    def _take(self, now: float, backlog: dict[str, BacklogSample], *, stopped: bool = False) -> None:
+    def _prepare_record(self, now: float, backlog: dict[str, BacklogSample], *, stopped: bool = False) -> None:
+        """Adds a record to the pending ones if there are counts, a heartbeat is due, or the consumer has stopped."""
         record = self._metrics.take_counts(backlog, now)
         if record is None:
-            if not stopped and time.monotonic() - self._succeeded < HEARTBEAT_INTERVAL:
+            if not stopped and time.monotonic() - self._succeeded_at < HEARTBEAT_INTERVAL:
                 return
             record = MetricsRecord(socket.gethostname(), os.getpid(), now, {}, release=self._metrics.release)
         record.stopped = stopped
@@ -194,21 +218,23 @@ class MetricsWriter:
         if len(body) > MAX_DETAILED_SIZE:
             record.timings = {}
             body = msgspec.json.encode(record)
-        self._waiting.append(Message(new_id(), body, {}, time.time()))
+        self._pending_records.append(Message(new_id(), body, {}, time.time()))
 
     async def _append(self) -> None:
         """Appends the waiting records, and keeps them for the next call if that fails."""
-        if not self._waiting:
+        if not self._pending_records:
             return
         try:
-            await asyncio.to_thread(self._publish, self._waiting)
+            await asyncio.to_thread(self._publish, self._pending_records)
         except (BrokerError, PublishError) as error:
-            self._failing = True
-            if time.monotonic() - self._succeeded > WARN_AFTER:
+            self._is_failing = True
+            if time.monotonic() - self._succeeded_at > WARN_AFTER:
                 log.warning("the metrics of this worker cannot be stored: %s", error)
-                self._succeeded = time.monotonic()
+                self._succeeded_at = time.monotonic()
             return
-        self._failing, self._waiting, self._succeeded = False, [], time.monotonic()
+        self._is_failing = False
+        self._pending_records = []
+        self._succeeded_at = time.monotonic()
 
     def _publish(self, records: list[Message]) -> None:
         self._broker.publish(METRICS, records, 0, APPEND_TIMEOUT)

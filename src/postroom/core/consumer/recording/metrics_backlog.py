@@ -22,26 +22,34 @@ FEW_QUEUES: Final = 50
 
 
 async def measure_backlog(
-    broker: Broker, reports: Sequence[ConsumerReport], active: Collection[str]
+    broker: Broker, reports: Sequence[ConsumerReport], active_queues: Collection[str]
 ) -> dict[str, BacklogSample]:
-    """Returns the backlog of the queues that have work, without those that the broker fails to count. ``active`` are
-    the queues that have had attempts since the last record. An idle consumer does not query the broker."""
-    busy = [report for report in reports if report.queue in active or report.in_hand or not _is_empty(report)]
-    asked = [report.queue for report in busy if broker.polls_cheaply or not _is_empty(report)]
-    listed = reports if len(reports) <= FEW_QUEUES else busy
-    ready = dict.fromkeys({report.queue for report in listed}.difference(asked), 0)
-    if asked:
+    """Returns the backlog of the queues that have work, without those that the broker fails to count.
+    ``active_queues`` are the queues that have had attempts since the last record. An idle consumer does not query the
+    broker."""
+    busy_reports = [
+        report for report in reports if report.queue in active_queues or report.in_hand or not _is_empty(report)
+    ]
+    queues_to_count = [report.queue for report in busy_reports if broker.polls_cheaply or not _is_empty(report)]
+    recorded_reports = reports if len(reports) <= FEW_QUEUES else busy_reports
+    ready_counts = dict.fromkeys({report.queue for report in recorded_reports}.difference(queues_to_count), 0)
+    if queues_to_count:
         with suppress(BrokerError):
             # The thread is a daemon, so the event loop does not wait for it at shutdown.
-            counting = asyncio.wrap_future(in_background(lambda: broker.all_figures(asked, MAX_AGE)))
-            figures = await asyncio.shield(counting)
-            ready |= {queue: its.ready for queue, its in figures.items() if isinstance(its, Figures)}
+            request = asyncio.wrap_future(in_background(lambda: broker.all_figures(queues_to_count, MAX_AGE)))
+            figures_by_queue = await asyncio.shield(request)
+            for queue, figures in figures_by_queue.items():
+                if isinstance(figures, Figures):
+                    ready_counts[queue] = figures.ready
     return {
-        report.queue: BacklogSample(ready[report.queue], report.prefetched)
-        for report in listed
-        if report.queue in ready
+        report.queue: BacklogSample(ready_counts[report.queue], report.prefetched)
+        for report in recorded_reports
+        if report.queue in ready_counts
     }
 
 
 def _is_empty(report: ConsumerReport) -> bool:
-    return (report.up if report.emptied is None else report.emptied) < EMPTY_FOR
+    """Returns whether the consumer has just found the queue empty, or has only just begun to serve it."""
+    if report.emptied is None:
+        return report.up < EMPTY_FOR
+    return report.emptied < EMPTY_FOR

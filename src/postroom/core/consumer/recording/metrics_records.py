@@ -18,7 +18,8 @@ FINE_BOUNDS: Final = (
     *(step / scale for scale in (1000, 100, 10, 1) for step in (1, 1.5, 2, 3, 5, 7)),
     *(10, 15, 20, 30, 45, 60, 100, 120, 180, 300, 420, 600, 1000, 1200, 1800, 2700, 3600),
 )
-"""The same for ``Timings``. They include ``BOUNDS``. Records refer to them by index, so they must not change."""
+"""The upper bounds of the buckets of ``Timings``, which include ``BOUNDS``. Records refer to them by index, so they
+must not change."""
 
 MAX_NAMES: Final = 200
 """How many names of events are counted for a queue. Further ones are counted together, as ``OTHER_NAMES``."""
@@ -66,10 +67,13 @@ class Counts(Outcomes, array_like=True):
     def sum_of(cls, parts: Sequence["Counts"]) -> "Counts":
         """Returns the sum of at least one part. It adds by column, which is faster than ``add`` for each part."""
         columns = zip(*map(msgspec.structs.astuple, parts), strict=True)
-        totals: list[Any] = [
-            list(map(sum, zip(*column, strict=False))) if isinstance(column[0], list) else sum(column)
-            for column in columns
-        ]
+        totals: list[Any] = []
+        for column in columns:
+            if isinstance(column[0], list):  # Histograms are added bucket by bucket.
+                buckets = zip(*column, strict=False)
+                totals.append(list(map(sum, buckets)))
+            else:
+                totals.append(sum(column))
         return cls(*totals)
 
     def add(self, other: "Counts") -> None:
@@ -82,13 +86,14 @@ class Counts(Outcomes, array_like=True):
         self.flows_ended += other.flows_ended
 
 
-def get_or_add_outcomes(named: dict[str, Outcomes], name: str) -> Outcomes:
-    """Returns the counts for ``name`` in ``named``, and adds them if they are missing. Beyond ``MAX_NAMES`` names,
-    returns the shared counts of ``OTHER_NAMES``."""
-    if name not in named:
-        name = name if len(named) < MAX_NAMES else OTHER_NAMES
-        named.setdefault(name, Outcomes())
-    return named[name]
+def get_or_add_outcomes(outcomes_by_name: dict[str, Outcomes], name: str) -> Outcomes:
+    """Returns the counts for ``name``, and adds them if they are missing. Beyond ``MAX_NAMES`` names, returns the
+    shared counts of ``OTHER_NAMES``."""
+    if name not in outcomes_by_name:
+        if len(outcomes_by_name) >= MAX_NAMES:
+            name = OTHER_NAMES
+        outcomes_by_name.setdefault(name, Outcomes())
+    return outcomes_by_name[name]
 
 
 class Timings(Struct, array_like=True, gc=False):

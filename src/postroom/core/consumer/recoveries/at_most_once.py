@@ -29,12 +29,18 @@ from .orphans import OrphanReporter, Orphans
 from .task_rates import TaskRates
 
 NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
+SMOOTHING_SAMPLES: Final = 10  # about how many recordings count for their mean duration
 _NOTHING_TO_RECORD: Final = (FailureKind.BURY, FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.UNDECODABLE)
 
 
-class SharedParts(Struct, frozen=True):
-    """What all such queues of one consumer use. ``admit`` takes an event that has not started elsewhere, and
-    ``update_prefetch`` updates a queue's prefetch. Without ``has_peers``, the broker can have no other consumer."""
+class RecoveryServices(Struct, frozen=True):
+    """The collaborators that all ``AtMostOnce`` recoveries of one consumer share.
+
+    Attributes:
+        has_peers: Whether the broker can have other consumers.
+        admit: A function that admits an event which has not started elsewhere.
+        update_prefetch: A function that updates a queue's prefetch at the broker.
+    """
 
     session: Session
     settlement: Settlement
@@ -47,13 +53,15 @@ class SharedParts(Struct, frozen=True):
 
 
 class AtMostOnce(Recovery):
+    """Records the start of each event, so that its handler knows if it may have run before."""
+
     isolates_suspects = False
 
-    def __init__(self, queue: QueueState, shared: SharedParts) -> None:
+    def __init__(self, queue: QueueState, services: RecoveryServices) -> None:
         super().__init__()
         self._queue = queue
-        self._shared = shared
-        self._settlement = shared.settlement
+        self._services = services
+        self._settlement = services.settlement
         self._recording_seconds = 0.0  # the mean time that the broker takes to record a start
 
     # Arrivals
@@ -67,24 +75,24 @@ class AtMostOnce(Recovery):
     async def _examine(self, events: list[InFlightEvent]) -> None:
         """Passes the events whose start the broker has recorded to ``Orphans``, and admits the others. Returns them
         all to the broker if the queue is unsubscribed."""
-        shared = self._shared
-        started = set(await shared.session.started([event.delivery for event in events]))
+        services = self._services
+        started_deliveries = set(await services.session.started([event.delivery for event in events]))
         orphans = []
         for event in events:
             if not event.is_delivery_valid or event.state is not InFlightState.WAITING:
                 continue  # The event was lost or cancelled meanwhile.
             if not self._queue.is_subscribed:
                 self._settlement.give_back([event])
-            elif event.delivery not in started:
-                shared.admit(event)
-            elif shared.has_peers:
+            elif event.delivery not in started_deliveries:
+                services.admit(event)
+            elif services.has_peers:
                 orphans.append(event)
             else:
                 self._settlement.settle_crash(event, ExitCause(ExitKind.CONSUMER_DIED))
         if orphans:
-            shared.orphans.add(orphans, self._queue)
-            shared.reporter.received(orphans)
-            shared.update_prefetch(self._queue)
+            services.orphans.add(orphans, self._queue)
+            services.reporter.report_arrival(orphans)
+            services.update_prefetch(self._queue)
 
     def divert(self, event: InFlightEvent) -> bool:
         return False
@@ -96,7 +104,7 @@ class AtMostOnce(Recovery):
         interval = self._queue.declaration.policy.start_intervals.get(name)
         if interval is None:
             return 0.0
-        return self._shared.rates.delay(name, interval, message, time.monotonic())
+        return self._services.rates.delay(name, interval, message, time.monotonic())
 
     # Starts
 
@@ -104,7 +112,8 @@ class AtMostOnce(Recovery):
         return prefetch.recorded_ahead_count(self._queue.timing.mean, slots, self._recording_seconds)
 
     def send(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent) -> None:
-        """Calls ``not_sent`` instead if the recording fails, or the executor is stopping by then."""
+        """Records the starts in the background, and then sends the work. Calls ``not_sent`` instead if the recording
+        fails, or if the executor is stopping by then."""
         for event in events:
             event.is_start_recorded = True
         self._settlement.tasks.start(self._send(executor, events, work, not_sent))
@@ -112,10 +121,10 @@ class AtMostOnce(Recovery):
     async def _send(
         self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work, not_sent: NotSent
     ) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         is_recorded = executor.status is None and await self.record_starts(events)
-        seconds = time.monotonic() - began
-        self._recording_seconds += (seconds - self._recording_seconds) / 10
+        seconds = time.monotonic() - started_at
+        self._recording_seconds += (seconds - self._recording_seconds) / SMOOTHING_SAMPLES
         if executor.status is not None:  # The executor has died, and its events have been taken back.
             return
         if is_recorded and not executor.stopping:
@@ -124,12 +133,13 @@ class AtMostOnce(Recovery):
             not_sent(executor, work)
 
     async def record_starts(self, events: Sequence[InFlightEvent]) -> bool:
-        """If a delivery is invalid or the recording fails, returns False after a short delay."""
+        """Records the starts at the broker. Returns False, after a short delay, if that fails or a delivery is
+        invalid."""
         for event in events:
             event.is_start_recorded = True
         deliveries = [event.delivery for event in events]
         are_valid = all(event.is_delivery_valid for event in events)
-        if are_valid and await self._shared.session.note_starts(deliveries):
+        if are_valid and await self._services.session.note_starts(deliveries):
             return True
         await asyncio.sleep(NOTE_RETRY_DELAY)
         return False

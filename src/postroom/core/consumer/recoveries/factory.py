@@ -10,14 +10,15 @@ from postroom.core.consumer.recovery import Recovery
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents
 from postroom.core.executor.protocol import QueueDeclaration
 
-from .at_most_once import AtMostOnce, SharedParts
+from .at_most_once import AtMostOnce, RecoveryServices
 from .isolation import Isolation
 from .orphans import OrphanReporter, Orphans
 from .task_rates import TaskRates
 
 
 class Recoveries:
-    """For ``admit`` and ``update_prefetch``, see ``SharedParts``."""
+    """Creates the recoveries of one consumer's queues. ``RecoveryServices`` describes ``admit`` and
+    ``update_prefetch``."""
 
     def __init__(
         self,
@@ -32,7 +33,7 @@ class Recoveries:
         is_connected: Callable[[], bool],
     ) -> None:
         self._in_flight = in_flight
-        self._shared = SharedParts(
+        self._services = RecoveryServices(
             session=session,
             settlement=settlement,
             orphans=Orphans(broker, settlement, queues),
@@ -45,8 +46,8 @@ class Recoveries:
 
     def for_queue(self, queue: QueueState) -> Recovery:
         if queue.declaration.policy.records_starts:
-            return AtMostOnce(queue, self._shared)
-        return Isolation(queue, self._shared.settlement, self._in_flight)
+            return AtMostOnce(queue, self._services)
+        return Isolation(queue, self._services.settlement, self._in_flight)
 
     def fits(self, recovery: Recovery, declaration: QueueDeclaration) -> bool:
         """Returns whether a queue can keep its recovery when a reload gives it this declaration."""
@@ -54,9 +55,9 @@ class Recoveries:
 
     def report_lost_deliveries(self) -> None:
         """Starts to tell other consumers what becomes of the started events whose deliveries this one has lost."""
-        self._shared.reporter.start()
+        self._services.reporter.start()
 
     async def close(self) -> None:
         """Reports the outcomes that this consumer could not settle."""
-        await self._shared.reporter.finish()
-        await self._shared.orphans.close()
+        await self._services.reporter.finish()
+        await self._services.orphans.close()

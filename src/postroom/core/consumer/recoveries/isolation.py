@@ -17,6 +17,8 @@ HAND_OVER_SECONDS: Final = 60.0  # after a reload, in which redeliveries make no
 
 
 class Isolation(Recovery):
+    """Runs interrupted events again, and isolates those that may have caused a crash."""
+
     isolates_suspects = True
 
     def __init__(self, queue: QueueState, settlement: Settlement, in_flight: InFlightEvents) -> None:

@@ -51,7 +51,7 @@ HEARTBEAT_INTERVAL: Final = 10.0
 REPORT_INTERVAL: Final = 1.0
 CHECK_INTERVAL: Final = 0.5
 PUBLISH_TIMEOUT: Final = 5.0
-MAX_KNOWN: Final = 200_000  # verdicts that a reader keeps
+MAX_VERDICTS: Final = 200_000  # verdicts that a reader keeps
 _REPORTED_HEADERS: Final = (
     h.ATTEMPTS,
     h.CRASHES,
@@ -67,8 +67,15 @@ _REPORTED_HEADERS: Final = (
 
 
 class OrphanReport(Struct, omit_defaults=True):
-    """An entry of the stream. It names events by ``_digest``, and has the headers that a verdict changes.
-    ``orphaned`` names the deliveries that have arrived as orphans."""
+    """An entry of the stream, in which a consumer reports on events. It names them by their ``_digest``.
+
+    Attributes:
+        orphaned: The deliveries that have arrived at the consumer as orphans.
+        running: The events that still run there.
+        done: The events that must be acknowledged.
+        buried: The events that must be buried, each with the headers that its verdict changes.
+        rescheduled: The deliveries that must run again, likewise with their headers.
+    """
 
     orphaned: list[str] = []
     running: list[str] = []
@@ -92,15 +99,15 @@ class OrphanReporter:
         self._queues = queues
         self._is_connected = is_connected
         self._tasks = BackgroundTasks()
-        self._reported: dict[EventIdentity, DetachedEvent] = {}
+        self._reported_events: dict[EventIdentity, DetachedEvent] = {}
         self._reported_at = -math.inf
-        self._orphaned: list[str] = []  # the digests of orphans that are not reported yet
-        self._failing = False
+        self._orphan_digests: list[str] = []  # the digests of orphans that are not reported yet
+        self._is_failing = False
 
-    def received(self, orphans: list[InFlightEvent]) -> None:
+    def report_arrival(self, orphans: list[InFlightEvent]) -> None:
         """Reports that these deliveries are orphans, in case this consumer loses them before it has their verdict."""
-        if len(self._orphaned) < MAX_REMEMBERED:
-            self._orphaned += [
+        if len(self._orphan_digests) < MAX_REMEMBERED:
+            self._orphan_digests += [
                 _digest(identify_event(orphan.delivery), orphan.delivery.returns) for orphan in orphans
             ]
         self.start()
@@ -114,11 +121,11 @@ class OrphanReporter:
         """Makes one last attempt to report, if anything is left."""
         if self._tasks.running:
             self._tasks.cancel()
-            await self._report(self._events())
+            await self._report(self._find_detached_events())
 
     async def _keep_reporting(self) -> None:
         while True:
-            events = self._events()
+            events = self._find_detached_events()
             is_any_running = any(event.verdict is None for event in events.values())
             if not is_any_running and not self._has_news(events):
                 return
@@ -126,9 +133,9 @@ class OrphanReporter:
             await asyncio.sleep(REPORT_INTERVAL)
 
     def _has_news(self, events: dict[EventIdentity, DetachedEvent]) -> bool:
-        return bool(self._orphaned) or events != self._reported
+        return bool(self._orphan_digests) or events != self._reported_events
 
-    def _events(self) -> dict[EventIdentity, DetachedEvent]:
+    def _find_detached_events(self) -> dict[EventIdentity, DetachedEvent]:
         queues = {queue.name for queue in self._queues.values() if queue.declaration.policy.records_starts}
         return self._in_flight.find_detached(queues) if queues else {}
 
@@ -139,36 +146,36 @@ class OrphanReporter:
         now = time.monotonic()
         if not self._has_news(events) and now < self._reported_at + HEARTBEAT_INTERVAL:
             return
-        report = OrphanReport(orphaned=list(self._orphaned))
-        for mark, event in events.items():
+        report = OrphanReport(orphaned=list(self._orphan_digests))
+        for identity, event in events.items():
             if event.verdict is None:
-                report.running.append(_digest(mark))
-            elif event == self._reported.get(mark):
+                report.running.append(_digest(identity))
+            elif event == self._reported_events.get(identity):
                 continue
             elif isinstance(event.verdict, AckVerdict):
-                report.done.append(_digest(mark))
+                report.done.append(_digest(identity))
             elif isinstance(event.verdict, BuryVerdict):
-                report.buried[_digest(mark)] = _without_texts(event.verdict.headers)
+                report.buried[_digest(identity)] = _without_texts(event.verdict.headers)
             else:
-                report.rescheduled[_digest(mark, event.returns + 1)] = _without_texts(event.verdict.headers)
+                report.rescheduled[_digest(identity, event.returns + 1)] = _without_texts(event.verdict.headers)
         if report != OrphanReport():
             is_published = await self._publish(report)
             if not is_published:
                 return
-        self._reported = events
+        self._reported_events = events
         self._reported_at = now
-        del self._orphaned[: len(report.orphaned)]
+        del self._orphan_digests[: len(report.orphaned)]
 
     async def _publish(self, report: OrphanReport) -> bool:
         try:
             await asyncio.to_thread(TypedStream(self._broker, STREAM, OrphanReport).append, report, PUBLISH_TIMEOUT)
         except PostroomError as error:
-            if not self._failing:
+            if not self._is_failing:
                 text = "the stream %s cannot be written, so other workers may treat this one's tasks as lost: %s"
                 log.warning(text, STREAM, error)
-            self._failing = True
+            self._is_failing = True
             return False
-        self._failing = False
+        self._is_failing = False
         return True
 
 
@@ -180,10 +187,12 @@ class Orphans:
         self._settlement = settlement
         self._queues = queues
         self._tasks = BackgroundTasks()
-        self._watching: asyncio.Task[None] | None = None
-        self._running: set[str] = set()  # the digests of events that were reported as running since the last check
+        self._watch_task: asyncio.Task[None] | None = None
+        self._running_digests: set[str] = (
+            set()
+        )  # the digests of events that were reported as running since the last check
         self._verdicts: OrderedDict[str, Verdict] = OrderedDict()
-        self._orphaned: OrderedDict[str, None] = OrderedDict()
+        self._orphan_digests: OrderedDict[str, None] = OrderedDict()
 
     def add(self, events: list[InFlightEvent], queue: QueueState) -> None:
         log.warning(
@@ -192,43 +201,44 @@ class Orphans:
             LOST_AFTER,
         )
         queue.recovery.undecided.update(dict.fromkeys(events, time.monotonic()))
-        if self._watching is None or self._watching.done():
-            self._watching = self._tasks.start(self._watch())
+        if self._watch_task is None or self._watch_task.done():
+            self._watch_task = self._tasks.start(self._watch())
 
     async def close(self) -> None:
         self._tasks.cancel()
         await self._tasks.wait(PUBLISH_TIMEOUT)
 
     async def _watch(self) -> None:
-        reading = self._tasks.start(self._follow())
+        reader_task = self._tasks.start(self._follow())
         while any(queue.recovery.undecided for queue in self._queues.values()):
             await asyncio.sleep(CHECK_INTERVAL)
             for queue in self._queues.values():
                 for event in list(queue.recovery.undecided):
                     self._check(event, queue)
-            self._running.clear()
-        reading.cancel()
+            self._running_digests.clear()
+        reader_task.cancel()
         self._verdicts.clear()
-        self._orphaned.clear()
+        self._orphan_digests.clear()
 
-    def _verdict(self, mark: EventIdentity, returns: int) -> Verdict | None:
+    def _find_verdict(self, identity: EventIdentity, returns: int) -> Verdict | None:
         """Returns the reported verdict for a delivery. That for an earlier delivery holds too if that one was an
         orphan, because then no consumer can have started the event since."""
-        earlier_keys = [_digest(mark, number) for number in range(returns)]
-        orphaned_keys = [key for key in earlier_keys if key in self._orphaned]
-        for key in (_digest(mark), _digest(mark, returns), *reversed(orphaned_keys)):
+        earlier_keys = [_digest(identity, number) for number in range(returns)]
+        orphaned_keys = [key for key in earlier_keys if key in self._orphan_digests]
+        for key in (_digest(identity), _digest(identity, returns), *reversed(orphaned_keys)):
             if key in self._verdicts:
                 return self._verdicts[key]
         return None
 
     def _check(self, event: InFlightEvent, queue: QueueState) -> None:
-        mark = identify_event(event.delivery)
+        """Settles the orphan if its verdict has been reported, or if no report has come for too long."""
+        identity = identify_event(event.delivery)
         now = time.monotonic()
-        verdict = self._verdict(mark, event.delivery.returns)
+        verdict = self._find_verdict(identity, event.delivery.returns)
         if verdict is not None:
             del queue.recovery.undecided[event]
-            self._settlement.apply_reported_verdict(event, _with_headers_of(event, verdict))
-        elif _digest(mark) in self._running:
+            self._settlement.apply_reported_verdict(event, _restore_headers(event, verdict))
+        elif _digest(identity) in self._running_digests:
             queue.recovery.undecided[event] = now
         elif now - queue.recovery.undecided[event] >= LOST_AFTER:
             del queue.recovery.undecided[event]
@@ -249,35 +259,36 @@ class Orphans:
 
     def _on_report(self, record: DecodedEntry[OrphanReport]) -> None:
         report = record.value
-        self._running.update(report.running)
-        self._orphaned.update(dict.fromkeys(report.orphaned))
+        self._running_digests.update(report.running)
+        self._orphan_digests.update(dict.fromkeys(report.orphaned))
         self._verdicts.update(dict.fromkeys(report.done, AckVerdict()))
         self._verdicts.update({key: BuryVerdict(headers) for key, headers in report.buried.items()})
         self._verdicts.update({key: RescheduleVerdict(headers, 0.0) for key, headers in report.rescheduled.items()})
-        for known in (self._verdicts, self._orphaned):
-            while len(known) > MAX_KNOWN:
-                known.popitem(last=False)
+        for cache in (self._verdicts, self._orphan_digests):
+            while len(cache) > MAX_VERDICTS:
+                cache.popitem(last=False)
 
 
-def _digest(mark: EventIdentity, returns: int | None = None) -> str:
+def _digest(identity: EventIdentity, returns: int | None = None) -> str:
     """Returns a short name for an event, or with ``returns`` for one of its deliveries. The verdict to run an event
     again holds only for the next delivery: if the record of its start was lost, that consumer may have started it."""
-    return hashlib.blake2b(ascii((*mark, returns)).encode(), digest_size=8).hexdigest()
+    return hashlib.blake2b(ascii((*identity, returns)).encode(), digest_size=8).hexdigest()
 
 
 def _without_texts(headers: Headers) -> Headers:
     """Returns the headers that a report may have. Of an exception, only its type is left."""
-    kept: Headers = {name: headers[name] for name in _REPORTED_HEADERS if name in headers}
+    safe_headers: Headers = {name: headers[name] for name in _REPORTED_HEADERS if name in headers}
     if h.LAST_ERROR in headers:
-        kept[h.LAST_ERROR] = ErrorInfo.from_stored(h.text(headers, h.LAST_ERROR)).without_details()
-    return kept
+        safe_headers[h.LAST_ERROR] = ErrorInfo.from_stored(h.text(headers, h.LAST_ERROR)).without_details()
+    return safe_headers
 
 
-def _with_headers_of(event: InFlightEvent, reported: Verdict) -> Verdict:
-    if isinstance(reported, AckVerdict):
-        return reported
-    headers = h.rescheduled(event.delivery.message.headers) | reported.headers
+def _restore_headers(event: InFlightEvent, verdict: Verdict) -> Verdict:
+    """Completes a reported verdict with the event's own headers, which a report leaves out."""
+    if isinstance(verdict, AckVerdict):
+        return verdict
+    headers = h.rescheduled(event.delivery.message.headers) | verdict.headers
     if h.DIED in headers:
         host = h.text(headers, h.HOST)
         headers[h.REASON] = f"it failed on {host} after that worker had lost its connection; its log has the error"
-    return msgspec.structs.replace(reported, headers=headers)
+    return msgspec.structs.replace(verdict, headers=headers)

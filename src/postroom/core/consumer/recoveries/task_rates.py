@@ -9,7 +9,7 @@ import heapq
 import math
 from bisect import bisect_left, insort
 from collections import defaultdict
-from typing import Final
+from typing import Final, NamedTuple
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -23,12 +23,17 @@ OVERBOOKING: Final = 3  # events for each turn while some go missing, because th
 MAX_DELAY: Final = 86400.0
 MAX_REMEMBERED: Final = 100_000  # postponed events of one name whose order is kept
 
-Key = tuple[float, str]
+BacklogKey = tuple[float, str]
 """An event's publication time and id, by which a backlog is ordered."""
 
 
+class _ExpectedReturn(NamedTuple):
+    due_at: float
+    key: BacklogKey
+
+
 class TaskRates:
-    """Keeps a backlog for each name."""
+    """Applies the rate limits of tasks, with a separate backlog for each task name."""
 
     def __init__(self) -> None:
         self._backlogs: defaultdict[str, PostponedTasks] = defaultdict(PostponedTasks)
@@ -36,69 +41,83 @@ class TaskRates:
     def delay(self, name: str, interval: float, message: Message, now: float) -> float:
         """Returns the seconds by which an event must be postponed. With 0 it may start, and is counted."""
         key = message.published, message.id
-        return self._backlogs[name].delay(key, interval, h.PUT_OFF in message.headers, now)
+        return self._backlogs[name].delay(key, interval, now, was_postponed=h.PUT_OFF in message.headers)
 
 
 class PostponedTasks:
     """The events of one name that this consumer has postponed and expects back."""
 
     def __init__(self) -> None:
-        self._order: list[Key] = []  # sorted
-        self._due: dict[Key, float] = {}
-        self._returns: list[tuple[float, Key]] = []  # a heap, which may still have events that have returned
-        self._last_start = self._last_start_in_order = -math.inf
-        self._last_return = self._last_missing = self._last_overflow = -math.inf
+        self._sorted_keys: list[BacklogKey] = []  # sorted
+        self._due_times: dict[BacklogKey, float] = {}
+        self._returns: list[_ExpectedReturn] = []  # a heap, which may still have events that have returned
+        self._last_start = -math.inf
+        self._last_start_in_order = -math.inf  # the last start of an event whose turn had come
+        self._last_return = -math.inf  # when a postponed event last came back
+        self._last_missing = -math.inf  # when an event was last found to be overdue
+        self._last_overflow = -math.inf  # the latest due time among the events that are too many to remember
 
-    def delay(self, key: Key, interval: float, was_postponed: bool, now: float) -> float:
+    def delay(self, key: BacklogKey, interval: float, now: float, *, was_postponed: bool) -> float:
         """Returns the event's delay, and records either its start or its postponement."""
-        due = self._remove(key)
+        due_at = self._remove(key)
         if was_postponed:
-            self._forget_missing(now if due is None else due, now)
-        ahead = bisect_left(self._order, key)
-        start = max(now, self._last_start + interval)
+            self._forget_missing(now if due_at is None else due_at, now)
+        older_count = bisect_left(self._sorted_keys, key)
+        next_start = max(now, self._last_start + interval)
         is_shared = now < self._last_missing + MIN_REVIEW + interval
-        turn = start + (ahead // OVERBOOKING if is_shared else ahead) * interval
-        latest = now + MAX_BURST if was_postponed else now
-        if turn <= latest:
-            self._last_start = self._last_start_in_order = start
+        earlier_turns = older_count // OVERBOOKING if is_shared else older_count
+        turn_at = next_start + earlier_turns * interval
+        latest_start = now + MAX_BURST if was_postponed else now
+        if turn_at <= latest_start:
+            self._last_start = self._last_start_in_order = next_start
             return 0.0
-        if start <= latest and now > self._last_start_in_order + interval + OVERDUE:  # the turn would go unused
-            self._last_start = start
+        would_waste_turn = now > self._last_start_in_order + interval + OVERDUE
+        if next_start <= latest_start and would_waste_turn:
+            self._last_start = next_start
             return 0.0
-        step = min(REVIEW_STEP, interval / 2)
-        due = min(turn, now + max(MIN_REVIEW, ahead * step))
+        review_step = min(REVIEW_STEP, interval / 2)
+        due_at = min(turn_at, now + max(MIN_REVIEW, older_count * review_step))
         if not was_postponed:
-            due = min(due, start + FIRST_REVIEW)
-        if ahead < MAX_REMEMBERED:
-            self._add(key, due)
+            due_at = min(due_at, next_start + FIRST_REVIEW)
+        if older_count < MAX_REMEMBERED:
+            self._add(key, due_at)
         elif was_postponed:
-            due = self._last_overflow = min(max(due, self._last_overflow + step), now + MAX_DELAY)
-        return due - now
+            due_at = max(due_at, self._last_overflow + review_step)
+            due_at = min(due_at, now + MAX_DELAY)
+            self._last_overflow = due_at
+        return due_at - now
 
-    def _forget_missing(self, due: float, now: float) -> None:
-        """Forgets the events that should have returned before the one that was ``due`` and has returned ``now``. They
-        were deleted, or another consumer has them. If no other event has returned lately, forgets the whole backlog,
-        because it was probably purged. An event that still exists regains its position when it returns."""
-        was_silent, self._last_return = now - self._last_return > OVERDUE, now
-        while self._returns and self._returns[0][0] < due - OVERDUE:
-            expected, key = heapq.heappop(self._returns)
-            if self._due.get(key) != expected:
+    def _forget_missing(self, due_at: float, now: float) -> None:
+        """Forgets the events that should have returned well before ``due_at``, the time of one that has just
+        returned.
+
+        They were deleted, or another consumer has them. If no other event has returned lately, it forgets the whole
+        backlog, which was probably purged. An event that still exists regains its position when it returns.
+        """
+        was_silent = now - self._last_return > OVERDUE
+        self._last_return = now
+        while self._returns and self._returns[0].due_at < due_at - OVERDUE:
+            expected_at, key = heapq.heappop(self._returns)
+            if self._due_times.get(key) != expected_at:
                 continue
             self._remove(key)
             self._last_missing = now
             if was_silent:
-                self._order, self._due, self._returns, self._last_overflow = [], {}, [], -math.inf
+                self._sorted_keys = []
+                self._due_times = {}
+                self._returns = []
+                self._last_overflow = -math.inf
 
-    def _add(self, key: Key, due: float) -> None:
-        insort(self._order, key)
-        self._due[key] = due
-        heapq.heappush(self._returns, (due, key))
-        if len(self._order) > MAX_REMEMBERED:
-            self._remove(self._order[-1])
+    def _add(self, key: BacklogKey, due_at: float) -> None:
+        insort(self._sorted_keys, key)
+        self._due_times[key] = due_at
+        heapq.heappush(self._returns, _ExpectedReturn(due_at, key))
+        if len(self._sorted_keys) > MAX_REMEMBERED:
+            self._remove(self._sorted_keys[-1])
 
-    def _remove(self, key: Key) -> float | None:
+    def _remove(self, key: BacklogKey) -> float | None:
         """Removes the event, and returns when it was due, or None if it was not expected."""
-        due = self._due.pop(key, None)
-        if due is not None:
-            del self._order[bisect_left(self._order, key)]
-        return due
+        due_at = self._due_times.pop(key, None)
+        if due_at is not None:
+            del self._sorted_keys[bisect_left(self._sorted_keys, key)]
+        return due_at

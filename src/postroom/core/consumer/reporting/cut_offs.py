@@ -21,21 +21,31 @@ from postroom.errors import BrokerError, PublishError
 
 log = logging.getLogger("postroom")
 
-TIMEOUT: Final = 2.0
+PUBLISH_TIMEOUT: Final = 2.0
 MAX_EVENTS: Final = 50
 
 
-def still_running(executors: Executors) -> list[CutOff]:
+def find_running_events(executors: Executors) -> list[CutOff]:
     """Returns a ``CutOff`` for each running event or batch: the longest-running first, and at most ``MAX_EVENTS``."""
-    now, found = time.time(), []
-    for busy in (busy for executor in executors.all if executor.ready for busy in executor.workload.busy()):
-        message = busy.event.delivery.message
-        found.append(
-            CutOff(
-                busy.queue.name, message.id, name_of(message.headers), now, busy.seconds, executors.grace, busy.limit
+    now = time.time()
+    cut_offs = []
+    for executor in executors.all:
+        if not executor.ready:
+            continue
+        for slot in executor.workload.busy():
+            message = slot.event.delivery.message
+            cut_off = CutOff(
+                queue=slot.queue.name,
+                event=message.id,
+                name=name_of(message.headers),
+                at=now,
+                seconds=slot.seconds,
+                grace=executors.grace,
+                limit=slot.limit,
             )
-        )
-    return sorted(found, key=lambda each: -each.seconds)[:MAX_EVENTS]
+            cut_offs.append(cut_off)
+    cut_offs.sort(key=lambda cut_off: -cut_off.seconds)
+    return cut_offs[:MAX_EVENTS]
 
 
 async def record(broker: Broker, events: list[CutOff], release: str) -> None:
@@ -46,6 +56,6 @@ async def record(broker: Broker, events: list[CutOff], release: str) -> None:
     fields = {"host": socket.gethostname(), "pid": os.getpid(), "at": time.time(), "queues": {}, "release": release}
     message = Message(new_id(), msgspec.json.encode(fields | {"cut_off": events}), {}, time.time())
     try:
-        await asyncio.to_thread(broker.publish, METRICS, [message], 0, TIMEOUT)
+        await asyncio.to_thread(broker.publish, METRICS, [message], 0, PUBLISH_TIMEOUT)
     except (BrokerError, PublishError) as error:
         log.warning("the jobs that this shutdown has cut off cannot be recorded: %s", error)

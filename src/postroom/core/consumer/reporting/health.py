@@ -6,7 +6,7 @@ from postroom.base.system.endpoint import Page
 
 
 class HealthPages:
-    """Answers from before the application is imported until the consumer has stopped.
+    """Answers health probes, from before the application is imported until the consumer has stopped.
 
     ``check`` is set only while the consumer consumes. A restart helps neither a consumer that waits for the
     application or the broker, nor one whose running events are finishing, so these are healthy. They are not

@@ -20,20 +20,20 @@ async def look_for_other_projects(broker: Broker, queues: Collection[str], proje
     ``queues.project``). Does nothing if they cannot be asked."""
     await asyncio.sleep(STARTUP_DELAY)
     try:
-        consumers = await asyncio.to_thread(broker.consumer_counts, list(queues))
-        shared = {name: count for name, count in consumers.items() if count > 1}
-        reports = await asyncio.to_thread(broker.reports, shared, ANSWER_TIMEOUT)
+        consumer_counts = await asyncio.to_thread(broker.consumer_counts, list(queues))
+        shared_queues = {name: count for name, count in consumer_counts.items() if count > 1}
+        reports = await asyncio.to_thread(broker.reports, shared_queues, ANSWER_TIMEOUT)
     except BrokerError:
-        return  # a consumer may lack the privileges to ask others
-    by_queue: dict[str, list[ConsumerReport]] = {}
+        return  # A consumer may lack the privileges to ask others.
+    reports_by_queue: dict[str, list[ConsumerReport]] = {}
     for report in reports:
-        by_queue.setdefault(report.queue, []).append(report)
-    for queue, its_reports in by_queue.items():
-        other = find_other_project(its_reports, project)
-        if other is not None:
+        reports_by_queue.setdefault(report.queue, []).append(report)
+    for queue, queue_reports in reports_by_queue.items():
+        foreign_report = find_other_project(queue_reports, project)
+        if foreign_report is not None:
             log.warning(
                 "%s is also served by another project, so each gets jobs of the other: %s. Give one of them the"
                 " setting namespace",
                 queue,
-                other.consumer,
+                foreign_report.consumer,
             )

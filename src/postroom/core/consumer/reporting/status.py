@@ -79,10 +79,14 @@ class StatusReporter:
         self._reload_state = reload_state
         self._log = log
         self._name = f"{name} on {socket.gethostname()}"
-        self._room: set[str] = set()
-        self._resting: set[str] = set()  # the queues that were empty at each check since they left the active ones
+        self._queues_with_room: set[str] = set()
+        self._idle_queues: set[str] = (
+            set()
+        )  # the queues that were empty at each check since they left the active ones
         self._checked_at = 0.0
-        self._occupants_of: dict[tuple[frozenset[int], bool], list[Occupant]] = {}  # during one call of ``reports``
+        self._occupants_cache: dict[
+            tuple[frozenset[int], bool], list[Occupant]
+        ] = {}  # during one call of ``reports``
 
     async def run(self) -> None:
         """Monitors the queues, the disks and the executors' memory for the reports, until it is cancelled."""
@@ -101,36 +105,36 @@ class StatusReporter:
             await asyncio.sleep(CHECK_INTERVAL)
             self._find_empty_queues()
             for executor in self._executors.all:
-                if executor.accepts_events and any(self._runs_long(busy) for busy in executor.workload.busy()):
+                if executor.accepts_events and any(self._runs_long(slot) for slot in executor.workload.busy()):
                     executor.send(GetStacks())
 
     def _find_empty_queues(self) -> None:
-        """Looks at the active queues. One that is empty and holds no event leaves them, and counts as empty from
-        then on."""
-        for name in (*self._watchdog.waiting, *self._session.queues_with_key_backlog()):
+        """Records which of the active queues are empty. One that also holds no event stops being active, and counts
+        as empty from then on."""
+        for name in (*self._watchdog.stalled_queues, *self._session.queues_with_key_backlog()):
             self._active.add(self._queues[name])
         now = time.monotonic()
-        with_room = set()
+        queues_with_room = set()
         for queue in self._active.all():
-            if queue.name in self._resting:
-                self._resting.remove(queue.name)
-                self._room.add(queue.name)
+            if queue.name in self._idle_queues:
+                self._idle_queues.remove(queue.name)
+                self._queues_with_room.add(queue.name)
                 queue.emptied = self._checked_at
             if not self._has_room(queue):
                 continue
-            with_room.add(queue.name)
-            if queue.name in self._room:
+            queues_with_room.add(queue.name)
+            if queue.name in self._queues_with_room:
                 queue.emptied = now
-                if not self._in_hand(queue):
+                if not self._count_held_events(queue):
                     self._active.remove(queue)
-                    self._resting.add(queue.name)
-        self._room = with_room
+                    self._idle_queues.add(queue.name)
+        self._queues_with_room = queues_with_room
         self._checked_at = now
 
-    def healthy(self) -> bool:
+    def is_healthy(self) -> bool:
         """Returns whether the watchdog is active and no queue is starved, so False only if a restart could help. An
         idle consumer is healthy, even during a broker outage."""
-        return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._watchdog.waiting))
+        return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._watchdog.stalled_queues))
 
     def serves_all_queues(self) -> bool:
         """Returns whether every queue has an executor whose lifespans and handlers have started."""
@@ -140,77 +144,94 @@ class StatusReporter:
     def reports(self, queues: Collection[str]) -> list[ConsumerReport]:
         """Returns a report for each of these queues that the consumer serves."""
         now = time.monotonic()
-        running = self._running()
+        running = self._find_running_events()
         processes = self._memory.reports()
-        self._occupants_of.clear()
-        known = [self._queues[name] for name in queues if name in self._queues]
-        served = [queue for queue in known if not queue.subscription.is_dropped or self._in_hand(queue)]
-        return [self._report(queue, now, running, processes) for queue in served]
+        self._occupants_cache.clear()
+        known_queues = [self._queues[name] for name in queues if name in self._queues]
+        served_queues = [
+            queue for queue in known_queues if not queue.subscription.is_dropped or self._count_held_events(queue)
+        ]
+        return [self._build_report(queue, now, running, processes) for queue in served_queues]
 
     def full_queues(self) -> list[QueueState]:
         """Returns the queues that would run more events if they had more slots."""
         queues = [queue for queue in self._active.all() if queue.is_subscribed and not queue.subscription.paused]
-        return [queue for queue in queues if self._bottleneck(queue, self._busy_slots(queue))]
+        return [queue for queue in queues if self._bottleneck(queue, self._count_busy_slots(queue))]
 
-    def _busy_slots(self, queue: QueueState) -> int:
+    def _count_busy_slots(self, queue: QueueState) -> int:
         return sum(executor.workload.slots.get(queue.name, 0) for executor in self._executors.all)
 
-    def _running(self) -> dict[str, list[RunningEventReport]]:
+    def _find_running_events(self) -> dict[str, list[RunningEventReport]]:
         """Returns the running events by queue, including those in the quarantine and in executors with old code."""
-        found: dict[str, list[RunningEventReport]] = {}
+        running_by_queue: dict[str, list[RunningEventReport]] = {}
         for executor in self._executors.all:
-            for busy in executor.workload.busy() if executor.ready else ():
-                stack = executor.stacks.latest.get(busy.event, "") if self._runs_long(busy) else ""
-                message, progress = busy.event.delivery.message, busy.event.progress
-                name = name_of(message.headers)
-                its = RunningEventReport(message.id, busy.seconds, busy.limit, executor.pid, stack, progress, name)
-                found.setdefault(busy.queue.name, []).append(its)
-        return found
+            if not executor.ready:
+                continue
+            for slot in executor.workload.busy():
+                stack = ""
+                if self._runs_long(slot):
+                    stack = executor.stacks.latest.get(slot.event, "")
+                message = slot.event.delivery.message
+                event = RunningEventReport(
+                    event=message.id,
+                    seconds=slot.seconds,
+                    limit=slot.limit,
+                    executor=executor.pid,
+                    stack=stack,
+                    progress=slot.event.progress,
+                    name=name_of(message.headers),
+                )
+                running_by_queue.setdefault(slot.queue.name, []).append(event)
+        return running_by_queue
 
-    def _runs_long(self, busy: BusySlot) -> bool:
-        mean = self._queues[busy.queue.name].timing.tally.mean
-        return busy.seconds > min(STACK_AFTER, long_running_threshold(busy.limit, mean))
+    def _runs_long(self, slot: BusySlot) -> bool:
+        mean = self._queues[slot.queue.name].timing.tally.mean
+        return slot.seconds > min(STACK_AFTER, long_running_threshold(slot.limit, mean))
 
     def _has_room(self, queue: QueueState) -> bool:
+        """Returns whether the consumer could take more events of the queue than it gets, so the queue seems empty."""
         if self._holds.seconds_left(queue):  # Its events are not due, like delayed ones.
             return True
         # A consumer that receives nothing also has room, so ask the watchdog whether events are waiting.
         if not queue.is_subscribed:
             return False
-        wanted = queue.subscription.prefetch
-        if (backlog := self._key_backlog(queue.name)) is not None:
+        prefetch = queue.subscription.prefetch
+        backlog = self._key_backlog(queue.name)
+        if backlog is not None:
             is_nothing_due = backlog.waiting <= backlog.delayed + backlog.blocked
-            return is_nothing_due and self._in_hand(queue) <= max(wanted // 2, queue.capacity.slots - 1)
-        if self._in_hand(queue) > wanted // 2 or queue.name in self._watchdog.waiting:
+            return is_nothing_due and self._count_held_events(queue) <= max(prefetch // 2, queue.capacity.slots - 1)
+        if self._count_held_events(queue) > prefetch // 2 or queue.name in self._watchdog.stalled_queues:
             return False
         return not queue.gate.has_postponed() and not self._is_stalled(queue)
 
     def _is_stalled(self, queue: QueueState) -> bool:
         """Returns whether prefetched events wait and none has ended since the last check, as in an occupied pool.
         Events that may be waiting for their batch or at the gate do not count."""
-        if queue.is_batch or queue.gate.delays_starts or self._in_hand(queue) <= queue.capacity.slots:
+        if queue.is_batch or queue.gate.delays_starts or self._count_held_events(queue) <= queue.capacity.slots:
             return False
-        return time.monotonic() - (queue.timing.tally.latest or queue.timing.tally.began) > CHECK_INTERVAL
+        last_activity = queue.timing.tally.latest or queue.timing.tally.began
+        return time.monotonic() - last_activity > CHECK_INTERVAL
 
-    def _report(
+    def _build_report(
         self,
         queue: QueueState,
         now: float,
-        by_queue: Mapping[str, list[RunningEventReport]],
+        running_by_queue: Mapping[str, list[RunningEventReport]],
         processes: Mapping[ExecutorProcess, ExecutorReport],
     ) -> ConsumerReport:
         pool = [report for executor, report in processes.items() if queue.name in executor.workload.queues]
-        emptied = self._checked_at if queue.name in self._resting else queue.emptied
-        tally, slots = queue.timing.tally, queue.capacity.slots
-        running = sorted(by_queue.get(queue.name, []), key=lambda its: -its.seconds)[:MAX_RUNNING]
-        running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
+        emptied_at = self._checked_at if queue.name in self._idle_queues else queue.emptied
+        tally = queue.timing.tally
+        slots = queue.capacity.slots
+        running = sorted(running_by_queue.get(queue.name, []), key=lambda event: -event.seconds)[:MAX_RUNNING]
+        running[MAX_STACKS:] = [structs.replace(event, stack="") for event in running[MAX_STACKS:]]
         backlog = self._key_backlog(queue.name)
-        limited = queue.gate.limited(backlog)
-        if limited is not None and limited.at_once and limited.most is None:
-            slots = min(slots, limited.at_once)
+        limits = queue.gate.report_limits(backlog)
+        if limits is not None and limits.at_once and limits.most is None:
+            slots = min(slots, limits.at_once)
         elif backlog is not None and backlog.total is not None and backlog.total.at_once:
             slots = min(slots, backlog.total.at_once)
-        bottleneck = self._bottleneck(queue, len(by_queue.get(queue.name, ())))
+        bottleneck = self._bottleneck(queue, len(running_by_queue.get(queue.name, ())))
         report = ConsumerReport(
             consumer=self._name,
             queue=queue.name,
@@ -219,25 +240,25 @@ class StatusReporter:
             mean=tally.mean,
             rate=tally.rate(now),
             done=tally.done,
-            in_hand=self._in_hand(queue),
-            quiet=None if tally.latest is None else now - tally.latest,
-            emptied=None if emptied is None else now - emptied,
-            problem=self._problem(queue, now),
+            in_hand=self._count_held_events(queue),
+            quiet=_seconds_since(tally.latest, now),
+            emptied=_seconds_since(emptied_at, now),
+            problem=self._describe_problem(queue, now),
             running=running,
             stopping=self.stopping,
             executors=queue.subscription.executors,
-            limited=limited,
+            limited=limits,
             failures=queue.failures.report(now, self.release),
             project=self._project,
             release=self.release,
             processes=pool,
             grace=self._executors.grace,
-            busiest=queue.gate.busiest(backlog),
+            busiest=queue.gate.find_busiest_key(backlog),
             disks=self._disks,
-            payloads=self._payloads(queue, {its.event for its in running}),
+            payloads=self._preview_payloads(queue, {event.event for event in running}),
             history=self._log.history_progress(),
-            batched=self._batched(queue) if running and queue.is_batch else 0,
-            occupants=[] if running else self._occupants(queue, pool, by_queue),
+            batched=self._count_batched_events(queue) if running and queue.is_batch else 0,
+            occupants=[] if running else self._occupants(queue, pool, running_by_queue),
             commonest_name=self._commonest_name(queue, running),
             bottleneck=bottleneck,
             declared_by=queue.declaration.declared_by if bottleneck else "",
@@ -247,51 +268,70 @@ class StatusReporter:
         )
         return queue.recovery.add_to(report)
 
-    def _bottleneck(self, queue: QueueState, running: int) -> str:
+    def _bottleneck(self, queue: QueueState, running_count: int) -> str:
         """Returns why no more events run at a time, or "" if a slot is free or the queue's own limits decide."""
         if queue.gate.delays_starts or queue.is_batch:
-            return queue.capacity.bottleneck if running >= queue.capacity.slots else ""
-        return queue.capacity.bottleneck if self._in_hand(queue) >= queue.capacity.slots else ""
+            load = running_count
+        else:
+            load = self._count_held_events(queue)
+        if load < queue.capacity.slots:
+            return ""
+        return queue.capacity.bottleneck
 
     def _occupants(
         self, queue: QueueState, pool: list[ExecutorReport], running: Mapping[str, list[RunningEventReport]]
     ) -> list[Occupant]:
         """Returns the queues whose running events share threads, or an event loop, with this queue."""
-        key = frozenset(executor.pid for executor in pool), queue.declaration.kind.is_async
-        if key not in self._occupants_of:
-            self._occupants_of[key] = self._find_occupants(*key, running)
-        return self._occupants_of[key]
+        pids = frozenset(executor.pid for executor in pool)
+        is_async = queue.declaration.kind.is_async
+        key = (pids, is_async)
+        if key not in self._occupants_cache:
+            self._occupants_cache[key] = self._find_occupants(pids, running, is_async=is_async)
+        return self._occupants_cache[key]
 
     def _find_occupants(
-        self, pool: frozenset[int], is_async: bool, running: Mapping[str, list[RunningEventReport]]
+        self, pids: frozenset[int], running: Mapping[str, list[RunningEventReport]], *, is_async: bool
     ) -> list[Occupant]:
-        found = []
+        occupants = []
         for name, events in running.items():
-            competes = self._queues[name].declaration.kind.is_async == is_async
-            if competes and (in_pool := [each for each in events if each.executor in pool]):
-                longest = max(in_pool, key=lambda each: each.seconds)
-                found.append(Occupant(name, len(in_pool), structs.replace(longest, stack="", progress=None)))
-        return sorted(found, key=lambda each: (-each.events, -each.longest.seconds))[:MAX_OCCUPANTS]
+            if self._queues[name].declaration.kind.is_async != is_async:
+                continue
+            pool_events = [event for event in events if event.executor in pids]
+            if pool_events:
+                longest_event = max(pool_events, key=lambda event: event.seconds)
+                summary = structs.replace(longest_event, stack="", progress=None)
+                occupants.append(Occupant(name, len(pool_events), summary))
+        occupants.sort(key=lambda occupant: (-occupant.events, -occupant.longest.seconds))
+        return occupants[:MAX_OCCUPANTS]
 
     def _commonest_name(self, queue: QueueState, running: list[RunningEventReport]) -> KeyShare | None:
-        waiting = (name_of(event.delivery.message.headers) for event in islice(queue.waiting, MAX_RUNNING))
-        return most_frequent_key(Counter([*waiting, *(each.name for each in running)]))
+        names = [name_of(event.delivery.message.headers) for event in islice(queue.waiting, MAX_RUNNING)]
+        names += [event.name for event in running]
+        return most_frequent_key(Counter(names))
 
-    def _batched(self, queue: QueueState) -> int:
-        batches = (
-            batch for executor in self._executors.all if executor.ready for batch in executor.workload.running()
-        )
-        return sum(len(batch) - 1 for batch in batches if batch and batch[0].delivery.queue == queue.name)
+    def _count_batched_events(self, queue: QueueState) -> int:
+        """Returns how many of the queue's events run in batches, apart from the first event of each batch."""
+        count = 0
+        for executor in self._executors.all:
+            if not executor.ready:
+                continue
+            for batch in executor.workload.running():
+                if batch and batch[0].delivery.queue == queue.name:
+                    count += len(batch) - 1
+        return count
 
-    def _payloads(self, queue: QueueState, ids: set[str]) -> dict[str, str]:
-        messages = (event.delivery.message for event in self._executors.events(queue.name)) if ids else ()
-        return {
-            each.id: masked_json(each.body)[:MAX_PAYLOAD].decode(errors="replace")
-            for each in messages
-            if each.id in ids
-        }
+    def _preview_payloads(self, queue: QueueState, ids: set[str]) -> dict[str, str]:
+        """Returns the beginning of the masked payload of each of these running events, by id."""
+        if not ids:
+            return {}
+        previews = {}
+        for event in self._executors.events(queue.name):
+            message = event.delivery.message
+            if message.id in ids:
+                previews[message.id] = masked_json(message.body)[:MAX_PAYLOAD].decode(errors="replace")
+        return previews
 
-    def _problem(self, queue: QueueState, now: float) -> str:
+    def _describe_problem(self, queue: QueueState, now: float) -> str:
         """Returns why the queue is not being consumed, or "" if it is, or if its executor may still be starting."""
         if self.stopping or queue.subscription.is_dropped:
             return ""
@@ -299,11 +339,20 @@ class StatusReporter:
             return "jobs wait for it, and none has come to it for a minute"
         if queue.subscription.executors:
             return ""
-        *_, last = ("", *queue.cannot_start.strip().splitlines())  # the last line of a traceback is the exception
-        if last:
-            return f"its executor does not start: {last[:MAX_REASON_LENGTH]}"
+        error_lines = queue.cannot_start.strip().splitlines()
+        if error_lines:
+            exception_line = error_lines[-1]
+            return f"its executor does not start: {exception_line[:MAX_REASON_LENGTH]}"
         seconds = now - queue.subscription.unserved_since
-        return f"its executor has not started for {seconds:.0f} s" if seconds > START_TIMEOUT else ""
+        if seconds > START_TIMEOUT:
+            return f"its executor has not started for {seconds:.0f} s"
+        return ""
 
-    def _in_hand(self, queue: QueueState) -> int:
+    def _count_held_events(self, queue: QueueState) -> int:
         return len(queue.waiting) + self._executors.load(queue.name)
+
+
+def _seconds_since(moment: float | None, now: float) -> float | None:
+    if moment is None:
+        return None
+    return now - moment

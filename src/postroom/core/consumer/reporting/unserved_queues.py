@@ -1,4 +1,4 @@
-"""Warns about queues in which events wait for no consumer, among those that a publisher may create undeclared."""
+"""Warns about queues that have events but no consumer. Celery's publishers can create these without a declaration."""
 
 import asyncio
 import logging
@@ -12,28 +12,33 @@ from postroom.errors import BrokerError
 
 log = logging.getLogger("postroom")
 
-FIRST_LOOK: Final = 3.0  # seconds, in which the consumers that start together can subscribe
-INTERVAL: Final = 60.0
+STARTUP_DELAY: Final = 3.0  # seconds, in which the consumers that start together can subscribe
+CHECK_INTERVAL: Final = 60.0
 
 
-async def look_for_unserved(broker: Broker, prefixes: tuple[str, ...], served: Collection[str]) -> None:
+async def look_for_unserved(broker: Broker, prefixes: tuple[str, ...], served_names: Collection[str]) -> None:
     """Warns about queues with one of these prefixes that have ready events and no consumer, except those in
-    ``served``. Checks once a minute until it is cancelled. RabbitMQ lists its queues only through its management
-    API."""
-    warned: set[str] = set()
-    await asyncio.sleep(FIRST_LOOK)
+    ``served_names``. Checks once a minute until it is cancelled. RabbitMQ lists its queues only through its
+    management API."""
+    reported_names: set[str] = set()
+    await asyncio.sleep(STARTUP_DELAY)
     while True:
         with suppress(BrokerError):  # the session logs an outage
-            waiting = await asyncio.to_thread(_unserved, broker, prefixes, set(served))
-            for name in sorted(waiting - warned):
+            unserved_names = await asyncio.to_thread(_find_unserved, broker, prefixes, set(served_names))
+            for name in sorted(unserved_names - reported_names):
                 prefix = next(prefix for prefix in prefixes if name.startswith(prefix))
                 short_name = name.removeprefix(prefix)
                 log.warning("tasks wait in %s, which has no worker: start postroom worker -Q %s", name, short_name)
-            warned = waiting
-        await asyncio.sleep(INTERVAL)
+            reported_names = unserved_names
+        await asyncio.sleep(CHECK_INTERVAL)
 
 
-def _unserved(broker: Broker, prefixes: tuple[str, ...], served: set[str]) -> set[str]:
-    others = [name for name in broker.queues() if name.startswith(prefixes) and name not in served]
-    figures = broker.all_figures(others) if others else {}
-    return {name for name, its in figures.items() if isinstance(its, Figures) and its.ready and not its.consumers}
+def _find_unserved(broker: Broker, prefixes: tuple[str, ...], served_names: set[str]) -> set[str]:
+    other_names = [name for name in broker.queues() if name.startswith(prefixes) and name not in served_names]
+    if not other_names:
+        return set()
+    unserved_names = set()
+    for name, figures in broker.all_figures(other_names).items():
+        if isinstance(figures, Figures) and figures.ready and not figures.consumers:
+            unserved_names.add(name)
+    return unserved_names

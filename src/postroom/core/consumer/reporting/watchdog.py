@@ -5,7 +5,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from postroom.brokers.session import Session
 from postroom.core.consumer.cycle.cycle import Cycle
@@ -19,7 +19,14 @@ MAX_CHECKS: Final = 6  # checks in a row that find undelivered events, before th
 IDLE_INTERVAL: Final = 3  # the least number of checks between two questions about an empty queue
 MAX_QUESTIONS: Final = 10  # in a check, about queues that have just fallen silent, and again about idle ones
 ANSWER_TIMEOUT: Final = 10.0  # seconds without an answer, after which the broker counts as unavailable
-OVERDUE: Final = 30.0  # seconds without a check, after which the watchdog itself counts as stuck
+STUCK_AFTER: Final = 30.0  # seconds without a check, after which the watchdog itself counts as stuck
+
+
+class _IdleCheck(NamedTuple):
+    """The round of checks from which the watchdog asks about a queue again, even if that is idle."""
+
+    due_round: int
+    queue: str
 
 
 class Watchdog:
@@ -39,18 +46,18 @@ class Watchdog:
         self._queues = queues
         self._cycle = cycle
         self._give_up = give_up
-        self._checks: dict[str, int] = {}  # by queue: checks in a row that found undelivered events
-        self.waiting: set[str] = set()
+        self._failed_checks: dict[str, int] = {}  # by queue: checks in a row that found undelivered events
+        self.stalled_queues: set[str] = set()
         """The queues in which the last check found events that were not being delivered."""
         self._round = 0
-        self._busy: set[str] = set()  # the queues that had delivered at the last check
-        self._turns: deque[tuple[int, str]] = deque()  # each queue, after the round from which it is its turn
-        self._checked = time.monotonic()
+        self._delivering_queues: set[str] = set()  # the queues that had delivered at the last check
+        self._idle_checks: deque[_IdleCheck] = deque()  # one for each queue, the earliest first
+        self._checked_at = time.monotonic()
 
     def begin(self) -> None:
         """Resets the time of the last check to now, so that a slow connection does not make the watchdog seem
         stuck."""
-        self._checked = time.monotonic()
+        self._checked_at = time.monotonic()
 
     async def run(self) -> None:
         """Checks periodically whether a queue has events that do not reach this consumer. Runs until cancelled."""
@@ -58,63 +65,66 @@ class Watchdog:
             await asyncio.sleep(CHECK_INTERVAL)
             for name in self._next_queues():
                 await self._check(self._queues[name])
-                self._checked = time.monotonic()
-            self._checked = time.monotonic()
+                self._checked_at = time.monotonic()
+            self._checked_at = time.monotonic()
 
     @property
     def is_active(self) -> bool:
         """Whether the watchdog has completed a check recently, or is waiting for the broker."""
-        return time.monotonic() - self._checked < OVERDUE
+        return time.monotonic() - self._checked_at < STUCK_AFTER
 
     def is_starved(self, queue: str) -> bool:
         """Returns whether the queue's events have waited for a minute without a delivery to this consumer."""
-        return queue in self.waiting and self._checks[queue] >= MAX_CHECKS
+        return queue in self.stalled_queues and self._failed_checks[queue] >= MAX_CHECKS
 
     def _next_queues(self) -> list[str]:
         """Returns the queues to ask about in this check, and forgets the doubts about those that have delivered."""
         self._round += 1
-        busy = self._cycle.arrivals
+        delivering_queues = self._cycle.arrivals
         self._cycle.arrivals = set()
-        fallen_silent = sorted(self._busy - busy)[:MAX_QUESTIONS]
-        self._busy = busy
-        self.waiting -= busy
-        for name in busy:
-            self._checks.pop(name, None)
-        wanted = dict.fromkeys([*sorted(self.waiting), *fallen_silent, *self._idle_in_turn()])
-        return [name for name in wanted if name not in busy]
+        newly_silent_queues = sorted(self._delivering_queues - delivering_queues)[:MAX_QUESTIONS]
+        self._delivering_queues = delivering_queues
+        self.stalled_queues -= delivering_queues
+        for name in delivering_queues:
+            self._failed_checks.pop(name, None)
+        candidates = dict.fromkeys([*sorted(self.stalled_queues), *newly_silent_queues, *self._next_idle_queues()])
+        return [name for name in candidates if name not in delivering_queues]
 
-    def _idle_in_turn(self) -> list[str]:
-        if len(self._turns) < len(self._queues):  # Queues are added at a reload, and never removed.
-            self._turns.extendleft((0, name) for name in list(self._queues)[len(self._turns) :])
+    def _next_idle_queues(self) -> list[str]:
+        if len(self._idle_checks) < len(self._queues):  # Queues are added at a reload, and never removed.
+            new_names = list(self._queues)[len(self._idle_checks) :]
+            self._idle_checks.extendleft(_IdleCheck(0, name) for name in new_names)
         names: list[str] = []
-        while self._turns and self._turns[0][0] <= self._round and len(names) < MAX_QUESTIONS:
-            _, name = self._turns.popleft()
-            self._turns.append((self._round + IDLE_INTERVAL, name))
+        while self._idle_checks and self._idle_checks[0].due_round <= self._round and len(names) < MAX_QUESTIONS:
+            name = self._idle_checks.popleft().queue
+            self._idle_checks.append(_IdleCheck(self._round + IDLE_INTERVAL, name))
             names.append(name)
         return names
 
     async def _check(self, queue: QueueState) -> None:
         name = queue.name
-        owed = await self._owed(queue)
-        checks = self._checks.get(name, 0)
-        if not owed or name in self._cycle.arrivals:
-            self.waiting.discard(name)
+        undelivered_count = await self._count_undelivered(queue)
+        failed_checks = self._failed_checks.get(name, 0)
+        if not undelivered_count or name in self._cycle.arrivals:
+            self.stalled_queues.discard(name)
             # We shall know whether a new subscription has helped when events wait again.
-            self._checks[name] = MAX_CHECKS if checks >= MAX_CHECKS else 0
+            self._failed_checks[name] = MAX_CHECKS if failed_checks >= MAX_CHECKS else 0
             return
-        self.waiting.add(name)
-        checks = self._checks[name] = checks + 1
-        if checks == MAX_CHECKS:
+        self.stalled_queues.add(name)
+        failed_checks += 1
+        self._failed_checks[name] = failed_checks
+        if failed_checks == MAX_CHECKS:
             text = "%s holds %d jobs and none has come here for a minute: subscribing again"
-            log.warning(text, name, owed)
+            log.warning(text, name, undelivered_count)
             self._session.resubscribe(name)
-        elif checks == 2 * MAX_CHECKS:
+        elif failed_checks == 2 * MAX_CHECKS:
             self._give_up(
-                f"{name} holds {owed} jobs and none has come here for two minutes, even after a new"
+                f"{name} holds {undelivered_count} jobs and none has come here for two minutes, even after a new"
                 " subscription: this worker ends with status 1, for its supervisor to start another"
             )
 
-    async def _owed(self, queue: QueueState) -> int:
+    async def _count_undelivered(self, queue: QueueState) -> int:
+        """Returns how many events the broker should have delivered to this consumer, or 0 if it cannot tell."""
         if not queue.is_subscribed:
             return 0
         request = asyncio.create_task(self._session.owed(queue.name))
@@ -125,8 +135,8 @@ class Watchdog:
                 await asyncio.wait([request], timeout=ANSWER_TIMEOUT)
                 if request.done():
                     return request.result()
-                self._checked = time.monotonic()
-                self.waiting.clear()
+                self._checked_at = time.monotonic()
+                self.stalled_queues.clear()
         except BrokerError:  # the session repairs and logs its connection itself
             return 0
         finally:
