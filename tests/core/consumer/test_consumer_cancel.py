@@ -123,7 +123,7 @@ def test_events_that_wait_in_a_consumer_never_start(simulated: SimulatedStage) -
     assert simulated.ns()[100:] == ["first", 100]
 
 
-def test_a_batch_goes_on(simulated: SimulatedStage) -> None:
+def test_a_running_batch_cannot_be_cancelled(simulated: SimulatedStage) -> None:
     (event,) = simulated.publish("batch", {"n": 1, "do": "gate"})
     simulated.consumer("--queue", "batch")
     simulated.until(lambda: simulated.effects("batch"))

@@ -69,7 +69,7 @@ def count_simultaneous_jobs(stage, options):
 @pytest.mark.medium
 @pytest.mark.parametrize("worker_count", [1, 2])
 @pytest.mark.parametrize(("before", "after"), list(itertools.permutations(KEYS, 2)))
-def test_keys_and_limits_come_and_go(simulated, before, after, worker_count):
+def test_a_reload_applies_added_and_removed_keys_and_limits(simulated, before, after, worker_count):
     change_beside_a_running_job(simulated, KEYS[before], KEYS[after], worker_count)
     simulated.open_gate()
     assert count_simultaneous_jobs(simulated, KEYS[after]) == (3 if after == "plain" else 1)

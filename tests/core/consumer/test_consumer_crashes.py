@@ -21,7 +21,7 @@ from tests.core.consumer.stage import Stage, children, kill
         ("kill", "was killed by signal SIGKILL (out of memory?)"),
     ],
 )
-def test_a_killer_alone_is_counted_and_buried(stage: Stage, do: str, how: str) -> None:
+def test_an_event_that_crashes_alone_is_blamed_and_buried(stage: Stage, do: str, how: str) -> None:
     (bad,) = stage.publish("plain", {"do": do, "n": "bad"})
     stage.publish("plain", *({"n": n} for n in range(100)))
     stage.consumer("--queue", "plain")
@@ -38,7 +38,7 @@ def test_a_killer_alone_is_counted_and_buried(stage: Stage, do: str, how: str) -
 @pytest.mark.medium
 @pytest.mark.parametrize("queue", ["threads", "tasks"])
 @under_both_commands
-def test_a_segfault_beside_others(simulated: SimulatedStage, queue: str) -> None:
+def test_a_segfault_buries_only_the_event_that_caused_it(simulated: SimulatedStage, queue: str) -> None:
     simulated.publish(queue, *({"do": "gate", "n": n} for n in range(3)))
     (bad,) = simulated.publish(queue, {"do": "segfault", "n": "bad"})
     simulated.publish(queue, *({"n": n} for n in range(3, 60)))
@@ -68,7 +68,7 @@ def test_a_killed_executor_is_replaced_and_its_neighbours_lose_nothing(stage: St
 
 
 @pytest.mark.slow
-def test_what_comes_while_an_executor_is_replaced_is_kept(stage: Stage) -> None:
+def test_events_that_arrive_while_an_executor_is_replaced_are_kept(stage: Stage) -> None:
     """Not given back, only to come again at once, and again: the broker's file would always change then."""
     consumer = stage.consumer("--queue", "slow_start", app="tests.apps.slow_start")
     stage.until(lambda: len(children(consumer.pid)) == 1 and stage.broker.figures("slow_start").consumers)
@@ -134,7 +134,7 @@ def test_a_suspect_is_named_before_it_takes_the_consumer_down(simulated: Simulat
 
 @pytest.mark.medium
 @under_both_commands
-def test_innocents_in_hand_when_the_host_dies_are_never_buried(simulated: SimulatedStage) -> None:
+def test_harmless_events_are_not_buried_when_their_host_dies(simulated: SimulatedStage) -> None:
     simulated.publish("threads", *({"do": "gate", "n": n} for n in range(4)))
     for _ in range(4):
         consumer = simulated.consumer("--queue", "threads")
@@ -156,7 +156,7 @@ def test_innocents_in_hand_when_the_host_dies_are_never_buried(simulated: Simula
 
 
 @pytest.mark.medium
-def test_an_executor_that_dies_without_an_event_is_not_started_in_haste(simulated: SimulatedStage) -> None:
+def test_an_executor_that_dies_without_an_event_is_restarted_with_backoff(simulated: SimulatedStage) -> None:
     consumer = simulated.consumer("--queue", "brittle", app="tests.apps.brittle")
     simulated.until(lambda: len(simulated.effects("start")) >= 21)
     starts = [effect["at"] for effect in simulated.effects("start")]

@@ -35,7 +35,7 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
 
 
 @pytest.mark.medium
-def test_from_its_publish_to_its_result(stage: Stage) -> None:
+def test_the_status_follows_an_event_from_its_publish_to_its_result(stage: Stage) -> None:
     fails = queue_json_publish("kept", {"do": "fail at first", "n": 7})
     assert event_status("kept", fails) == EventStatus("ready")
     stage.consumer("--all", app=APP)
@@ -58,7 +58,7 @@ def test_from_its_publish_to_its_result(stage: Stage) -> None:
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
+def test_rabbitmq_reports_the_status_but_refuses_to_keep_results(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     """Without Django it has no place for results, and says so before an event is lost."""
     stage = Stage(tmp_path, rabbit_node.url)
     snapshot = runtime.swap(runtime.current().copy())

@@ -80,7 +80,7 @@ def test_an_event_that_replaced_others_survives_its_consumer(simulated: Simulate
 
 @pytest.mark.medium
 @pytest.mark.parametrize("do", ["gate", "in C"])
-def test_what_waits_for_an_event_of_the_code_before(simulated: SimulatedStage, do: str) -> None:
+def test_an_event_starts_when_the_old_code_frees_its_limit(simulated: SimulatedStage, do: str) -> None:
     """Nothing else happens that would make the consumer look for events that may start."""
     consumer = simulated.consumer("--queue", "pages", "--grace", "0.2", app="tests.apps.limited")
     publish_pages(simulated, {"page": "a", "n": 0, "do": do})

@@ -34,7 +34,7 @@ def stage(tmp_path: Path, rabbit_vhost: str) -> Iterator[Stage]:
     its.end()
 
 
-def test_outcomes(stage: Stage) -> None:
+def test_only_failing_undecodable_and_crashing_events_are_buried(stage: Stage) -> None:
     (bad,) = stage.publish("plain", {"do": "fail", "n": "bad"})
     (rubbish,) = stage.publish("plain", b"\xff")
     (killer,) = stage.publish("plain", {"do": "segfault", "n": "killer"})
@@ -48,7 +48,7 @@ def test_outcomes(stage: Stage) -> None:
 
 
 @pytest.mark.medium
-def test_a_batch_with_a_killer(stage: Stage) -> None:
+def test_only_the_crashing_event_of_a_batch_is_buried(stage: Stage) -> None:
     ids = stage.publish("batch", *({"n": n, "do": "segfault" if n == 3 else "ok"} for n in range(20)))
     stage.consumer("--queue", "batch")
     stage.until(lambda: stage.dead("batch"))
@@ -57,7 +57,7 @@ def test_a_batch_with_a_killer(stage: Stage) -> None:
 
 
 @pytest.mark.medium
-def test_a_stop_gives_back_what_waits(stage: Stage) -> None:
+def test_a_shutdown_returns_the_waiting_events(stage: Stage) -> None:
     stage.publish("plain", *({"do": "gate", "n": n} for n in range(5)))
     consumer = stage.consumer("--queue", "plain")
     stage.until(lambda: stage.ns("begin"))
@@ -70,7 +70,7 @@ def test_a_stop_gives_back_what_waits(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_a_look_is_held_against_nobody(stage: Stage) -> None:
+def test_peeking_at_a_suspect_does_not_count_as_a_crash(stage: Stage) -> None:
     stage.broker.pause("plain")
     consumer = stage.consumer("--queue", "plain")
     stage.until(lambda: "plain is paused" in stage.log(consumer))
@@ -99,7 +99,9 @@ def test_slow_events_spread_over_two_consumers(stage: Stage) -> None:
 
 
 @pytest.mark.medium
-def test_the_broker_goes_away_with_events_in_hand(stage: Stage, rabbit_node: RabbitNode) -> None:
+def test_an_outage_loses_no_event_and_does_not_repeat_one_that_finishes(
+    stage: Stage, rabbit_node: RabbitNode
+) -> None:
     """Those that go on through it run once; those whose executor dies meanwhile run again."""
     proxy = Proxy(rabbit_node.port)
     stage.publish("plain", {"do": "gate", "n": "goes on", "gate": "first"}, *({"n": n} for n in range(20)))
@@ -153,7 +155,7 @@ def test_in_process_an_outcome_outlives_its_connection(stage: Stage, rabbit_node
 
 
 @pytest.mark.slow
-def test_a_stop_counts_what_waits_once_at_most(stage: Stage) -> None:
+def test_a_shutdown_redelivers_a_waiting_event_at_most_once(stage: Stage) -> None:
     """Twice would make suspects of events that no worker has ever seen."""
     consumer = stage.consumer("--queue", "plain")
     stage.publish("plain", *({"n": n} for n in range(300)))
@@ -168,7 +170,7 @@ def test_a_stop_counts_what_waits_once_at_most(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_a_queue_that_is_deleted_under_its_worker(stage: Stage) -> None:
+def test_a_deleted_queue_is_recreated_and_consumed(stage: Stage) -> None:
     """It is made again and consumed; what was in hand is finished, and its neighbour notices nothing."""
     consumer = stage.consumer("--queue", "plain", "--queue", "threads")
     stage.publish("plain", {"do": "gate", "n": "in hand"})
@@ -201,7 +203,7 @@ def returns(url: str, queue: str, count: int) -> list[int]:
 
 
 @pytest.mark.slow
-def test_foreign_messages_that_do_not_fit_when_published_again(stage: Stage) -> None:
+def test_foreign_messages_with_oversized_properties_do_not_block_the_queue(stage: Stage) -> None:
     """They are retried, buried or answered, and the events behind them are done."""
     long: Any = b"\xff" * 100  # as U+FFFD it would take 300 bytes, and 255 are the limit
     many = {f"postroom-{number}": "y" * 1000 for number in range(118)}
@@ -226,7 +228,7 @@ def test_foreign_messages_that_do_not_fit_when_published_again(stage: Stage) -> 
 
 
 @pytest.mark.medium
-def test_foreign_headers_of_every_kind(stage: Stage) -> None:
+def test_events_with_foreign_headers_of_any_type_run(stage: Stage) -> None:
     connection = pika.BlockingConnection(pika.URLParameters(stage.url))
     channel = connection.channel()
     channel.confirm_delivery()  # otherwise RabbitMQ may drop a message when the connection closes

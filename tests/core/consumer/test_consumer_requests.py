@@ -66,7 +66,7 @@ def ask(do: str, queue: str = "asks", timeout: float = PATIENCE, **more: Any) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_what_each_kind_of_worker_returns_is_the_reply(stage: Stage) -> None:
+def test_each_kind_of_handler_replies_with_its_return_value(stage: Stage) -> None:
     consumer(stage, "asks", "asks_class", "asks_async", "asks_on")
     assert ask("user") == {"name": "Ada", "visits": 1}
     assert sorted(ask("set")) == [1, 2]
@@ -104,7 +104,7 @@ def test_an_error_is_the_reply_by_name_and_nothing_is_tried_again(stage: Stage) 
 
 
 @pytest.mark.medium
-def test_what_is_no_json_or_too_large_is_said(stage: Stage) -> None:
+def test_an_unserialisable_or_oversized_result_fails_the_request(stage: Stage) -> None:
     consumer(stage)
     for do, said in (
         (
@@ -122,7 +122,7 @@ def test_what_is_no_json_or_too_large_is_said(stage: Stage) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_what_is_buried_is_told_too(stage: Stage) -> None:
+def test_the_caller_learns_that_its_request_was_buried(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed) as raised:
         ask("bury")
@@ -140,7 +140,7 @@ def test_what_is_buried_is_told_too(stage: Stage) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_who_swallows_the_time_limit_is_told_too(stage: Stage) -> None:
+def test_a_request_whose_handler_ignores_the_time_limit_fails_as_crashed(stage: Stage) -> None:
     stage.consumer("--queue", "asks", "--kill-after", "1", app=APP)
     with pytest.raises(RequestFailed) as raised:
         ask("swallow")
@@ -148,7 +148,7 @@ def test_who_swallows_the_time_limit_is_told_too(stage: Stage) -> None:
 
 
 @pytest.mark.medium
-def test_a_retry_is_a_retry_until_the_deadline(stage: Stage) -> None:
+def test_a_request_that_raises_retry_runs_again_until_its_deadline(stage: Stage) -> None:
     consumer(stage)
     assert ask("snooze") == {"do": "snooze"}
     with pytest.raises(RequestFailed) as raised:
@@ -166,7 +166,7 @@ def test_a_soft_time_limit_is_an_error(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_no_reply_in_time(stage: Stage) -> None:
+def test_an_unanswered_request_times_out_and_never_starts(stage: Stage) -> None:
     """Nobody consumes. When somebody does, it is not begun: nobody waits."""
     queue_json_publish("asks", {"n": "event"})  # first, because the timeouts leave no time to create the queue
     started = time.monotonic()
@@ -202,7 +202,7 @@ def test_an_ordinary_event_gets_no_reply_and_may_return_what_it_likes(stage: Sta
 
 
 @pytest.mark.slow
-def test_it_waits_while_the_workers_are_restarted(stage: Stage) -> None:
+def test_a_request_waits_while_the_workers_are_restarted(stage: Stage) -> None:
     first = consumer(stage)
     answers: list[Any] = []
     asking = [threading.Thread(target=lambda n=n: answers.append(ask("wait", seconds=0.05, n=n))) for n in range(30)]
@@ -218,7 +218,7 @@ def test_it_waits_while_the_workers_are_restarted(stage: Stage) -> None:
 
 
 @pytest.mark.medium
-def test_an_executor_that_is_killed_between_two_requests_is_no_matter(stage: Stage) -> None:
+def test_a_request_is_answered_after_an_idle_executor_was_killed(stage: Stage) -> None:
     its = consumer(stage)
     ask("ok")
     (executor,) = children(its.pid)
@@ -228,7 +228,7 @@ def test_an_executor_that_is_killed_between_two_requests_is_no_matter(stage: Sta
 
 @pytest.mark.medium
 @pytest.mark.parametrize("count", [long_runs.size(300, 2000)])
-def test_many_at_once_from_one_loop(stage: Stage, count: int) -> None:
+def test_concurrent_async_requests_use_bounded_threads_and_memory(stage: Stage, count: int) -> None:
     """One connection, a few threads for all, bounded memory."""
     consumer(stage, "asks_async")
     queue_json_request("asks_async", {})
@@ -271,7 +271,7 @@ def test_a_sync_request_is_refused_on_a_running_loop(stage: Stage) -> None:
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), 86_401])
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_what_is_wrong_is_said_before_anything_is_sent(stage: Stage, timeout: float) -> None:
+def test_an_invalid_request_is_refused_before_it_is_sent(stage: Stage, timeout: float) -> None:
     with pytest.raises(PostroomError, match="give seconds, more than 0, up to a day"):
         queue_json_request("asks", {}, timeout=timeout)
     with pytest.raises(WrongPayload):
@@ -281,7 +281,7 @@ def test_what_is_wrong_is_said_before_anything_is_sent(stage: Stage, timeout: fl
 
 
 @pytest.mark.medium
-def test_a_cancelled_task_gives_up(stage: Stage) -> None:
+def test_cancelling_an_async_request_does_not_affect_later_ones(stage: Stage) -> None:
     consumer(stage, "asks_async")
 
     async def cancel() -> None:

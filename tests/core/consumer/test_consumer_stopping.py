@@ -42,7 +42,7 @@ def test_a_stop_finishes_what_is_in_hand_and_gives_back_the_rest(stage: Stage, q
         (signal.SIGINT, signal.SIGINT),
     ],
 )
-def test_at_once(stage: Stage, ask: tuple[signal.Signals, ...]) -> None:
+def test_a_second_signal_or_sigquit_skips_the_grace_period(stage: Stage, ask: tuple[signal.Signals, ...]) -> None:
     stage.publish("other", {"do": "swallow", "n": 1})
     consumer = stage.consumer("--queue", "other")
     stage.until(lambda: stage.ns("begin"))
@@ -74,7 +74,7 @@ def test_a_shutdown_finishes_the_running_jobs_and_starts_no_other(simulated: Sim
 
 @pytest.mark.medium
 @under_both_commands
-def test_the_grace_is_kept(simulated: SimulatedStage) -> None:
+def test_an_event_that_outlasts_the_grace_period_returns_to_its_queue(simulated: SimulatedStage) -> None:
     (its,) = simulated.publish("plain", {"do": "swallow", "n": 1})
     consumer = simulated.consumer("--queue", "plain", "--grace", "0.5")
     simulated.until(lambda: simulated.ns("begin"))
@@ -89,7 +89,7 @@ def test_the_grace_is_kept(simulated: SimulatedStage) -> None:
 
 
 @pytest.mark.medium
-def test_a_stop_while_an_executor_starts(stage: Stage) -> None:
+def test_a_shutdown_does_not_wait_for_a_starting_executor(stage: Stage) -> None:
     consumer = stage.consumer("--all", app="tests.apps.slow_start")
     stage.until(lambda: children(consumer.pid))
     assert stage.stop(consumer) == 0

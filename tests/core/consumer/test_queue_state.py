@@ -81,7 +81,7 @@ def test_an_executor_that_died_meanwhile_leaves_the_event_to_be_run() -> None:
     settling(act)
 
 
-def test_done_while_the_connection_was_gone_is_not_run_again() -> None:
+def test_an_event_that_finishes_while_disconnected_does_not_run_again() -> None:
     def act(in_flight: InFlightEvents, settlement: Settlement, session: Session) -> None:
         event = running(in_flight)
         in_flight.take_back()
@@ -144,7 +144,7 @@ def test_an_event_that_was_buried_is_not_buried_again() -> None:
 
 
 @pytest.mark.parametrize("burials_that_fail", [1, 2])
-def test_what_cannot_be_put_back_costs_only_that_event(
+def test_a_retry_that_cannot_be_stored_affects_no_other_event(
     burials_that_fail: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is buried without its headers. If that fails too, it returns to its queue."""

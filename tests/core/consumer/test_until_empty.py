@@ -40,7 +40,7 @@ def run(stage, queues, *flags, **more):
     indirect=["anywhere"],
     ids=["sqlite-executors", "sqlite-in-process", "postgresql-in-process", "rabbitmq-executors"],
 )
-def test_it_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywhere, mode):
+def test_until_empty_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywhere, mode):
     stage = anywhere
     with closing(OutboxDatabase.open("shop", lambda: sqlite3.connect(stage.folder / "shop.db"))) as outbox:
         outbox.create_tables()
@@ -55,7 +55,7 @@ def test_it_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywher
 @pytest.mark.slow
 @MODES
 @pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
-def test_it_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
+def test_until_empty_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
     anywhere.publish("limited", *({"n": n} for n in range(4)))
     anywhere.publish("batches", {"n": 4}, {"n": 5})
     assert run(anywhere, ["limited", "batches"], *mode) == 0, anywhere.log()
@@ -63,13 +63,13 @@ def test_it_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
 
 
 @pytest.mark.slow
-def test_it_waits_for_events_that_it_has_postponed_for_a_limit(simulated):
+def test_until_empty_waits_for_events_that_it_has_postponed_for_a_limit(simulated):
     simulated.publish("by_key", *({"n": n} for n in range(260)), headers={h.LIMIT_KEY: "one"})
     assert run(simulated, ["by_key"]) == 0, simulated.log()
     assert sorted(simulated.ns()) == list(range(260))
 
 
-def test_it_waits_for_a_suspect_that_it_has_postponed(simulated):
+def test_until_empty_waits_for_a_suspect_that_it_has_postponed(simulated):
     simulated.publish("fragile", {"do": "os._exit", "n": "bad"})
     assert run(simulated, ["fragile"]) == 0, simulated.log()
     assert len(simulated.dead("fragile")) == 1
@@ -77,13 +77,13 @@ def test_it_waits_for_a_suspect_that_it_has_postponed(simulated):
 
 @pytest.mark.medium
 @MODES
-def test_it_runs_the_parallel_steps_of_a_flow(simulated, mode):
+def test_until_empty_runs_the_parallel_steps_of_a_flow(simulated, mode):
     simulated.publish("sums", [1, 2, 3])
     assert run(simulated, ["sums"], *mode) == 0, simulated.log()
     assert simulated.ns() == [12]
 
 
-def test_it_publishes_a_tick_that_is_due_and_no_later_ones(simulated):
+def test_until_empty_publishes_a_tick_that_is_due_and_no_later_ones(simulated):
     assert run(simulated, ["ticks"]) == 0, simulated.log()  # the schedule begins
     before, due = len(simulated.ns()), time.monotonic() + 1
     simulated.until(lambda: time.monotonic() > due)
@@ -93,7 +93,7 @@ def test_it_publishes_a_tick_that_is_due_and_no_later_ones(simulated):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
-def test_it_does_not_wait_for_the_retry_of_an_ordered_event(anywhere):
+def test_until_empty_does_not_wait_for_the_retry_of_an_ordered_event(anywhere):
     anywhere.broker.declare("ordered", keys=True)
     anywhere.publish("ordered", {"do": "fail", "n": 1}, {"n": 2}, headers={h.KEY: "a"})
     anywhere.publish("ordered", {"n": 3}, headers={h.KEY: "b"})
@@ -103,7 +103,7 @@ def test_it_does_not_wait_for_the_retry_of_an_ordered_event(anywhere):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("anywhere", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
-def test_it_leaves_an_event_to_the_consumer_that_runs_it(anywhere):
+def test_until_empty_leaves_an_event_to_the_consumer_that_runs_it(anywhere):
     anywhere.publish("plain", {"do": "gate", "n": 1})
     anywhere.consumer("--queue=plain", app=APP)
     anywhere.until(lambda: anywhere.ns("begin"))
@@ -111,7 +111,7 @@ def test_it_leaves_an_event_to_the_consumer_that_runs_it(anywhere):
 
 
 @pytest.mark.medium
-def test_it_says_why_it_goes_on_and_does_not_give_up_on_a_running_event(simulated):
+def test_until_empty_says_why_it_goes_on_and_does_not_give_up_on_a_running_event(simulated):
     simulated.publish("plain", {"do": "wait", "seconds": 130, "n": 1})
     consumer = start(simulated, ["plain"])
     simulated.until(lambda: simulated.log().count("not finished yet: jobs of plain are running") == 2, seconds=125)

@@ -16,7 +16,7 @@ STEPS = "tests.apps.buried_steps"
 
 
 @pytest.mark.slow
-def test_it_is_called_for_every_reason(stage: Stage) -> None:
+def test_on_buried_is_called_for_every_kind_of_burial(stage: Stage) -> None:
     """What another function raises is logged, and keeps it from nothing."""
     (failed,) = stage.publish("plain", {"do": "fail"})
     (unreadable,) = stage.publish("plain", b"[")
@@ -45,7 +45,7 @@ def test_it_is_called_for_every_reason(stage: Stage) -> None:
 
 
 @pytest.mark.medium
-def test_the_dead_letter_is_stored_afterwards(simulated: SimulatedStage) -> None:
+def test_the_dead_letter_is_stored_after_on_buried(simulated: SimulatedStage) -> None:
     """If the consumer is killed before, another one gives the event up again."""
     (event,) = simulated.publish("plain", {"do": "fail", "hook": "gate"})
     consumer = simulated.consumer("--queue", "plain", app=APP)
@@ -61,7 +61,7 @@ def test_the_dead_letter_is_stored_afterwards(simulated: SimulatedStage) -> None
     assert {letter["n"] for letter in simulated.effects("told")} == {event}
 
 
-def test_in_process(simulated: SimulatedStage) -> None:
+def test_an_in_process_consumer_calls_on_buried(simulated: SimulatedStage) -> None:
     (event,) = simulated.publish("plain", {"do": "fail"})
     consumer = simulated.consumer("--queue", "plain", "--in-process", app=APP)
     simulated.until(lambda: [letter.id for letter in simulated.dead("plain")] == [event])
@@ -71,7 +71,7 @@ def test_in_process(simulated: SimulatedStage) -> None:
 
 
 @pytest.mark.medium
-def test_it_is_called_again_if_its_process_ends(simulated: SimulatedStage) -> None:
+def test_on_buried_is_called_again_if_its_process_ends(simulated: SimulatedStage) -> None:
     (event,) = simulated.publish("plain", {"do": "fail", "hook": "crash once"})
     consumer = simulated.consumer("--queue", "plain", app=APP)
     simulated.until(lambda: simulated.dead("plain"))
@@ -81,7 +81,7 @@ def test_it_is_called_again_if_its_process_ends(simulated: SimulatedStage) -> No
 
 
 @pytest.mark.medium
-def test_one_that_hangs_holds_up_nothing(simulated: SimulatedStage) -> None:
+def test_a_hanging_on_buried_hook_blocks_no_event(simulated: SimulatedStage) -> None:
     """Its process is killed after a while. Other events run meanwhile, and the next dead letter is not affected."""
     (hangs,) = simulated.publish("plain", {"do": "fail", "hook": "hang"})
     consumer = simulated.consumer("--queue", "plain", app=APP)
@@ -96,7 +96,9 @@ def test_one_that_hangs_holds_up_nothing(simulated: SimulatedStage) -> None:
     assert simulated.stop(consumer) == 0
 
 
-def test_an_event_that_is_given_up_while_its_consumer_stops(simulated: SimulatedStage) -> None:
+def test_an_event_that_fails_during_a_shutdown_is_buried_with_its_hook_or_stays_queued(
+    simulated: SimulatedStage,
+) -> None:
     """It becomes a dead letter after the function, or it is still in its queue if there was no time for that."""
     (event,) = simulated.publish("last", {})
     consumer = simulated.consumer("--queue", "last", app=APP)

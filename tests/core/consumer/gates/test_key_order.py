@@ -39,7 +39,7 @@ def ends(stage: Stage, key: str) -> list[int]:
 
 
 @pytest.mark.slow
-def test_keys_side_by_side_each_in_order(stage: Stage) -> None:
+def test_keys_run_concurrently_and_each_keeps_its_order(stage: Stage) -> None:
     for number in range(30):
         for key in "abcdefgh":
             publish(stage, "ordered_threads", key, {"n": f"{key}-{number}"})
@@ -95,7 +95,7 @@ def test_an_event_that_kills_its_executor_holds_its_key_until_it_is_buried(stage
     assert stage.stop(consumer) == 0
 
 
-def test_several_in_hand_when_an_executor_dies(simulated: SimulatedStage) -> None:
+def test_all_running_keys_keep_their_order_when_their_executor_dies(simulated: SimulatedStage) -> None:
     """Which of them did it is not known: each runs alone, and every key keeps its order."""
     for key in "abcd":
         publish(simulated, "ordered_threads", key, {"n": f"{key}-0", "do": "gate"}, {"n": f"{key}-1"})
@@ -128,7 +128,7 @@ def test_a_consumer_that_dies_leaves_the_order_to_the_next(stage: Stage) -> None
 
 
 @pytest.mark.slow
-def test_a_stop_gives_back_and_the_order_stays(stage: Stage) -> None:
+def test_events_that_a_shutdown_returns_keep_their_order(stage: Stage) -> None:
     publish(stage, "ordered", "a", {"n": "a-0", "do": "gate"}, *({"n": f"a-{n}"} for n in range(1, 10)))
     publish(stage, "ordered", "b", {"n": "b-0", "do": "snooze for long"}, {"n": "b-1"})
     consumer = stage.consumer("--queue", "ordered", app=APP)
@@ -173,7 +173,7 @@ def test_a_pause_and_a_resume_keep_the_order(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
-def test_in_process(simulated: SimulatedStage) -> None:
+def test_an_in_process_consumer_keeps_the_order(simulated: SimulatedStage) -> None:
     publish(simulated, "ordered", "a", {"n": "a-0", "do": "fail at first"}, {"n": "a-1"})
     publish(simulated, "ordered", "b", {"n": "b-0"}, {"n": "b-1"})
     consumer = simulated.consumer("--queue", "ordered", "--in-process", app=APP)

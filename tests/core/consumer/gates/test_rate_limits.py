@@ -108,7 +108,7 @@ def test_nothing_is_held_for_longer_than_rabbitmq_allows(clock: Clock) -> None:
     assert [seconds for _, seconds in limits.choose_postponements([event(), event()], None, 4)] == [3600]
 
 
-def test_a_customer_with_very_many_leaves_room_for_others(clock: Clock) -> None:
+def test_a_key_with_a_large_backlog_leaves_room_for_others(clock: Clock) -> None:
     limits = RateLimits(Throttle(at_once=1, by_key=True))
     waiting = [event("7") for _ in range(250)] + [event("8")]
     postponements = limits.choose_postponements(waiting, None, 4)
@@ -122,7 +122,7 @@ def test_several_busy_customers_leave_room_for_others(clock: Clock) -> None:
     assert len(waiting) - len(postponements) < rate_limits.CROWDED_BACKLOG
 
 
-def test_a_customer_with_very_many_does_not_leave_the_queue_idle(clock: Clock) -> None:
+def test_a_key_with_a_large_backlog_does_not_leave_the_queue_idle(clock: Clock) -> None:
     limits, mean, slots = RateLimits(Throttle(at_once=2, by_key=True)), 0.01, 4
     ready = deque(event("7") for _ in range(3000))
     delayed: list[tuple[float, int, InFlightEvent]] = []

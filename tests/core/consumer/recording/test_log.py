@@ -16,7 +16,7 @@ def lines(stage: Stage) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-def test_a_line_for_each_event_and_each_failure(stage: Stage) -> None:
+def test_each_success_and_each_failure_is_logged(stage: Stage) -> None:
     """With the event's id, the attempt and the next try; and never with the payload."""
     good, bad = stage.publish("plain", {"n": 1, "secret": "hushhush"}, {"do": "fail", "n": 2, "secret": "hushhush"})
     stage.consumer("--queue", "plain", "--json", "--verbose")
@@ -31,7 +31,7 @@ def test_a_line_for_each_event_and_each_failure(stage: Stage) -> None:
 
 
 @pytest.mark.medium
-def test_not_a_line_for_each_event_unless_it_is_asked_for(stage: Stage) -> None:
+def test_successes_are_not_logged_by_default(stage: Stage) -> None:
     good = stage.publish("plain", {"n": 1})[0]
     stage.consumer("--queue", "plain")
     stage.until(lambda: stage.ns() == [1])
@@ -68,7 +68,7 @@ def test_an_event_is_done_also_if_nobody_reads_its_line(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_a_traceback_at_the_first_failure_and_once_for_all_that_fail_alike(stage: Stage) -> None:
+def test_a_repeated_traceback_is_logged_only_at_the_first_failure(stage: Stage) -> None:
     """The text of the exception may differ. Another error has a traceback of its own."""
     alike = stage.publish("plain", *({"do": "fail", "text": f"no {n}"} for n in range(20)))
     stage.publish("plain", {"do": "delegating"})
@@ -83,7 +83,7 @@ def test_a_traceback_at_the_first_failure_and_once_for_all_that_fail_alike(stage
 
 
 @pytest.mark.slow
-def test_a_traceback_of_events_that_have_no_second_attempt(stage: Stage) -> None:
+def test_the_traceback_is_logged_for_an_event_without_retries(stage: Stage) -> None:
     stage.publish("single", "bad", "bad")
     stage.consumer("--queue", "single", app="tests.apps.contexts")
     stage.until(lambda: len(stage.dead("single")) == 2)

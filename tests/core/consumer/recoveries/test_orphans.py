@@ -42,7 +42,7 @@ def test_a_task_may_run_on_for_long_and_holds_up_no_other(simulated, task):
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("then", "error"), [("fail", "ValueError"), ("kill", "WorkerLostError")])
-def test_its_failure_becomes_one_dead_letter_and_its_text_stays_out_of_the_stream(simulated, then, error):
+def test_a_failed_orphan_is_buried_once_and_its_error_stays_out_of_the_stream(simulated, then, error):
     tasks = Tasks(simulated)
     orphan(simulated, tasks, do="wait", seconds=20, then=then, text="ada@example.com")
     simulated.broker.mend("node-0")
@@ -76,7 +76,7 @@ def test_a_killed_task_without_acks_late_does_not_start_again(simulated):
     assert tasks.story("a") == ["begin", "WorkerLostError", "errback"]
 
 
-def test_the_consumer_that_holds_it_is_not_shown_as_idle(simulated):
+def test_a_consumer_that_holds_an_orphan_is_not_shown_as_idle(simulated):
     orphan(simulated, Tasks(simulated), do="wait", seconds=1000)
     command = simulated.start("-m", "postroom", "running", QUEUE)
     assert command.wait(30) == 0
@@ -84,7 +84,7 @@ def test_the_consumer_that_holds_it_is_not_shown_as_idle(simulated):
 
 
 @pytest.mark.medium
-def test_it_is_lost_when_the_reports_end(simulated):
+def test_an_orphan_counts_as_lost_when_its_reports_end(simulated):
     tasks = Tasks(simulated)
     first = orphan(simulated, tasks, do="wait", seconds=1000)
     simulated.broker.mend("node-0")

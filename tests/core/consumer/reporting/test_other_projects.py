@@ -35,7 +35,7 @@ def run(project: Project, tmp_path: Path) -> Iterator[Run]:
 
 
 @pytest.mark.slow
-def test_another_project_consumes_the_same_queue(project: Project, run: Run) -> None:
+def test_another_project_on_the_same_queue_is_reported(project: Project, run: Run) -> None:
     project.ok("declare", project.invites)
     run("monday", "shop")
     run("tuesday", "shop")

@@ -58,7 +58,7 @@ def swallower(rabbit_node: RabbitNode) -> Iterator[Swallower]:
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_a_new_subscription_mends_it(rabbit_stage: Stage, swallower: Swallower) -> None:
+def test_a_stalled_subscription_is_renewed(rabbit_stage: Stage, swallower: Swallower) -> None:
     consumer = hurried(rabbit_stage, url=swallower.through(rabbit_stage.url))
     rabbit_stage.until(lambda: rabbit_stage.broker.figures("plain").consumers == 1)
     swallower.swallowing = swallower.until_anew = True
@@ -71,7 +71,9 @@ def test_a_new_subscription_mends_it(rabbit_stage: Stage, swallower: Swallower) 
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_the_endpoint_tells_that_it_is_deaf_and_so_do_the_checks(rabbit_stage: Stage, swallower: Swallower) -> None:
+def test_a_stalled_subscription_fails_the_health_endpoint_and_the_checks(
+    rabbit_stage: Stage, swallower: Swallower
+) -> None:
     (port,) = free_ports(1)
     words = ("process_queue", "--app", "tests.apps.shapes", "--queue", "plain", "--health", str(port))
     url = swallower.through(rabbit_stage.url)
@@ -98,7 +100,9 @@ def test_idle_connections_keep_no_probe_out(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
-def test_where_that_does_not_help_it_ends(simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_consumer_exits_if_a_new_subscription_stalls_too(
+    simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def owed(session: SimulatedSession, queue: str) -> int:
         return simulated.broker.figures(queue).ready
 
@@ -117,7 +121,9 @@ def test_where_that_does_not_help_it_ends(simulated: SimulatedStage, monkeypatch
     assert simulated.broker.figures("plain").ready == 5
 
 
-def test_it_stays_healthy_while_the_broker_hangs(simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_consumer_stays_healthy_while_the_broker_hangs(
+    simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     requests: list[str] = []
     answers: list[bool] = []
 
@@ -146,7 +152,7 @@ def test_it_stays_healthy_while_the_broker_hangs(simulated: SimulatedStage, monk
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_systemd_hears_nothing_while_it_is_deaf(rabbit_stage: Stage, swallower: Swallower) -> None:
+def test_systemd_gets_no_heartbeat_while_a_subscription_is_stalled(rabbit_stage: Stage, swallower: Swallower) -> None:
     name = f"postroom-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0{name}")
@@ -169,7 +175,7 @@ def test_systemd_hears_nothing_while_it_is_deaf(rabbit_stage: Stage, swallower: 
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_it_is_not_deaf_that_has_its_hands_full_or_is_paused(rabbit_stage: Stage) -> None:
+def test_a_busy_or_paused_queue_does_not_count_as_stalled(rabbit_stage: Stage) -> None:
     """Two long jobs at two consumers, and others that wait behind them; then a pause."""
     consumers = [hurried(rabbit_stage), hurried(rabbit_stage)]
     rabbit_stage.publish("plain", *({"do": "gate", "n": n} for n in range(6)))
