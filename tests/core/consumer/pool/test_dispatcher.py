@@ -61,11 +61,11 @@ class Pool:
         self.unstarted.setdefault((executor, work.queue), deque()).extend(item.place for item in work.items)
         self.start((executor, work.queue))
 
-    def start(self, where):
-        while self.unstarted[where] and self.running[where] < self.allowed[where]:
-            self.running[where] += 1
-            end = self.now + self.seconds[where[1]]
-            heapq.heappush(self.ends, (end, next(self.numbers), where, self.unstarted[where].popleft()))
+    def start(self, slot_key):
+        while self.unstarted[slot_key] and self.running[slot_key] < self.allowed[slot_key]:
+            self.running[slot_key] += 1
+            end = self.now + self.seconds[slot_key[1]]
+            heapq.heappush(self.ends, (end, next(self.numbers), slot_key, self.unstarted[slot_key].popleft()))
 
     def publish(self, queue, number):
         for _ in range(number):
@@ -73,12 +73,12 @@ class Pool:
         self.dispatcher.feed()
 
     def finish_one(self):
-        self.now, _, where, place = heapq.heappop(self.ends)
-        executor, name = where
+        self.now, _, slot_key, place = heapq.heappop(self.ends)
+        executor, name = slot_key
         queue, seconds = self.queues[int(name[1:])], self.seconds[name]
-        self.running[where] -= 1
+        self.running[slot_key] -= 1
         self.used[name] += seconds
-        self.start(where)
+        self.start(slot_key)
         executor.workload.take([place])
         queue.timing.add(seconds, 1)
         self.dispatcher.add_run_time(queue, seconds)

@@ -2,7 +2,6 @@
 
 import itertools
 import json
-from pathlib import Path
 
 import pytest
 
@@ -10,9 +9,9 @@ from testbed.waiting import PATIENCE
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, children
 
-TAKES = 0.7  # seconds that tests.apps.slow_start takes to import
+IMPORT_SECONDS = 0.7  # seconds that tests.apps.slow_start takes to import
 
-GOOD = """
+WORKING_APP = """
 from postroom import Queue, assign_queue
 from tests.apps.acts import act
 queue = Queue("mended", backoff=0.02)
@@ -21,19 +20,19 @@ assign_queue(queue)(act)
 
 
 @pytest.mark.medium
-def test_the_first_start_fails(stage: Stage) -> None:
+def test_an_application_that_cannot_be_imported_ends_the_worker(stage: Stage) -> None:
     consumer = stage.consumer("--all", app="tests.apps.broken")
     assert consumer.wait(PATIENCE) == 1
     assert "tests.apps.broken cannot be started" in stage.log()
     assert "ZeroDivisionError" in stage.log()
-    exits = stage.consumer("--all", app="tests.apps.exits")
-    assert exits.wait(PATIENCE) == 1
-    assert "tests.apps.exits cannot be started" in stage.log(exits)
-    assert "SystemExit: 3" in stage.log(exits)
+    exiting_consumer = stage.consumer("--all", app="tests.apps.exits")
+    assert exiting_consumer.wait(PATIENCE) == 1
+    assert "tests.apps.exits cannot be started" in stage.log(exiting_consumer)
+    assert "SystemExit: 3" in stage.log(exiting_consumer)
 
 
 def test_declarations_that_cannot_be_decoded_fail_the_start(stage: Stage) -> None:
-    (stage.folder / "mistyped.py").write_text(f"{GOOD}queue.max_crashes = '3'")
+    (stage.folder / "mistyped.py").write_text(f"{WORKING_APP}queue.max_crashes = '3'")
     assert stage.consumer("--all", app="mistyped", PYTHONPATH=f"{stage.folder}:src:.").wait(PATIENCE) == 1
     assert "mistyped cannot be started" in stage.log()
     assert "has a value of the wrong type: Expected `int`, got `str`" in stage.log()
@@ -41,7 +40,7 @@ def test_declarations_that_cannot_be_decoded_fail_the_start(stage: Stage) -> Non
 
 @pytest.mark.slow
 def test_gevents_threads_are_refused(stage: Stage) -> None:
-    (stage.folder / "greenlets.py").write_text(f"from gevent import monkey\nmonkey.patch_all()\n{GOOD}")
+    (stage.folder / "greenlets.py").write_text(f"from gevent import monkey\nmonkey.patch_all()\n{WORKING_APP}")
     for flags in ((), ("--in-process",)):
         consumer = stage.consumer("--all", *flags, app="greenlets", PYTHONPATH=f"{stage.folder}:src:.")
         assert consumer.wait(PATIENCE) == 1
@@ -49,7 +48,7 @@ def test_gevents_threads_are_refused(stage: Stage) -> None:
         assert "Traceback" not in stage.log(consumer)
 
 
-def test_once_needs_django(stage: Stage) -> None:
+def test_once_without_a_database_fails_the_start(stage: Stage) -> None:
     (stage.folder / "once_app.py").write_text(
         "from postroom import assign_queue\n@assign_queue('once', once=True)\ndef book(event): ...\n"
     )
@@ -59,13 +58,13 @@ def test_once_needs_django(stage: Stage) -> None:
     assert "Traceback" not in stage.log()
 
 
-def test_an_unknown_queue(stage: Stage) -> None:
+def test_an_unknown_queue_is_refused_with_a_suggestion(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "plane")
     assert consumer.wait(PATIENCE) == 1
     assert stage.log() == "postroom: no handler is assigned to a queue 'plane'; did you mean 'plain'?\n"
 
 
-def test_a_jobs_queue_is_named_with_celerys_flag(stage: Stage) -> None:
+def test_celerys_flag_refuses_the_queue_of_a_job(stage: Stage) -> None:
     consumer = stage.consumer("-Q", "plain")
     assert consumer.wait(PATIENCE) == 1
     assert stage.log() == "postroom: 'plain' is not one of Celery's queues, as -Q expects: use --queue plain\n"
@@ -78,9 +77,9 @@ def test_a_broker_in_memory_is_refused(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_a_module_that_breaks_and_is_mended(stage: Stage) -> None:
+def test_a_broken_module_is_logged_once_and_retried_until_it_is_fixed(stage: Stage) -> None:
     app = stage.folder / "mended_app.py"
-    app.write_text(GOOD)
+    app.write_text(WORKING_APP)
     consumer = stage.consumer("--all", app="mended_app", PYTHONPATH=f"{stage.folder}:src:.")
     stage.publish("mended", {"n": 1})
     stage.until(lambda: stage.ns() == [1] and stage.empty("mended"))
@@ -99,24 +98,24 @@ def test_a_module_that_breaks_and_is_mended(stage: Stage) -> None:
     assert stage.log(consumer).count("SyntaxError") == 1
     # What waits is there for other consumers to take.
     stage.until(lambda: stage.broker.figures("mended").ready >= 1)
-    app.write_text(GOOD)
+    app.write_text(WORKING_APP)
     stage.until(lambda: 3 in stage.ns())
     assert stage.stop(consumer) == 0
 
 
 @pytest.mark.medium
-def test_recycling_by_count_without_a_gap_or_a_loss(stage: Stage) -> None:
+def test_recycling_by_count_causes_no_pause_and_loses_no_event(stage: Stage) -> None:
     """The next executor has started, which takes its time, before the last event goes to the old one."""
     count = 400
     consumer = stage.consumer("--queue", "slowly_recycled", app="tests.apps.slow_start")
     stage.publish("slowly_recycled", *({"n": n, "do": "wait", "seconds": 0.02} for n in range(count)))
     stage.until(lambda: len({effect["pid"] for effect in stage.effects("end")}) >= 2)
     assert stage.stop(consumer) == 0
-    waiting = [json.loads(each.body)["n"] for each in stage.broker.peek("slowly_recycled", count)]
+    waiting = [json.loads(message.body)["n"] for message in stage.broker.peek("slowly_recycled", count)]
     assert sorted(stage.ns() + waiting) == list(range(count))
     assert stage.dead("slowly_recycled") == []
     ends = sorted(effect["at"] for effect in stage.effects("end"))
-    assert max(later - sooner for sooner, later in itertools.pairwise(ends)) < TAKES
+    assert max(later - sooner for sooner, later in itertools.pairwise(ends)) < IMPORT_SECONDS
 
 
 def test_one_executor_is_left_after_recycling(simulated: SimulatedStage) -> None:
@@ -130,7 +129,7 @@ def test_one_executor_is_left_after_recycling(simulated: SimulatedStage) -> None
 
 
 @pytest.mark.medium
-def test_recycling_by_memory(stage: Stage) -> None:
+def test_an_executor_over_its_memory_limit_is_replaced(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "fat")
     stage.until(lambda: len(children(consumer.pid)) == 1 and stage.broker.figures("fat").consumers == 1)
     (first,) = children(consumer.pid)
@@ -141,7 +140,7 @@ def test_recycling_by_memory(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
-def test_recycling_by_memory_when_no_event_succeeds(simulated: SimulatedStage) -> None:
+def test_a_failed_event_also_triggers_recycling_by_memory(simulated: SimulatedStage) -> None:
     consumer = simulated.consumer("--queue", "leaking", app="tests.apps.recycling")
     simulated.publish("leaking", {"do": "fail"})
     simulated.until(lambda: simulated.dead("leaking"))
@@ -186,7 +185,7 @@ def test_an_oversized_suspect_is_buried_without_a_run(stage: Stage, header: str)
 
 
 @pytest.mark.medium
-def test_in_process(stage: Stage, tmp_path: Path) -> None:
+def test_an_in_process_worker_runs_every_kind_of_handler_itself(stage: Stage) -> None:
     stage.publish("plain", {"n": 1}, {"n": 2, "do": "fail"}, b"rubbish", b'"' + b"x" * 2000 + b'"')
     stage.publish("tasks", {"n": 3})
     stage.publish("batch", {"n": 4}, {"n": 5})
@@ -195,6 +194,14 @@ def test_in_process(stage: Stage, tmp_path: Path) -> None:
     assert {effect["pid"] for effect in stage.effects("begin")} == {consumer.pid}
     assert not children(consumer.pid)
     assert any("max_bytes is 1000" in reason for reason in stage.reasons("plain").values())
+
+
+@pytest.mark.medium
+def test_an_in_process_worker_finishes_only_its_running_event_at_shutdown(stage: Stage) -> None:
+    consumer = stage.consumer("--all", "--in-process")
+    # After a quick event, the worker prefetches several.
+    stage.publish("plain", {"n": 1})
+    stage.until(lambda: 1 in stage.ns())
     stage.publish("plain", {"n": 6, "do": "gate"}, {"n": 7})
     stage.until(lambda: 6 in stage.ns("begin"))
     consumer.terminate()

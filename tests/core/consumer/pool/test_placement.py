@@ -1,4 +1,4 @@
-"""A queue whose worker cannot start stands still alone; the others of its executor go on."""
+"""A handler that cannot start stops only its own queue. The other queues of its executor go on."""
 
 import signal
 
@@ -15,20 +15,20 @@ QUEUES = ("sound", "mail", "sms", "letters")
 APP = "tests.apps.brittle_ones"
 
 
-def away(stage: Stage, queue: str, why: str = "no answer from its server") -> None:
-    (stage.folder / f"away-{queue}").write_text(why)
+def break_handler(stage: Stage, queue: str, reason: str = "no answer from its server") -> None:
+    (stage.folder / f"away-{queue}").write_text(reason)
 
 
-def mended(stage: Stage, queue: str) -> None:
+def fix_handler(stage: Stage, queue: str) -> None:
     (stage.folder / f"away-{queue}").unlink()
 
 
 def pids(stage: Stage, n: int) -> set[int]:
-    return {each["pid"] for each in stage.effects("end") if each["n"] == n}
+    return {effect["pid"] for effect in stage.effects("end") if effect["n"] == n}
 
 
-def tries(stage: Stage, queue: str) -> int:
-    return len([each for each in stage.effects("start") if each["queue"] == queue])
+def count_starts(stage: Stage, queue: str) -> int:
+    return len([effect for effect in stage.effects("start") if effect["queue"] == queue])
 
 
 def problems(stage: Stage) -> dict[str, str]:
@@ -37,23 +37,23 @@ def problems(stage: Stage) -> dict[str, str]:
 
 
 def attempts(stage: Stage, *ns: int) -> list[int]:
-    return [each["attempt"] for each in stage.effects("begin") if each["n"] in ns]
+    return [effect["attempt"] for effect in stage.effects("begin") if effect["n"] in ns]
 
 
 def start_without_mail(stage: Stage) -> Process:
     """Starts a consumer of all queues, of which mail cannot start."""
-    away(stage, "mail")
+    break_handler(stage, "mail")
     stage.publish("sound", {"n": 1})
     stage.publish("mail", {"n": 2})
     stage.publish("sms", {"n": 3})
-    its = stage.consumer("--all", app=APP)
+    consumer = stage.consumer("--all", app=APP)
     stage.until(lambda: {1, 3} <= set(stage.ns()))
-    return its
+    return consumer
 
 
-def test_one_of_three_cannot_start(simulated: SimulatedStage) -> None:
+def test_a_handler_that_cannot_start_stops_only_its_queue(simulated: SimulatedStage) -> None:
     consumer = start_without_mail(simulated)
-    simulated.until(lambda: tries(simulated, "mail") >= 2)
+    simulated.until(lambda: count_starts(simulated, "mail") >= 2)
     assert (
         simulated.log().count("cannot start")
         == simulated.log().count("mail cannot start; Postroom keeps trying")
@@ -62,12 +62,12 @@ def test_one_of_three_cannot_start(simulated: SimulatedStage) -> None:
     assert "ConnectionError: no answer from its server" in simulated.log()
     assert problems(simulated).keys() == {"mail"}
     assert [simulated.broker.figures(queue).consumers for queue in QUEUES] == [1, 0, 1, 1]
-    away(simulated, "mail", "it does not know us")
+    break_handler(simulated, "mail", "it does not know us")
     simulated.until(lambda: "it does not know us" in simulated.log())
     # The others' executor was not started for it again.
-    assert tries(simulated, "sms") == 1
+    assert count_starts(simulated, "sms") == 1
     assert pids(simulated, 1) == pids(simulated, 3)
-    mended(simulated, "mail")
+    fix_handler(simulated, "mail")
     simulated.until(lambda: all(simulated.empty(queue) for queue in QUEUES))
     assert simulated.log().count("cannot start") == 2
     assert "mail can start again" in simulated.log()
@@ -79,48 +79,48 @@ def test_one_of_three_cannot_start(simulated: SimulatedStage) -> None:
 
 
 @pytest.mark.slow
-def test_who_asks_hears_of_that_queue_alone(stage: Stage) -> None:
+def test_checks_report_only_the_queue_that_cannot_start(stage: Stage) -> None:
     consumer = start_without_mail(stage)
-    why = "its executor does not start: ConnectionError: no answer from its server"
-    assert problems(stage) == {"mail": why}
+    reason = "its executor does not start: ConnectionError: no answer from its server"
+    assert problems(stage) == {"mail": reason}
     for words in (("check", "consumers"), ("check", "worker", "mail"), ("doctor",)):
-        told = stage.fork("-m", "postroom", *words, "--app", APP)
-        assert told.wait(PATIENCE) == (1 if words == ("doctor",) else 2)
-        lines = [line for line in stage.log(told).splitlines() if "cannot run jobs" in line]
+        command = stage.fork("-m", "postroom", *words, "--app", APP)
+        assert command.wait(PATIENCE) == (1 if words == ("doctor",) else 2)
+        lines = [line for line in stage.log(command).splitlines() if "cannot run jobs" in line]
         assert lines
-        assert all("mail: " in line and why in line for line in lines), lines
+        assert all("mail: " in line and reason in line for line in lines), lines
     assert stage.stop(consumer) == 0
     assert stage.broker.figures("mail").ready == 1
-    assert {each["queue"] for each in stage.effects("stop")} == {"sms", "letters"}
+    assert {effect["queue"] for effect in stage.effects("stop")} == {"sms", "letters"}
 
 
-def test_none_can_start_at_first(simulated: SimulatedStage) -> None:
-    away(simulated, "mail")
-    away(simulated, "sms", "no route")
+def test_queues_recover_separately_if_none_could_start(simulated: SimulatedStage) -> None:
+    break_handler(simulated, "mail")
+    break_handler(simulated, "sms", "no route")
     simulated.publish("mail", {"n": 2})
     simulated.publish("sms", {"n": 3})
     consumer = simulated.consumer("--queue", "mail", "--queue", "sms", app=APP)
-    simulated.until(lambda: tries(simulated, "sms") >= 2)
+    simulated.until(lambda: count_starts(simulated, "sms") >= 2)
     assert len(simulated.children(consumer.pid)) <= 1
-    mended(simulated, "sms")
+    fix_handler(simulated, "sms")
     simulated.until(lambda: 3 in simulated.ns())
-    mended(simulated, "mail")
+    fix_handler(simulated, "mail")
     simulated.until(lambda: simulated.empty("mail") and simulated.empty("sms"))
     assert [simulated.log().count(f"{queue} cannot start") for queue in ("mail", "sms")] == [1, 1]
     assert simulated.stop(consumer) == 0
 
 
-def test_the_code_is_loaded_anew_around_it(simulated: SimulatedStage) -> None:
+def test_a_reload_tolerates_only_the_handlers_that_failed_before(simulated: SimulatedStage) -> None:
     consumer = start_without_mail(simulated)
     consumer.send_signal(signal.SIGHUP)
     simulated.until(lambda: "loaded the new code" in simulated.log())
     simulated.publish("sms", {"n": 4})
     simulated.until(lambda: 4 in simulated.ns())
     assert not pids(simulated, 4) & pids(simulated, 3)
-    mended(simulated, "mail")
+    fix_handler(simulated, "mail")
     simulated.until(lambda: simulated.empty("mail"))
     # What the code before can do, the new must be able to do too.
-    away(simulated, "sms", "another key")
+    break_handler(simulated, "sms", "another key")
     consumer.send_signal(signal.SIGHUP)
     simulated.until(lambda: "the new code cannot start" in simulated.log())
     simulated.publish("sms", {"n": 5})
@@ -130,11 +130,11 @@ def test_the_code_is_loaded_anew_around_it(simulated: SimulatedStage) -> None:
     assert simulated.stop(consumer) == 0
 
 
-def test_suspects_of_the_others_run_alone(simulated: SimulatedStage) -> None:
+def test_suspects_run_alone_while_another_queue_cannot_start(simulated: SimulatedStage) -> None:
     consumer = simulated.consumer("--all", app=APP)
     simulated.publish("sms", {"n": 3, "do": "gate"})
     simulated.until(lambda: 3 in simulated.ns("begin"))
-    away(simulated, "mail")
+    break_handler(simulated, "mail")
     (killer,) = simulated.publish("sound", {"n": 1, "do": "segfault"})
     simulated.until(lambda: "another is started" in simulated.log())
     simulated.publish("mail", {"n": 2})
@@ -142,7 +142,7 @@ def test_suspects_of_the_others_run_alone(simulated: SimulatedStage) -> None:
     simulated.until(lambda: simulated.dead("sound") and simulated.empty("sound") and simulated.empty("sms"))
     assert simulated.reasons("sound").keys() == {killer}
     assert (simulated.ns(), set(attempts(simulated, 3))) == ([3], {1})
-    mended(simulated, "mail")
+    fix_handler(simulated, "mail")
     simulated.until(lambda: simulated.empty("mail"))
     assert attempts(simulated, 2) == [1]
     assert simulated.stop(consumer) == 0
@@ -152,18 +152,18 @@ def test_a_suspect_whose_worker_cannot_start_goes_back_marked(simulated: Simulat
     simulated.consumer("--all", app=APP)
     simulated.publish("sms", {"n": 3, "do": "gate"})
     simulated.until(lambda: 3 in simulated.ns("begin"))
-    away(simulated, "sms")
+    break_handler(simulated, "sms")
     simulated.publish("sound", {"n": 1, "do": "segfault"})
     simulated.until(lambda: simulated.broker.peek("sms", 1))
     assert h.is_suspect(simulated.broker.peek("sms", 1)[0].headers)
     simulated.open_gate()
-    mended(simulated, "sms")
+    fix_handler(simulated, "sms")
     simulated.until(lambda: simulated.dead("sound") and simulated.empty("sms"))
     assert (simulated.ns(), attempts(simulated, 3)) == ([3], [1, 1])
 
 
 @pytest.mark.slow
-def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
+def test_a_failed_restart_returns_unstarted_events_and_finishes_running_ones(either: Stage) -> None:
     stage = either
     for queue in QUEUES:
         stage.broker.declare(queue, keys=queue == "letters")
@@ -175,8 +175,8 @@ def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
     stage.publish("letters", {"n": 500, "do": "gate"}, *({"n": n} for n in range(501, 505)), headers={h.KEY: "k"})
     # Others of it are taken too, unless the consumer has seen for long enough how slow it has become.
     stage.until(lambda: {200, 500} <= set(stage.ns("begin")))
-    away(stage, "mail")
-    away(stage, "letters")
+    break_handler(stage, "mail")
+    break_handler(stage, "letters")
     stage.publish("sound", *({"n": n} for n in range(300, 305)))  # with the third the executor is recycled
     # What was not begun is there for others; what is in hand is finished.
     stage.until(lambda: stage.broker.figures("mail").ready == 4)
@@ -187,8 +187,8 @@ def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
     assert pids(stage, 401) == pids(stage, 400) != pids(stage, 0)
     stage.open_gate()
     stage.until(lambda: 200 in stage.ns())
-    mended(stage, "mail")
-    mended(stage, "letters")
+    fix_handler(stage, "mail")
+    fix_handler(stage, "letters")
     stage.until(lambda: {204, 504} <= set(stage.ns()))  # RabbitMQ does not tell what is in hand
     assert sorted(stage.ns()) == [*range(205), *range(300, 305), 400, 401, *range(500, 505)]
     assert [n for n in stage.ns() if n >= 500] == [*range(500, 505)]
@@ -241,7 +241,7 @@ def test_a_slow_constructor_is_logged_and_awaited(simulated: SimulatedStage, fla
     simulated.until(lambda: "the handler of mail is still starting after 10 s, and holds up" in simulated.log())
     (simulated.folder / "slow-mail").unlink()
     simulated.until(lambda: len(simulated.ns()) == 4)
-    assert len({each["pid"] for each in simulated.effects("end")}) == 1
+    assert len({effect["pid"] for effect in simulated.effects("end")}) == 1
 
 
 def test_a_reload_waits_for_a_slow_constructor(simulated: SimulatedStage) -> None:

@@ -19,7 +19,7 @@ QUEUES = (
 
 
 @pytest.mark.slow
-def test_all_together(stage: Stage) -> None:
+def test_handlers_that_depend_on_their_thread_lose_no_attempt_beside_others(stage: Stage) -> None:
     for queue in QUEUES:
         stage.publish(queue, 1)
     consumer = stage.consumer("--all", app=APP)
@@ -45,7 +45,7 @@ def test_all_together(stage: Stage) -> None:
     "queues",
     [("signals", "connection_of_import"), ("signals_in_start", "signals")],
 )
-def test_two_that_need_the_main_thread(either: Stage, queues: tuple[str, str]) -> None:
+def test_two_handlers_that_need_the_main_thread_get_an_executor_each(either: Stage, queues: tuple[str, str]) -> None:
     stage = either
     for queue in queues:
         stage.publish(queue, 1)
@@ -57,7 +57,7 @@ def test_two_that_need_the_main_thread(either: Stage, queues: tuple[str, str]) -
 
 
 @pytest.mark.slow
-def test_one_needs_the_main_thread_when_new_code_has_taken_over(stage: Stage) -> None:
+def test_old_code_that_needs_the_main_thread_gets_no_executor_after_a_reload(stage: Stage) -> None:
     """The old code has no further executors then."""
     consumer = stage.consumer("--queue", "signals", "--queue", "connection_of_import", app=APP)
     stage.publish("signals", 2)

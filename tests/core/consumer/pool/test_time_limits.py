@@ -84,7 +84,7 @@ def test_an_executor_that_answers_gets_no_signal_for_its_stacks(simulated: Simul
     ("queue", "where"),
     [("unhurried", "in gate"), ("unhurried_tasks", "in sleep")],
 )
-def test_consumers_report_where_a_worker_is_that_runs_for_too_long(stage: Stage, queue: str, where: str) -> None:
+def test_a_consumer_reports_the_stack_of_a_slow_handler(stage: Stage, queue: str, where: str) -> None:
     stage.publish(queue, {"do": "gate" if queue == "unhurried" else "sleep"})
     stage.consumer("--queue", queue)
 
@@ -101,7 +101,7 @@ def test_consumers_report_where_a_worker_is_that_runs_for_too_long(stage: Stage,
 
 @pytest.mark.medium
 @pytest.mark.parametrize("do", ["swallow", "in C"])
-def test_the_hard_limit_kills(stage: Stage, do: str) -> None:
+def test_the_hard_limit_kills_the_executor_and_counts_an_attempt(stage: Stage, do: str) -> None:
     (late,) = stage.publish("quick", {"do": do})
     consumer = stage.consumer("--queue", "quick", "--grace", "0.3")
     stage.publish("quick", {"n": "good"})
@@ -140,7 +140,7 @@ def test_neighbours_get_their_grace_and_are_not_counted(simulated: SimulatedStag
 
 
 @pytest.mark.medium
-def test_a_hard_limit_ends_the_whole_group(stage: Stage) -> None:
+def test_a_hard_limit_also_kills_the_handlers_child_processes(stage: Stage) -> None:
     stage.publish("quick", {"do": "grandchild"})
     stage.consumer("--queue", "quick", "--grace", "0.2")
     stage.until(lambda: stage.effects("grandchild"))
@@ -149,7 +149,7 @@ def test_a_hard_limit_ends_the_whole_group(stage: Stage) -> None:
 
 
 @pytest.mark.slow
-def test_decoding_is_limited_too(stage: Stage) -> None:
+def test_a_validator_that_hangs_or_crashes_buries_only_its_event(stage: Stage) -> None:
     """A validator that never returns, and one that segfaults, in a batch."""
     bad = stage.publish("guarded", {"how": "spin"}, {"how": "segfault"}, {"how": "key error"})
     stage.publish("guarded", {"how": "good"})

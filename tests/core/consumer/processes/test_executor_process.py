@@ -29,7 +29,7 @@ class Looked(dict[int, InFlightEvent]):
         return 1
 
 
-def test_the_consumer_rests_while_an_executor_ends_without_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_consumer_does_not_spin_while_an_executor_ends_without_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor_process, "python_command", lambda *words: ["sleep", "60"])
 
     async def end() -> int:

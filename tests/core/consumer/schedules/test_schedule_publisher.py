@@ -22,7 +22,7 @@ from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import messages
 
 
-class Faulty(MemoryBroker):
+class FaultyBroker(MemoryBroker):
     """Raises what no broker should raise, once."""
 
     faults = 1
@@ -35,17 +35,17 @@ class Faulty(MemoryBroker):
 
 
 @pytest.mark.slow
-def test_it_goes_on_after_an_unexpected_exception(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_schedule_starts_over_after_an_unexpected_exception(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_until_it_has_published())
     assert "report: its schedule has failed, and begins again" in caplog.text
 
 
 async def _until_it_has_published() -> None:
-    await _publish_with(Faulty(), ScheduleTimes(seconds=0.2))
+    await _publish_with(FaultyBroker(), ScheduleTimes(seconds=0.2))
 
 
 @pytest.mark.slow
-def test_a_schedule_that_returns_begins_now(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_restored_schedule_does_not_catch_up_on_its_absence(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_replace_and_return())
     assert "another worker" not in caplog.text
 
@@ -79,8 +79,8 @@ async def _disagree(caplog: pytest.LogCaptureFixture) -> None:
             await _until_published(broker)
     for _ in range(4):
         await _until_published(broker)
-    for each in (running, other):
-        each.cancel()
+    for task in (running, other):
+        task.cancel()
     await asyncio.gather(running, other, return_exceptions=True)
 
 
@@ -118,7 +118,7 @@ def test_a_doubtful_schedule_is_logged_at_the_start(caplog: pytest.LogCaptureFix
     assert 'report: check its schedule. "0 7 * * * *" has six fields' in caplog.text
 
 
-class Counting(MemoryBroker):
+class CountingBroker(MemoryBroker):
     """Counts the reads of streams."""
 
     reads = 0
@@ -130,7 +130,7 @@ class Counting(MemoryBroker):
 
 def test_a_schedule_that_is_not_due_does_not_read_its_stream(monkeypatch):
     monkeypatch.setattr(wall_clock, "MAX_SLEEP", 0.001)
-    broker = Counting("memory://not-due")
+    broker = CountingBroker("memory://not-due")
     schedule = ScheduleTimes(seconds=3650 * 86400)
     # Another consumer has published the latest event, so this one stands by.
     stream = TypedStream(broker, schedule_stream_name("rare"), ScheduleRecord)
@@ -153,7 +153,7 @@ def test_a_schedule_that_is_not_due_does_not_read_its_stream(monkeypatch):
     assert asyncio.run(wait_beside_a_frequent_schedule()) == 0
 
 
-class SlowToStart(MemoryBroker):
+class SlowBroker(MemoryBroker):
     """Needs half a second to create a stream."""
 
     created: datetime | None = None
@@ -166,7 +166,7 @@ class SlowToStart(MemoryBroker):
 
 
 def test_a_time_that_passes_while_the_stream_is_created_is_published() -> None:
-    broker = SlowToStart("memory://slow-to-start")
+    broker = SlowBroker("memory://slow-to-start")
     asyncio.run(_publish_with(broker, ScheduleTimes(seconds=0.2, missed="all")))
     first = json.loads(broker.peek("report", 1)[0].body)
     assert broker.created is not None

@@ -293,7 +293,7 @@ def test_a_lone_job_gets_the_main_thread(simulated):
 
 
 @pytest.mark.parametrize("flags", [("worker",), ("worker", "--threads", "4"), ("process_queue", "--all")])
-def test_a_job_that_is_not_thread_safe_never_has_company(simulated, flags):
+def test_a_job_that_is_not_thread_safe_never_shares_its_process(simulated, flags):
     for queue in ("unsafe", "waits", "declared"):
         backlog(simulated, queue, 6)
     simulated.fork("-m", "postroom", *flags, "--app", APP)
@@ -393,7 +393,7 @@ def test_jobs_stay_within_the_limit_of_open_files(simulated):
     assert "limit of open files" in simulated.log()
 
 
-def test_it_logs_what_it_has_found(simulated):
+def test_a_worker_logs_its_resources_at_the_start(simulated):
     start(simulated, "--memory", "1GB", "--connections", "12")
     simulated.until(lambda: "this worker has" in simulated.log())
     assert re.search(r"has 2 cores, 8\d\d MB free and database connections for 12 jobs", simulated.log())
@@ -407,7 +407,7 @@ def test_process_queue_still_runs_one_job_at_a_time(simulated):
     assert "start postroom worker instead" in bottleneck(simulated, "waits")
 
 
-def test_flags_give_it_a_fixed_size(simulated):
+def test_flags_give_a_worker_a_fixed_size(simulated):
     backlog(simulated, "waits", 100)
     start(simulated, "--processes", "1", "--threads", "5")
     time.sleep(4)
@@ -453,7 +453,7 @@ def test_large_jobs_stay_within_the_memory(simulated, quick_jobs):
 
 
 @pytest.mark.slow
-def test_it_backs_off_from_a_partner_that_refuses_concurrent_calls(simulated):
+def test_a_queue_backs_off_from_a_partner_that_refuses_concurrent_calls(simulated):
     backlog(simulated, "throttled", 600)
     start(simulated)
     simulated.until(lambda: simulated.empty("throttled"), 200)
