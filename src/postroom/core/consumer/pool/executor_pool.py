@@ -278,7 +278,7 @@ class ExecutorPool:
         executor.workload.memory = max(executor.workload.memory, outcome.memory)
         self._cycle.settle(queue, executor.workload.take(outcome.places), outcome)
         queue.timing.add(outcome.seconds, len(outcome.places))
-        executor.workload.done[outcome.queue] += len(outcome.places)
+        executor.workload.finished_counts[outcome.queue] += len(outcome.places)
         self._dispatcher.add_run_time(queue, outcome.seconds)
         self._size.record_outcome(queue, outcome)
         self._subscriptions.update_prefetch(queue)
@@ -410,7 +410,7 @@ class ExecutorPool:
         work.is_exclusive = self._size.is_exclusive(queue)
         work.on_main_thread = gets_main_thread or work.is_exclusive
         if work.is_exclusive:
-            executor.workload.exclusive.add(queue.name)
+            executor.workload.exclusive_queues.add(queue.name)
         self._cycle.dispatch(queue, events, executor, work, self._take_back_unsent)
         self._check_soon()
         if queue.declaration.recycle_events is not None:
@@ -459,7 +459,7 @@ class ExecutorPool:
         stopping."""
         workload = executor.workload
         cause = ExitCause(ExitKind.TIME_LIMIT) if workload.overdue else ExitCause.from_status(status)
-        was_unused = executor.accepts_events and not workload.done and not workload.running()
+        was_unused = executor.accepts_events and not workload.finished_counts and not workload.running()
         held_queues = dict.fromkeys(self._queues[event.delivery.queue] for event in workload.events.values())
         self._size.note_exit(executor)
         for event in workload.take_finished():

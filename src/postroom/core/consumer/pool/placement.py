@@ -62,7 +62,7 @@ class Placement:
         self._main_thread_queues: set[str] = set()
 
     def start(self, first_executor: ExecutorProcess, declared: Declared, queues: list[QueueDeclaration]) -> None:
-        """Serves these queues. ``first_executor`` is an executor that has already imported the application."""
+        """Serves these queues. ``first_executor`` has already imported the application."""
         template = Template()
         self._take_over(self._start_pools(queues, first_executor, declared, template), template)
 
@@ -77,9 +77,11 @@ class Placement:
     def _start_pools(
         self, queues: list[QueueDeclaration], first_executor: ExecutorProcess, declared: Declared, template: Template
     ) -> list[ExecutorPool]:
-        """Creates, starts and returns the pools for these queues. The first pool adopts the executor
-        ``first_executor``, from which ``template`` is forked if further executors will be needed, unless it becomes
-        the main process."""
+        """Creates, starts and returns the pools for these queues.
+
+        The first pool adopts ``first_executor``, unless that becomes the main process. If further executors will be
+        needed, ``template`` is forked from it beforehand.
+        """
         if not queues:
             first_executor.kill()
             return []

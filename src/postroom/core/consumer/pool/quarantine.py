@@ -98,49 +98,58 @@ class Quarantine:
         if executor.is_quarantine:
             self.executors.remove(executor)
         workload = executor.workload
-        running_slots = workload.running()
+        running_batches = workload.running()  # A single event counts as a batch of one.
         run_times = {slot.event: slot.seconds for slot in workload.busy()}
         is_cut_off = executor.was_cut_off
 
         # Where starts are recorded, the handler decides itself whether an event that has started runs again.
-        recorded_events = [slot[0] for slot in running_slots if not self._isolates_suspects(slot[0])]
+        recorded_events = [batch[0] for batch in running_batches if not self._isolates_suspects(batch[0])]
         for event in recorded_events:
             own_cause = _get_cause_for_event(event, executor, cause)
             self._settlement.count_interruption(event, own_cause, run_times.get(event), is_cut_off=is_cut_off)
-        other_slots = [slot for slot in running_slots if slot[0] not in recorded_events]
-        if other_slots:
+        other_batches = [batch for batch in running_batches if batch[0] not in recorded_events]
+        if other_batches:
             self.open()  # The events that were running will run again, alone.
 
         # The recorded events take part in the blame, because any of them may be the culprit.
-        candidates = [] if is_cut_off else running_slots
+        candidates = [] if is_cut_off else running_batches
         culprits, groups = _assign_blame(executor, candidates)
         culprits = [event for event in culprits if event not in recorded_events]
         groups = [group for group in groups if group[0] not in recorded_events]
         for event in culprits:
             self._settlement.settle_crash(event, cause, run_times.get(event))
         reason = CUT_OFF if is_cut_off else cause.describe()
-        for slot in other_slots:
-            unblamed_events = [event for event in slot if event not in culprits]
-            self._settlement.record_interruption(unblamed_events, reason, run_times.get(slot[0]))
+        for batch in other_batches:
+            unblamed_events = [event for event in batch if event not in culprits]
+            self._settlement.record_interruption(unblamed_events, reason, run_times.get(batch[0]))
 
         queues_to_feed: list[QueueState] = []
         repeated_crash = None
         if executor.is_quarantine and (culprits or groups):
-            culprit = running_slots[0][0]
+            culprit = running_batches[0][0]
             repeated_crash = culprit.crash
             queues_to_feed += self._release_bystanders(culprit)
         crash = repeated_crash or Crash(suspects=len(groups))
+        queues_to_feed += self._enqueue_suspects(groups, crash)
+        handled_events = {*culprits, *chain.from_iterable(groups)}
+        return queues_to_feed + self._requeue_others(executor, handled_events)
+
+    def _enqueue_suspects(self, groups: list[list[InFlightEvent]], crash: Crash) -> list[QueueState]:
+        """Has each group of the crash's suspects wait for a run in isolation. Returns the queues to feed."""
+        queues_to_feed: list[QueueState] = []
         for group in reversed(groups):
             for event in group:
                 event.crash = crash
             queues_to_feed += self._settlement.wait_again(group, alone=True)
-        handled_events = {*culprits, *chain.from_iterable(groups)}
-        remaining_events = [
-            event
-            for event in workload.events.values()
-            if event not in handled_events and event.state is not InFlightState.SETTLED
-        ]
-        return queues_to_feed + self._settlement.wait_again(remaining_events, executor.is_quarantine)
+        return queues_to_feed
+
+    def _requeue_others(self, executor: ExecutorProcess, handled_events: set[InFlightEvent]) -> list[QueueState]:
+        """Has the remaining unsettled events of a dead executor wait again. Returns the queues to feed."""
+        events = []
+        for event in executor.workload.events.values():
+            if event not in handled_events and event.state is not InFlightState.SETTLED:
+                events.append(event)
+        return self._settlement.wait_again(events, alone=executor.is_quarantine)
 
     def _release_bystanders(self, culprit: InFlightEvent) -> list[QueueState]:
         """Returns the waiting suspects of the culprit's crash to the pool, except those of its own queue. Returns the

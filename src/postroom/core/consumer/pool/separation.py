@@ -63,7 +63,7 @@ class QueueSeparator:
             advise(OWN_PROCESS, [queue.declaration.declared_by]),
         )
         for member in list(self._members.executors):
-            if member.workload.done[name] or member.workload.load.get(name):
+            if member.workload.finished_counts[name] or member.workload.load.get(name):
                 self._members.replace_now(member)
 
     def check_loop(self, executor: ExecutorProcess, size: PoolSize) -> None:

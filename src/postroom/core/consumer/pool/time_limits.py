@@ -149,9 +149,8 @@ class TimeLimits:
         workload = executor.workload
         if all(workload.queues[name].kind.is_async != is_async for name in workload.slots):  # it holds no such event
             return False
-        oldest_event = next(
-            (event for event in workload.events.values() if workload.is_async(event) == is_async), None
-        )
+        events = (event for event in workload.events.values() if workload.is_async(event) == is_async)
+        oldest_event = next(events, None)
         if oldest_event is None:
             return False
         idle_checks = 0
@@ -176,7 +175,7 @@ class TimeLimits:
         if new_slots:
             for event in workload.events.values():
                 workload.hold_back(event)
-        neighbours = [slot[0] for slot in workload.running() if workload.overdue.isdisjoint(slot)]
+        neighbours = [batch[0] for batch in workload.running() if workload.overdue.isdisjoint(batch)]
         is_strict = any(slot.margin is not None and slot.past_limit >= slot.margin for slot in overdue_slots)
         spared_events = [event for event in neighbours if event.is_start_recorded or not is_strict]
         if workload.loop_lag >= max(self._kill_after, MAX_BLOCKED):

@@ -114,7 +114,7 @@ class ExecutorProcess:
         """Returns whether a handler may have failed in this executor because it did not run on the main thread."""
         if not self.shares_threads or self.is_quarantine or failure.kind != FailureKind.FAILED:
             return False
-        if failure.queue in self.workload.exclusive:
+        if failure.queue in self.workload.exclusive_queues:
             return False
         return failure.needs_main_thread or failure.may_need_main_thread
 

@@ -33,11 +33,11 @@ class _MemoryWatcher:
     def sample(self) -> None:
         """Adds the executor's size to the trend, unless a long event is running and no other has finished."""
         workload = self._executor.workload
-        event_count = workload.done.total()
+        event_count = workload.finished_counts.total()
         has_finished_events = event_count != self._event_count_at_sample
         self._event_count_at_sample = event_count
         self._size = resident(self._executor.pid) or 0
-        self._finished_events = workload.done.copy()
+        self._finished_events = workload.finished_counts.copy()
         if has_finished_events or all(slot.seconds < LONG_EVENT for slot in workload.busy()):
             self.trend.add(time.monotonic(), self._size)
             self.suspects = self.trend.suspects() if self.trend.growth else []
@@ -46,11 +46,11 @@ class _MemoryWatcher:
         """Attributes the growth since the latest measurement to the queues whose events have run meanwhile."""
         workload = self._executor.workload
         size = resident(self._executor.pid) or self._size
-        recent_events = workload.done - self._finished_events
+        recent_events = workload.finished_counts - self._finished_events
         recent_events.update(slot.queue.name for slot in workload.busy())
         self.trend.glimpse(size - self._size, recent_events)
         self._size = size
-        self._finished_events = workload.done.copy()
+        self._finished_events = workload.finished_counts.copy()
 
 
 class ExecutorMemory:

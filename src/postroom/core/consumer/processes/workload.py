@@ -61,22 +61,38 @@ class BusySlot(Struct, frozen=True):
 
 
 class Workload:
-    """Tracks which events an executor holds, which of them run, and how many more it may get. ``on_empty`` is called
-    whenever the last event has been taken out."""
+    """Tracks which events an executor holds, which of them run, and how many more it may get.
+
+    ``on_empty`` is called whenever the last event has been taken out.
+
+    Attributes:
+        events: The held events by their places on the scoreboard, oldest first.
+        load: The number of held events of each queue.
+        slots: How many events may run at a time, for each queue that has any here.
+        overdue: The events that are past their hard time limit.
+        excused: The events whose failure counts as no attempt, because another queue may have blocked their event
+            loop.
+        finished_counts: The number of events of each queue that the executor has run.
+        exclusive_queues: The queues whose events have had the executor to themselves.
+        memory: The executor's peak memory usage in bytes.
+        has_same_broker: Whether the executor uses the consumer's broker. If not, it is not told the epoch of a
+            delivery, which another database would never accept.
+        is_debugged: Whether a debugger has started in the executor, so that its events have no time limit.
+    """
 
     def __init__(self, on_empty: Callable[[], None]) -> None:
         self.scoreboard = Scoreboard(new_scoreboard_file())
         self.queues: dict[str, QueueDeclaration] = {}
-        self.events: dict[int, InFlightEvent] = {}  # by place on the scoreboard, oldest first
-        self.load: dict[str, int] = {}  # the number of these events in each queue
-        self.slots: dict[str, int] = {}  # how many of them may run at a time, for the queues that have any
-        self.overdue: set[InFlightEvent] = set()  # events past their hard time limit
-        self.excused: set[InFlightEvent] = set()  # another queue may have blocked their event loop
-        self.done: Counter[str] = Counter()  # the events that the executor has run, by queue
-        self.exclusive: set[str] = set()  # the queues whose events it has had to itself
-        self.memory = 0  # its peak usage, in bytes
-        self.has_same_broker = True  # Another database would never accept the epoch of a delivery.
-        self.is_debugged = False  # Then its events have no time limit.
+        self.events: dict[int, InFlightEvent] = {}
+        self.load: dict[str, int] = {}
+        self.slots: dict[str, int] = {}
+        self.overdue: set[InFlightEvent] = set()
+        self.excused: set[InFlightEvent] = set()
+        self.finished_counts: Counter[str] = Counter()
+        self.exclusive_queues: set[str] = set()
+        self.memory = 0
+        self.has_same_broker = True
+        self.is_debugged = False
         self._on_empty = on_empty
         self._recycling_queues: list[QueueDeclaration] = []
         self._memory_limit: float = math.inf  # the lowest ``recycle_memory`` of the queues
@@ -119,7 +135,7 @@ class Workload:
         queue. It is also so if any queue has used up its own limit.
         """
         limit = current_queue.recycle_events
-        if limit is not None and self.done.total() + self.load[current_queue.name] >= limit:
+        if limit is not None and self.finished_counts.total() + self.load[current_queue.name] >= limit:
             return True
         if not self._recycling_queues:
             return False
@@ -130,8 +146,8 @@ class Workload:
         ones."""
         assert queue.recycle_events is not None
         if queue.policy.recycle_counts_all:
-            return queue.recycle_events - self.done.total() - len(self.events)
-        return queue.recycle_events - self.done[queue.name] - self.load[queue.name]
+            return queue.recycle_events - self.finished_counts.total() - len(self.events)
+        return queue.recycle_events - self.finished_counts[queue.name] - self.load[queue.name]
 
     def assign(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> Work:
         """Gives events of one queue places on the scoreboard, marks them as running, and returns the message that

@@ -64,7 +64,7 @@ class ExecutorLoad:
         name = profile.queue.name
         if not profile.model_memory:
             return False
-        is_in_backlog = name in self.slots and self.executor.workload.done[name] > 0
+        is_in_backlog = name in self.slots and self.executor.workload.finished_counts[name] > 0
         return is_in_backlog or 2 * self.meter.kept_by(name) > profile.model_memory
 
     def room_by_cpu(self, profile: QueueProfile) -> float:

@@ -132,7 +132,9 @@ class UsageMeter:
         samples, child_memory = self._sample_threads(slots_by_queue, interval)
         self._add_cpu(samples, interval, usages)
         # Short and small events are not charged for the growth beside a queue that is new in this executor.
-        if any(name not in small_queues and not self._executor.workload.done[name] for name in slots_by_queue):
+        if any(
+            name not in small_queues and not self._executor.workload.finished_counts[name] for name in slots_by_queue
+        ):
             for name in sorted(small_queues.intersection(slots_by_queue)):
                 if not usages[name].observed_count and not child_memory[name]:
                     del slots_by_queue[name]
@@ -201,7 +203,7 @@ class UsageMeter:
         load = sum((sample.times.ran + sample.times.waited) * sample.weight for sample in samples) / interval
         self._load = max(load, (self._load + load) / 2)  # the system records a wait only when it is over
         # An executor's first events share the GIL with the imports of its housekeeping, which is not sampled.
-        is_starting = not self._executor.workload.done and self._measured_at - self._ready_at < OBSERVATION
+        is_starting = not self._executor.workload.finished_counts and self._measured_at - self._ready_at < OBSERVATION
         is_saturated = self._load >= SATURATED or is_starting
         for sample in samples:
             cpu_seconds, wait_seconds, turns = sample.times
