@@ -189,22 +189,22 @@ class MemoryBroker(Broker):
 
     def _figures(self, queue: str) -> Figures:
         with self.lock:
-            state = self.queue(queue)
+            memory_queue = self.queue(queue)
             now = self.clock()
             ages = []
-            for event in state.ready:
+            for event in memory_queue.ready:
                 not_before = h.moment(event.message.headers, h.NOT_BEFORE) or 0.0
                 if not_before <= now:  # Otherwise the event awaits a retry in its line, and counts as delayed.
                     ages.append(now - max(event.ready_at, not_before))
             return Figures(
                 ready=len(ages),
                 in_hand=sum(len(session.held[queue]) for session in self.sessions),
-                delayed=len(state.delayed) + len(state.ready) - len(ages),
-                dead=len(state.dead),
+                delayed=len(memory_queue.delayed) + len(memory_queue.ready) - len(ages),
+                dead=len(memory_queue.dead),
                 consumers=len([session for session in self.sessions if session.is_subscribed(queue)]),
                 oldest=max(ages, default=None),
-                paused=state.paused,
-                held_for=max(0.0, state.held_until - self.clock()),
+                paused=memory_queue.paused,
+                held_for=max(0.0, memory_queue.held_until - self.clock()),
             )
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
@@ -223,21 +223,21 @@ class MemoryBroker(Broker):
 
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         with self.lock:
-            state = self.queue(queue)
-            events = (*self._held_events(queue), *state.ready, *state.delayed)
+            memory_queue = self.queue(queue)
+            events = (*self._held_events(queue), *memory_queue.ready, *memory_queue.delayed)
             unfinished_ids = frozenset(event.message.id for event in events)
         return UnfinishedEvents(unfinished_ids.intersection(event_ids))
 
     def find(self, queue: str, event_id: str) -> InspectedEvent | None:
         with self.lock:
-            state = self.queue(queue)
+            memory_queue = self.queue(queue)
             for event in self._held_events(queue):
                 if event.message.id == event_id:
                     return InspectedEvent(EventState.IN_HAND, copy_message(event.message))
-            for event in (*state.ready, *state.delayed):
+            for event in (*memory_queue.ready, *memory_queue.delayed):
                 if event.message.id == event_id:
-                    return self._inspect_waiting(state, event)
-            for letter in reversed(state.dead):
+                    return self._inspect_waiting(memory_queue, event)
+            for letter in reversed(memory_queue.dead):
                 if letter.id == event_id:
                     return InspectedEvent(EventState.DEAD, copy_message(letter))
             return None
@@ -276,12 +276,14 @@ class MemoryBroker(Broker):
 
     def _delete_waiting(self, queue: str, which: Callable[[Message], bool], on_deleted: DeletedCallback) -> int:
         with self.lock:
-            state = self.queue(queue)
-            deleted_messages = [event.message for event in (*state.ready, *state.delayed) if which(event.message)]
-            for events in (state.ready, state.delayed):
+            memory_queue = self.queue(queue)
+            deleted_messages = [
+                event.message for event in (*memory_queue.ready, *memory_queue.delayed) if which(event.message)
+            ]
+            for events in (memory_queue.ready, memory_queue.delayed):
                 events[:] = [event for event in events if not which(event.message)]
             if any(h.NOT_BEFORE in message.headers for message in deleted_messages):
-                state.lines.check_retries()  # A key must not wait for a retry that has been deleted.
+                memory_queue.lines.check_retries()  # A key must not wait for a retry that has been deleted.
                 self.wake()
         on_deleted(deleted_messages)
         return len(deleted_messages)
@@ -352,9 +354,9 @@ class MemoryBroker(Broker):
 
     def purge_dead(self, queue: str) -> int:
         with self.lock:
-            state = self.queue(queue)
-            letter_count = len(state.dead)
-            state.dead = []
+            memory_queue = self.queue(queue)
+            letter_count = len(memory_queue.dead)
+            memory_queue.dead = []
             return letter_count
 
     def delete_queue(self, queue: str) -> bool:

@@ -1,6 +1,9 @@
-"""The table ``results``. Only this package has statements for it, in one store for each use.
+"""Reads and writes the table ``results``, which several features share. No other package has statements for it.
 
-``results.Results`` has what all uses share. The stores are ``outcome_rows``, ``flow_rows``, ``item_rows``,
-``celery_rows``, ``chord_rows``, ``output_rows``, ``schedule_rows`` and ``documents``. ``searched_rows``, ``erasing``
-and ``cleanup`` work on the whole table, and ``kinds`` says which use a row belongs to.
+Each feature has a module for its rows: ``outcome_rows``, ``flow_rows``, ``item_rows``, ``celery_rows``,
+``chord_rows``, ``output_rows``, ``schedule_rows`` and ``documents``. The module ``results`` has the statements that
+they share. ``searched_rows``, ``erasing`` and ``cleanup`` work on the whole table, and ``kinds`` says which feature a
+row belongs to.
+
+An event's *own row* is the one without a step. It has the event's state, and its expiry applies to all the others.
 """

@@ -1,17 +1,18 @@
-"""The table ``results`` as it is in the application's database, which has another name and may be on MariaDB."""
+"""Adapts statements to the application's database, where the table has another name and may be on MariaDB."""
 
 from functools import cache
+from typing import Final
 
 from postroom.base.databases.tables import RESULTS
+
+_IGNORE_CONFLICTS: Final = "ON CONFLICT DO NOTHING"
 
 
 @cache
 def translate_statement(vendor: str, statement: str) -> str:
-    """Returns a statement of ``Results`` for the application's database."""
-    for before in ("INTO", "FROM", "UPDATE"):
-        statement = statement.replace(f"{before} results", f"{before} {RESULTS}")
-    if vendor == "mysql":
-        skips = "ON CONFLICT DO NOTHING"
-        if skips in statement:
-            statement = statement.replace(skips, "").replace("INSERT", "INSERT IGNORE", 1)
+    """Rewrites a statement on the table ``results`` for the application's database."""
+    for keyword in ("INTO", "FROM", "UPDATE"):
+        statement = statement.replace(f"{keyword} results", f"{keyword} {RESULTS}")
+    if vendor == "mysql" and _IGNORE_CONFLICTS in statement:
+        statement = statement.replace(_IGNORE_CONFLICTS, "").replace("INSERT", "INSERT IGNORE", 1)
     return statement

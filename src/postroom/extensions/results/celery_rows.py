@@ -15,7 +15,7 @@ from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.extend import broker, running
 
 from .cleanup import delete_expired
-from .results import IS_OWN, MAX_IDS_PER_STATEMENT, results
+from .results import IS_OWN, make_placeholders, results, split_ids
 from .retries import retry_while_unavailable
 from .states import ResultState
 
@@ -45,19 +45,18 @@ def store(key: str | bytes, state: ResultState, body: bytes, seconds: float | No
         return
     now = time.time()
     if not change(_REPLACE, int(state), body, now, expires, CELERY_RESULTS, event, now):
-        insert(event, state=int(state), body=body, expires=expires)  # it may have been deleted since
+        insert(event, state=int(state), body=body, expires=expires)  # The row may have been deleted meanwhile.
 
 
 def load(keys: Sequence[str | bytes]) -> list[bytes | None]:
     """Returns the value of each key, or None if it has none or that has expired."""
     events = [shorten_key(key) for key in keys]
-    found: dict[str, bytes] = {}
-    for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
-        some = events[first : first + MAX_IDS_PER_STATEMENT]
-        statement = _READ.format(", ".join(["%s"] * len(some)))
-        selected = select(statement, CELERY_RESULTS, *some, time.time())
-        found.update((event, bytes(body)) for event, body in selected)
-    return [found.get(event) for event in events]
+    bodies: dict[str, bytes] = {}
+    for batch in split_ids(events):
+        rows = select(_READ.format(make_placeholders(batch)), CELERY_RESULTS, *batch, time.time())
+        for event, body in rows:
+            bodies[event] = bytes(body)
+    return [bodies.get(event) for event in events]
 
 
 def forget(key: str | bytes) -> None:
@@ -71,17 +70,17 @@ def delete_all_expired() -> None:
         pass
 
 
-# For this package
+# ``chord_rows`` also uses the following functions.
 
 
 def select(statement: str, *values: object) -> list[tuple[Any, ...]]:
-    return list(_run(statement, values, True, False))
+    return list(_run(statement, values, idempotent=True, changes=False))
 
 
 def change(statement: str, *values: object, idempotent: bool = True) -> int:
     """Runs a statement, and returns the number of changed rows. A handler retries an ``idempotent`` statement while
     the table is unavailable."""
-    return int(_run(statement, values, idempotent, True))
+    return int(_run(statement, values, idempotent=idempotent, changes=True))
 
 
 def insert(
@@ -102,24 +101,32 @@ def insert(
 def expiry(seconds: float | None) -> float | None:
     """Returns the time ``seconds`` from now, for the column ``expires``. Returns None for 0 and None, which mean for
     ever in Celery's settings."""
-    return time.time() + seconds if seconds else None
+    if not seconds:
+        return None
+    return time.time() + seconds
 
 
 def shorten_key(key: str | bytes) -> str:
     """Returns a key as text, or its hash if it is too long for its column. MariaDB would cut it without an error."""
     text = key if isinstance(key, str) else key.decode()
-    return text if len(text) <= MAX_KEY_LENGTH else hashlib.sha256(text.encode()).hexdigest()
+    if len(text) <= MAX_KEY_LENGTH:
+        return text
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
-def _run(statement: str, values: tuple[object, ...], idempotent: bool, changes: bool) -> Any:
+def _run(statement: str, values: tuple[object, ...], *, idempotent: bool, changes: bool) -> Any:
     """Runs a statement, and returns the number of changed rows if it ``changes`` some, or else the rows. A handler
     retries an ``idempotent`` one while the table is unavailable, so that its finished work is not lost."""
     table = broker().results
-    run = partial(_run_in_application_database if table is None else table, statement, values, changes)
-    return retry_while_unavailable(run) if idempotent and running.get() is not None else run()
+    if table is None:
+        table = _run_in_application_database
+    run = partial(table, statement, values, changes)
+    if idempotent and running.get() is not None:
+        return retry_while_unavailable(run)
+    return run()
 
 
-def _run_in_application_database(statement: str, values: tuple[object, ...], changes: bool) -> Any:
+def _run_in_application_database(statement: str, values: Sequence[object], changes: bool) -> Any:
     """Runs a statement in the application's database, on another thread if an event loop runs on this one. Celery
     lets async code block, but Django does not."""
     run = partial(results(CELERY_RESULTS).table, statement, values, changes)

@@ -8,7 +8,7 @@ import msgspec
 from postroom.base.wire.stream import STREAM_SUFFIX
 from postroom.extend import ResultsTable
 
-from .results import MAX_RETENTION, Results
+from .results import END_OF_TIME, MAX_RETENTION, READ, WRITE, Results
 from .states import ResultState
 
 T = TypeVar("T")
@@ -30,7 +30,9 @@ class Documents(Generic[T]):
 
     def get(self, key: str) -> T | None:
         row = self._rows.one(key)
-        return None if row is None else self._decoded(row.body)
+        if row is None:
+            return None
+        return self._decode_or_none(row.body)
 
     def set(self, key: str, value: T, tag: str = "", retention: float = MAX_RETENTION) -> None:
         """Stores a value for ``retention`` seconds. ``latest`` can select by its ``tag``."""
@@ -38,17 +40,19 @@ class Documents(Generic[T]):
 
     def replace(self, key: str, before: T, after: T) -> None:
         """Changes a value if it is still ``before``. Its time and its expiry stay."""
-        self._rows.table(_REPLACE, (msgspec.json.encode(after), self._name, key, msgspec.json.encode(before)), True)
+        self._rows.table(_REPLACE, (msgspec.json.encode(after), self._name, key, msgspec.json.encode(before)), WRITE)
 
     def delete(self, key: str) -> None:
         self._rows.forget(key)
 
     def latest(self, limit: int, tag: str = "", before: float = math.inf) -> list[T]:
         """Returns the values that were stored last before a time, newest first."""
-        rows = self._rows.table(_LATEST, (self._name, min(before, 1e18), tag, limit), False)
-        return [value for (body,) in rows if (value := self._decoded(bytes(body))) is not None]
+        rows = self._rows.table(_LATEST, (self._name, min(before, END_OF_TIME), tag, limit), READ)
+        values = (self._decode_or_none(bytes(body)) for (body,) in rows)
+        return [value for value in values if value is not None]
 
-    def _decoded(self, body: bytes) -> T | None:
+    def _decode_or_none(self, body: bytes) -> T | None:
+        """Returns None for a value that does not match ``value_type``."""
         try:
             return self._decode(body)
         except msgspec.DecodeError:

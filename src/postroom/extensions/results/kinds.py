@@ -1,5 +1,5 @@
-"""Says to which use of the table ``results`` a row belongs. No column stores that, and the same ``state`` has another
-meaning in each kind."""
+"""Says to which feature a row of the table ``results`` belongs. No column stores that, and the same ``state`` has
+another meaning in each kind."""
 
 from enum import Enum, auto
 
@@ -28,7 +28,7 @@ class RowKind(Enum):
     """A value of ``Documents``."""
 
 
-def classify_row(queue: str, row: ResultRow, is_declared_flow: bool = False) -> RowKind:
+def classify_row(queue: str, row: ResultRow, *, is_declared_flow: bool = False) -> RowKind:
     """Returns the kind of one of a queue's rows. ``is_declared_flow`` matters only for a flow that is done and has no
     token in its ``source``, because that row is the same as a job's."""
     if is_stream(queue):
@@ -41,10 +41,16 @@ def classify_row(queue: str, row: ResultRow, is_declared_flow: bool = False) -> 
         return RowKind.OUTPUT
     if row.step:
         return RowKind.CHECKPOINT
-    if row.state in NOT_ENDED:
+    if _is_flow(row, is_declared_flow=is_declared_flow):
         return RowKind.FLOW
+    return RowKind.RESULT
+
+
+def _is_flow(row: ResultRow, *, is_declared_flow: bool) -> bool:
+    """Returns whether an event's own row belongs to a flow. Flows and jobs store the same states when they end."""
+    if row.state in NOT_ENDED:
+        return True
     if row.state == ResultState.DONE:
         has_token = bool(row.source) and not row.source.startswith(NOT_KEPT)
-        return RowKind.FLOW if has_token or is_declared_flow else RowKind.RESULT
-    is_cancelled_flow = row.state == FlowState.CANCELLED and row.body == b"null"
-    return RowKind.FLOW if is_cancelled_flow else RowKind.RESULT
+        return has_token or is_declared_flow
+    return row.state == FlowState.CANCELLED and row.body == b"null"  # A buried job has a reason as its body.

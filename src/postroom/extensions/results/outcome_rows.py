@@ -15,9 +15,9 @@ class OutcomeRows(Results):
         """Stores what an event has returned, in the place of any earlier outcome."""
         return self.set_own(event, ResultState.DONE, source, result, retention)
 
-    def set_buried(self, event: str, reason: bytes, died: float, retention: float) -> None:
-        """Stores why an event was buried at the time ``died``, unless it has been requeued and has a newer result."""
-        self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, retention, died)
+    def set_buried(self, event: str, reason: bytes, buried_at: float, retention: float) -> None:
+        """Stores why an event was buried at the time ``buried_at``, unless a requeue has given it a newer result."""
+        self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, retention, buried_at)
 
     def set_discarded(self, event: str, source: str, reason: bytes, replaces_until: float, retention: float) -> None:
         """Stores why an event was discarded, unless its id has an outcome from after ``replaces_until``."""

@@ -1,4 +1,4 @@
-"""``keep_results``: stores what events returned, or why they were buried, for ``event_status`` and ``result``."""
+"""Implements ``keep_results``, which stores what an event has returned, or why it has ended without a result."""
 
 import inspect
 import logging
@@ -33,27 +33,27 @@ from postroom.extend import (
 from .outcome_rows import OutcomeRows
 from .output_rows import JOB, OutputRows
 from .result_notes import write_note
-from .results import fenced, find_results, results
+from .results import END_OF_TIME, fenced, find_results, results
 from .retries import retrying_outcomes, with_retries
 from .stored_outcome import SOURCES, StoredOutcome, decode_outcome
 
 log = logging.getLogger("postroom")
 
-_NEVER: Final = 0.0
-_ALWAYS: Final = 1e18
-"""Times before and after every outcome, in seconds since the epoch."""
 
-_REASONS: Final = {Cause.DROPPED: "it was dropped: {}", Cause.INTERRUPTED: "it was cancelled while it ran"}
+_REASON_TEMPLATES: Final = {Cause.DROPPED: "it was dropped: {}", Cause.INTERRUPTED: "it was cancelled while it ran"}
 
 
 def retention(queue: str, job: str) -> float:
-    """Returns the ``keep_results`` of the queue's handler, or of this job if jobs share the queue. 0 without any."""
+    """Returns for how many seconds the results of a job are kept, or 0. ``job`` matters if jobs share the queue."""
     assignment = find_assignment(queue)
-    return 0.0 if assignment is None else assignment.jobs.get(job, assignment).options.keep_results or 0.0
+    if assignment is None:
+        return 0.0
+    job_assignment = assignment.jobs.get(job, assignment)
+    return job_assignment.options.keep_results or 0.0
 
 
 def stores_outcomes(queue: str) -> bool:
-    """Returns whether the queue's handler is a flow or has ``keep_results``. False if the handler is unknown here."""
+    """Returns whether this process knows the queue's handler, and that is a flow or has ``keep_results``."""
     assignment = find_assignment(queue)
     if assignment is None:
         return False
@@ -61,12 +61,16 @@ def stores_outcomes(queue: str) -> bool:
 
 
 def stored_outcome(broker: Broker, queue: str, event_id: str) -> StoredOutcome | None:
-    """Returns what an event's own row says, or None if it has none."""
+    """Returns the outcome that is stored for an event, or None if there is none."""
     if find_assignment(queue) is not None and not stores_outcomes(queue):
         return None
-    stored = find_results(broker, queue)
-    row = None if stored is None else stored.one(event_id)
-    return None if row is None else decode_outcome(queue, row)
+    rows = find_results(broker, queue)
+    if rows is None:
+        return None
+    row = rows.one(event_id)
+    if row is None:
+        return None
+    return decode_outcome(queue, row)
 
 
 class KeptResults(Extension):
@@ -78,51 +82,57 @@ class KeptResults(Extension):
         check_table(queue)
         assignment = assignments()[queue]
 
-        def keep(attempt: Attempt) -> Any:
+        def run_and_store(attempt: Attempt) -> Any:
             if attempt.messages[0].is_repeated:
                 _void_earlier_output(assignment, attempt)
-            returned = handler(attempt)
-            if (keeping := _find_keeping_assignment(assignment, attempt)) is not None:
+            result = handler(attempt)
+            job_assignment = _find_job_to_store(assignment, attempt)
+            if job_assignment is not None:
                 attempt.flush_output()
-                _store_result(keeping, attempt, returned)
-            return returned
+                _store_result(job_assignment, attempt, result)
+            return result
 
-        async def keep_async(attempt: Attempt) -> Any:
+        async def run_and_store_async(attempt: Attempt) -> Any:
             import asyncio
 
             if attempt.messages[0].is_repeated:
                 await asyncio.to_thread(_void_earlier_output, assignment, attempt)
-            returned = await handler(attempt)
-            if (keeping := _find_keeping_assignment(assignment, attempt)) is None:
-                return returned
+            result = await handler(attempt)
+            job_assignment = _find_job_to_store(assignment, attempt)
+            if job_assignment is None:
+                return result
             if attempt.has_unflushed_output:
                 await asyncio.to_thread(attempt.flush_output)
-            store = partial(_store_result, keeping, attempt, returned)
+            store = partial(_store_result, job_assignment, attempt, result)
             database = current().database
-            if database is not None and broker().results is None and keeping.options.once:
-                await database.bridge(queue).run(store)  # in the handler's transaction, which a thread cannot use
+            if database is not None and broker().results is None and job_assignment.options.once:
+                # The result joins the handler's transaction, which another thread could not use.
+                await database.bridge(queue).run(store)
             else:
                 await asyncio.to_thread(store)
-            return returned
+            return result
 
-        return keep_async if inspect.iscoroutinefunction(handler) else keep
+        if inspect.iscoroutinefunction(handler):
+            return run_and_store_async
+        return run_and_store
 
     def on_ended(self, ending: Ending) -> None:
         """Stores why the event has no result."""
-        queue, message = ending.queue, ending.message
+        queue = ending.queue
+        message = ending.message
         job = h.name_of(message.headers) or job_in_id(message.id)
         seconds = retention(queue, job)
         if not seconds or ending.cause is Cause.ANSWERED:
             return
         if ending.is_burial:
-            died = h.moment(message.headers, h.DIED) or time.time()
+            buried_at = h.moment(message.headers, h.DIED) or time.time()
             reason = msgspec.json.encode(ending.reason)
-            retrying_outcomes(queue, message.epoch).set_buried(message.id, reason, died, seconds)
+            retrying_outcomes(queue, message.epoch).set_buried(message.id, reason, buried_at, seconds)
             return
         if _skips_duplicates(queue, job) or h.CANCELS in message.headers or ending.cause is Cause.MARKED:
-            replaces_until = _NEVER
+            replaces_until = 0.0  # No earlier outcome is replaced.
         elif ending.cause is Cause.DELETED:
-            replaces_until = _ALWAYS
+            replaces_until = END_OF_TIME
         else:  # An outcome from after the publish may be this event's own, if it has been delivered twice.
             replaces_until = message.published
         _store_discarded(ending, seconds, replaces_until)
@@ -131,19 +141,20 @@ class KeptResults(Extension):
 def note_skipped(queue: str, message: Message, seconds: float) -> None:
     """Marks the row of a dead letter as dropped when ``once=True`` skips its event after a requeue. Such an event
     was buried because its executor died right after the commit."""
-    stored = stored_outcome(broker(), queue, message.id)
-    if stored is not None and stored.outcome is Outcome.FAILED:
+    earlier_outcome = stored_outcome(broker(), queue, message.id)
+    if earlier_outcome is not None and earlier_outcome.outcome is Outcome.FAILED:
         reason = "it was skipped after a requeue, because it had run or been cancelled before"
-        _store_discarded(Ending(broker(), queue, message, Cause.REPLACED, reason), seconds, stored.row.at)
+        _store_discarded(Ending(broker(), queue, message, Cause.REPLACED, reason), seconds, earlier_outcome.row.at)
 
 
 def _store_discarded(ending: Ending, seconds: float, replaces_until: float) -> None:
     """Stores why an event has left no dead letter, unless its id has an outcome from after ``replaces_until``. A
     failure is only logged, because the event is gone in any case."""
-    reason = msgspec.json.encode(_REASONS.get(ending.cause, "{}").format(ending.reason))
+    reason = msgspec.json.encode(_REASON_TEMPLATES.get(ending.cause, "{}").format(ending.reason))
     try:
-        if (stored := find_results(ending.broker, ending.queue)) is not None:
-            OutcomeRows.of(stored).set_discarded(
+        rows = find_results(ending.broker, ending.queue)
+        if rows is not None:
+            OutcomeRows.of(rows).set_discarded(
                 ending.message.id, SOURCES[ending.outcome], reason, replaces_until, seconds
             )
     except PostroomError as error:
@@ -163,39 +174,46 @@ def check_table(queue: str) -> None:
     results(queue).one("")
 
 
-def _find_keeping_assignment(assignment: Assignment, attempt: Attempt) -> Assignment | None:
-    """Returns the assignment of the event's job if its result is to be kept. That of a step belongs to its flow."""
+def _find_job_to_store(assignment: Assignment, attempt: Attempt) -> Assignment | None:
+    """Returns the assignment of the event's job if its result is to be kept. A flow stores those of its steps."""
     headers = attempt.messages[0].headers
-    own = assignment.for_event(headers)
-    return own if own.options.keep_results and h.STEP_OPTIONS not in headers else None
+    job_assignment = assignment.for_event(headers)
+    if job_assignment.options.keep_results and h.STEP_OPTIONS not in headers:
+        return job_assignment
+    return None
 
 
 def _void_earlier_output(assignment: Assignment, attempt: Attempt) -> None:
-    if _find_keeping_assignment(assignment, attempt) is not None:
-        event = attempt.messages[0]
-        OutputRows(with_retries(fenced(results(attempt.queue).table, event.epoch)), attempt.queue, event.id).void(JOB)
+    """Discards the output that earlier attempts of the event have written."""
+    if _find_job_to_store(assignment, attempt) is None:
+        return
+    event = attempt.messages[0]
+    table = fenced(results(attempt.queue).table, event.epoch)
+    OutputRows(with_retries(table), attempt.queue, event.id).void(JOB)
 
 
-def _store_result(assignment: Assignment, attempt: Attempt, returned: Any) -> None:
+def _store_result(assignment: Assignment, attempt: Attempt, result: Any) -> None:
     """Stores a result. If it cannot be read back, the event is done all the same, and the reason is stored too."""
     queue = assignment.queue
     event = attempt.messages[0]
     result_type = declared_result_type(getattr(assignment.target, "function", None))
-    value = result_type.store(returned, max(MAX_REPLY_BYTES, queue.max_bytes))
-    source = write_note(value, returned)
+    value = result_type.store(result, max(MAX_REPLY_BYTES, queue.max_bytes))
+    source = write_note(value, result)
     if value.problem:
         log.error("%s %s is done, but %s", queue.name, event.id, source)
-    stored = retrying_outcomes(queue.name, event.epoch)
-    is_first = stored.set_done(event.id, source, value.body, assignment.options.keep_results or 0.0)
+    rows = retrying_outcomes(queue.name, event.epoch)
+    is_first = rows.set_done(event.id, source, value.body, assignment.options.keep_results or 0.0)
     if attempt.output is None and (event.is_repeated or not is_first):
         _void_earlier_output(assignment, attempt)
 
 
-@lru_cache(1000)
+@lru_cache(maxsize=1000)
 def declared_result_type(function: Callable[..., Any] | None) -> ValueType:
     """Returns the type by which the result of a job or a flow is stored. An annotation that cannot be used is
     ignored here, and reported to whoever asks for the result."""
+    if function is None:
+        return ANY
     try:
-        return ANY if function is None else result_type(function)
+        return result_type(function)
     except (NameError, DeclarationError):
         return ANY

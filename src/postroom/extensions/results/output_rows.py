@@ -19,22 +19,25 @@ from msgspec import Struct
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.extend import ResultsTable
 
-from .results import DEFAULT_RETENTION, OUTPUT, Results
+from .results import DEFAULT_RETENTION, OUTPUT, READ, WRITE, Results
 
 PAGE_SIZE: Final = 100
+_KEY_LENGTH: Final = 24
+"""The number of hexadecimal digits in the key of a part."""
 
-_NOBODY: Final = "void"
+_NO_ATTEMPT: Final = "void"
 """The token of a restart after which no attempt's batches count."""
 
 _OF_EVENT: Final = f"FROM results WHERE queue = %s AND event = %s AND step = '{OUTPUT}'"
-_OF_PART: Final = f"{_OF_EVENT} AND substr(source, 1, 24) = %s"
-_LAST: Final = f"SELECT item {_OF_EVENT} ORDER BY item DESC LIMIT 1"
+_OF_PART: Final = f"{_OF_EVENT} AND substr(source, 1, {_KEY_LENGTH}) = %s"
+_LAST_ITEM: Final = f"SELECT item {_OF_EVENT} ORDER BY item DESC LIMIT 1"
 _PAGE: Final = f"SELECT item, source, state, body {_OF_EVENT} AND item >= %s ORDER BY item LIMIT {PAGE_SIZE}"
 _RESTARTS: Final = f"SELECT item, source, state, body {_OF_EVENT} AND state = 0 ORDER BY item"
 _LATEST_RESTART: Final = f"SELECT item, source, state, body {_OF_PART} AND state = 0 ORDER BY item DESC LIMIT 1"
-_EMPTY: Final = f"""
+_EMPTY_BATCHES: Final = f"""
 UPDATE results SET body = %s
-WHERE queue = %s AND event = %s AND step = '{OUTPUT}' AND substr(source, 1, 24) = %s AND item <= %s AND body <> %s
+WHERE queue = %s AND event = %s AND step = '{OUTPUT}' AND substr(source, 1, {_KEY_LENGTH}) = %s
+AND item <= %s AND body <> %s
 """  # noqa: S608
 _PARTS: Final = f"""
 SELECT body FROM results WHERE queue = %s AND event = %s AND item = 0 AND substr(step, 1, {len(OUTPUT)}) = '{OUTPUT}'
@@ -42,7 +45,13 @@ SELECT body FROM results WHERE queue = %s AND event = %s AND item = 0 AND substr
 
 
 class OutputPart(Struct, frozen=True):
-    """A job, which has no fields, a ``step`` or its ``item``, or the function of a flow in one ``turn``."""
+    """Identifies who has written some output. A job leaves all attributes at their defaults.
+
+    Attributes:
+        step: The name of a flow's step.
+        item: The number of an item, if that step is parallel.
+        turn: The turn of the flow, if its function itself has written the output.
+    """
 
     step: str = ""
     item: int = 0
@@ -59,7 +68,7 @@ class OutputPart(Struct, frozen=True):
             name = f"step {self.step}"
         else:
             name = "job"
-        return blake2b(name.encode(), digest_size=12).hexdigest()
+        return blake2b(name.encode(), digest_size=_KEY_LENGTH // 2).hexdigest()
 
 
 JOB: Final = OutputPart()
@@ -98,56 +107,64 @@ class OutputRows:
 
     def page(self, first: int) -> list[Entry]:
         """Returns the next entries, from the item ``first`` on."""
-        return _entries(self._table(_PAGE, (*self._key, first), False))
+        return _decode_entries(self._table(_PAGE, (*self._key, first), READ))
 
     async def page_async(self, first: int) -> list[Entry]:
         import asyncio
 
         if isinstance(self._table, ResultsThread):
-            return _entries(await self._table.call_async(_PAGE, (*self._key, first), False))
+            return _decode_entries(await self._table.call_async(_PAGE, (*self._key, first), READ))
         return await asyncio.to_thread(self.page, first)
 
     def restarts(self) -> list[Entry]:
-        return _entries(self._table(_RESTARTS, self._key, False))
+        return _decode_entries(self._table(_RESTARTS, self._key, READ))
 
     def parts(self) -> list[OutputPart]:
         """Returns the parts that have written, except those that release 0.5 has begun and a flow's function."""
-        rows = self._table(_PARTS, self._key, False)
+        rows = self._table(_PARTS, self._key, READ)
         parts = [msgspec.json.decode(bytes(body), type=OutputPart | None) for (body,) in rows]
         return [part for part in parts if part is not None]
 
     def owner(self, part: OutputPart) -> str | None:
         """Returns the token of the part's latest restart, or None if it has had none."""
-        found = _entries(self._table(_LATEST_RESTART, (*self._key, part.key), False))
-        return found[0].token if found else None
+        restarts = _decode_entries(self._table(_LATEST_RESTART, (*self._key, part.key), READ))
+        if not restarts:
+            return None
+        return restarts[0].token
 
     def count(self, part: OutputPart) -> int:
         """Returns the number of a part's chunks."""
-        ((count,),) = self._table(f"SELECT SUM(state) {_OF_PART}", (*self._key, part.key), False)
+        ((count,),) = self._table(f"SELECT SUM(state) {_OF_PART}", (*self._key, part.key), READ)
         return int(count or 0)
 
     def next_item(self) -> int:
-        found = self._table(_LAST, self._key, False)
-        return int(found[0][0]) + 1 if found else 1
+        """Returns the number for the next entry. The first one is 1."""
+        rows = self._table(_LAST_ITEM, self._key, READ)
+        if not rows:
+            return 1
+        ((last_item,),) = rows
+        return int(last_item) + 1
 
     # Writing
 
     def begin(self, part: OutputPart) -> bool:
         """Notes that a part has output. Returns False if another attempt has noted that."""
         body = msgspec.json.encode(part)
-        return self.results.add(self._event_id, OUTPUT + part.key, 0, 0, "", body, DEFAULT_RETENTION)
+        return self.results.add(
+            self._event_id, OUTPUT + part.key, item=0, state=0, source="", body=body, retention=DEFAULT_RETENTION
+        )
 
     def add(self, item: int, part: OutputPart, token: str, chunks: Sequence[bytes]) -> bool:
         """Inserts a batch. Returns False if another entry has its number. It is idempotent."""
-        row = self._event_id, OUTPUT, item
+        row_key = self._event_id, OUTPUT, item
         source = f"{part.key} {token}"
         body = b"[%b]" % b",".join(chunks)
-        if self.results.add(*row, len(chunks), source, body, DEFAULT_RETENTION):
+        if self.results.add(*row_key, len(chunks), source, body, DEFAULT_RETENTION):
             return True
-        found = self.results.one(*row)
-        return found is not None and (found.source, found.body) == (source, body)
+        stored_row = self.results.one(*row_key)
+        return stored_row is not None and (stored_row.source, stored_row.body) == (source, body)
 
-    def restart(self, part: OutputPart, token: str = _NOBODY) -> None:
+    def restart(self, part: OutputPart, token: str = _NO_ATTEMPT) -> None:
         """Appends a restart, after which only the part's batches with this token count."""
         item = self.next_item()
         while not self.add(item, part, token, []):
@@ -156,7 +173,7 @@ class OutputRows:
     def void(self, part: OutputPart) -> None:
         """Voids all that a part has written. For a part without output, that is one read."""
         has_written = self.results.one(self._event_id, OUTPUT + part.key) is not None
-        if has_written and self.owner(part) != _NOBODY:
+        if has_written and self.owner(part) != _NO_ATTEMPT:
             self.restart(part)
 
     def withdraw(self, part: OutputPart, token: str) -> None:
@@ -178,7 +195,7 @@ class OutputRows:
         self.restart(JOB)
         function = OutputPart(turn=turn)
         sources = {f"{function.key} {OutputPart(step).key}" for step in steps}
-        for (source,) in self._table(f"SELECT DISTINCT source {_OF_PART}", (*self._key, function.key), False):
+        for (source,) in self._table(f"SELECT DISTINCT source {_OF_PART}", (*self._key, function.key), READ):
             if source in sources:
                 self._delete_batches(function, "source = %s", source)
         self.restart(JOB)
@@ -188,12 +205,12 @@ class OutputRows:
         emptied but keep their counts, so that no replay writes them again. It is idempotent."""
         self._void_steps(steps)
         key = *self._key, function.key
-        last = 0
-        for item, chunks in self._table(f"SELECT item, state {_OF_PART} ORDER BY item", key, False):
-            count -= chunks
+        last_item = 0
+        for item, chunk_count in self._table(f"SELECT item, state {_OF_PART} ORDER BY item", key, READ):
+            count -= chunk_count
             if count >= 0:
-                last = item
-        if last and self._table(_EMPTY, (b"[]", *key, last, b"[]"), True):
+                last_item = item
+        if last_item and self._table(_EMPTY_BATCHES, (b"[]", *key, last_item, b"[]"), WRITE):
             self.restart(JOB)  # This tells the readers.
 
     def _void_steps(self, steps: Collection[str]) -> None:
@@ -202,14 +219,18 @@ class OutputRows:
                 self.void(part)
 
     def _delete_batches(self, part: OutputPart, condition: str, value: object) -> None:
-        """Spares the last entry, because a reader would miss an entry that got its number again."""
+        """Deletes the part's batches that meet a condition. The log's last entry stays, because a reader would miss
+        an entry that got its number again."""
         statement = f"DELETE {_OF_PART} AND state > 0 AND item < %s AND {condition}"
-        self._table(statement, (*self._key, part.key, self.next_item() - 1, value), True)
+        self._table(statement, (*self._key, part.key, self.next_item() - 1, value), WRITE)
 
 
-def _entries(rows: Any) -> list[Entry]:
+def _decode_entries(rows: Any) -> list[Entry]:
     entries: list[Entry] = []
     for item, source, count, body in rows:
         part, _, token = str(source).partition(" ")
-        entries.append(Batch(int(item), part, token, bytes(body)) if count else Restart(int(item), part, token))
+        if count:
+            entries.append(Batch(int(item), part, token, bytes(body)))
+        else:
+            entries.append(Restart(int(item), part, token))
     return entries

@@ -1,7 +1,8 @@
-"""The note in the ``source`` of a kept result: why the result cannot be read, or else the classes that it needs.
+"""Writes and reads the note in the column ``source`` of a kept result.
 
-The row has no column for a shape. Recorded classes follow ``NOT_KEPT`` as a problem does, so that an older release
-never reads the result as a wrong class. Release 0.7 recognizes it by the name of its class and its fingerprint.
+A note has either a *problem*, which says why the result cannot be read, or a *shape*, which records the classes that
+are needed to read it. Both begin with ``NOT_KEPT``, so an older release takes a shape for a problem, and never reads
+the result as a wrong class. Release 0.7 recognizes such a result by the name of its class and its fingerprint.
 """
 
 from typing import Any, Final
@@ -15,19 +16,21 @@ from .states import NOT_KEPT
 _HAS_CLASSES: Final = "a newer release has recorded the classes of this "
 
 
-def write_note(stored: StoredValue, value: Any) -> str:
+def write_note(stored_value: StoredValue, value: Any) -> str:
     """Returns the ``source`` for a result. It is empty if the annotation alone reads the JSON."""
-    if stored.problem:
-        return NOT_KEPT + stored.problem
-    if not records_classes(stored.shape):
+    if stored_value.problem:
+        return NOT_KEPT + stored_value.problem
+    if not records_classes(stored_value.shape):
         return ""
-    return f"{NOT_KEPT}{_HAS_CLASSES}{type(value).__name__} {FINGERPRINT}{fingerprint(value)})\n{stored.shape}"
+    description = f"{type(value).__name__} {FINGERPRINT}{fingerprint(value)})"
+    return f"{NOT_KEPT}{_HAS_CLASSES}{description}\n{stored_value.shape}"
 
 
 def read_note(source: str, body: bytes) -> StoredValue:
     """Returns a result with the shape or the problem that its ``source`` has."""
     if source.startswith(NOT_KEPT + _HAS_CLASSES):
-        return StoredValue(body, shape=source.partition("\n")[2])
+        _, _, shape = source.partition("\n")
+        return StoredValue(body, shape=shape)
     if source.startswith(NOT_KEPT):
         return StoredValue(body, problem=source.removeprefix(NOT_KEPT))
     return StoredValue(body)

@@ -18,10 +18,16 @@ DEFAULT_RETENTION: Final = 7 * 86400.0
 MAX_RETENTION: Final = 400 * 86400.0
 """Seconds after which an inactive flow is deleted. This exceeds the longest sleep, which is a year."""
 
+# The last argument of a ``ResultsTable``. A read returns the rows, and a write returns how many it has changed.
+READ: Final = False
+WRITE: Final = True
+
 MAX_IDS_PER_STATEMENT: Final = 500
+END_OF_TIME: Final = 1e18
+"""A time after that of every row. Unlike infinity, every database accepts it."""
 
 OUTPUT: Final = "!|"
-"""Begins the ``step`` of the rows of an event's output, which are no checkpoints."""
+"""The prefix of the column ``step`` in the rows of an event's output. It tells them from checkpoints."""
 
 NO_OUTPUT: Final = f"substr(step, 1, {len(OUTPUT)}) <> '{OUTPUT}'"
 COLUMNS: Final = "step, item, state, source, body, at"
@@ -33,14 +39,14 @@ _ADD: Final = f"""
 INSERT INTO results (queue, event, expires, {COLUMNS}) VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s)
 ON CONFLICT DO NOTHING
 """  # noqa: S608
-_FIRST: Final = "SELECT event FROM results WHERE queue = %s AND event > %s ORDER BY event LIMIT 1"
-_WITH_END: Final = f"SELECT expires, {COLUMNS} FROM results WHERE {OF_EVENT} ORDER BY step, item"  # noqa: S608
+_NEXT_EVENT: Final = "SELECT event FROM results WHERE queue = %s AND event > %s ORDER BY event LIMIT 1"
+_ROWS_WITH_EXPIRY: Final = f"SELECT expires, {COLUMNS} FROM results WHERE {OF_EVENT} ORDER BY step, item"  # noqa: S608
 # A version is a time in milliseconds. It is compared with a tolerance, because a server may round what it sends.
 VERSION_TOLERANCE: Final = 0.0004
 HAS_VERSION: Final = f"abs(at - %s) < {VERSION_TOLERANCE}"
 DELETE_WHERE: Final = f"DELETE FROM results WHERE {OF_EVENT} AND "  # noqa: S608
-_ALL: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND {NO_OUTPUT}"  # noqa: S608
-_ONE: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND step = %s AND item = %s"  # noqa: S608
+_ROWS_WITHOUT_OUTPUT: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND {NO_OUTPUT}"  # noqa: S608
+_STEP_ROW: Final = f"SELECT {COLUMNS} FROM results WHERE {OF_EVENT} AND step = %s AND item = %s"  # noqa: S608
 _OWN_ROW: Final = f"SELECT {COLUMNS} FROM results WHERE {_OWN}"  # noqa: S608
 SET_OWN: Final = f"""
 UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {_OWN}
@@ -53,7 +59,7 @@ DELETE FROM results WHERE queue = %s AND event IN (
     SELECT event FROM (
         SELECT event FROM results WHERE queue = %s AND step = '' AND event IN ({{}})
         AND state IN ({FlowState.DEAD:d}, {ResultState.BURIED:d})
-    ) AS its)
+    ) AS dead_events)
 """  # noqa: S608
 
 
@@ -88,7 +94,7 @@ class Results:
 
     def rows_of(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its output, as they were at one moment."""
-        return [decode_row(columns) for columns in self._rows(_ALL, self._queue, event)]
+        return [decode_row(columns) for columns in self._select(_ROWS_WITHOUT_OUTPUT, self._queue, event)]
 
     def steps_of(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its own."""
@@ -97,8 +103,13 @@ class Results:
     def one(self, event: str, step: str = "", item: int = 0) -> ResultRow | None:
         """Returns the row of a step's item, or by default the event's own row."""
         key = self._queue, event
-        found = self._rows(_ONE, *key, step, item) if step else self._rows(_OWN_ROW, *key)
-        return decode_row(found[0]) if found else None
+        if step:
+            rows = self._select(_STEP_ROW, *key, step, item)
+        else:
+            rows = self._select(_OWN_ROW, *key)
+        if not rows:
+            return None
+        return decode_row(rows[0])
 
     def add(
         self, event: str, step: str, item: int, state: int, source: str, body: bytes, retention: float | None = None
@@ -126,38 +137,53 @@ class Results:
             self._write_own(SET_OWN, event, state, source, body, retention)
         return is_first
 
-    def swap_own(self, event: str, before: tuple[float, str] | None, row: ResultRow, retention: float) -> bool:
-        """Writes a flow's row if its time and source are those in ``before``, or if that is None and there is no row.
-        Returns whether it did."""
+    def swap_own(
+        self, event: str, expected_version: tuple[float, str] | None, row: ResultRow, retention: float
+    ) -> bool:
+        """Compares and swaps a flow's own row, and returns whether it was written.
+
+        ``expected_version`` has the time and the source of the stored row, or is None if there must be none."""
         expires = time.time() + retention
-        if before is None:
+        if expected_version is None:
             return bool(self._change(_ADD, self._queue, event, expires, *structs.astuple(row)))
         values = row.state, row.source, row.body, row.at, expires
-        return bool(self._change(_SWAP_OWN, *values, self._queue, event, *before))
+        return bool(self._change(_SWAP_OWN, *values, self._queue, event, *expected_version))
 
     def keep_for(self, event: str, retention: float) -> None:
         """Lets all rows of an event expire after ``retention`` seconds."""
         self._change(_SET_EXPIRY, time.time() + retention, self._queue, event)
 
     def _write_own(
-        self, statement: str, event: str, state: IntEnum, source: str, body: bytes, retention: float, *more: object
+        self,
+        statement: str,
+        event: str,
+        state: IntEnum,
+        source: str,
+        body: bytes,
+        retention: float,
+        *condition_values: object,
     ) -> None:
+        """Runs a statement that begins with ``SET_OWN``, and inserts the row if that changes nothing. The
+        ``condition_values`` are for the conditions that the statement adds."""
         now = time.time()
-        if not self._change(statement, state, source, body, now, now + retention, self._queue, event, *more):
+        if not self._change(
+            statement, state, source, body, now, now + retention, self._queue, event, *condition_values
+        ):
             self.add(event, "", 0, state, source, body, retention)
 
     # Many events
 
     def has_any(self) -> bool:
-        return bool(self._rows("SELECT 1 FROM results WHERE queue = %s LIMIT 1", self._queue))
+        return bool(self._select("SELECT 1 FROM results WHERE queue = %s LIMIT 1", self._queue))
 
-    def copy_to(self, other: "Results") -> Iterator[str]:
+    def copy_to(self, destination: "Results") -> Iterator[str]:
         """Copies the queue's rows to another table, and yields the ids of their events. Existing rows are kept."""
         event = ""
-        while found := self._rows(_FIRST, self._queue, event):
-            event = str(found[0][0])
-            for expires, *columns in self._rows(_WITH_END, self._queue, event):
-                other._change(_ADD, self._queue, event, expires, *structs.astuple(decode_row(columns)))
+        while rows := self._select(_NEXT_EVENT, self._queue, event):
+            ((next_event,),) = rows
+            event = str(next_event)
+            for expires, *columns in self._select(_ROWS_WITH_EXPIRY, self._queue, event):
+                destination._change(_ADD, self._queue, event, expires, *structs.astuple(decode_row(columns)))
             yield event
 
     def forget(self, event: str) -> None:
@@ -167,15 +193,25 @@ class Results:
     def forget_dead(self, events: Sequence[str]) -> None:
         """Deletes all rows of each given event that is still dead or buried. Another event may have resumed a flow,
         or have stored a result, since its dead letter was made."""
-        for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
-            some = events[first : first + MAX_IDS_PER_STATEMENT]
-            self._change(_FORGET_DEAD.format(", ".join(["%s"] * len(some))), self._queue, self._queue, *some)
+        for batch in split_ids(events):
+            self._change(_FORGET_DEAD.format(make_placeholders(batch)), self._queue, self._queue, *batch)
 
-    def _rows(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
-        return list(self.table(statement, plain_values(values), False))
+    def _select(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
+        return list(self.table(statement, plain_values(values), READ))
 
     def _change(self, statement: str, *values: object) -> int:
-        return int(self.table(statement, plain_values(values), True))
+        return int(self.table(statement, plain_values(values), WRITE))
+
+
+def split_ids(ids: Sequence[str]) -> Iterator[Sequence[str]]:
+    """Yields the ids in batches that each fit into one statement."""
+    for start in range(0, len(ids), MAX_IDS_PER_STATEMENT):
+        yield ids[start : start + MAX_IDS_PER_STATEMENT]
+
+
+def make_placeholders(values: Sequence[object]) -> str:
+    """Returns a placeholder for each value, as the list of an ``IN`` clause."""
+    return ", ".join(["%s"] * len(values))
 
 
 def plain_values(values: Sequence[object]) -> tuple[object, ...]:
@@ -189,34 +225,40 @@ def decode_row(columns: Sequence[object]) -> ResultRow:
 
 
 def fenced(table: ResultsTable, epoch: str) -> ResultsTable:
-    """Returns ``ResultsThread.fenced`` for a broker's own table. Other tables have no epochs."""
-    return table.fenced(epoch) if isinstance(table, ResultsThread) else table
+    """Returns a view of the table whose statements raise Retry if the database may have lost writes since ``epoch``.
+    Only a broker's own table has epochs, so any other is returned as it is."""
+    if isinstance(table, ResultsThread):
+        return table.fenced(epoch)
+    return table
 
 
 def check_epoch(table: ResultsTable) -> None:
     """Raises Retry if the table is ``fenced``, and its database may have lost writes since that epoch."""
-    table("SELECT 1", (), False)
+    table("SELECT 1", (), READ)
 
 
 def find_results(broker: Broker, queue: str) -> Results | None:
-    """Returns a queue's rows in this broker, or else in the application's database. None if neither can store
-    them."""
-    table = broker.results
-    if table is None and (database := current().database) is not None:
-        table = database.results(None)
-    return None if table is None else Results(table, queue)
+    """Returns a queue's rows in this broker, or else in the application's database. Returns None if neither can
+    store them."""
+    if broker.results is not None:
+        return Results(broker.results, queue)
+    database = current().database
+    if database is None:
+        return None
+    return Results(database.results(None), queue)
 
 
 def require_results(broker: Broker, queue: str) -> Results:
-    """Returns ``find_results``, and raises Unsupported instead of returning None."""
-    found = find_results(broker, queue)
-    if found is None:
+    """Returns a queue's rows like ``find_results``, but raises Unsupported if nothing can store them."""
+    rows = find_results(broker, queue)
+    if rows is None:
         raise Unsupported(
             "RabbitMQ cannot keep the results of jobs, so they need the application's database: "
             f"{HOW_TO_GIVE}, or use a broker on PostgreSQL or SQLite"
         )
-    return found
+    return rows
 
 
 def results(queue: str) -> Results:
+    """Returns a queue's rows for the configured broker. Raises Unsupported if nothing can store them."""
     return require_results(broker(), queue)

@@ -17,24 +17,28 @@ T = TypeVar("T")
 RETRY_TIMEOUT: Final = 60.0
 """Seconds after which the handler gives up, and its event goes back to the queue."""
 REQUEUE_DELAY: Final = 10.0
+FIRST_BACKOFF: Final = 0.05
+MAX_BACKOFF: Final = 1.0
+_NO_JITTER: Final = 1.0
 
 
-def retry_while_unavailable(act: Callable[[], T]) -> T:
-    """Returns ``act()``, retrying with backoff after a BrokerError and restarting the attempt's time limit. Raises
-    Retry after ``RETRY_TIMEOUT`` or a permanent error. Refused is raised at once."""
-    until = time.monotonic() + RETRY_TIMEOUT
+def retry_while_unavailable(operation: Callable[[], T]) -> T:
+    """Calls an operation until it raises no BrokerError, and returns its result. Each retry restarts the attempt's
+    time limit. Raises Retry after ``RETRY_TIMEOUT`` or a permanent error. ValueRefused is raised at once."""
+    deadline = time.monotonic() + RETRY_TIMEOUT
     failures = 0
     while True:
         try:
-            return act()
+            return operation()
         except ValueRefused:
-            raise  # waiting would not help, so this is a failed attempt
+            raise  # Waiting would not help, so this is a failed attempt.
         except BrokerError as error:
-            if error.permanent or time.monotonic() > until:
+            if error.permanent or time.monotonic() > deadline:
                 raise Retry(f"what it has done cannot be stored: {error}", after=REQUEUE_DELAY) from error
         failures += 1
-        time.sleep(backoff(failures, 0.05, 1.0, 1.0))  # from 50 ms to a second, without jitter
-        if (attempt := running.get()) is not None:
+        time.sleep(backoff(failures, FIRST_BACKOFF, _NO_JITTER, MAX_BACKOFF))
+        attempt = running.get()
+        if attempt is not None:
             attempt.restart_time_limit()
 
 
@@ -45,4 +49,5 @@ def retrying_outcomes(queue: str, epoch: str) -> OutcomeRows:
 
 
 def with_retries(table: ResultsTable) -> ResultsTable:
-    return lambda *call: retry_while_unavailable(lambda: table(*call))
+    """Returns a view of the table whose statements are retried by ``retry_while_unavailable``."""
+    return lambda *arguments: retry_while_unavailable(lambda: table(*arguments))

@@ -17,16 +17,18 @@ from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import SCHEDULES
 from postroom.extend import Broker, Transaction, current
 
-from .results import IS_OWN, require_results
+from .results import IS_OWN, READ, WRITE, require_results
 
-FOR_EVER: Final = 1e10  # seconds
+FOR_EVER: Final = 1e10
+"""A number of seconds that stands for no end."""
 MARKS_RETENTION: Final = 30 * 86400.0
 """Seconds for which an older change is recognised as such."""
 
-_MARKS: Final = f"{SCHEDULES}:marks"
-_PENDING: Final = f"{SCHEDULES}:pending"
-SCHEDULE_QUEUES: Final = (SCHEDULES, _MARKS, _PENDING)
+_MARKS_QUEUE: Final = f"{SCHEDULES}:marks"
+_PENDING_QUEUE: Final = f"{SCHEDULES}:pending"
+SCHEDULE_QUEUES: Final = (SCHEDULES, _MARKS_QUEUE, _PENDING_QUEUE)
 _NO_STATE: Final = 103
+"""The ``state`` of marks and pending changes. It is no ``ScheduleState``."""
 _LAST_CHARACTER: Final = "\U0010ffff"
 
 _COLUMNS: Final = "queue, event, step, item, state, source, body, at, expires"
@@ -44,7 +46,7 @@ _DELETE_PENDING: Final = "DELETE FROM results WHERE queue = %s AND event = %s AN
 
 
 class ScheduleState(IntEnum):
-    """The integers are stored, and differ from those of flows and results."""
+    """The state of a schedule. The integers are stored, and differ from those of flows and results."""
 
     ACTIVE = 100
     STALLED = 101
@@ -53,7 +55,7 @@ class ScheduleState(IntEnum):
 
 
 class VersionedRow(Struct, frozen=True):
-    """``version`` changes with each write. ``at`` is read only by ``due``."""
+    """A stored schedule or its marks. ``version`` changes with each write. Only ``ScheduleRows.due`` sets ``at``."""
 
     body: bytes
     version: str
@@ -70,8 +72,10 @@ class PendingChange(Struct, frozen=True):
 
 
 class ScheduleRows:
-    """Raises BrokerError, and Unsupported if there is no table. A write that takes a ``version`` succeeds only if the
-    row still has it, where None stands for no row, and returns whether it did."""
+    """Reads and writes run-time schedules, their marks and their pending changes.
+
+    A write that takes a ``version`` succeeds only if the row still has it, where None stands for no row, and returns
+    whether it did. Raises BrokerError, and Unsupported if there is no table."""
 
     def __init__(self, broker: Broker) -> None:
         self._table = require_results(broker, SCHEDULES).table
@@ -81,10 +85,12 @@ class ScheduleRows:
         return self._get(SCHEDULES, name)
 
     def swap(self, name: str, version: str | None, state: ScheduleState, body: bytes, at: float) -> bool:
-        return self._swap(SCHEDULES, name, version, (int(state), new_id(), body, at, time.time() + FOR_EVER))
+        return self._swap(
+            SCHEDULES, name, version, state=int(state), body=body, at=at, expires=time.time() + FOR_EVER
+        )
 
     def delete(self, name: str, version: str) -> bool:
-        return bool(self._table(_DELETE, (SCHEDULES, name, version), True))
+        return bool(self._table(_DELETE, (SCHEDULES, name, version), WRITE))
 
     def page(self, prefix: str, after: str, limit: int) -> list[bytes]:
         """Returns the first schedules whose names begin with ``prefix`` and follow ``after``."""
@@ -100,32 +106,38 @@ class ScheduleRows:
     def search(self, state: ScheduleState, text: str, limit: int) -> list[bytes]:
         """Returns the earliest schedules in this state whose names contain ``text``."""
         statement = f"{_IN_STATE} AND {_CONTAINS} ORDER BY at LIMIT %s"
-        return [bytes(row[0]) for row in self._select(statement, SCHEDULES, int(state), _pattern(text), limit)]
+        rows = self._select(statement, SCHEDULES, int(state), _make_like_pattern(text), limit)
+        return [bytes(body) for body, _, _ in rows]
 
     def count(self, text: str) -> int:
         """Returns how many names contain ``text``."""
         statement = f"SELECT COUNT(*) FROM results WHERE queue = %s AND {_CONTAINS}"  # noqa: S608
-        return int(self._select(statement, SCHEDULES, _pattern(text))[0][0])
+        ((count,),) = self._select(statement, SCHEDULES, _make_like_pattern(text))
+        return int(count)
 
     def marks(self, name: str) -> VersionedRow | None:
-        return self._get(_MARKS, name)
+        return self._get(_MARKS_QUEUE, name)
 
     def swap_marks(self, name: str, version: str | None, body: bytes) -> bool:
         now = time.time()
-        return self._swap(_MARKS, name, version, (_NO_STATE, new_id(), body, now, now + MARKS_RETENTION))
+        return self._swap(
+            _MARKS_QUEUE, name, version, state=_NO_STATE, body=body, at=now, expires=now + MARKS_RETENTION
+        )
 
     def pending_of(self, name: str) -> list[PendingChange]:
         """Returns the pending changes of one schedule, oldest first."""
-        return _pending(self._select(f"{_SELECT_PENDING} AND event = %s ORDER BY at", _PENDING, name))
+        return _decode_pending_changes(
+            self._select(f"{_SELECT_PENDING} AND event = %s ORDER BY at", _PENDING_QUEUE, name)
+        )
 
     def pending_names(self, prefix: str, limit: int) -> list[str]:
         """Returns the first names with this prefix that have pending changes."""
         condition, values = self._name_range(prefix, "")
         statement = f"SELECT DISTINCT event FROM results WHERE queue = %s AND {condition} ORDER BY event LIMIT %s"  # noqa: S608
-        return [str(name) for (name,) in self._select(statement, _PENDING, *values, limit)]
+        return [str(name) for (name,) in self._select(statement, _PENDING_QUEUE, *values, limit)]
 
     def delete_pending(self, change: PendingChange) -> None:
-        self._table(_DELETE_PENDING, (_PENDING, change.name, change.event_id), True)
+        self._table(_DELETE_PENDING, (_PENDING_QUEUE, change.name, change.event_id), WRITE)
 
     def _name_range(self, prefix: str, after: str) -> tuple[str, tuple[object, ...]]:
         """Returns a condition and its values for the names that begin with ``prefix`` and follow ``after``."""
@@ -142,13 +154,17 @@ class ScheduleRows:
             return VersionedRow(bytes(body), str(source))
         return None
 
-    def _swap(self, queue: str, name: str, version: str | None, columns: tuple[object, ...]) -> bool:
+    def _swap(
+        self, queue: str, name: str, version: str | None, *, state: int, body: bytes, at: float, expires: float
+    ) -> bool:
+        new_version = new_id()
+        columns = state, new_version, body, at, expires
         if version is None:
-            return bool(self._table(_ADD, (queue, name, *columns), True))
-        return bool(self._table(_SWAP, (*columns, queue, name, version), True))
+            return bool(self._table(_ADD, (queue, name, *columns), WRITE))
+        return bool(self._table(_SWAP, (*columns, queue, name, version), WRITE))
 
     def _select(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
-        return list(self._table(statement, values, False))
+        return list(self._table(statement, values, READ))
 
 
 def add_pending(transaction: Transaction, table: str, name: str, message: Message) -> None:
@@ -159,15 +175,29 @@ def add_pending(transaction: Transaction, table: str, name: str, message: Messag
         for statement in transaction.dialect.create_statements([RESULTS]):
             transaction.execute(statement, ())
     # ``source`` has the exact time, because a server may round ``at`` when it sends it.
-    values = (_PENDING, name, message.id, 0, _NO_STATE, repr(message.published), message.body, message.published)
+    values = (
+        _PENDING_QUEUE,
+        name,
+        message.id,
+        0,
+        _NO_STATE,
+        repr(message.published),
+        message.body,
+        message.published,
+    )
     placeholders = ", ".join([transaction.dialect.mark] * len(values))
     transaction.execute(f"INSERT INTO {table} ({_COLUMNS}) VALUES ({placeholders}, NULL)", values)  # noqa: S608
 
 
-def _pending(rows: list[tuple[Any, ...]]) -> list[PendingChange]:
-    return [PendingChange(str(name), str(step), bytes(body), float(source)) for name, step, body, source in rows]
+def _decode_pending_changes(rows: list[tuple[Any, ...]]) -> list[PendingChange]:
+    return [
+        PendingChange(name=str(name), event_id=str(step), body=bytes(body), published=float(source))
+        for name, step, body, source in rows
+    ]
 
 
-def _pattern(text: str) -> str:
-    escaped = re.sub("[!%_]", r"!\g<0>", text.replace("\0", "\n"))  # No name has either, and PostgreSQL refuses NUL.
-    return f"%{escaped}%"
+def _make_like_pattern(text: str) -> str:
+    """Returns the pattern for ``_CONTAINS`` that matches the names which contain ``text``."""
+    text = text.replace("\0", "\n")  # No name has either character, and PostgreSQL refuses NUL.
+    escaped_text = re.sub("[!%_]", r"!\g<0>", text)
+    return f"%{escaped_text}%"

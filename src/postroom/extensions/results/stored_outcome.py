@@ -16,11 +16,19 @@ from .states import FlowState, ResultState
 
 SOURCES: Final = {Outcome.CANCELLED: "cancelled", Outcome.DROPPED: "discarded"}
 """The ``source`` of a row whose event has left no dead letter. Release 0.4 has written ``discarded`` for both."""
+_OUTCOMES_BY_SOURCE: Final = {source: outcome for outcome, source in SOURCES.items()}
 
 
 class StoredOutcome(Struct, frozen=True):
-    """``outcome`` is None for a flow that has not ended. ``error`` is the reason of a job's dead letter, why the
-    event was cancelled or dropped, or why its result was not kept."""
+    """The outcome of a job or a flow, as its own row records it.
+
+    Attributes:
+        row: The event's own row.
+        is_flow: Whether the event is a flow.
+        outcome: How the event has ended. It is None for a flow that has not.
+        error: The reason of a job's dead letter, why the event was cancelled or dropped, or why its result was not
+            kept.
+    """
 
     row: ResultRow
     is_flow: bool
@@ -31,27 +39,37 @@ class StoredOutcome(Struct, frozen=True):
 def decode_outcome(queue: str, row: ResultRow) -> StoredOutcome | None:
     """Decodes an event's own row. Returns None if the row belongs to no job and no flow."""
     assignment = find_assignment(queue)
-    kind = classify_row(queue, row, is_declared_flow=assignment is not None and assignment.role is QueueRole.FLOW)
+    is_declared_flow = assignment is not None and assignment.role is QueueRole.FLOW
+    kind = classify_row(queue, row, is_declared_flow=is_declared_flow)
     if kind is RowKind.FLOW:
         return _decode_flow_outcome(row)
-    return _decode_job_outcome(row) if kind is RowKind.RESULT else None
+    if kind is RowKind.RESULT:
+        return _decode_job_outcome(row)
+    return None
 
 
 def _decode_flow_outcome(row: ResultRow) -> StoredOutcome:
     if row.state == FlowState.DONE:
-        return StoredOutcome(row, True, Outcome.SUCCEEDED, _read_storage_problem(row))
+        return StoredOutcome(row, is_flow=True, outcome=Outcome.SUCCEEDED, error=_read_storage_problem(row))
     if row.state == FlowState.CANCELLED:
-        return StoredOutcome(row, True, Outcome.CANCELLED, "it was cancelled or dropped")
-    return StoredOutcome(row, True, Outcome.FAILED if row.state == FlowState.DEAD else None)
+        return StoredOutcome(row, is_flow=True, outcome=Outcome.CANCELLED, error="it was cancelled or dropped")
+    if row.state == FlowState.DEAD:
+        return StoredOutcome(row, is_flow=True, outcome=Outcome.FAILED)
+    return StoredOutcome(row, is_flow=True, outcome=None)
 
 
 def _decode_job_outcome(row: ResultRow) -> StoredOutcome:
     if row.state == ResultState.DONE:
-        return StoredOutcome(row, False, Outcome.SUCCEEDED, _read_storage_problem(row))
-    outcome = next((outcome for outcome, source in SOURCES.items() if source == row.source), Outcome.FAILED)
+        return StoredOutcome(row, is_flow=False, outcome=Outcome.SUCCEEDED, error=_read_storage_problem(row))
+    outcome = _OUTCOMES_BY_SOURCE.get(row.source, Outcome.FAILED)
     reason = msgspec.json.decode(row.body)
-    return StoredOutcome(row, False, outcome, reason if isinstance(reason, str) else "")
+    if not isinstance(reason, str):
+        reason = ""
+    return StoredOutcome(row, is_flow=False, outcome=outcome, error=reason)
 
 
 def _read_storage_problem(row: ResultRow) -> str:
-    return row.source if read_note(row.source, row.body).problem else ""
+    """Returns why the result of a successful event was not kept, or an empty string if it was."""
+    if read_note(row.source, row.body).problem:
+        return row.source
+    return ""
