@@ -62,7 +62,7 @@ def load(
     sys.modules.pop("annotated", None)
 
 
-def test_workers_jobs_and_hooks_run(load: Load, room: Room) -> None:
+def test_handlers_and_hooks_run_despite_unreadable_annotations(load: Load, room: Room) -> None:
     app = load("""
 @lifespan
 def client() -> Unknown:
@@ -112,7 +112,7 @@ def create_app(settings: Unknown = None) -> Unknown:
     assert "lifespan" in app.seen
 
 
-def test_a_flow_and_its_steps_run(load: Load, room: Room) -> None:
+def test_a_flow_and_its_steps_run_despite_unreadable_annotations(load: Load, room: Room) -> None:
     app = load("""
 def double(order: Order, client: Unknown = None) -> Order:
     return Order(order.number * 2)
@@ -131,7 +131,7 @@ def fulfil(run: Unknown, order: Order) -> Unknown:
     "declaration",
     ["@job\ndef work(event: {})", "@assign_queue('q')\ndef work(event: {})", "@flow('q')\ndef work(run, event: {})"],
 )
-def test_a_needed_annotation_is_refused(load: Load, declaration: str, hint: str) -> None:
+def test_an_unreadable_annotation_is_refused_if_it_is_needed(load: Load, declaration: str, hint: str) -> None:
     with pytest.raises(DeclarationError, match=r"work.* cannot be read.*'Unknown' is not defined"):
         load(declaration.format(hint) + ": ...")
 

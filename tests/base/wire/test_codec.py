@@ -52,21 +52,21 @@ ADA: dict[str, Any] = {"email": "ada@example.com", "team": 7}
 TYPED = [Mapping, Data, Slotted, Structure, Model]
 
 
-@pytest.mark.parametrize("kind", TYPED)
-def test_there_and_back(kind: Any) -> None:
-    codec: Codec[Any] = Codec(kind)
-    body = codec.encode("q", kind(**ADA))
-    assert codec.decode(body) == kind(**ADA)
-    assert codec.decode(codec.encode("q", ADA)) == kind(**ADA)
+@pytest.mark.parametrize("payload_type", TYPED)
+def test_an_instance_or_a_mapping_is_decoded_as_the_payload_type(payload_type: Any) -> None:
+    codec: Codec[Any] = Codec(payload_type)
+    body = codec.encode("q", payload_type(**ADA))
+    assert codec.decode(body) == payload_type(**ADA)
+    assert codec.decode(codec.encode("q", ADA)) == payload_type(**ADA)
 
 
-@pytest.mark.parametrize("kind", TYPED)
-def test_unknown_fields_are_ignored(kind: Any) -> None:
-    decoded: Any = Codec(kind).decode(b'{"team": 7, "new": [1], "email": "ada@example.com"}')
-    assert decoded == kind(**ADA)
+@pytest.mark.parametrize("payload_type", TYPED)
+def test_unknown_fields_are_ignored(payload_type: Any) -> None:
+    decoded: Any = Codec(payload_type).decode(b'{"team": 7, "new": [1], "email": "ada@example.com"}')
+    assert decoded == payload_type(**ADA)
 
 
-@pytest.mark.parametrize("kind", TYPED)
+@pytest.mark.parametrize("payload_type", TYPED)
 @pytest.mark.parametrize(
     "payload",
     [
@@ -82,12 +82,12 @@ def test_unknown_fields_are_ignored(kind: Any) -> None:
         ADA["email"],
     ],
 )
-def test_a_wrong_shape_is_refused_when_published(kind: Any, payload: Any) -> None:
-    with pytest.raises(WrongPayload, match=f"the payload for queue 'q' does not match {kind.__qualname__}"):
-        Codec(kind).encode("q", payload)
+def test_a_wrong_shape_is_refused_when_published(payload_type: Any, payload: Any) -> None:
+    with pytest.raises(WrongPayload, match=f"the payload for queue 'q' does not match {payload_type.__qualname__}"):
+        Codec(payload_type).encode("q", payload)
 
 
-@pytest.mark.parametrize("kind", [*TYPED, dict, Any, dict[str, Any]])
+@pytest.mark.parametrize("payload_type", [*TYPED, dict, Any, dict[str, Any]])
 @pytest.mark.parametrize(
     "body",
     [
@@ -105,9 +105,9 @@ def test_a_wrong_shape_is_refused_when_published(kind: Any, payload: Any) -> Non
         b'{"email": "a", "team": 1' + b"0" * 5000 + b"}",
     ],
 )
-def test_rubbish_is_a_bad_body(kind: Any, body: bytes) -> None:
+def test_invalid_json_raises_bad_body(payload_type: Any, body: bytes) -> None:
     with pytest.raises(BadBody):
-        Codec(kind).decode(body)
+        Codec(payload_type).decode(body)
 
 
 def test_the_last_of_duplicate_keys_counts() -> None:
@@ -115,7 +115,7 @@ def test_the_last_of_duplicate_keys_counts() -> None:
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_no_number_is_not_sent_as_null(value: float) -> None:
+def test_nan_and_infinity_are_refused_instead_of_becoming_null(value: float) -> None:
     for payload in (
         {"weight": value},
         {"deep": [{"weight": value}]},
@@ -129,9 +129,9 @@ def test_no_number_is_not_sent_as_null(value: float) -> None:
             codec.encode("q", payload)
 
 
-@pytest.mark.parametrize("kind", [Slotted, Structure, Model])
-def test_none_is_sent_as_null(kind: Any) -> None:
-    assert Codec(kind).decode(Codec(kind).encode("q", kind(**ADA))).weight is None
+@pytest.mark.parametrize("payload_type", [Slotted, Structure, Model])
+def test_none_is_sent_as_null(payload_type: Any) -> None:
+    assert Codec(payload_type).decode(Codec(payload_type).encode("q", payload_type(**ADA))).weight is None
 
 
 @pytest.mark.parametrize(
@@ -143,16 +143,16 @@ def test_what_json_cannot_carry_is_refused(payload: Any) -> None:
 
 
 @pytest.mark.medium
-def test_depth_without_end_is_refused() -> None:
+def test_a_very_deep_or_circular_payload_is_refused() -> None:
     deep: list[Any] = []
     for _ in range(300_000):
         deep = [deep]
     with pytest.raises(WrongPayload):
         Codec(list).encode("q", deep)
-    around: dict[str, Any] = {}
-    around["self"] = around
+    circular_payload: dict[str, Any] = {}
+    circular_payload["self"] = circular_payload
     with pytest.raises(WrongPayload):
-        Codec(dict).encode("q", around)
+        Codec(dict).encode("q", circular_payload)
 
 
 def test_large_numbers_stay_whole() -> None:
@@ -167,27 +167,27 @@ class Colour(enum.Enum):
 @dataclass
 class Rich:
     at: datetime.datetime
-    its: uuid.UUID
+    id: uuid.UUID
     price: Decimal
     colour: Colour
 
 
-def test_rich_types() -> None:
+def test_datetimes_uuids_decimals_and_enums_survive_a_round_trip() -> None:
     rich = Rich(datetime.datetime.now(datetime.UTC), uuid.uuid4(), Decimal("1.10"), Colour.RED)
     assert Codec(Rich).decode(Codec(Rich).encode("q", rich)) == rich
 
 
-@pytest.mark.parametrize("kind", [complex, type(lambda: 0), int | Data | Slotted])
-def test_no_payload_type(kind: Any) -> None:
+@pytest.mark.parametrize("payload_type", [complex, type(lambda: 0), int | Data | Slotted])
+def test_an_undecodable_payload_type_is_refused(payload_type: Any) -> None:
     with pytest.raises(DeclarationError, match="cannot be a payload type"):
-        Codec(kind)
+        Codec(payload_type)
 
 
-@pytest.mark.parametrize("kind", TYPED)
-def test_convert(kind: Any) -> None:
-    assert Codec(kind).convert(ADA) == kind(**ADA)
+@pytest.mark.parametrize("payload_type", TYPED)
+def test_convert_validates_parsed_json_against_the_type(payload_type: Any) -> None:
+    assert Codec(payload_type).convert(ADA) == payload_type(**ADA)
     with pytest.raises(BadBody):
-        Codec(kind).convert({"email": 7})
+        Codec(payload_type).convert({"email": 7})
 
 
 class Camel(pydantic.BaseModel):
@@ -276,11 +276,11 @@ def test_the_error_says_what_in_the_payload_is_not_json(payload, reason) -> None
         Codec(Any).encode("receipts", payload)
 
 
-def test_the_place_in_a_payload_that_contains_itself_is_found_in_the_end() -> None:
-    around: dict[Any, Any] = {(1, 2): 3}
-    around["self"] = around
+def test_a_bad_key_is_reported_in_a_circular_payload() -> None:
+    circular_payload: dict[Any, Any] = {(1, 2): 3}
+    circular_payload["self"] = circular_payload
     with pytest.raises(WrongPayload, match="has keys that are not text or numbers"):
-        Codec(dict).encode("receipts", around)
+        Codec(dict).encode("receipts", circular_payload)
 
 
 def test_subclasses_are_written_as_what_they_extend() -> None:
@@ -305,7 +305,7 @@ def test_subclasses_are_written_as_what_they_extend() -> None:
         Codec(Parcel).encode("q", Parcel(At(2026, 1, 2, 3, tzinfo=datetime.UTC), Weight(1.5), Count(3)))
     )
     assert parcel == Parcel(datetime.datetime(2026, 1, 2, 3, tzinfo=datetime.UTC), 1.5, 3)
-    assert [type(each) for each in (parcel.at, parcel.weight, parcel.count)] == [datetime.datetime, float, int]
+    assert [type(value) for value in (parcel.at, parcel.weight, parcel.count)] == [datetime.datetime, float, int]
 
 
 def test_text_of_a_subclass_of_str_is_text() -> None:
@@ -331,8 +331,8 @@ def test_fields_that_a_subclass_adds_to_a_model_inside_are_not_stored() -> None:
         text: str
 
     new = NewUser(fullName="Ada", password="secret")
-    for kind, payload in ((User | None, new), (dict[str, list[User]], {"users": (new,)})):
-        body = Codec(kind).encode("q", payload)
+    for payload_type, payload in ((User | None, new), (dict[str, list[User]], {"users": (new,)})):
+        body = Codec(payload_type).encode("q", payload)
         assert b"Ada" in body
         assert b"secret" not in body
     assert b"secret" in Codec(list[User | NewUser]).encode("q", [new])  # the worker gets these
@@ -351,15 +351,15 @@ def test_fields_that_a_subclass_adds_are_not_stored_in_other_containers(shape: s
         owner: User
 
     user, new = User(name="Ada"), NewUser(name="Ada", password="secret")
-    kind, sent, arriving = {
+    payload_type, sent, arriving = {
         "set": (set[User], {new}, {user}),
         "set for a list": (list[User], {new}, [user]),
         "dict for a model": (list[Team], [{"owner": new}], [Team(owner=user)]),
         "converted key": (dict[str, User], {1: new}, {"1": user}),
     }[shape]
-    body = Codec(kind).encode("q", sent)
+    body = Codec(payload_type).encode("q", sent)
     assert b"secret" not in body
-    assert Codec(kind).decode(body) == arriving
+    assert Codec(payload_type).decode(body) == arriving
 
 
 def nested(levels: int, leaf: object = None) -> object:

@@ -1,4 +1,5 @@
-"""What is found in a payload type is what makes each of its events fail, and nothing is found in those that work."""
+"""What is found in a payload type is what makes each of its events fail, and nothing is problem in those that
+work."""
 
 import datetime
 import enum
@@ -103,7 +104,7 @@ class Frozen:
 
 
 @pytest.mark.parametrize(
-    ("kind", "body", "found"),
+    ("payload_type", "body", "problem"),
     [
         (Node, b'{"plain": 1}', "Node.plain is a Plain, which cannot be decoded from JSON"),
         (Row, b'{"cells": [[1, {}]]}', "Row.cells[…][…] is a Plain"),
@@ -121,14 +122,14 @@ class Frozen:
         (Calling, b'{"call": 1}', "Calling holds a type that cannot be decoded from JSON: CallableSchema"),
     ],
 )
-def test_what_no_json_becomes(kind: Any, body: bytes, found: str) -> None:
-    assert find_decoding_problem(kind).startswith(found)
+def test_an_undecodable_type_is_reported_with_its_field(payload_type: Any, body: bytes, problem: str) -> None:
+    assert find_decoding_problem(payload_type).startswith(problem)
     with pytest.raises((BadBody, TypeError, pydantic.PydanticUserError)):
-        Codec(kind).decode(body)
+        Codec(payload_type).decode(body)
 
 
 @pytest.mark.parametrize(
-    ("kind", "body"),
+    ("payload_type", "body"),
     [
         (Any, b"[1]"),
         (list[Model], b'[{"number": 1}]'),
@@ -148,9 +149,9 @@ def test_what_no_json_becomes(kind: Any, body: bytes, found: str) -> None:
         (Nested, b'{"models": [{"path": "/", "price": "1"}], "path": "/", "price": "1"}'),
     ],
 )
-def test_what_works(kind: Any, body: bytes) -> None:
-    assert find_decoding_problem(kind) == ""
-    Codec(kind).decode(body)
+def test_a_decodable_type_is_not_reported(payload_type: Any, body: bytes) -> None:
+    assert find_decoding_problem(payload_type) == ""
+    Codec(payload_type).decode(body)
 
 
 def test_a_name_that_is_not_defined_is_a_wrong_declaration() -> None:

@@ -20,7 +20,7 @@ def test_an_event_has_the_publishers_headers_alone() -> None:
     assert 9 <= event.age < 10
 
 
-def test_outside_consume() -> None:
+def test_there_is_no_current_event_outside_a_handler() -> None:
     assert current_events() == ()
     with pytest.raises(LookupError):
         current_event()
@@ -38,12 +38,14 @@ def test_progress_outside_a_consumer_does_nothing_and_refuses_what_is_no_number(
     ("done", "total", "fraction"),
     [(3, 10, 0.3), (0, 0, None), (3, None, None), (None, 5, None), (12, 10, 1), (-1, 10, 0), (1, float("nan"), None)],
 )
-def test_the_fraction_of_progress(done: float | None, total: float | None, fraction: float | None) -> None:
+def test_the_fraction_of_progress_is_between_zero_and_one_or_unknown(
+    done: float | None, total: float | None, fraction: float | None
+) -> None:
     assert Progress(done, total).fraction == fraction
 
 
 @pytest.mark.parametrize("value", ["x", True, None, [], float("nan"), float("inf"), 10**400])
-def test_a_moment_that_is_none(value: object) -> None:
+def test_an_invalid_numeric_header_counts_as_absent(value: object) -> None:
     assert h.moment({"x": value}, "x") is None  # type: ignore[dict-item]
     assert h.number({"x": value}, "x", 5) == 5  # type: ignore[dict-item]
 
@@ -57,7 +59,7 @@ def test_ids_sort_by_time_and_differ() -> None:
 
 
 def test_an_id_says_when_it_was_made() -> None:
-    made = time_in_id(new_id())
-    assert made is not None
-    assert abs(time.time() - made) < 60
-    assert [time_in_id(own) for own in ("", "order-7", "O" * 26)] == [None] * 3
+    timestamp = time_in_id(new_id())
+    assert timestamp is not None
+    assert abs(time.time() - timestamp) < 60
+    assert [time_in_id(custom_id) for custom_id in ("", "order-7", "O" * 26)] == [None] * 3

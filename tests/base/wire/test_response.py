@@ -28,7 +28,7 @@ class Export(pydantic.BaseModel):
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
-def test_fastapi_sends_it_and_describes_it():
+def test_fastapi_serialises_a_status_and_lists_it_in_openapi():
     app = FastAPI()
 
     @app.get("/plain")
@@ -50,7 +50,7 @@ def test_fastapi_sends_it_and_describes_it():
     assert '"running"' in client.get("/openapi.json").text
 
 
-def test_flask_sends_it_as_a_dict():
+def test_flask_serialises_a_status_as_a_dict():
     app = flask.Flask(__name__)
     app.get("/")(lambda: dict(STATUS))
     assert app.test_client().get("/").json == AS_JSON

@@ -14,24 +14,24 @@ def stored_name(cls: type) -> str:
     left out unless they are scalars or models that can be imported."""
     name = _import_path(without_parameters(cls))
     parameters = type_parameters(cls)
-    if parameters and all(_is_parameter(each) and _import(_import_path(each)) is each for each in parameters):
+    if parameters and all(map(_is_importable_parameter, parameters)):
         return f"{name}[{','.join(map(_import_path, parameters))}]"
     return name
 
 
-def find_class(name: str, allowed: Set[type]) -> Any:
+def find_class(name: str, allowed_classes: Set[type]) -> Any:
     """Returns the class with a stored name, or None unless that is one of the allowed classes or a subclass."""
     path, _, parameter_paths = name.removesuffix("]").partition("[")
-    cls = _import(path) or _find_subclass(path, allowed)
-    if not isinstance(cls, type) or allowed.isdisjoint(cls.__mro__):
+    cls = _import(path) or _find_subclass(path, allowed_classes)
+    if not isinstance(cls, type) or allowed_classes.isdisjoint(cls.__mro__):
         return None
     if not parameter_paths:
         return cls
     parameters = tuple(map(_import, parameter_paths.split(",")))
     if not all(map(_is_parameter, parameters)):
         return None
-    generic: Any = cls
-    return generic[parameters]
+    generic_class: Any = cls
+    return generic_class[parameters]
 
 
 def _import_path(cls: type) -> str:
@@ -48,10 +48,14 @@ def _is_parameter(annotation: Any) -> bool:
     return isinstance(annotation, type) and (annotation in JSON_SCALARS or is_pydantic(annotation))
 
 
-def _find_subclass(path: str, allowed: Set[type]) -> type | None:
+def _is_importable_parameter(annotation: Any) -> bool:
+    return _is_parameter(annotation) and _import(_import_path(annotation)) is annotation
+
+
+def _find_subclass(path: str, allowed_classes: Set[type]) -> type | None:
     """Finds a class that is defined in a function, or that has moved to another module."""
     module, _, qualified_name = path.partition(":")
-    classes = list(allowed)
+    classes = list(allowed_classes)
     for cls in classes:
         if cls.__module__ != "builtins":
             classes += type.__subclasses__(cls)

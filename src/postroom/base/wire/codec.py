@@ -19,8 +19,14 @@ from postroom.base.system.libraries import imported
 from postroom.errors import DeclarationError, WrongPayload
 
 from . import encryption, mismatch
-from .model_dumping import drop_subclass_fields
-from .pydantic_types import adapter_for_json, arguments_type, decoded_by_pydantic, typed_dict_for_pydantic
+from .model_dumping import drop_subclass_fields, dump_variants
+from .pydantic_types import (
+    adapter_for_json,
+    alias_options,
+    arguments_type,
+    decoded_by_pydantic,
+    typed_dict_for_pydantic,
+)
 from .records import is_pydantic
 from .round_trip.changes import ChangeKind, ValueChange, first_error, warn_of_changes
 from .round_trip.comparison import compare
@@ -77,7 +83,7 @@ def is_built_by_hook(cls: Any) -> bool:
     return is_html or _is_path(cls) or is_pydantic(cls) or is_secret_type(cls)
 
 
-def _build(cls: Any, data: Any) -> Any:
+def _decode_custom_value(cls: Any, data: Any) -> Any:
     """Converts parsed JSON to a class that msgspec does not know."""
     if is_pydantic(cls):
         try:
@@ -91,14 +97,14 @@ def _build(cls: Any, data: Any) -> Any:
     return data  # msgspec refuses it unless it is an instance of the class
 
 
-def _build_from_objects(cls: Any, data: Any) -> Any:
-    """Does what ``_build`` does, for data that may contain secrets and other decoded values."""
+def _convert_custom_value(cls: Any, data: Any) -> Any:
+    """Converts data to a class that msgspec does not know. The data may contain secrets and other decoded values."""
     if isinstance(data, get_origin(cls) or cls):
         return data
     if is_secret_type(cls) and is_secret_type(type(data)):
         return _build_secret(cls, data.get_secret_value())
     if not is_pydantic(cls):
-        return _build(cls, data)
+        return _decode_custom_value(cls, data)
     try:
         return codec_of_class(cls)._validate_objects(data)
     except BadBody as error:
@@ -120,12 +126,14 @@ def _get_adapter(cls: Any) -> Any:
 
 
 def encode_custom_value(value: Any) -> Any:
-    """Converts a pydantic model to raw JSON for msgspec's encoder, encrypts a secret, and converts any other value as
-    ``_to_plain_value`` does."""
+    """Converts a value that msgspec's encoder does not know. A pydantic model becomes raw JSON, a secret is
+    encrypted, and an instance of a subclass becomes a plain value."""
     if is_pydantic(type(value)):
-        body, _ = codec_of_class(value.__class__)._dump(value)
+        body, _ = codec_of_class(value.__class__)._round_trip_model(value)
         return msgspec.Raw(body)
-    return encryption.encrypt_secret(value, to_json) if is_secret_type(type(value)) else _to_plain_value(value)
+    if is_secret_type(type(value)):
+        return encryption.encrypt_secret(value, to_json)
+    return _to_plain_value(value)
 
 
 def _encode_pydantic_value(value: Any) -> Any:
@@ -177,20 +185,18 @@ class Codec(Generic[P]):
     def __init__(self, type: Any, *, is_read_back: bool = True) -> None:
         self.type = type
         self._is_compared = is_read_back and type not in (Any, dict)
-        self._pydantic = is_pydantic(type)
-        self._contains_models = not self._pydantic and decoded_by_pydantic(type)
-        if self._pydantic or self._contains_models:
-            # Fields may come under their names and under their aliases. pydantic can do this since 2.11.
-            version = tuple(map(int, import_module("pydantic").VERSION.split(".")[:2]))
-            self._names = {"by_alias": True, "by_name": True} if version >= (2, 11) else {}
+        self._is_model = is_pydantic(type)
+        self._contains_models = not self._is_model and decoded_by_pydantic(type)
+        if self._is_model or self._contains_models:
+            self._alias_options = alias_options()
         self._to_json = _encode_with_models if self._contains_models else to_json
         self._decode: Callable[[bytes], P]
         try:
             if self._contains_models:
                 self._adapter = adapter_for_json(type)
-                self._decode = partial(self._adapter.validate_json, **self._names)
-            elif not self._pydantic:
-                self._decode = msgspec.json.Decoder(type, dec_hook=_build).decode
+                self._decode = partial(self._adapter.validate_json, **self._alias_options)
+            elif not self._is_model:
+                self._decode = msgspec.json.Decoder(type, dec_hook=_decode_custom_value).decode
                 refuse_unknown(type)
         except (TypeError, RuntimeError) as error:
             hint = union_hint(str(error))
@@ -202,12 +208,14 @@ class Codec(Generic[P]):
         """Returns the payload as JSON. A mapping is accepted for any type that has fields. Raises WrongPayload,
         naming ``queue``, unless ``decode`` would accept the result."""
         try:
-            if self._pydantic and isinstance(payload, self.type):
-                body, arriving = self._dump(payload)
+            if self._is_model and isinstance(payload, self.type):
+                body, arriving = self._round_trip_model(payload)
             else:
                 body, arriving = self.round_trip(payload)
-                if self._contains_models and (declared := drop_subclass_fields(payload, arriving)) != payload:
-                    body, _ = self.round_trip(declared)
+                if self._contains_models:
+                    trimmed_payload = drop_subclass_fields(payload, arriving)
+                    if trimmed_payload != payload:
+                        body, _ = self.round_trip(trimmed_payload)
             # JSON has no NaN: msgspec writes null, which would arrive as something else than was sent.
             loses_nan = b"null" in body and has_nan(payload)
             if self._is_compared and not loses_nan:
@@ -217,13 +225,20 @@ class Codec(Generic[P]):
         except RecursionError:
             raise WrongPayload(f"the payload for queue {queue!r} {TOO_DEEP}, or it contains itself") from None
         except (BadBody, TypeError, ValueError, OverflowError) as error:
-            says_where = isinstance(error, BadBody) or is_pydantic(type(payload))
-            reason = error if says_where else _where(payload, error)
-            fault = "cannot be stored as JSON" if self.type is Any else f"does not match {name_of(self.type)}"
-            raise WrongPayload(f"the payload for queue {queue!r} {fault}: {reason}") from error
+            raise WrongPayload(f"the payload for queue {queue!r} {self._describe_refusal(payload, error)}") from error
         if loses_nan:
             raise WrongPayload(f"the payload for queue {queue!r} holds NaN or infinity, which JSON cannot carry")
         return body
+
+    def _describe_refusal(self, payload: Any, error: Exception) -> str:
+        """Returns why a payload cannot be encoded, as the rest of a sentence that begins with "the payload"."""
+        if isinstance(error, BadBody) or is_pydantic(type(payload)):
+            reason = str(error)  # It names the field already.
+        else:
+            reason = _describe_unencodable_part(payload, error)
+        if self.type is Any:
+            return f"cannot be stored as JSON: {reason}"
+        return f"does not match {name_of(self.type)}: {reason}"
 
     def round_trip(self, value: Any) -> tuple[bytes, P]:
         """Returns a value's JSON, and what that decodes to. Raises what ``to_json`` raises, and BadBody if the value
@@ -250,7 +265,9 @@ class Codec(Generic[P]):
     @cached_property
     def has_secrets(self) -> bool:
         """Whether the type has a secret at any depth."""
-        return class_mentions_secret(self.type) if self._pydantic else mentions_secret(self.type)
+        if self._is_model:
+            return class_mentions_secret(self.type)
+        return mentions_secret(self.type)
 
     def decode(self, body: bytes) -> P:
         """Returns the payload. Unknown fields are ignored, and missing ones get their defaults. Raises BadBody, and
@@ -265,12 +282,12 @@ class Codec(Generic[P]):
     def decode_as_stored(self, body: bytes) -> P:
         """Decodes a body without decrypting its secrets. Raises BadBody."""
         try:
-            if self._pydantic:
-                return cast(P, self.type.model_validate_json(body, **self._names))
+            if self._is_model:
+                return cast(P, self.type.model_validate_json(body, **self._alias_options))
             return self._decode(body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
-            refusal = self._mismatch(error)
-        if (self._pydantic or self._contains_models) and mentions_sdk_model(self._expected):
+            refusal = self._make_bad_body(error)
+        if (self._is_model or self._contains_models) and mentions_sdk_model(self._expected):
             with suppress(RecursionError):
                 return self._validate_objects(construct_sdk_models(parse(body), self._expected))
         raise refusal
@@ -280,9 +297,12 @@ class Codec(Generic[P]):
         """Decodes JSON that has encrypted secrets. It is validated as JSON, so that the other values arrive as they
         would without a secret. No secret ever arrives as a plain value."""
         data = parse(body)
-        readable = encryption.with_plain_values(body) if self.has_secrets else encryption.masked_json(body)
+        if self.has_secrets:
+            plain_body = encryption.with_plain_values(body)
+        else:
+            plain_body = encryption.masked_json(body)
         try:
-            payload = self.decode_as_stored(readable)
+            payload = self.decode_as_stored(plain_body)
         except BadBody:
             if not encryption.has_secret_bytes(body):
                 raise
@@ -307,71 +327,59 @@ class Codec(Generic[P]):
     def _validate_objects(self, data: Any) -> P:
         """Converts parsed JSON in which some values are already decoded. Raises BadBody."""
         try:
-            if self._pydantic:
-                return cast(P, self.type.model_validate(data, strict=False, **self._names))
+            if self._is_model:
+                return cast(P, self.type.model_validate(data, strict=False, **self._alias_options))
             if self._contains_models:
-                return cast(P, self._adapter.validate_python(data, strict=False, **self._names))
-            return cast(P, msgspec.convert(data, self.type, dec_hook=_build_from_objects, str_keys=True))
+                return cast(P, self._adapter.validate_python(data, strict=False, **self._alias_options))
+            return cast(P, msgspec.convert(data, self.type, dec_hook=_convert_custom_value, str_keys=True))
         except (msgspec.ValidationError, ValueError, RecursionError) as error:
-            raise self._mismatch(error) from None
+            raise self._make_bad_body(error) from None
 
     def convert(self, data: Any) -> P:
         """Converts parsed JSON, such as the result of an ``upgrade``, to the payload's type. Raises as ``decode``."""
         try:
             if self._contains_models or self.has_secrets:
                 return self.decode(self._to_json(data))
-            if self._pydantic:
-                return cast(P, self.type.model_validate(data, **self._names))
-            return cast(P, msgspec.convert(data, self.type, dec_hook=_build))
+            if self._is_model:
+                return cast(P, self.type.model_validate(data, **self._alias_options))
+            return cast(P, msgspec.convert(data, self.type, dec_hook=_decode_custom_value))
         except (msgspec.ValidationError, ValueError, RecursionError) as error:
-            raise self._mismatch(error) from None
+            raise self._make_bad_body(error) from None
 
-    def _mismatch(self, error: Exception) -> BadBody:
+    def _make_bad_body(self, error: Exception) -> BadBody:
         """Returns a BadBody that describes a decoding error without the payload's values. Do not chain it, because
         the original error shows them."""
         if isinstance(error, RecursionError):
             return BadBody(f"it {TOO_DEEP}")
         if not hasattr(error, "error_count"):
             return BadBody(mismatch.describe_msgspec_error(error))
-        schema = self.type.__pydantic_core_schema__ if self._pydantic else self._adapter.core_schema
+        schema = self.type.__pydantic_core_schema__ if self._is_model else self._adapter.core_schema
         return BadBody(mismatch.describe_pydantic_error(error, schema))
 
     @encryption.clears_frames
-    def _dump(self, payload: Any) -> tuple[bytes, P]:
+    def _round_trip_model(self, payload: Any) -> tuple[bytes, P]:
         """Returns the JSON of a pydantic model and what it decodes to, preferring a form that gives an equal model.
         Raises BadBody if ``decode`` would refuse every form."""
-        first: tuple[bytes, P] | None = None
-        # First as pydantic writes it by default, because other programs may read the computed fields. Last with the
-        # aliases, for pydantic before 2.11.
-        forms = [{}, {"round_trip": True, "by_alias": False}, {"round_trip": True, "by_alias": True}]
-        if self.has_secrets and encryption.has_key():
-            del forms[0]  # A computed field may contain a secret's value.
-        for form in forms:
-            try:
-                body = cast(bytes, payload.model_dump_json(**form, **self._dump_options).encode())
-            except ValueError as error:
-                # pydantic has no exception class for a model that is nested too deeply or contains itself.
-                if "depth exceeded" in str(error) or "Circular reference detected" in str(error):
-                    raise RecursionError from error
-                raise
+        fallback: tuple[bytes, P] | None = None
+        for body in dump_variants(payload, has_secrets=self.has_secrets, has_sdk_models=self._has_sdk_models):
             if self.has_secrets or _MASK in body:
                 body = msgspec.json.encode(encryption.encrypt_fields(payload, parse(body), to_json))
             try:
                 arriving = self.decode(body)
-                if arriving == payload:
-                    return body, arriving
             except BadBody as error:
-                refused = error
-            else:
-                first = first or (body, arriving)
-        if first is None:
-            raise refused
-        return first  # a subclass, for example, never equals what arrives
+                last_error = error
+                continue
+            if arriving == payload:
+                return body, arriving
+            if fallback is None:
+                fallback = (body, arriving)
+        if fallback is None:
+            raise last_error
+        return fallback  # An instance of a subclass, for example, never equals what arrives.
 
     @cached_property
-    def _dump_options(self) -> dict[str, bool]:
-        """Silences pydantic's warnings about the fields that an SDK has not validated."""
-        return {"warnings": False} if mentions_sdk_model(self._expected) else {}
+    def _has_sdk_models(self) -> bool:
+        return mentions_sdk_model(self._expected)
 
 
 codec_of_class: Final[Callable[[Any], Codec[Any]]] = lru_cache(1000)(Codec)
@@ -407,47 +415,57 @@ def union_hint(problem: str) -> str:
     return ". To tell the classes apart, use msgspec Structs with tag=True, or pydantic models with a discriminator"
 
 
-def refuse_unknown(type: Any) -> None:
+def refuse_unknown(annotation: Any) -> None:
     """Raises DeclarationError for a class that msgspec accepts as a type, but could decode only with a hook."""
 
-    def hook(kind: Any, value: Any) -> Any:
-        if is_built_by_hook(kind):
+    def hook(cls: Any, value: Any) -> Any:
+        if is_built_by_hook(cls):
             return value
-        raise DeclarationError(f"{name_of(kind)} cannot be a payload type: use its id, or make it a dataclass")
+        raise DeclarationError(f"{name_of(cls)} cannot be a payload type: use its id, or make it a dataclass")
 
     try:
-        msgspec.json.Decoder(type, dec_hook=hook).decode(b"null")
+        msgspec.json.Decoder(annotation, dec_hook=hook).decode(b"null")
     except msgspec.DecodeError:
         return
 
 
-def _where(payload: Any, error: Exception) -> str:
+def _describe_unencodable_part(payload: Any, error: Exception) -> str:
     """Returns a sentence that names the part of the payload that cannot be JSON, and says what to send instead."""
-    place, part = "payload", payload
+    path = "payload"
+    part = payload
     for _ in range(MAX_ERROR_DEPTH):
-        found = next(((step, each) for step, each in _parts(part) if _refused(each)), None)
-        if found is None:
+        child = _find_unencodable_child(part)
+        if child is None:
             break
-        place, part = place + found[0], found[1]
-    refused = _refused(part) or error
-    if not isinstance(refused, _NotJson):
-        return f"{place}: {refused}"
+        accessor, part = child
+        path += accessor
+    cause = _find_encoding_error(part) or error
+    if not isinstance(cause, _NotJson):
+        return f"{path}: {cause}"
     if isinstance(part, dict):
-        return f"{place} has keys that are not text or numbers"
-    return f"{place} is of type {name_of(type(part))}, which is not JSON: send its id, or text and numbers"
+        return f"{path} has keys that are not text or numbers"
+    return f"{path} is of type {name_of(type(part))}, which is not JSON: send its id, or text and numbers"
 
 
-def _parts(value: Any) -> Iterator[tuple[str, Any]]:
+def _find_unencodable_child(value: Any) -> tuple[str, Any] | None:
+    for accessor, child in _children(value):
+        if _find_encoding_error(child):
+            return accessor, child
+    return None
+
+
+def _children(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yields the items or fields of a value, each after its accessor, such as ``[0]`` or ``.name``."""
     if isinstance(value, dict):
-        yield from ((f"[{key!r}]", each) for key, each in value.items())
+        yield from ((f"[{key!r}]", item) for key, item in value.items())
     elif isinstance(value, list | tuple | set | frozenset):
-        yield from ((f"[{number}]", each) for number, each in enumerate(value))
+        yield from ((f"[{index}]", item) for index, item in enumerate(value))
     else:
         fields = getattr(value, "__struct_fields__", ()) or getattr(value, "__dataclass_fields__", ())
         yield from ((f".{name}", getattr(value, name, None)) for name in fields)
 
 
-def _refused(value: Any) -> Exception | None:
+def _find_encoding_error(value: Any) -> Exception | None:
     try:
         to_json(value)
     except (BadBody, TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -457,28 +475,29 @@ def _refused(value: Any) -> Exception | None:
 
 def has_nan(value: Any) -> bool:
     """Returns whether the value contains NaN or infinity, which JSON cannot represent."""
-    pending = [value]  # recursion would fail at a depth that JSON still carries
-    while pending:
-        each = pending.pop()
-        if isinstance(each, float):
-            if not math.isfinite(each):
+    stack = [value]  # recursion would fail at a depth that JSON still carries
+    while stack:
+        part = stack.pop()
+        if isinstance(part, float):
+            if not math.isfinite(part):
                 return True
-        elif isinstance(each, dict):
-            pending += each.values()
-        elif isinstance(each, list | tuple | set | frozenset):
-            pending += each
-        elif is_pydantic(type(each)):
-            pending.append(each.model_dump(warnings=False))
-        elif isinstance(each, msgspec.Struct):
-            pending += msgspec.structs.astuple(each)
-        elif hasattr(each, "__dataclass_fields__"):
-            fields = imported("dataclasses").fields(each)
-            pending += (getattr(each, field.name, None) for field in fields)
+        elif isinstance(part, dict):
+            stack += part.values()
+        elif isinstance(part, list | tuple | set | frozenset):
+            stack += part
+        elif is_pydantic(type(part)):
+            stack.append(part.model_dump(warnings=False))
+        elif isinstance(part, msgspec.Struct):
+            stack += msgspec.structs.astuple(part)
+        elif hasattr(part, "__dataclass_fields__"):
+            fields = imported("dataclasses").fields(part)
+            stack += (getattr(part, field.name, None) for field in fields)
     return False
 
 
-def name_of(type: Any) -> str:
-    return getattr(type, "__qualname__", None) or str(type)
+def name_of(annotation: Any) -> str:
+    """Returns the name of a type or a function for use in a message."""
+    return getattr(annotation, "__qualname__", None) or str(annotation)
 
 
 parse = Codec[Any](Any).decode_as_stored
@@ -488,7 +507,7 @@ parse = Codec[Any](Any).decode_as_stored
 def parse_exactly(body: bytes) -> Any:
     """Parses JSON in order to encode it again. A number that a float would change stays raw JSON, so that a
     ``Decimal`` gets its digits. Raises BadBody."""
-    parse(body)  # It explains what is no JSON.
+    parse(body)  # This raises BadBody for invalid JSON.
     return msgspec.json.Decoder(float_hook=_exact_number).decode(body)
 
 

@@ -6,7 +6,7 @@ from enum import EnumType
 from importlib import import_module
 from typing import Any, get_args
 
-import msgspec.inspect as kinds
+from msgspec import inspect as schema
 
 from .codec import is_built_by_hook, name_of
 from .pydantic_types import decoded_by_pydantic, mentions_pydantic
@@ -14,58 +14,65 @@ from .records import is_pydantic
 
 _JSON_SAMPLES: tuple[Any, ...] = (None, True, 1, 1.5, "", [], {})
 _INVALID_KEY_TYPES = (
-    kinds.BoolType,
-    kinds.NoneType,
-    kinds.CollectionType,
-    kinds.TupleType,
-    kinds.DictType,
-    kinds.StructType,
-    kinds.DataclassType,
-    kinds.TypedDictType,
-    kinds.NamedTupleType,
+    schema.BoolType,
+    schema.NoneType,
+    schema.CollectionType,
+    schema.TupleType,
+    schema.DictType,
+    schema.StructType,
+    schema.DataclassType,
+    schema.TypedDictType,
+    schema.NamedTupleType,
 )
 
 
-def find_decoding_problem(type: Any) -> str:
+def find_decoding_problem(annotation: Any) -> str:
     """Returns a sentence that names the part of a payload type that cannot be decoded from JSON, or an empty string.
 
     It inspects the type instead of trying sample values, which a validator might rightly refuse.
     """
-    if is_pydantic(type):
-        return _find_model_problem(type)
-    if decoded_by_pydantic(type):  # pydantic decodes all of it
-        return next(
-            filter(None, (find_decoding_problem(each) for each in get_args(type) if mentions_pydantic(each))), ""
-        )
-    where = name_of(type) if inspect.isclass(type) else "the payload"
+    if is_pydantic(annotation):
+        return _find_model_problem(annotation)
+    if decoded_by_pydantic(annotation):  # pydantic decodes all of it, so only its models can have a problem.
+        for argument in filter(mentions_pydantic, get_args(annotation)):
+            problem = find_decoding_problem(argument)
+            if problem:
+                return problem
+        return ""
+    path = name_of(annotation) if inspect.isclass(annotation) else "the payload"
     try:
-        kind = kinds.type_info(type)
+        type_info = schema.type_info(annotation)
     except NameError as error:
-        return f"the annotations in {where} cannot be read: {error}; import that name outside `if TYPE_CHECKING`"
-    return next(_find_problems(kind, where, set()), "")
+        return f"the annotations in {path} cannot be read: {error}; import that name outside `if TYPE_CHECKING`"
+    return next(_find_problems(type_info, path, set()), "")
 
 
-def _find_problems(kind: kinds.Type, where: str, seen: set[int]) -> Iterator[str]:
-    if id(kind) in seen:  # it contains itself
+def _find_problems(type_info: schema.Type, path: str, seen_ids: set[int]) -> Iterator[str]:
+    if id(type_info) in seen_ids:  # it contains itself
         return
-    seen.add(id(kind))
-    if isinstance(kind, kinds.CustomType) and not _comes_from_json(kind.cls):
+    seen_ids.add(id(type_info))
+    if isinstance(type_info, schema.CustomType) and not _comes_from_json(type_info.cls):
         advice = "use a JSON type, such as str, and build the object where it is used"
-        yield f"{where} is a {name_of(kind.cls)}, which cannot be decoded from JSON; {advice}"
-    if isinstance(kind, kinds.DictType) and _is_invalid_key(kind.key_type):
-        yield f"{where} has keys that are not text or numbers, which JSON cannot have"
-    if isinstance(kind, kinds.SetType | kinds.FrozenSetType) and _is_unhashable(kind.item_type):
-        yield f"{where} is a set of lists, of dicts or of other things that no set can hold"
-    for place, part in _parts(kind, where):
-        yield from _find_problems(part, place, seen)
+        yield f"{path} is a {name_of(type_info.cls)}, which cannot be decoded from JSON; {advice}"
+    if isinstance(type_info, schema.DictType) and _is_invalid_key(type_info.key_type):
+        yield f"{path} has keys that are not text or numbers, which JSON cannot have"
+    if isinstance(type_info, schema.SetType | schema.FrozenSetType) and _is_unhashable(type_info.item_type):
+        yield f"{path} is a set of lists, of dicts or of other things that no set can hold"
+    for nested_path, nested_type in _nested_types(type_info, path):
+        yield from _find_problems(nested_type, nested_path, seen_ids)
 
 
-def _parts(kind: Any, where: str) -> Iterator[tuple[str, kinds.Type]]:
+def _nested_types(type_info: Any, path: str) -> Iterator[tuple[str, schema.Type]]:
     """Yields the types that are nested in this one, each with its path."""
-    yield from ((where, each) for each in getattr(kind, "types", ()))
-    inside = [getattr(kind, "value_type", None), getattr(kind, "item_type", None), *getattr(kind, "item_types", ())]
-    yield from ((f"{where}[…]", each) for each in inside if each is not None)
-    yield from ((f"{name_of(kind.cls)}.{field.name}", field.type) for field in getattr(kind, "fields", ()))
+    for member in getattr(type_info, "types", ()):
+        yield path, member
+    for attribute in ("value_type", "item_type"):
+        if hasattr(type_info, attribute):
+            yield f"{path}[…]", getattr(type_info, attribute)
+    for item_type in getattr(type_info, "item_types", ()):
+        yield f"{path}[…]", item_type
+    for field in getattr(type_info, "fields", ()):
+        yield f"{name_of(type_info.cls)}.{field.name}", field.type
 
 
 def _comes_from_json(cls: Any) -> bool:
@@ -77,16 +84,16 @@ def _comes_from_json(cls: Any) -> bool:
         return False
 
 
-def _is_invalid_key(kind: kinds.Type) -> bool:
-    if isinstance(kind, kinds.UnionType):
-        return all(map(_is_invalid_key, kind.types))
-    return isinstance(kind, _INVALID_KEY_TYPES)
+def _is_invalid_key(type_info: schema.Type) -> bool:
+    if isinstance(type_info, schema.UnionType):
+        return all(map(_is_invalid_key, type_info.types))
+    return isinstance(type_info, _INVALID_KEY_TYPES)
 
 
-def _is_unhashable(kind: kinds.Type) -> bool:
-    if isinstance(kind, kinds.StructType | kinds.DataclassType):
-        return getattr(kind.cls, "__hash__", None) is None
-    return isinstance(kind, kinds.ListType | kinds.SetType | kinds.DictType | kinds.TypedDictType)
+def _is_unhashable(type_info: schema.Type) -> bool:
+    if isinstance(type_info, schema.StructType | schema.DataclassType):
+        return getattr(type_info.cls, "__hash__", None) is None
+    return isinstance(type_info, schema.ListType | schema.SetType | schema.DictType | schema.TypedDictType)
 
 
 def _find_model_problem(model: Any) -> str:
@@ -96,10 +103,12 @@ def _find_model_problem(model: Any) -> str:
         model.model_rebuild()
         model.model_json_schema(mode="validation")
     except (errors.PydanticUndefinedAnnotation, NameError) as error:
-        return f"{name} is not complete: {str(error).partition(chr(10))[0]}"
+        first_line, _, _ = str(error).partition("\n")
+        return f"{name} is not complete: {first_line}"
     except errors.PydanticInvalidForJsonSchema as error:
-        text = str(error).partition("\n")[0]
-        if "IsInstanceSchema" in text or "CallableSchema" in text:
-            return f"{name} holds a type that cannot be decoded from JSON: {text.partition('core_schema.')[2]}"
+        first_line, _, _ = str(error).partition("\n")
+        if "IsInstanceSchema" in first_line or "CallableSchema" in first_line:
+            _, _, detail = first_line.partition("core_schema.")
+            return f"{name} holds a type that cannot be decoded from JSON: {detail}"
         # Other types have no JSON schema, but may still be decodable.
     return ""

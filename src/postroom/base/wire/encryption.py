@@ -27,7 +27,9 @@ MARKER: Final = b'"postroom-secret":'
 """Occurs in any JSON that has an encrypted secret."""
 
 _ENCRYPTED: Final = re.compile(rb'\{\s*"postroom-secret":\s*"[\w=-]*(?:"\s*\}?|\Z)')
+"""Matches a stored secret, even if the JSON is cut off within it."""
 _TOKEN: Final = re.compile(rb'\{\s*"postroom-secret":\s*"([^"\\]*)"\s*\}')
+"""Matches a complete stored secret, and captures its token."""
 _SCALARS: Final = (str, int, float, bool, type(None))
 _decode_kind_and_value: Final = msgspec.json.Decoder(tuple[str, msgspec.Raw]).decode
 
@@ -43,19 +45,20 @@ def clears_frames(function: Callable[P, R]) -> Callable[P, R]:
     and of all frames below are cleared, because tools such as Sentry report them. Its arguments stay visible."""
 
     @wraps(function)
-    def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
-        outer = sys.exception()
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+        outer_error = sys.exception()
         try:
             return function(*args, **kwargs)
         except BaseException as error:
-            _clear_frames(error, outer)
+            _clear_frames(error, outer_error)
             raise
 
-    return guarded
+    return wrapper
 
 
-def _clear_frames(error: BaseException, outer: BaseException | None) -> None:
-    """Clears the frames of an error and of its causes, up to ``outer``, which the caller was already handling."""
+def _clear_frames(error: BaseException, outer_error: BaseException | None) -> None:
+    """Clears the frames of an error and of its causes, up to ``outer_error``, which the caller was already
+    handling."""
     from traceback import clear_frames  # A process that only publishes does without it.
 
     chain = [error]
@@ -64,7 +67,7 @@ def _clear_frames(error: BaseException, outer: BaseException | None) -> None:
         if link.__suppress_context__:
             link.__context__ = None  # A validation error has its input.
         for cause in (link.__cause__, link.__context__):
-            if cause is not None and cause is not outer and cause not in chain:
+            if cause is not None and cause is not outer_error and cause not in chain:
                 chain.append(cause)
 
 
@@ -101,9 +104,12 @@ def encrypt_secret(secret: Any, to_json: Callable[[Any], bytes]) -> dict[str, st
     value = secret.get_secret_value()
     if isinstance(value, bytes):
         kind = "SecretBytes"
+    elif isinstance(value, str) and not isinstance(secret, Secret):
+        kind = "SecretStr"
     else:
-        kind = "SecretStr" if isinstance(value, str) and not isinstance(secret, Secret) else "Secret"
-    return {FIELD: _cipher(_key_source()).encrypt(to_json([kind, value])).decode()}
+        kind = "Secret"
+    token = _cipher(_key_source()).encrypt(to_json([kind, value]))
+    return {FIELD: token.decode()}
 
 
 def encrypt_fields(value: Any, data: Any, to_json: Callable[[Any], bytes]) -> Any:
@@ -111,17 +117,21 @@ def encrypt_fields(value: Any, data: Any, to_json: Callable[[Any], bytes]) -> An
     key, pydantic's own secrets stay as it has dumped them."""
     if is_secret_type(type(value)):
         can_encrypt = isinstance(value, Secret) or (has_key() and not is_masked(value))
-        return encrypt_secret(value, to_json) if can_encrypt else data
+        if can_encrypt:
+            return encrypt_secret(value, to_json)
+        return data
     if getattr(value, "__pydantic_root_model__", False):
         return encrypt_fields(value.root, data, to_json)
     if isinstance(value, dict) and isinstance(data, dict) and len(value) == len(data):
         return {key: encrypt_fields(item, data[key], to_json) for key, item in zip(data, value.values(), strict=True)}
     if isinstance(value, list | tuple | set | frozenset) and isinstance(data, list) and len(value) == len(data):
-        return [encrypt_fields(item, dumped, to_json) for item, dumped in zip(value, data, strict=True)]
+        return [encrypt_fields(item, item_data, to_json) for item, item_data in zip(value, data, strict=True)]
     if isinstance(data, dict):
-        declared = getattr(type(value), "model_fields", {})
+        model_fields = getattr(type(value), "model_fields", {})
         for name, field in attributes_of(value).items():
-            key = name if name in data else getattr(declared.get(name), "serialization_alias", None)
+            key: str | None = name
+            if name not in data:
+                key = getattr(model_fields.get(name), "serialization_alias", None)
             if key in data:
                 data[key] = encrypt_fields(field, data[key], to_json)
     return data
@@ -129,12 +139,21 @@ def encrypt_fields(value: Any, data: Any, to_json: Callable[[Any], bytes]) -> An
 
 def with_plain_values(body: bytes) -> bytes:
     """Returns JSON with the value of each secret in the place of its token. Raises UnknownKey."""
-    return _TOKEN.sub(lambda token: bytes(_decode_kind_and_value(_decrypt(token[1].decode()))[1]), body)
+
+    def decrypt_value(match: re.Match[bytes]) -> bytes:
+        _, value = _decode_kind_and_value(_decrypt(match[1].decode()))
+        return bytes(value)
+
+    return _TOKEN.sub(decrypt_value, body)
 
 
 def has_secret_bytes(body: bytes) -> bool:
     """Returns whether a secret in this JSON holds bytes, which ``with_plain_values`` can only give as base64."""
-    return any(_decode_kind_and_value(_decrypt(token.decode()))[0] == "SecretBytes" for token in _TOKEN.findall(body))
+    for token in _TOKEN.findall(body):
+        kind, _ = _decode_kind_and_value(_decrypt(token.decode()))
+        if kind == "SecretBytes":
+            return True
+    return False
 
 
 @clears_frames
@@ -157,13 +176,17 @@ def with_secrets_inserted(data: Any, decoded: Any) -> Any:
         if _is_complete_secret(decoded):
             return decoded
         kind, value = msgspec.json.decode(_decrypt(data[FIELD]))
-        return _secret_object(kind, base64.b64decode(value) if kind == "SecretBytes" else value)
+        if kind == "SecretBytes":
+            value = base64.b64decode(value)
+        return _secret_object(kind, value)
     if type(decoded) not in _SCALARS and not _has_tokens(data):
         return decoded
     parts = {key: with_secrets_inserted(data[key], part) for key, part in _counterparts(data, decoded).items()}
     if isinstance(data, list):
         return list(parts.values())
-    return parts if isinstance(data, dict) else data
+    if isinstance(data, dict):
+        return parts
+    return data
 
 
 def _counterparts(data: Any, decoded: Any) -> dict[Any, Any]:
@@ -171,8 +194,9 @@ def _counterparts(data: Any, decoded: Any) -> dict[Any, Any]:
     if getattr(decoded, "__pydantic_root_model__", False):
         return _counterparts(data, decoded.root)
     if isinstance(data, list):
-        is_known = isinstance(decoded, list | tuple) and len(decoded) == len(data)
-        return dict(enumerate(decoded)) if is_known else dict.fromkeys(range(len(data)))
+        if isinstance(decoded, list | tuple) and len(decoded) == len(data):
+            return dict(enumerate(decoded))
+        return dict.fromkeys(range(len(data)))
     if not isinstance(data, dict):
         return {}
     if isinstance(decoded, dict):
@@ -183,6 +207,7 @@ def _counterparts(data: Any, decoded: Any) -> dict[Any, Any]:
 
 
 def _is_complete_secret(decoded: Any) -> bool:
+    """Returns whether a decoded value is a secret with its real value. One with bytes may still hold base64."""
     if getattr(decoded, "__pydantic_root_model__", False):
         return _is_complete_secret(decoded.root)
     return is_secret_type(type(decoded)) and not isinstance(decoded.get_secret_value(), bytes)
@@ -212,14 +237,16 @@ def _decrypt(token: str) -> bytes:
     from cryptography.fernet import InvalidToken
 
     try:
-        plain: bytes = _cipher(_key_source()).decrypt(token.encode())
+        plaintext: bytes = _cipher(_key_source()).decrypt(token.encode())
     except InvalidToken:
         raise UnknownKey(
             "a secret is encrypted with a key that this process lacks: add it to the setting encryption_keys"
         ) from None
-    return plain
+    return plaintext
 
 
 def masked_json(body: bytes) -> bytes:
     """Returns JSON with asterisks in the place of each secret. The JSON may be cut off."""
-    return _ENCRYPTED.sub(b'"%b"' % MASK.encode(), body) if MARKER in body else body
+    if MARKER not in body:
+        return body
+    return _ENCRYPTED.sub(b'"%b"' % MASK.encode(), body)

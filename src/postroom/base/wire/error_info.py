@@ -1,4 +1,4 @@
-"""What an attempt has failed with."""
+"""The error of a failed attempt, in a form that can be stored and sent to another process."""
 
 import re
 from typing import Final
@@ -8,12 +8,17 @@ from msgspec import Struct
 CRASH: Final = "its executor "
 """Begins the message of an attempt whose process has ended."""
 
-_STORED: Final = r"(?s)((?:[\w<>]+\.)*[^\W\d]\w*)(?:: (.*))?"
+_ERROR_LINE: Final = r"(?s)((?:[\w<>]+\.)*[^\W\d]\w*)(?:: (.*))?"
+"""Captures a dotted class name, and the message that may follow it after a colon."""
 
 
 class ErrorInfo(Struct, frozen=True, array_like=True):
-    """``type`` names the exception's class. It is empty if the message is a reason that the handler or Postroom has
-    given. Only the message can quote a payload."""
+    """The type and the message of an error.
+
+    Attributes:
+        type: The name of the exception's class. It is empty if the handler or Postroom has only given a reason.
+        message: The exception's message, or that reason. It may quote a payload.
+    """
 
     type: str = ""
     message: str = ""
@@ -25,9 +30,16 @@ class ErrorInfo(Struct, frozen=True, array_like=True):
     @classmethod
     def from_stored(cls, line: str) -> "ErrorInfo":
         """Decodes the header ``LAST_ERROR``, whose released format is this line."""
-        found = re.fullmatch(_STORED, line)
-        return cls("", line) if found is None else cls(found[1], found[2] or "")
+        match = re.fullmatch(_ERROR_LINE, line)
+        if match is None:
+            return cls(message=line)
+        error_type, message = match.groups(default="")
+        return cls(error_type, message)
 
     def without_details(self) -> str:
         """Returns what cannot quote a payload: the type, or else how the process has ended."""
-        return self.type or (self.message if self.message.startswith(CRASH) else "")
+        if self.type:
+            return self.type
+        if self.message.startswith(CRASH):
+            return self.message
+        return ""

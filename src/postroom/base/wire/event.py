@@ -72,7 +72,11 @@ class Event(Struct, frozen=True):
             total: How much work there is.
             text: What the handler is doing. It is cut after 100 characters.
         """
-        report = Progress(None if done is None else float(done), None if total is None else float(total), str(text))
+        report = Progress(
+            done=None if done is None else float(done),
+            total=None if total is None else float(total),
+            text=str(text),
+        )
         for listener in _progress_listeners:
             listener(self.queue, self.id, report)
 
@@ -107,14 +111,15 @@ def listen_to_progress(listener: Callable[[str, str, Progress], None]) -> None:
 
 
 def event_of(queue: str, message: Message) -> Event:
-    own = message.headers
-    if h.are_usual(own):
-        return Event(message.id, queue, 1, {}, message.published, None)
+    """Returns the metadata that a handler sees for a message."""
+    headers = message.headers
+    if h.are_usual(headers):
+        return Event(message.id, queue, attempt=1, headers={}, published=message.published, first_failed=None)
     return Event(
-        message.id,
-        queue,
-        h.number(own, h.ATTEMPTS) + 1,
-        {name: value for name, value in own.items() if not name.startswith(h.PREFIX)},
-        message.published,
-        h.moment(own, h.FIRST_FAILED),
+        id=message.id,
+        queue=queue,
+        attempt=h.number(headers, h.ATTEMPTS) + 1,
+        headers={name: value for name, value in headers.items() if not name.startswith(h.PREFIX)},
+        published=message.published,
+        first_failed=h.moment(headers, h.FIRST_FAILED),
     )

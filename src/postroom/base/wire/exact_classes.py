@@ -1,7 +1,8 @@
 """Records the classes in a result that its annotation alone would not bring back, and restores them.
 
 Such a class is a subclass of the annotated one, or a member of a union whose JSON also fits another member. Only the
-classes that the annotation leads to, and their subclasses, are ever built.
+classes that the annotation leads to, and their subclasses, are ever built. The records are kept in the
+*shape*, which is the JSON that ``values`` stores beside a result.
 """
 
 from collections.abc import Sequence
@@ -27,15 +28,19 @@ _expected_of_class: Final = lru_cache(1000)(ExpectedType)
 
 
 def read_records(shape: str) -> list[Any]:
-    return msgspec.json.decode(shape).get(_KEY, []) if f'"{_KEY}"' in shape else []
+    """Returns the records in a shape. Each is a pair of a path within the value and the stored name of a class."""
+    if f'"{_KEY}"' not in shape:
+        return []
+    records: list[Any] = msgspec.json.decode(shape).get(_KEY, [])
+    return records
 
 
 def with_records(shape: str, records: list[Any]) -> str:
-    """Returns the shape with these further records. That of a scalar already names its class."""
-    parsed = msgspec.json.decode(shape or "{}")
-    if not records or not isinstance(parsed, dict):
+    """Returns the shape with these records added. A scalar's shape already names its class, and stays unchanged."""
+    shape_data = msgspec.json.decode(shape or "{}")
+    if not records or not isinstance(shape_data, dict):
         return shape
-    return msgspec.json.encode(parsed | {_KEY: read_records(shape) + records}).decode()
+    return msgspec.json.encode(shape_data | {_KEY: read_records(shape) + records}).decode()
 
 
 def record(
@@ -43,7 +48,7 @@ def record(
 ) -> tuple[bytes, str]:
     """Returns a value's JSON and shape with the classes of the changed parts, and with the fields that pydantic
     leaves out for a subclass. It skips a part that its own class cannot read, or that has no place, as in a set."""
-    root = [parse_exactly(body)]
+    root = [parse_exactly(body)]  # The list gives the whole value a container, like any of its parts.
     records = []
     for change in changes:
         with suppress(BadBody, *_ERRORS):
@@ -63,23 +68,24 @@ def record(
 def restore(value: Any, body: bytes, shape: str, expected: ExpectedType, subject: str) -> Any:
     """Returns a decoded value with the classes that its shape records. Raises BadBody. If a subclass no longer
     exists, the annotated class stays, and a warning calls the value ``subject``."""
-    root = [parse_exactly(body)]
-    allowed = set(expected.reachable_classes)
+    root = [parse_exactly(body)]  # The list gives the whole value a container, like any of its parts.
+    allowed_classes = set(expected.reachable_classes)
     classes: dict[str, Any] = {}
     missing_paths: set[Path] = set()
     restored_path = None
     for path, name in read_records(shape):
         try:
             if name not in classes:
-                classes[name] = find_class(name, allowed)
-                allowed |= _expected_of_class(classes[name]).reachable_classes
+                classes[name] = find_class(name, allowed_classes)
+                allowed_classes |= _expected_of_class(classes[name]).reachable_classes
             if classes[name] is None:
                 place = _find_place(value, path, expected)
                 _report_missing_class(subject, name, place, is_member_known=path == restored_path)
                 missing_paths.add(tuple(path))
                 continue
             container, key = _find_json([value], root, (0, *path))
-            value = _replace(value, path, codec_of_class(classes[name]).decode(to_json(container[key])))
+            part = codec_of_class(classes[name]).decode(to_json(container[key]))
+            value = _replace(value, path, part)
             restored_path = path
         except _ERRORS as error:
             is_field_of_missing_class = any(tuple(path[:depth]) in missing_paths for depth in range(len(path)))
@@ -89,13 +95,16 @@ def restore(value: Any, body: bytes, shape: str, expected: ExpectedType, subject
 
 
 class _AnnotatedPart(msgspec.Struct):
+    """A part of a value, with its annotation. ``field`` is its path for messages, such as ``$.rows[*]``."""
+
     field: str
     part: Any
     expected: ExpectedType
 
     @property
     def is_union_of_records(self) -> bool:
-        return sum(field_names(cls) is not None for cls in self.expected.classes) > 1
+        record_classes = [cls for cls in self.expected.classes if field_names(cls) is not None]
+        return len(record_classes) > 1
 
 
 def _find_place(value: Any, path: Path, expected: ExpectedType) -> _AnnotatedPart:
@@ -123,35 +132,45 @@ def _find_json(value: Any, data: Any, path: Path) -> tuple[Any, Any]:
     """Returns the container in the value's parsed JSON that has the part at ``path``, and its key there."""
     for step in path:
         if not getattr(value, "__pydantic_root_model__", False):
-            container, key = data, _json_key(value, data, step)
+            container = data
+            key = _json_key(value, data, step)
             data = container[key]
         value = _get_part(value, step)
     return container, key
 
 
 def _json_key(value: Any, data: Any, step: str | int) -> Any:
+    """Returns the key or index in ``data``, the value's parsed JSON, for one step of a path."""
     if isinstance(value, msgspec.Struct):
         return {field.name: field.encode_name for field in msgspec.structs.fields(value)}[str(step)]
     if is_pydantic(type(value)) and step not in data:
         return type(value).model_fields[step].serialization_alias
-    return _container_key(value if isinstance(value, tuple) else data, step)
+    if isinstance(value, tuple):
+        return _container_key(value, step)
+    return _container_key(data, step)
 
 
 def _container_key(container: Any, step: str | int) -> Any:
-    if isinstance(step, int):
-        return list(container)[step] if isinstance(container, dict) else step
-    return container._fields.index(step) if hasattr(container, "_fields") else step
+    """Returns the key or index for a step, which may be a position in a dict or a field of a named tuple."""
+    if isinstance(step, int) and isinstance(container, dict):
+        return list(container)[step]
+    if isinstance(step, str) and hasattr(container, "_fields"):
+        return container._fields.index(step)
+    return step
 
 
 def _get_part(value: Any, step: str | int) -> Any:
-    return value[_container_key(value, step)] if isinstance(value, dict | list | tuple) else getattr(value, str(step))
+    if isinstance(value, dict | list | tuple):
+        return value[_container_key(value, step)]
+    return getattr(value, str(step))
 
 
-def _replace(value: Any, path: Path, new: Any) -> Any:
+def _replace(value: Any, path: Path, replacement: Any) -> Any:
+    """Returns the value with the part at ``path`` replaced. Tuples are copied, and all else is changed in place."""
     if not path:
-        return new
+        return replacement
     step = path[0]
-    part = _replace(_get_part(value, step), path[1:], new)
+    part = _replace(_get_part(value, step), path[1:], replacement)
     if isinstance(value, tuple):
         items = list(value)
         items[_container_key(value, step)] = part

@@ -42,4 +42,6 @@ def role_by_name(queue: str) -> QueueRole:
     The name does not tell a flow's own queue from a job's."""
     if queue.endswith(_STEPS_SUFFIX):
         return QueueRole.STEPS
-    return QueueRole.SIGNALS if queue.endswith(_SIGNALS_SUFFIX) else QueueRole.JOB
+    if queue.endswith(_SIGNALS_SUFFIX):
+        return QueueRole.SIGNALS
+    return QueueRole.JOB

@@ -1,6 +1,7 @@
 """Postroom's own headers, which carry an event's whole history.
 
 A message without any of them, as another program publishes it, is a first attempt with payload version 1.
+Durations are in seconds, and times in seconds since the epoch.
 """
 
 from collections.abc import Mapping
@@ -11,60 +12,115 @@ from .message import Header, Headers
 
 PREFIX: Final = "postroom-"
 
-NAME: Final = "postroom-name"  # the kind of event, for people: logs, lists and metrics show it
-KEY: Final = "postroom-key"  # events of one key keep their order; absent where the queue has no order_by
-LIMIT_KEY: Final = "postroom-limit-key"  # events of one such key are counted together; empty: all of the queue
-URGENT: Final = "postroom-urgent"  # True: it overtakes the events that wait and are not urgent
-UNIQUE_BY: Final = "postroom-unique-by"  # of the events with the same limit key and this value that wait, one runs
-UNIQUE_KEY: Final = "postroom-unique-key"  # of the waiting events with this key, one runs; the limit key is another
-FAIR_KEY: Final = "postroom-fair-key"  # the events of each such key take turns with those of the others
-ORDER_BY: Final = "postroom-order-by"  # the name of the fields or the function that KEY comes from
-LIMIT_BY: Final = "postroom-limit-by"  # the same for LIMIT_KEY
-FAIR_BY: Final = "postroom-fair-by"  # the same for FAIR_KEY
-PRIORITY: Final = "postroom-priority"  # -2 to 2; absent means 1 for an urgent event, and otherwise 0
-TIMEOUT: Final = "postroom-timeout"  # seconds: the soft time limit, in the place of its queue's
-HARD_TIMEOUT: Final = "postroom-hard-timeout"  # seconds of run time after which its executor is killed
-CALL: Final = "postroom-call"  # True: ``enqueue`` has published it, and the payload has arguments by their names
-CALL_DETAILS: Final = "postroom-call-details"  # JSON: what the payload does not say about the call
-VERSION: Final = "postroom-version"  # of the payload; absent means 1
-ATTEMPTS: Final = "postroom-attempts"  # how many failed attempts count towards max_attempts
-RETRIES: Final = "postroom-retries"  # how often its handler has raised a Retry that counts as no attempt
-CRASHES: Final = "postroom-crashes"  # how many of its attempts have ended their executor
-TIMEOUT_KILLS: Final = "postroom-timeout-kills"  # how many of those were kills at the time limit, and so no crashes
-FIRST_FAILED: Final = "postroom-first-failed"  # seconds since the epoch
-GENERATION: Final = "postroom-generation"  # how often it was rescheduled: distinguishes retry and redelivery
-PUT_OFF: Final = "postroom-put-off"  # how often its queue's limits have rescheduled it before it could start
-SUSPECT: Final = "postroom-suspect"  # it runs in isolation. A number: it has started, and may have crashed
-STARTED: Final = "postroom-started"  # True: this copy was about to start. A copy that replaces it lacks this
-HELD: Final = "postroom-held"  # seconds since the epoch: when its retries in place began
-NOT_BEFORE: Final = "postroom-not-before"  # seconds since the epoch: when it is due, if it waits for that in its line
-NEWER_SINCE: Final = "postroom-newer-since"  # seconds since the epoch: since when it waits for newer code
-LAST_ERROR: Final = "postroom-last-error"  # one line: type and message of the latest failure
-LAST_CRASH: Final = "postroom-last-crash"  # the number of the latest attempt that killed the executor
-LAST_TIMEOUT: Final = "postroom-last-timeout"  # the number of the latest attempt that was killed at its time limit
-EXHAUSTED: Final = "postroom-exhausted"  # the option, such as max_crashes, that its latest crash has used up
-FAILED_STEP: Final = "postroom-failed-step"  # the name of the flow's step in which the latest failure happened
-CANCELS: Final = "postroom-cancels"  # True: its handler does not run, now or later, for an event with this id
+# The publisher sets these headers.
+NAME: Final = "postroom-name"
+"""The kind of event, which logs, lists and metrics show."""
+KEY: Final = "postroom-key"
+"""The ordering key. Events with the same key keep their order. It is absent if the queue has no ``order_by``."""
+LIMIT_KEY: Final = "postroom-limit-key"
+"""The key whose events count towards the same limits. If it is empty, all events of the queue count together."""
+URGENT: Final = "postroom-urgent"
+"""True if the event overtakes the waiting events that are not urgent."""
+UNIQUE_BY: Final = "postroom-unique-by"
+"""A label that deduplicates by the limit key. Only one of the waiting events with the same label and key runs."""
+UNIQUE_KEY: Final = "postroom-unique-key"
+"""A deduplication key that differs from the limit key. Only one of the waiting events with this key runs."""
+FAIR_KEY: Final = "postroom-fair-key"
+"""The key whose events take turns with those of other keys."""
+ORDER_BY: Final = "postroom-order-by"
+"""The name of the fields or the function that ``KEY`` comes from."""
+LIMIT_BY: Final = "postroom-limit-by"
+"""The name of the fields or the function that ``LIMIT_KEY`` comes from."""
+FAIR_BY: Final = "postroom-fair-by"
+"""The name of the fields or the function that ``FAIR_KEY`` comes from."""
+PRIORITY: Final = "postroom-priority"
+"""The priority, from -2 to 2. The default is 1 for an urgent event, and otherwise 0."""
+TIMEOUT: Final = "postroom-timeout"
+"""The soft time limit, which overrides that of the queue."""
+HARD_TIMEOUT: Final = "postroom-hard-timeout"
+"""The run time after which the event's executor is killed."""
+CALL: Final = "postroom-call"
+"""True if ``enqueue`` has published the event, so that the payload has arguments by their names."""
+CALL_DETAILS: Final = "postroom-call-details"
+"""JSON with the details of the call that the payload lacks."""
+VERSION: Final = "postroom-version"
+"""The version of the payload. The default is 1."""
+CANCELS: Final = "postroom-cancels"
+"""True for a cancellation. The handler does not run, now or later, for an event with this id."""
 
-PARENT: Final = "postroom-parent"  # the queue, a space, and the id of the event whose handler has published this one
-SCHEDULE: Final = "postroom-schedule"  # the schedule whose next run waits for this event: see ``schedule_header``
-STEP: Final = "postroom-step"  # the flow's step that gets the handler's result
-STEP_OPTIONS: Final = "postroom-step-options"  # a flow calls the job as a step, with these options as JSON
-RUNNER: Final = "postroom-runner"  # the token of an event that Postroom has published to resume a flow
+# These headers record what has happened to the event.
+ATTEMPTS: Final = "postroom-attempts"
+"""The number of failed attempts that count towards ``max_attempts``."""
+RETRIES: Final = "postroom-retries"
+"""How often the handler has raised a ``Retry`` that does not count as an attempt."""
+CRASHES: Final = "postroom-crashes"
+"""The number of attempts that have ended their executor."""
+TIMEOUT_KILLS: Final = "postroom-timeout-kills"
+"""How many of the ``CRASHES`` were kills at the time limit, and not real crashes."""
+FIRST_FAILED: Final = "postroom-first-failed"
+"""The time of the first failure."""
+GENERATION: Final = "postroom-generation"
+"""How often the event was rescheduled. This distinguishes a retry from a redelivery."""
+PUT_OFF: Final = "postroom-put-off"
+"""How often the queue's limits have rescheduled the event before it could start."""
+SUSPECT: Final = "postroom-suspect"
+"""Makes the event run in isolation. A number means that it has started, and may have crashed."""
+STARTED: Final = "postroom-started"
+"""True if this copy of the event was about to start. A copy that replaces it lacks the header."""
+HELD: Final = "postroom-held"
+"""The time at which the event's retries in place began."""
+NOT_BEFORE: Final = "postroom-not-before"
+"""The due time of an event that waits for it in its line."""
+NEWER_SINCE: Final = "postroom-newer-since"
+"""The time since which the event has waited for newer code."""
+LAST_ERROR: Final = "postroom-last-error"
+"""One line with the type and the message of the latest failure."""
+LAST_CRASH: Final = "postroom-last-crash"
+"""The number of the latest attempt that killed the executor."""
+LAST_TIMEOUT: Final = "postroom-last-timeout"
+"""The number of the latest attempt that was killed at its time limit."""
+EXHAUSTED: Final = "postroom-exhausted"
+"""The option, such as ``max_crashes``, that the latest crash has used up."""
+FAILED_STEP: Final = "postroom-failed-step"
+"""The name of the flow's step in which the latest failure happened."""
+TRACEBACK: Final = "postroom-traceback"
+"""The traceback of the latest failure."""
 
-REPLY_TO: Final = "postroom-reply-to"  # the address for the reply: the event is a request
-CORRELATION: Final = "postroom-correlation-id"  # the id that the reply carries, if not the event's
-DEADLINE: Final = "postroom-deadline"  # seconds since the epoch: when the event expires
-LIFETIME: Final = "postroom-lifetime"  # seconds after its publish at which a schedule's event expires
-ERROR: Final = "postroom-error"  # on a reply that carries an error: the exception's name
+# These headers link the event to other work.
+PARENT: Final = "postroom-parent"
+"""The queue and the id, with a space between them, of the event whose handler has published this one."""
+SCHEDULE: Final = "postroom-schedule"
+"""The schedule whose next run waits for this event. See ``schedule_header``."""
+STEP: Final = "postroom-step"
+"""The flow's step that gets the handler's result. See ``StepKey``."""
+STEP_OPTIONS: Final = "postroom-step-options"
+"""JSON with the options with which a flow calls this job as a step."""
+RUNNER: Final = "postroom-runner"
+"""The token of an event that Postroom has published to resume a flow."""
 
-TRACEBACK: Final = "postroom-traceback"  # of the latest failure
+# These headers are for requests, replies and expiry.
+REPLY_TO: Final = "postroom-reply-to"
+"""The address for the reply. It makes the event a request."""
+CORRELATION: Final = "postroom-correlation-id"
+"""The id that the reply carries, if that is not the event's id."""
+DEADLINE: Final = "postroom-deadline"
+"""The time at which the event expires."""
+LIFETIME: Final = "postroom-lifetime"
+"""How long after its publish a schedule's event expires."""
+ERROR: Final = "postroom-error"
+"""The exception's name, on a reply that carries an error."""
 
-BURYING: Final = "postroom-burying"  # True: its burial was postponed. It has the rest already, and does not run again
-UNRECORDED: Final = "postroom-unrecorded"  # how it has ended, while its extension has yet to record that
-DIED: Final = "postroom-died"  # seconds since the epoch; on dead letters only, as are the rest
-REASON: Final = "postroom-reason"  # a sentence: why it was buried
-HOST: Final = "postroom-host"  # where it was buried
+# These headers describe how the event has ended.
+BURYING: Final = "postroom-burying"
+"""True if the burial was postponed. The event has a dead letter's headers already, and does not run again."""
+UNRECORDED: Final = "postroom-unrecorded"
+"""How the event has ended, while its extension has yet to record that."""
+DIED: Final = "postroom-died"
+"""The time at which a dead letter was buried."""
+REASON: Final = "postroom-reason"
+"""A sentence that says why a dead letter was buried."""
+HOST: Final = "postroom-host"
+"""The host on which a dead letter was buried."""
 
 _BURIAL_HEADERS: Final = (BURYING, UNRECORDED, DIED, REASON, HOST)
 _REQUEST_HEADERS: Final = (REPLY_TO, CORRELATION, DEADLINE, LIFETIME)
@@ -91,13 +147,16 @@ ALL_NAMES: Final = frozenset(
 
 MAX_NAME_LENGTH: Final = 200
 MAX_PRIORITY: Final = 2
+_MAX_PARENT_LENGTH: Final = 400
+_MAX_EXACT_FLOAT: Final = 2**53
+_ROOM_FOR_CUT_MARK: Final = 20
 
 TEXTS: Final = (TRACEBACK, REASON, LAST_ERROR)
 """The headers with text for people. They may be truncated to make the headers fit."""
 
 
 def are_usual(headers: Mapping[str, Header]) -> bool:
-    """Returns whether an event has no header but that of ``enqueue``. Most have none other, and skip many checks."""
+    """Returns whether an event has no headers, or only ``CALL``. Most events are like this, and skip many checks."""
     return not headers or (len(headers) == 1 and CALL in headers)
 
 
@@ -105,7 +164,7 @@ def without_middle(text: str, limit: int) -> str:
     """Truncates a text to at most ``limit`` characters by removing its middle."""
     if len(text) <= limit:
         return text
-    half = limit // 2 - 10
+    half = (limit - _ROOM_FOR_CUT_MARK) // 2
     return f"{text[:half]}\n[… cut …]\n{text[-half:]}"
 
 
@@ -113,7 +172,9 @@ def number(headers: Mapping[str, Header], name: str, default: int = 0) -> int:
     """Returns a header as an integer of at least 0, or ``default``. Other programs may write anything, so a value of
     the wrong type is treated as absent."""
     value = moment(headers, name)
-    return default if value is None else max(0, int(value))
+    if value is None:
+        return default
+    return max(0, int(value))
 
 
 def moment(headers: Mapping[str, Header], name: str) -> float | None:
@@ -121,7 +182,9 @@ def moment(headers: Mapping[str, Header], name: str) -> float | None:
     value = headers.get(name)
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
-    return float(value) if abs(value) < 2**53 else None
+    if abs(value) < _MAX_EXACT_FLOAT:
+        return float(value)
+    return None
 
 
 def text(headers: Mapping[str, Header], name: str) -> str:
@@ -142,7 +205,10 @@ def step_of(headers: Mapping[str, Header]) -> str:
 
 def checkpoint_of(headers: Mapping[str, Header]) -> str:
     """Returns the name of the checkpoint that gets the event's result, which is the third word of ``STEP``."""
-    return "".join(text(headers, STEP).split(" ", 3)[2:3])[:MAX_NAME_LENGTH]
+    match text(headers, STEP).split(" ", 3):
+        case [_, _, checkpoint, *_]:
+            return checkpoint[:MAX_NAME_LENGTH]
+    return ""
 
 
 def has_just_crashed(headers: Mapping[str, Header]) -> bool:
@@ -159,18 +225,20 @@ def has_just_timed_out(headers: Mapping[str, Header]) -> bool:
 def parent_of(headers: Mapping[str, Header]) -> tuple[str, str]:
     """Returns the queue and the id of the event whose handler has published this one, or empty strings. The id is
     also empty if that handler had a batch."""
-    queue, _, event_id = text(headers, PARENT)[:400].partition(" ")
+    queue, _, event_id = text(headers, PARENT)[:_MAX_PARENT_LENGTH].partition(" ")
     return queue, event_id
 
 
-def time_limits(headers: Mapping[str, Header], usual: float | None) -> tuple[float | None, float | None]:
-    """Returns the event's soft time limit, by default ``usual``, and the seconds from there to its hard limit, or
-    None if it has no hard limit of its own."""
-    soft, hard = (max(0.0, moment(headers, name) or 0.0) for name in (TIMEOUT, HARD_TIMEOUT))
-    if not hard:
-        return soft or usual, None
-    soft = min(soft or hard, hard)
-    return soft, hard - soft
+def time_limits(headers: Mapping[str, Header], queue_timeout: float | None) -> tuple[float | None, float | None]:
+    """Returns the event's soft time limit, by default ``queue_timeout``, and the seconds from there to its hard
+    limit, or None if it has no hard limit of its own."""
+    soft_limit = max(0.0, moment(headers, TIMEOUT) or 0.0)
+    hard_limit = max(0.0, moment(headers, HARD_TIMEOUT) or 0.0)
+    if not hard_limit:
+        return soft_limit or queue_timeout, None
+    if not soft_limit or soft_limit > hard_limit:
+        soft_limit = hard_limit
+    return soft_limit, hard_limit - soft_limit
 
 
 def has_expired(headers: Mapping[str, Header], now: float) -> bool:
@@ -208,27 +276,30 @@ def urgent(headers: Mapping[str, Header]) -> bool:
 def priority(headers: Mapping[str, Header]) -> int:
     """Returns the event's priority. That of an event with an ordering key is always 0."""
     if PRIORITY not in headers or KEY in headers:
-        return int(urgent(headers))
-    return max(-MAX_PRIORITY, min(MAX_PRIORITY, int(moment(headers, PRIORITY) or 0)))
+        return 1 if urgent(headers) else 0
+    value = int(moment(headers, PRIORITY) or 0)
+    return max(-MAX_PRIORITY, min(MAX_PRIORITY, value))
 
 
 def shard(headers: Mapping[str, Header], shards: int) -> int | None:
     """Returns the number of the shard for the event's key, or None if it has no key."""
-    its = key(headers)
-    if its is None:
-        its = key(headers, LIMIT_KEY)
-    return None if its is None else crc32(its.encode("utf-8", "surrogatepass")) % shards
+    shard_key = key(headers)
+    if shard_key is None:
+        shard_key = key(headers, LIMIT_KEY)
+    if shard_key is None:
+        return None
+    return crc32(shard_key.encode("utf-8", "surrogatepass")) % shards
 
 
 def rescheduled(headers: Mapping[str, Header], **changes: Header) -> Headers:
     """Returns the headers for a copy that replaces the event, with the next generation and with ``changes``. These
     are named like the constants above, as in ``attempts=2, last_error="…"``."""
-    fresh = dict(headers)
-    fresh.pop(STARTED, None)
-    fresh[GENERATION] = number(headers, GENERATION) + 1
+    new_headers = dict(headers)
+    new_headers.pop(STARTED, None)
+    new_headers[GENERATION] = number(headers, GENERATION) + 1
     for name, value in changes.items():
-        fresh[PREFIX + name.replace("_", "-")] = value
-    return fresh
+        new_headers[PREFIX + name.replace("_", "-")] = value
+    return new_headers
 
 
 def was_rescheduled(headers: Mapping[str, Header]) -> bool:

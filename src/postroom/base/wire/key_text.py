@@ -17,7 +17,10 @@ from .secret import SET_A_KEY, is_only_mask, is_secret_type, secrets_in
 
 KEY_TYPES: Final = "a text, a whole number, a bool, a UUID, an enum, a date or time, a Decimal, a secret or a tuple"
 
-_EXACT: Final = Context(prec=MAX_PREC, traps=[])
+_PREFIX_DIGITS: Final = 8
+_KEY_DIGITS: Final = 32
+"""A secret's key has so many hexadecimal digits of its HMAC."""
+_EXACT_CONTEXT: Final = Context(prec=MAX_PREC, traps=[])
 _PRINTED_MODULES: Final = ("pydantic.networks", "pydantic_core", "ipaddress")
 """The modules of URLs and addresses, whose JSON is what ``str`` returns."""
 
@@ -40,14 +43,14 @@ def secret_prefix() -> str:
     empty if there is none."""
     if not encryption.has_key():
         return ""
-    return f"secret:{encryption.digest(b'')[:8]}:"
+    return f"secret:{encryption.digest(b'')[:_PREFIX_DIGITS]}:"
 
 
 @encryption.clears_frames
 def _secret_key(value: Any) -> str:
     if not encryption.has_key():
         raise NoKey(f"depends on a secret, which cannot be stored in the clear: {SET_A_KEY}")
-    return secret_prefix() + encryption.digest(b"key " + text_of(value).encode())[:32]
+    return secret_prefix() + encryption.digest(b"key " + text_of(value).encode())[:_KEY_DIGITS]
 
 
 def text_of(value: Any) -> str:
@@ -67,17 +70,17 @@ def text_of(value: Any) -> str:
     if type(value).__module__.startswith(_PRINTED_MODULES):
         return str(value)
     with suppress(BadBody, TypeError, ValueError, OverflowError):
-        data = parse(to_json(_normalized(value)))
+        data = parse(to_json(_normalize(value)))
         if isinstance(data, str | int):
             return text_of(data)
-    what = "None" if value is None else f"of type {type(value).__name__}"
-    raise NoKey(f"is {what}, and a key is {KEY_TYPES}")
+    description = "None" if value is None else f"of type {type(value).__name__}"
+    raise NoKey(f"is {description}, and a key is {KEY_TYPES}")
 
 
-def _normalized(value: Any) -> Any:
+def _normalize(value: Any) -> Any:
     """Returns the one form of a value that can be written in several."""
     if isinstance(value, datetime) and value.utcoffset() is not None:
         return value.astimezone(UTC)
     if isinstance(value, Decimal):
-        return _EXACT.plus(value).normalize(_EXACT)
+        return _EXACT_CONTEXT.plus(value).normalize(_EXACT_CONTEXT)
     return value

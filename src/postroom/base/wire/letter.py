@@ -30,14 +30,14 @@ class Letter(_LetterNames, frozen=True):
 def letter(message: Message, headers: Headers) -> Letter:
     """Returns the details of a burial, read from the headers of the dead letter."""
     return Letter(
-        message.id,
-        h.moment(headers, h.DIED),
-        h.number(headers, h.ATTEMPTS),
-        h.number(headers, h.CRASHES),
-        h.text(headers, h.REASON),
-        h.text(headers, h.HOST),
-        message.published,
-        h.moment(headers, h.FIRST_FAILED),
+        id=message.id,
+        died=h.moment(headers, h.DIED),
+        attempts=h.number(headers, h.ATTEMPTS),
+        crashes=h.number(headers, h.CRASHES),
+        reason=h.text(headers, h.REASON),
+        host=h.text(headers, h.HOST),
+        published=message.published,
+        first_failed=h.moment(headers, h.FIRST_FAILED),
         name=h.name_of(headers),
         step=h.step_of(headers),
     )

@@ -8,6 +8,7 @@ import math
 import os
 import time
 from collections.abc import Mapping
+from itertools import product
 from typing import Final
 
 from msgspec import Struct
@@ -23,6 +24,10 @@ MAX_BODY_BYTES: Final = 16 * 2**20
 
 MAX_HEADERS_BYTES: Final = 32_768
 """The limit for all headers of an event together, counting 10 bytes of overhead for each."""
+
+_HEADER_OVERHEAD_BYTES: Final = 10
+_MAX_ID_LENGTH: Final = 128
+_MAX_ID_BYTES: Final = 255
 
 MAX_HEADER_NAME_BYTES: Final = 128
 MAX_HEADER_TEXT_BYTES: Final = 8192
@@ -46,8 +51,11 @@ class Content(Struct, frozen=True, gc=False):
 class Message(Struct, gc=False):
     """One event as the brokers see it.
 
-    ``id`` is a ULID or whatever the publisher gave; ``body`` is the payload as JSON; ``headers`` carries the
-    publisher's own headers and those of ``wire.headers``; ``published`` is in seconds since the epoch, UTC.
+    Attributes:
+        id: A ULID, or the id that the publisher has given.
+        body: The payload as JSON.
+        headers: The publisher's own headers, and those of ``wire.headers``.
+        published: When it was published, in seconds since the epoch.
     """
 
     id: str
@@ -67,28 +75,39 @@ class Message(Struct, gc=False):
         return False
 
 
+# A ULID is a time in milliseconds followed by random bits, written in Crockford's base 32.
+_ULID_LENGTH: Final = 26
+_TIME_LENGTH: Final = 10
+_RANDOM_BYTES: Final = 10
+_RANDOM_BITS: Final = 8 * _RANDOM_BYTES
 _CROCKFORD = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
-_PAIRS = [first + second for first in _CROCKFORD for second in _CROCKFORD]
+
+# For speed, it is encoded in pairs of characters, each of which stands for 10 bits.
+_PAIRS: Final = [first + second for first, second in product(_CROCKFORD, repeat=2)]
+_PAIR_MASK: Final = len(_PAIRS) - 1
+_PAIR_SHIFTS: Final = tuple(range(120, -1, -10))
+_STEM_SHIFTS: Final = _PAIR_SHIFTS[:-1]
 
 
 def new_id() -> str:
     """Returns a ULID: 26 characters that sort by time (https://github.com/ulid/spec)."""
-    number = int(time.time() * 1000) << 80 | int.from_bytes(os.urandom(10), "big")
-    return "".join([_PAIRS[number >> shift & 1023] for shift in range(120, -1, -10)])
+    milliseconds = int(time.time() * 1000)
+    number = (milliseconds << _RANDOM_BITS) | int.from_bytes(os.urandom(_RANDOM_BYTES), "big")
+    return "".join([_PAIRS[(number >> shift) & _PAIR_MASK] for shift in _PAIR_SHIFTS])
 
 
 def new_ids(count: int) -> list[str]:
     """Returns ``count`` consecutive ULIDs of the current millisecond."""
-    pair = _PAIRS
-    number = int(time.time() * 1000) << 80 | int.from_bytes(os.urandom(10), "big")
+    milliseconds = int(time.time() * 1000)
+    start = (milliseconds << _RANDOM_BITS) | int.from_bytes(os.urandom(_RANDOM_BYTES), "big")
+    end = start + count
     ids = []
-    first, end = number, number + count
-    while first < end:
-        # All but the last two characters are the same for up to 1,024 in a row.
-        stem = "".join([pair[first >> shift & 1023] for shift in (120, 110, 100, 90, 80, 70, 60, 50, 40, 30, 20, 10)])
-        last = min(end, (first | 1023) + 1)
-        ids += [stem + pair[n & 1023] for n in range(first, last)]
-        first = last
+    while start < end:
+        # A block of up to 1,024 ids shares all characters but the last pair.
+        stem = "".join([_PAIRS[(start >> shift) & _PAIR_MASK] for shift in _STEM_SHIFTS])
+        block_end = min(end, (start | _PAIR_MASK) + 1)
+        ids += [stem + _PAIRS[number & _PAIR_MASK] for number in range(start, block_end)]
+        start = block_end
     return ids
 
 
@@ -102,24 +121,32 @@ def id_for_job(job: str, event_id: str) -> str:
 
 def job_in_id(event_id: str) -> str:
     """Returns what follows the last ``@`` of an id, which on a shared queue is its job, or an empty string."""
-    return event_id.rpartition("@")[2] if "@" in event_id else ""
+    if "@" not in event_id:
+        return ""
+    _, _, job = event_id.rpartition("@")
+    return job
 
 
 def time_in_id(event_id: str) -> float | None:
     """Returns the time in a ULID, which a job's name may follow, in seconds since the epoch. None for other ids."""
     event_id = event_id.partition("@")[0]
-    if len(event_id) != 26 or not set(event_id) <= set(_CROCKFORD):
+    if len(event_id) != _ULID_LENGTH or not set(event_id) <= set(_CROCKFORD):
         return None
     milliseconds = 0
-    for character in event_id[:10]:
+    for character in event_id[:_TIME_LENGTH]:
         milliseconds = milliseconds * 32 + _CROCKFORD.index(character)
     return milliseconds / 1000
 
 
 def check_id(queue: str, event_id: str) -> None:
     """Raises PostroomError if the value is not a valid id for an event."""
-    text = isinstance(event_id, str)
-    if not text or not 0 < len(event_id) <= 128 or not event_id.isprintable() or _utf8_length(event_id) > 255:
+    is_valid = (
+        isinstance(event_id, str)
+        and 0 < len(event_id) <= _MAX_ID_LENGTH
+        and event_id.isprintable()
+        and _utf8_length(event_id) <= _MAX_ID_BYTES
+    )
+    if not is_valid:
         raise PostroomError(
             f"the id {event_id!r:.130} for queue {queue!r} is invalid: give a str of 1 to 128 printable characters, "
             "255 bytes at most"
@@ -150,7 +177,7 @@ def check_headers(queue: str, headers: Mapping[str, object]) -> None:
                 f"header {name!r} for queue {queue!r} must be text, a bool or a finite number, a whole one within 64 "
                 f"bits; it is of type {type(value).__name__}"
             )
-        size += 10 + _utf8_length(name) + _utf8_length(str(value))
+        size += _HEADER_OVERHEAD_BYTES + _utf8_length(name) + _utf8_length(str(value))
     if size > MAX_HEADERS_BYTES:
         raise PostroomError(
             f"the headers for queue {queue!r} take {size} bytes, and the limit is {MAX_HEADERS_BYTES}"
@@ -166,12 +193,12 @@ def is_header(value: object) -> bool:
 
 def bounded_key(text: str) -> str:
     """Returns a key, or its hash if it is too long."""
-    encoded = text.encode()
-    if len(encoded) <= MAX_KEY_BYTES:
+    key_bytes = text.encode()
+    if len(key_bytes) <= MAX_KEY_BYTES:
         return text
     import hashlib  # seldom needed
 
-    return "blake2b:" + hashlib.blake2b(encoded, digest_size=32).hexdigest()
+    return "blake2b:" + hashlib.blake2b(key_bytes, digest_size=32).hexdigest()
 
 
 def _utf8_length(text: str) -> int:

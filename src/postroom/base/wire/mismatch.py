@@ -19,29 +19,41 @@ def describe_msgspec_error(error: Exception) -> str:
 def describe_pydantic_error(error: Any, schema: Any) -> str:
     """Returns one line that names the fields of a pydantic ``ValidationError``, and what is wrong with each.
     ``schema`` is the type's core schema. A key that it does not know belongs to the payload, and is left out."""
-    known = set(_schema_names(schema))
+    schema_names = set(_schema_names(schema))
     problems = []
     for problem in error.errors(include_input=False, include_url=False)[:MAX_PROBLEMS]:
-        parts = (str(part) if isinstance(part, int) or part in known else "…" for part in problem["loc"])
-        problems.append(f"{'.'.join(parts) or 'the payload'}: {_describe_problem(problem)}")
+        location = _format_location(problem["loc"], schema_names)
+        problems.append(f"{location}: {_describe_problem(problem)}")
     if error.error_count() > MAX_PROBLEMS:
         problems.append(f"and {error.error_count() - MAX_PROBLEMS} more")
     return "; ".join(problems)
 
 
+def _format_location(location: tuple[str | int, ...], schema_names: set[str]) -> str:
+    parts = []
+    for part in location:
+        if isinstance(part, int) or part in schema_names:
+            parts.append(str(part))
+        else:
+            parts.append("…")
+    return ".".join(parts) or "the payload"
+
+
 def _describe_problem(problem: dict[str, Any]) -> str:
     from pydantic_core import PydanticKnownError
 
-    kind, context = problem["type"], problem.get("ctx")
-    if kind not in ("value_error", "assertion_error"):
-        hidden = context and {name: "…" if name in _QUOTED_BY_PYDANTIC else value for name, value in context.items()}
+    error_type = problem["type"]
+    context = problem.get("ctx")
+    if error_type not in ("value_error", "assertion_error"):
+        if context:
+            context = context | dict.fromkeys(context.keys() & _QUOTED_BY_PYDANTIC, "…")
         try:
-            return PydanticKnownError(kind, hidden).message().removesuffix(", …").removesuffix(": …")
+            return PydanticKnownError(error_type, context).message().removesuffix(", …").removesuffix(": …")
         except KeyError:  # it is the application's own type of error
             pass
         except TypeError:
-            return str(kind)
-    return f"A validator has refused the value ({kind})"  # the validator's own message may quote it
+            return str(error_type)
+    return f"A validator has refused the value ({error_type})"  # the validator's own message may quote it
 
 
 def _schema_names(schema: Any) -> Iterator[str]:

@@ -8,20 +8,20 @@ from typing import Any, Final, Union, get_args, get_origin
 from .records import is_pydantic
 from .secret import Secret, is_secret_type, mentions_secret
 
-_BASE64: Final = {"val_json_bytes": "base64"}
+_BYTES_AS_BASE64: Final = {"val_json_bytes": "base64"}
 
 
-def decoded_by_pydantic(type: Any) -> bool:
+def decoded_by_pydantic(annotation: Any) -> bool:
     """Returns whether a payload type needs pydantic: it mentions a model or another class of pydantic, also behind a
     ``type`` statement, or it is a TypedDict with a configuration for pydantic."""
-    type = getattr(type, "__value__", type)
-    is_configured = hasattr(type, "__pydantic_config__") and hasattr(type, "__required_keys__")
-    return is_configured or mentions_pydantic(type) or _mentions_class_of_pydantic(type)
+    annotation = getattr(annotation, "__value__", annotation)
+    is_configured = hasattr(annotation, "__pydantic_config__") and hasattr(annotation, "__required_keys__")
+    return is_configured or mentions_pydantic(annotation) or _mentions_class_of_pydantic(annotation)
 
 
-def mentions_pydantic(type: Any) -> bool:
+def mentions_pydantic(annotation: Any) -> bool:
     """Returns whether a type is a pydantic model, or has one among its arguments, as ``list[Model]`` has."""
-    return is_pydantic(type) or any(map(mentions_pydantic, get_args(type)))
+    return is_pydantic(annotation) or any(map(mentions_pydantic, get_args(annotation)))
 
 
 def _mentions_class_of_pydantic(annotation: Any) -> bool:
@@ -43,38 +43,47 @@ def arguments_type(name: str, fields: Mapping[str, Any]) -> Any:
     needs that, and otherwise msgspec."""
     if not any(map(_needs_pydantic, fields.values())):
         return import_module("typing").TypedDict(name, fields)
-    typed = typed_dict_for_pydantic(name, fields)
-    if mentions_secret(typed) and not any(map(decoded_by_pydantic, fields.values())):
+    typed_dict = typed_dict_for_pydantic(name, fields)
+    if mentions_secret(typed_dict) and not any(map(decoded_by_pydantic, fields.values())):
         pydantic = import_module("pydantic")
         try:
-            pydantic.TypeAdapter(typed)
+            pydantic.TypeAdapter(typed_dict)
         except pydantic.PydanticSchemaGenerationError:  # Only msgspec knows a neighbour of the secret.
             return import_module("typing").TypedDict(name, fields)
-    return typed
+    return typed_dict
 
 
 def typed_dict_for_pydantic(name: str, fields: Mapping[str, Any]) -> Any:
     # Before Python 3.12, pydantic refuses the TypedDict of the standard library.
-    typed = import_module("typing_extensions").TypedDict(name, fields)
-    typed.__pydantic_config__ = dict(_BASE64)
-    return typed
+    typed_dict = import_module("typing_extensions").TypedDict(name, fields)
+    typed_dict.__pydantic_config__ = dict(_BYTES_AS_BASE64)
+    return typed_dict
 
 
 def _needs_pydantic(annotation: Any) -> bool:
     """Returns whether an annotation contains a model, a type or a constraint that only pydantic can validate."""
-    aliased = getattr(annotation, "__value__", annotation)
-    return (
-        (hasattr(annotation, "__get_pydantic_core_schema__") and annotation is not Secret)
-        or hasattr(aliased, "__pydantic_fields__")
-        or type(annotation).__module__.startswith(("pydantic", "annotated_types"))
-        or any(map(_needs_pydantic, get_args(aliased)))
-    )
+    if hasattr(annotation, "__get_pydantic_core_schema__") and annotation is not Secret:
+        return True
+    alias_target = getattr(annotation, "__value__", annotation)
+    if hasattr(alias_target, "__pydantic_fields__"):
+        return True
+    if type(annotation).__module__.startswith(("pydantic", "annotated_types")):
+        return True
+    return any(map(_needs_pydantic, get_args(alias_target)))
 
 
 def adapter_for_json(annotation: Any) -> Any:
     """Returns pydantic's validator for a type, which reads bytes as msgspec writes them."""
     pydantic = import_module("pydantic")
     try:
-        return pydantic.TypeAdapter(annotation, config=_BASE64)
+        return pydantic.TypeAdapter(annotation, config=_BYTES_AS_BASE64)
     except pydantic.PydanticUserError:  # It has a configuration of its own.
         return pydantic.TypeAdapter(annotation)
+
+
+def alias_options() -> dict[str, bool]:
+    """Returns the options with which pydantic accepts a field under both its name and its alias, if it can."""
+    major, minor, *_ = import_module("pydantic").VERSION.split(".")
+    if (int(major), int(minor)) < (2, 11):
+        return {}
+    return {"by_alias": True, "by_name": True}

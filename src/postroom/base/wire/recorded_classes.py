@@ -37,8 +37,9 @@ _CLASSES: Final = "classes"
 """The key that is added to a shape. Release 0.5 ignores it."""
 
 _WORDS_OF_0_7: Final = ("__post_init__ run again:", "name its class in the annotation, and give")
+"""Phrases that identify a refusal which release 0.7 has stored."""
 
-_UNCLEAR: Final = "its fields do not match exactly one of the annotated classes"
+_AMBIGUOUS_CLASS: Final = "its fields do not match exactly one of the annotated classes"
 
 _CONTAINERS: Final[dict[str, Callable[[Any], Any]]] = {
     **{kind.__name__: kind for kind in (list, tuple, dict, Counter, OrderedDict)},
@@ -47,9 +48,16 @@ _CONTAINERS: Final[dict[str, Callable[[Any], Any]]] = {
 
 
 class _ClassNode(Struct, omit_defaults=True):
-    """A container, whose ``items`` are listed by position, or an instance of the class ``cls``. If the codec cannot
-    decode that class either, ``fields`` has the shapes of its fields. ``enum`` is the import path of an enum that the
-    annotation does not name, and ``member`` is empty for a combination of flags."""
+    """Describes how to rebuild one part of a value. Exactly one of ``container``, ``cls`` and ``enum`` is set.
+
+    Attributes:
+        container: The name of a container's class, which is a key of ``_CONTAINERS``.
+        items: The nodes of those items of the container that need one, by their positions.
+        cls: The name of a class that occurs in the annotation.
+        fields: The shapes of the fields of that class, if the codec cannot decode it either.
+        enum: The import path of an enum that the annotation does not name.
+        member: The name of the enum's member. It is empty for a combination of flags.
+    """
 
     container: str = ""
     items: "dict[int, _ClassNode]" = {}
@@ -71,9 +79,14 @@ _type_of_class: Final = lru_cache(1000)(value_type)
 
 
 class RecordedClasses(ValueType):
-    """The type of such a result. ``problem`` says why the codec cannot decode the annotation ``declared``, which is
-    ``Any`` if it cannot be read. A checkpoint without recorded classes is decoded as if the step had no
-    annotation."""
+    """Encodes and decodes results by recording their classes, because the codec cannot decode their annotation.
+
+    A checkpoint without recorded classes is decoded as if the step had no annotation.
+
+    Attributes:
+        declared: The annotation, or ``Any`` if it cannot be read.
+        problem: Why the codec cannot decode it.
+    """
 
     def __init__(self, declared: Any, problem: str, name: str) -> None:
         super().__init__(Any, name, records_inner_subclasses=True)
@@ -87,74 +100,99 @@ class RecordedClasses(ValueType):
             if has_stand_in(value, self.declared):
                 value = from_plain_json(self, body)
                 body, shape = super()._encode(value, max_bytes, subject)
-            place = self._place_of(value, max_bytes)
+            node = self._make_node(value, max_bytes)
         except BadBody as error:
             raise WrongReply(f"{subject} does not fit the annotation {self.declared}: {error}") from error
         except RecursionError:
             raise WrongReply(f"{subject} {TOO_DEEP}") from None
-        if place is None:
+        if node is None:
             return body, shape
-        shape = msgspec.json.encode({**msgspec.json.decode(shape or "{}"), _CLASSES: place}).decode()
+        shape = msgspec.json.encode({**msgspec.json.decode(shape or "{}"), _CLASSES: node}).decode()
         try:
             self.decode(body, shape)
         except BadBody as error:
             raise WrongReply(f"{subject} cannot be read back: {error}") from error
         return body, shape
 
-    def _place_of(self, value: Any, max_bytes: int) -> _ClassNode | None:
+    def _make_node(self, value: Any, max_bytes: int) -> _ClassNode | None:
         """Returns what ``_build`` needs for a value, or None if it arrives without that. Raises WrongReply."""
         if isinstance(value, dict) and any(isinstance(key, Enum) and key != key.value for key in value):
             raise WrongReply(f"an enum that is a key in the result would arrive as plain JSON: {self.problem}")
-        if container := _container_name(value):
-            parts = value.values() if isinstance(value, dict) else value
-            places = (self._place_of(part, max_bytes) for part in parts)
-            items = {position: place for position, place in enumerate(places) if place is not None}
-            return _ClassNode(container, items) if items or container not in ("list", "dict") else None
-        if _is_scalar(value) or (isinstance(value, set | frozenset) and all(map(_is_scalar, value))):
+        container = _container_name(value)
+        if container:
+            return self._make_container_node(container, value, max_bytes)
+        if _is_scalar(value):
             return None
+        if isinstance(value, set | frozenset) and all(map(_is_scalar, value)):
+            return None
+        node = self._make_instance_node(value, max_bytes)
+        if node is None and isinstance(value, Enum):
+            node = _make_enum_node(value)
+        if node is not None:
+            return node
+        if isinstance(value, str | int | float):
+            return None  # It is equal to its JSON.
+        raise WrongReply(f"a {name_of(type(value))} in the result would arrive as plain JSON: {self.problem}")
+
+    def _make_container_node(self, container: str, value: Any, max_bytes: int) -> _ClassNode | None:
+        parts = value.values() if isinstance(value, dict) else value
+        items = {}
+        for position, part in enumerate(parts):
+            node = self._make_node(part, max_bytes)
+            if node is not None:
+                items[position] = node
+        if not items and container in ("list", "dict"):
+            return None
+        return _ClassNode(container, items)
+
+    def _make_instance_node(self, value: Any, max_bytes: int) -> _ClassNode | None:
+        """Returns the node for the value's most specific annotated class that can be rebuilt, or None."""
         for cls in type(value).__mro__:
             if self._classes.get(cls.__qualname__) is not cls:
                 continue
             if not isinstance(_type_of_class(cls), RecordedClasses):
                 return _ClassNode(cls=cls.__qualname__)
-            if types := _types_of_fields(cls):
-                shapes = {
-                    name: types[name]._encode(getattr(value, name), max_bytes, "the result")[1] for name in types
-                }
+            shapes = {}
+            for name, field_type in _types_of_fields(cls).items():
+                _, shape = field_type._encode(getattr(value, name), max_bytes, "the result")
+                shapes[name] = shape
+            if shapes:
                 return _ClassNode(cls=cls.__qualname__, fields=shapes)
-        if isinstance(value, Enum) and (place := _make_enum_node(value)):
-            return place
-        if isinstance(value, str | int | float):
-            return None  # It is equal to its JSON.
-        raise WrongReply(f"a {name_of(type(value))} in the result would arrive as plain JSON: {self.problem}")
+        return None
 
     def _decode(self, body: bytes, shape: str) -> Any:
         data = super()._decode(body, shape)
-        recorded = msgspec.json.decode(shape or "{}")
-        if not isinstance(recorded, dict) or _CLASSES not in recorded:
+        shape_data = msgspec.json.decode(shape or "{}")
+        if not isinstance(shape_data, dict) or _CLASSES not in shape_data:
             return data
         try:
-            return self._build(data, msgspec.convert(recorded[_CLASSES], _ClassNode, str_keys=True))
+            return self._build(data, msgspec.convert(shape_data[_CLASSES], _ClassNode, str_keys=True))
         except (LookupError, TypeError, ValueError) as error:
             raise BadBody(f"it does not fit the classes of its annotation: {error!r}") from error
 
-    def _build(self, data: Any, place: _ClassNode | None) -> Any:
-        if place is None:
+    def _build(self, data: Any, node: _ClassNode | None) -> Any:
+        if node is None:
             return data
-        if place.container:
+        if node.container:
             parts = data.values() if isinstance(data, dict) else data
-            items = [self._build(part, place.items.get(position)) for position, part in enumerate(parts)]
-            content = dict(zip(data, items, strict=True)) if isinstance(data, dict) else items
-            return _CONTAINERS[place.container](content)
-        if place.enum:
-            enum = _import_enum(place.enum)
-            return enum[place.member] if place.member else enum(data)
-        cls = self._classes[place.cls]
-        if place.fields is None:
+            items = [self._build(part, node.items.get(position)) for position, part in enumerate(parts)]
+            make_container = _CONTAINERS[node.container]
+            if isinstance(data, dict):
+                return make_container(dict(zip(data, items, strict=True)))
+            return make_container(items)
+        if node.enum:
+            enum = _import_enum(node.enum)
+            if node.member:
+                return enum[node.member]
+            return enum(data)
+        cls = self._classes[node.cls]
+        if node.fields is None:
             return _type_of_class(cls).decode(to_json(data), "")
         types = _types_of_fields(cls)
-        names = types.keys() & data.keys()
-        return cls(**{name: types[name].decode(to_json(data[name]), place.fields.get(name, "")) for name in names})
+        arguments = {}
+        for name in types.keys() & data.keys():
+            arguments[name] = types[name].decode(to_json(data[name]), node.fields.get(name, ""))
+        return cls(**arguments)
 
 
 def records_classes(shape: str) -> bool:
@@ -163,16 +201,19 @@ def records_classes(shape: str) -> bool:
 
 
 def recognize(result_type: ValueType, body: bytes, problem: str) -> Any:
-    """Returns the result for which ``Unfaithful`` has reported this problem, if the present annotation, a member of
-    its union or a subclass reads the JSON as it was returned. Raises BadBody otherwise."""
+    """Recovers a result that was stored with the ``problem`` that it could not be read back.
+
+    The problem's text has the fingerprint of the original value. The JSON is decoded with the present annotation,
+    the members of its union and their subclasses, until one gives that fingerprint. Raises BadBody if none does.
+    """
     if isinstance(result_type, UncheckedType):
         return with_attributes(result_type.decode(body, ""), recognize(result_type.annotated, body, problem))
     members = union_members(result_type.declared)
     classes = [member for member in members if isinstance(member, type) and member is not object]
     for cls in classes:
         classes.extend(type.__subclasses__(cls))
-    named = [cls for cls in classes if f" {cls.__name__} " in problem]
-    for annotation in [result_type.declared, *members, *named]:
+    named_classes = [cls for cls in classes if f" {cls.__name__} " in problem]
+    for annotation in [result_type.declared, *members, *named_classes]:
         with suppress(BadBody):
             value = value_type(annotation).decode(body, "")
             if FINGERPRINT + fingerprint(value) in problem and not has_stand_in(value, result_type.declared):
@@ -208,7 +249,9 @@ def from_plain_json(result_type: ValueType, body: bytes) -> Any:
     if get_origin(members[0]) is list and isinstance(data, list):
         item_type = value_type(get_args(members[0])[0])
         return [from_plain_json(item_type, to_json(item)) for item in data]
-    raise BadBody(result_type.problem if isinstance(result_type, RecordedClasses) else _UNCLEAR)
+    if isinstance(result_type, RecordedClasses):
+        raise BadBody(result_type.problem)
+    raise BadBody(_AMBIGUOUS_CLASS)
 
 
 def _decode_only_fitting_member(members: list[Any], body: bytes) -> Any:
@@ -221,9 +264,14 @@ def _decode_only_fitting_member(members: list[Any], body: bytes) -> Any:
             raise BadBody(member_type.problem)
         with suppress(BadBody):
             values.append(from_plain_json(member_type, body))
-    if len(values) != 1 or (isinstance(data, dict) and not data.keys() <= set(parse(to_json(values[0])))):
-        raise BadBody(_UNCLEAR)
-    return values[0]
+    if len(values) != 1:
+        raise BadBody(_AMBIGUOUS_CLASS)
+    value = values[0]
+    if isinstance(data, dict):
+        lost_fields = data.keys() - set(parse(to_json(value)))
+        if lost_fields:
+            raise BadBody(_AMBIGUOUS_CLASS)
+    return value
 
 
 def _may_confuse_classes(annotation: Any) -> bool:
@@ -233,26 +281,30 @@ def _may_confuse_classes(annotation: Any) -> bool:
 
 
 def _make_enum_node(member: Enum) -> _ClassNode | None:
-    """Returns None if other processes cannot import the enum."""
+    """Returns the node for a member of an enum, or None if other processes cannot import the enum."""
     enum = type(member)
     path = f"{enum.__module__}:{enum.__qualname__}"
     with suppress(LookupError):
         if _import_enum(path) is enum:
-            return _ClassNode(enum=path, member=member.name if member.name in enum.__members__ else "")
+            if member.name in enum.__members__:
+                return _ClassNode(enum=path, member=member.name)
+            return _ClassNode(enum=path)
     return None
 
 
 def _import_enum(path: str) -> type[Enum]:
     with suppress(ImportError, AttributeError, ValueError):
-        found = resolve_name(path)
-        if isinstance(found, type) and issubclass(found, Enum):
-            return found
+        candidate = resolve_name(path)
+        if isinstance(candidate, type) and issubclass(candidate, Enum):
+            return candidate
     raise LookupError(f"there is no enum {path}")
 
 
 def _container_name(value: Any) -> str:
     """Returns the key of the value's class in ``_CONTAINERS``, or an empty string if it is no container."""
-    if not isinstance(value, list | tuple | dict) or (isinstance(value, tuple) and fields_of(value)):
+    if not isinstance(value, list | tuple | dict):
+        return ""
+    if isinstance(value, tuple) and fields_of(value):  # A named tuple is a record.
         return ""
     if isinstance(value, defaultdict):
         name = f"defaultdict {name_of(value.default_factory)}"
@@ -271,13 +323,13 @@ def _classes_in(annotation: Any) -> dict[str, Any]:
     parts = [annotation]
     for part in parts:
         part = getattr(part, "__value__", part)
-        inside = list(get_args(part))
+        nested_types = list(get_args(part))
         cls = get_origin(part) or part
         if hasattr(cls, "__required_keys__"):
-            inside += field_types(cls)
+            nested_types += field_types(cls)
         elif isinstance(cls, type) and cls not in (Any, object):
             classes[cls.__qualname__] = cls
-        parts += [inner for inner in inside if inner not in parts]
+        parts += [nested_type for nested_type in nested_types if nested_type not in parts]
     return classes
 
 

@@ -1,4 +1,11 @@
-"""Reads the fields of records: pydantic models, dataclasses, structs, named tuples and attrs classes."""
+"""Reads the fields of records: pydantic models, dataclasses, structs, named tuples and attrs classes.
+
+There are three views of a record. Stored fingerprints depend on the last two, so their results must not change.
+
+* ``attributes_of`` has everything that it holds, which matters when secrets are searched.
+* ``field_values`` has its public fields, which must survive a round trip through JSON.
+* ``fields_of`` leaves out a model's defaults, so that it is the same in each replay of a flow.
+"""
 
 from collections.abc import Iterable, Mapping
 from enum import Enum
@@ -9,6 +16,8 @@ from postroom.base.system.annotations import field_hints
 from postroom.base.system.libraries import imported
 
 _FIELD_ATTRIBUTES: Final = ("__struct_fields__", "__dataclass_fields__")
+"""The attributes of a class that list the names of its fields."""
+_TUPLE_FIELD_ATTRIBUTES: Final = (*_FIELD_ATTRIBUTES, "_fields")
 
 
 def is_record(value: Any) -> bool:
@@ -17,6 +26,7 @@ def is_record(value: Any) -> bool:
 
 
 def field_values(record: Any) -> dict[str, Any]:
+    """Returns the fields that ``field_names`` lists, and the extra fields of a model."""
     values = {name: getattr(record, name, None) for name in field_names(record.__class__) or ()}
     if is_model(record):
         values.update(record.model_extra or {})
@@ -33,7 +43,7 @@ def field_names(cls: Any) -> list[str] | None:
     if issubclass(cls, tuple):
         names = getattr(cls, "_fields", None)
     elif hasattr(cls, "__attrs_attrs__"):
-        names = [attribute.name for attribute in cls.__attrs_attrs__]
+        names = _attrs_field_names(cls)
     else:
         names = getattr(cls, "__struct_fields__", getattr(cls, "__dataclass_fields__", None))
     if names is None:
@@ -50,6 +60,7 @@ def field_annotations(cls: Any) -> Mapping[str, Any]:
 
 
 def is_model(value: Any) -> bool:
+    """Returns whether a value is an instance of a pydantic model."""
     cls: Any = type(value)
     return _is_model_class(cls)
 
@@ -74,25 +85,35 @@ def attributes_of(value: Any) -> dict[str, Any]:
     cls = type(value)
     if hasattr(cls, "model_fields"):
         return dict(vars(value)) | (value.model_extra or {})
-    names = next((getattr(cls, name) for name in _FIELD_ATTRIBUTES if hasattr(cls, name)), None)
-    names = names or [attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())]
-    return {name: getattr(value, name, None) for name in names}
+    return _read_declared_fields(value, _FIELD_ATTRIBUTES)
 
 
 def fields_of(value: Any) -> dict[str, Any]:
-    """Returns the fields of a dataclass, a struct, a model or a named tuple, and nothing for other values."""
-    kind = type(value)
-    names: Iterable[str]
-    if is_pydantic(kind):
-        names = sorted(value.model_fields_set)  # a default may be the time, or random
-    else:
-        declared = ("__struct_fields__", "__dataclass_fields__", *(["_fields"] if isinstance(value, tuple) else []))
-        names = next((getattr(kind, attribute) for attribute in declared if hasattr(kind, attribute)), ())
-        names = names or [attribute.name for attribute in getattr(kind, "__attrs_attrs__", ())]
-    return {name: getattr(value, name, None) for name in names}
+    """Returns the fields of a record, and nothing for other values. A model's defaults are left out, because they may
+    be random or the current time."""
+    if is_pydantic(type(value)):
+        return {name: getattr(value, name, None) for name in sorted(value.model_fields_set)}
+    if isinstance(value, tuple):
+        return _read_declared_fields(value, _TUPLE_FIELD_ATTRIBUTES)
+    return _read_declared_fields(value, _FIELD_ATTRIBUTES)
 
 
-def is_pydantic(type: Any) -> bool:
-    # If pydantic is not imported, the type cannot be one of its models.
+def _read_declared_fields(value: Any, class_attributes: tuple[str, ...]) -> dict[str, Any]:
+    """Returns the fields that one of these attributes of the value's class lists, or else those of attrs."""
+    cls = type(value)
+    names: Iterable[str] = ()
+    for attribute in class_attributes:
+        if hasattr(cls, attribute):
+            names = getattr(cls, attribute)
+            break
+    return {name: getattr(value, name, None) for name in names or _attrs_field_names(cls)}
+
+
+def _attrs_field_names(cls: type) -> list[str]:
+    return [attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())]
+
+
+def is_pydantic(annotation: Any) -> bool:
+    """Returns whether an annotation is the class of a pydantic model. It does not import pydantic."""
     pydantic = imported("pydantic")
-    return pydantic is not None and isinstance(type, pydantic.BaseModel.__class__)
+    return pydantic is not None and isinstance(annotation, pydantic.BaseModel.__class__)

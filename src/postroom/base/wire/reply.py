@@ -25,22 +25,22 @@ class Reply(Struct):
     body: bytes
 
 
-def encode_result(returned: object, max_bytes: int = MAX_REPLY_BYTES, subject: str = "the result") -> bytes:
+def encode_result(result: object, max_bytes: int = MAX_REPLY_BYTES, subject: str = "the result") -> bytes:
     """Returns a result as JSON. Raises WrongReply, which calls it ``subject``, if it cannot be encoded or exceeds
     ``max_bytes``."""
     try:
-        body = to_json(returned)
+        body = to_json(result)
     except RecursionError:
         raise WrongReply(f"{subject} {TOO_DEEP}, or it contains itself") from None
     except (BadBody, TypeError, ValueError, OverflowError) as error:
         raise WrongReply(f"{subject} is not JSON ({error}): return ids, or text and numbers") from error
-    check_result(returned, body, max_bytes, subject)
+    check_result(result, body, max_bytes, subject)
     return body
 
 
-def check_result(returned: object, body: bytes, max_bytes: int, subject: str = "the result") -> None:
+def check_result(result: object, body: bytes, max_bytes: int, subject: str = "the result") -> None:
     """Raises WrongReply if a result's JSON has lost a NaN, or exceeds ``max_bytes``."""
-    if b"null" in body and has_nan(returned):
+    if b"null" in body and has_nan(result):
         raise WrongReply(f"{subject} has NaN or infinity, which JSON cannot carry")
     if len(body) > max_bytes:
         raise WrongReply(
@@ -56,12 +56,19 @@ def error_reply(error: str, text: str) -> Reply:
 def decode_reply(queue: str, reply: Reply) -> object:
     """Returns the value in a reply. Raises RequestFailed if the reply carries an error, or is not JSON."""
     try:
-        value = with_secret_objects(parse(reply.body)) if MARKER in reply.body else parse(reply.body)
-    except BadBody as bad:
-        sentence = f"the reply to a request of queue {queue!r} is not JSON: {bad}"
-        raise RequestFailed(sentence, "BadBody", str(bad)) from bad
-    name = h.text(reply.headers, h.ERROR)
-    if not name:
+        value = parse(reply.body)
+        if MARKER in reply.body:
+            value = with_secret_objects(value)
+    except BadBody as error:
+        message = f"the reply to a request of queue {queue!r} is not JSON: {error}"
+        raise RequestFailed(message, "BadBody", str(error)) from error
+    error_name = h.text(reply.headers, h.ERROR)
+    if not error_name:
         return value
-    text = str(value.get("text", "")) if isinstance(value, dict) else ""
-    raise RequestFailed(f"the handler of queue {queue!r} raised {name}{': ' if text else ''}{text}", name, text)
+    error_text = ""
+    if isinstance(value, dict):
+        error_text = str(value.get("text", ""))
+    message = f"the handler of queue {queue!r} raised {error_name}"
+    if error_text:
+        message += f": {error_text}"
+    raise RequestFailed(message, error_name, error_text)

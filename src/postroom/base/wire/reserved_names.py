@@ -18,11 +18,12 @@ CELERY_RESULTS: Final = "celery-results"
 def celery_queue(name: str) -> str:
     """Returns the name of the queue that stands for Celery's queue ``name``. A character that Postroom does not allow
     there is replaced by its code, so ``mail:eu`` becomes ``celery.mail-3a-eu``."""
-    return CELERY_PREFIX + re.sub(r"[^\w.-]|(?:^|\.)(?=(?:dead|stream)$)", _code_of, name, flags=re.ASCII)
+    # The second alternative keeps the name from ending in the reserved suffixes ".dead" and ".stream".
+    return CELERY_PREFIX + re.sub(r"[^\w.-]|(?:^|\.)(?=(?:dead|stream)$)", _escape, name, flags=re.ASCII)
 
 
-def _code_of(character: re.Match[str]) -> str:
-    return f"-{character[0].encode().hex()}-"
+def _escape(match: re.Match[str]) -> str:
+    return f"-{match[0].encode().hex()}-"
 
 
 def records_starts(queue: str) -> bool:

@@ -24,10 +24,13 @@ def is_retry(headers: Headers, body: bytes) -> bool:
     event, and counts the retries in its payload."""
     if h.number(headers, h.ATTEMPTS) or h.number(headers, h.RETRIES):
         return True
+    if h.NAME not in headers:
+        return False
     try:
-        return h.NAME in headers and msgspec.json.decode(body, type=_RetriedTask).headers.retries > 0
+        task = msgspec.json.decode(body, type=_RetriedTask)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return False
+    return task.headers.retries > 0
 
 
 def delayed_phase(headers: Headers, body: bytes) -> Phase:

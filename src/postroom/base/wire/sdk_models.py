@@ -44,8 +44,8 @@ def _is_sdk_model(cls: Any) -> bool:
 
 def _is_dump(data: dict[str, Any], model: Any) -> bool:
     """Returns whether the data has all required fields. A dump has them even if the server has left them out."""
-    required = {name: field for name, field in model.model_fields.items() if field.is_required()}
-    return all(name in data or field.alias in data for name, field in required.items())
+    required_fields = {name: field for name, field in model.model_fields.items() if field.is_required()}
+    return all(name in data or field.alias in data for name, field in required_fields.items())
 
 
 def _rate_match(data: dict[str, Any], model: Any) -> tuple[int, int]:
@@ -54,4 +54,5 @@ def _rate_match(data: dict[str, Any], model: Any) -> tuple[int, int]:
     for name, field in model.model_fields.items():
         if get_origin(field.annotation) is Literal and data.get(name) in get_args(field.annotation):
             matching_literals += 1
-    return matching_literals, -len(data.keys() ^ model.model_fields.keys())
+    differing_names = data.keys() ^ model.model_fields.keys()
+    return matching_literals, -len(differing_names)

@@ -17,9 +17,10 @@ def in_message(value: Value, message: Message) -> bool:
     if value.in_json(message.body) or value.in_text(message.id):
         return True
     for name, header in message.headers.items():
+        is_searched = name in _SEARCHED_HEADERS or not name.startswith(h.PREFIX)
         if name == h.TRACEBACK:
             if value.in_traceback(str(header)):
                 return True
-        elif (name in _SEARCHED_HEADERS or not name.startswith(h.PREFIX)) and value.in_field(name, str(header)):
+        elif is_searched and value.in_field(name, str(header)):
             return True
     return False

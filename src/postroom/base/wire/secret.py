@@ -19,7 +19,14 @@ MASK: Final = "**********"
 SET_A_KEY: Final = "set encryption_keys (POSTROOM_ENCRYPTION_KEYS) to a key from Fernet.generate_key()"
 
 _annotated_types: Final = lru_cache(1000)(field_types)
-_FIELD_ATTRIBUTES: Final = ("__struct_fields__", "__dataclass_fields__")
+_RECORD_MARKERS: Final = (
+    "__struct_fields__",
+    "__dataclass_fields__",
+    "__attrs_attrs__",
+    "__required_keys__",
+    "_fields",
+)
+"""A class with one of these attributes has annotated fields."""
 _reads: Final[ContextVar[list[Any] | None]] = ContextVar("secret_reads", default=None)
 
 
@@ -74,23 +81,34 @@ def is_secret_type(annotation: Any) -> bool:
     if not isinstance(cls, type):
         return False
     types = imported("pydantic.types")
-    of_pydantic = () if types is None else (types.SecretStr, types.SecretBytes, getattr(types, "Secret", Secret))
-    return issubclass(cls, (Secret, *of_pydantic))
+    if types is None:
+        return issubclass(cls, Secret)
+    generic_secret = getattr(types, "Secret", Secret)  # Older versions of pydantic lack it.
+    return issubclass(cls, (Secret, types.SecretStr, types.SecretBytes, generic_secret))
 
 
 def mentions_secret(annotation: Any) -> bool:
     """Returns whether an annotation has a secret type at any depth."""
-    pending = [annotation]
-    for part in pending:
+    parts = [annotation]
+    for part in parts:  # The list grows during the loop.
         if is_secret_type(part):
             return True
-        inside = [*get_args(part), *_field_types(get_origin(part) or part)]
-        inside += [getattr(part, name) for name in ("__value__", "__supertype__") if hasattr(part, name)]
-        pending += [inner for inner in inside if not any(inner is known for known in pending)]
+        for nested_type in _nested_types(part):
+            if not any(nested_type is listed_type for listed_type in parts):
+                parts.append(nested_type)
     return False
 
 
 class_mentions_secret: Final = lru_cache(1000)(mentions_secret)
+
+
+def _nested_types(annotation: Any) -> list[Any]:
+    """Returns an annotation's arguments, the types of its fields, and the target of an alias or a ``NewType``."""
+    types = [*get_args(annotation), *_field_types(get_origin(annotation) or annotation)]
+    for attribute in ("__value__", "__supertype__"):
+        if hasattr(annotation, attribute):
+            types.append(getattr(annotation, attribute))
+    return types
 
 
 def _field_types(cls: Any) -> list[Any]:
@@ -98,24 +116,24 @@ def _field_types(cls: Any) -> list[Any]:
         return []
     if hasattr(cls, "model_fields"):
         return [field.annotation for field in cls.model_fields.values()]
-    if any(hasattr(cls, name) for name in (*_FIELD_ATTRIBUTES, "__attrs_attrs__", "__required_keys__", "_fields")):
+    if any(hasattr(cls, name) for name in _RECORD_MARKERS):
         return _annotated_types(cls)
     return []
 
 
 def secrets_in(value: Any) -> Iterator[Any]:
     """Yields the secrets in a decoded value."""
-    pending = [value]
-    while pending:
-        part = pending.pop()
+    stack = [value]
+    while stack:
+        part = stack.pop()
         if is_secret_type(type(part)):
             yield part
         elif isinstance(part, dict):
-            pending += part.values()
+            stack += part.values()
         elif isinstance(part, list | tuple | set | frozenset):
-            pending += part
+            stack += part
         else:
-            pending += attributes_of(part).values()
+            stack += attributes_of(part).values()
 
 
 @contextmanager
@@ -138,7 +156,8 @@ def _read_watched(secret: Any, read: Callable[[], Any]) -> Any:
 
 
 def _note_read(secret: Any) -> None:
-    if (reads := _reads.get()) is not None:
+    reads = _reads.get()
+    if reads is not None:
         reads.append(secret)
 
 
@@ -152,6 +171,8 @@ def guard_masked(value: Any) -> None:
 
 
 class _MaskedValue:
+    """Replaces ``get_secret_value`` of a secret that has lost its value, and raises when the application calls it."""
+
     def __init__(self, mask: str | bytes) -> None:
         self._mask = mask
 

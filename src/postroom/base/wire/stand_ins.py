@@ -7,19 +7,23 @@ from typing import Any, Final, Literal, get_args, get_origin
 from postroom.base.system.annotations import field_hints, union_members
 
 _SCALARS: Final = (str, int, float, bool, type(None))
+_PLAIN_TYPES: Final = (*_SCALARS, list, tuple, dict)
 _CONTAINER_MODULES: Final = ("builtins", "collections", "collections.abc")
 
 
 def has_stand_in(value: Any, annotation: Any) -> bool:
     """Returns whether a value has plain JSON, at any depth, where the annotation asks for an instance of a class.
     None is never a stand-in, and neither is a plain value of the wrong type, such as an integer for ``str``."""
-    if value is None or not (type(value) in _SCALARS or type(value) in (list, tuple, dict)):
+    if value is None or type(value) not in _PLAIN_TYPES:
         return False
     members = union_members(annotation)
-    fitting = [member for member in members if _has_kind_of(value, member)]
-    if not fitting:
+    fitting_members = [member for member in members if _fits_outer_type(value, member)]
+    if not fitting_members:
         return any(map(_is_class, members))
-    return all(any(has_stand_in(*part) for part in _parts(value, member)) for member in fitting)
+    for member in fitting_members:
+        if not any(has_stand_in(item, item_type) for item, item_type in _annotated_items(value, member)):
+            return False
+    return True
 
 
 def _is_class(annotation: Any) -> bool:
@@ -30,7 +34,7 @@ def _is_class(annotation: Any) -> bool:
     return cls is bytes or cls.__module__ not in _CONTAINER_MODULES
 
 
-def _has_kind_of(value: Any, annotation: Any) -> bool:
+def _fits_outer_type(value: Any, annotation: Any) -> bool:
     """Returns whether a plain value fits the annotation, whatever it contains."""
     cls = get_origin(annotation) or annotation
     if cls is Literal:
@@ -38,20 +42,26 @@ def _has_kind_of(value: Any, annotation: Any) -> bool:
     if cls is Any or not isinstance(cls, type) or getattr(cls, "_is_protocol", False):
         return True
     if not _is_class(cls) and cls not in _SCALARS and issubclass(cls, Iterable):
-        return isinstance(value, dict if issubclass(cls, Mapping) else list | tuple)
-    return isinstance(value, int | float if cls is float else cls)
+        if issubclass(cls, Mapping):
+            return isinstance(value, dict)
+        return isinstance(value, list | tuple)
+    if cls is float:
+        return isinstance(value, int | float)
+    return isinstance(value, cls)
 
 
-def _parts(value: Any, annotation: Any) -> Iterable[tuple[Any, Any]]:
+def _annotated_items(value: Any, annotation: Any) -> Iterable[tuple[Any, Any]]:
     """Returns the items of a container, each with its annotation."""
-    inside = get_args(annotation)
+    type_arguments = get_args(annotation)
     cls = get_origin(annotation) or annotation
     if hasattr(cls, "__required_keys__"):
         hints = field_hints(cls) or {}
         return [(value.get(name), hint) for name, hint in hints.items()]
-    if isinstance(value, dict) and len(inside) == 2:
-        return zip(value.values(), repeat(inside[1]))
-    if isinstance(value, list | tuple) and inside:
-        has_positions = cls is tuple and ... not in inside
-        return zip(value, inside if has_positions else repeat(inside[0]), strict=False)
+    if isinstance(value, dict) and len(type_arguments) == 2:
+        return zip(value.values(), repeat(type_arguments[1]))
+    if isinstance(value, list | tuple) and type_arguments:
+        has_positions = cls is tuple and ... not in type_arguments
+        if has_positions:
+            return zip(value, type_arguments, strict=False)
+        return zip(value, repeat(type_arguments[0]))
     return []

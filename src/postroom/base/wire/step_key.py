@@ -14,8 +14,17 @@ UNNAMED: Final = ("partial", "each", "all")
 
 
 class StepKey(Struct, frozen=True):
-    """Number ``item`` of the ``count`` results of a step. ``queue`` is the flow's queue. ``seed`` is drawn once for
-    the step and stored in its checkpoint. It is empty for an event that release 0.2 has published."""
+    """Identifies one of the results that a flow's step waits for.
+
+    Attributes:
+        queue: The flow's queue.
+        flow: The flow's id.
+        step: The name of the step's checkpoint.
+        item: The position of this result among those of the step.
+        count: How many results the step has.
+        seed: A text that is drawn once for the step and stored in its checkpoint. It is empty for an event that
+            release 0.2 has published.
+    """
 
     queue: str
     flow: str
@@ -31,8 +40,10 @@ class StepKey(Struct, frozen=True):
 def reported_name(checkpoint: str, function: str = "") -> str:
     """Returns the name by which a step's failures are grouped. If the step has no telling name, that is the name of
     its ``function``, which is given as ``module:name``."""
-    base = base_name(checkpoint)
-    return (function.rpartition(":")[2] if function and base in UNNAMED else base)[: h.MAX_NAME_LENGTH]
+    name = base_name(checkpoint)
+    if function and name in UNNAMED:
+        _, _, name = function.rpartition(":")
+    return name[: h.MAX_NAME_LENGTH]
 
 
 def item_id(seed: str, item: int) -> str:
@@ -41,9 +52,12 @@ def item_id(seed: str, item: int) -> str:
 
 
 def step_key_of(event_id: str, headers: Headers) -> StepKey:
+    """Reads the key from an id that ``item_id`` has made, and from the header that ``StepKey.header`` has made."""
     item, count, step, queue, flow = h.text(headers, h.STEP).split(" ", 4)
-    seed = event_id.removeprefix(ID_PREFIX).rpartition("-")[0] if event_id.startswith(ID_PREFIX) else ""
-    return StepKey(queue, flow, step, int(item), int(count), seed)
+    seed = ""
+    if event_id.startswith(ID_PREFIX):
+        seed, _, _ = event_id.removeprefix(ID_PREFIX).rpartition("-")
+    return StepKey(queue=queue, flow=flow, step=step, item=int(item), count=int(count), seed=seed)
 
 
 def step_key_in(event: Message) -> StepKey:

@@ -11,11 +11,21 @@ from .error_info import ErrorInfo
 class RecordedStep(Struct, frozen=True, array_like=True, omit_defaults=True):
     """A row of a flow's timeline. This is the stored format, so add new fields at the end, with defaults.
 
-    ``at`` is when the step has ended, or begun. Of a parallel step's ``items``, ``done`` have ended, and ``failed``
-    of those have failed. ``parts`` has rows for some of them. ``until`` is the end of a sleep or a wait, and
-    ``notification`` has ended the wait. ``result`` is the beginning of what the step returned, as JSON. ``error`` and
-    ``traceback`` are those of the step, or of its first failed item. ``function`` is the one that a ``partial``
-    wraps. If the step has a ``checkpoint``, the flow can be rewound to it.
+    Attributes:
+        name: The name of the step.
+        state: How the step has ended, or that it has only begun.
+        at: When it has ended, or else when it has begun.
+        done: How many items of a parallel step have ended.
+        items: How many items a parallel step has.
+        until: When a sleep or a wait ends.
+        result: The beginning of the JSON that the step has returned.
+        error: The error of the step, or of its first failed item.
+        traceback: The traceback of that error.
+        failed: How many of the ended items have failed.
+        function: The function that a ``partial`` wraps.
+        notification: The notification that has ended a wait.
+        checkpoint: Whether the step has a checkpoint, to which the flow can be rewound.
+        parts: The rows for some of a parallel step's items.
     """
 
     name: str
@@ -43,18 +53,27 @@ class StepFailure(Struct, frozen=True, array_like=True):
 
 
 class StepReport(Struct, array_like=True):
-    """``step`` is the step at which the attempt has ended, if any. The failures in ``caught`` were passed to the
-    flow's function, and have not failed the event. If the flow has ended in this attempt, ``ending`` is ``done``,
-    ``cancelled`` or ``dropped``, and ``timeline`` has its steps."""
+    """What has happened to the steps of a flow during one attempt.
+
+    Attributes:
+        step: The step at which the attempt has ended, if any.
+        caught: The failures that were passed to the flow's function, and have not failed the event.
+        ending: ``done``, ``cancelled`` or ``dropped`` if the flow has ended in this attempt.
+        timeline: The steps of a flow that has ended.
+        failed_steps: The failed steps of the timeline, except large parallel steps of which most items succeeded.
+        error_type: The type of the step's own exception, if the attempt has failed with its ``StepFailed``.
+    """
 
     step: str = ""
     caught: list[StepFailure] = []
     ending: str = ""
     timeline: tuple[RecordedStep, ...] = ()
-    failed_steps: list[str] = []  # those of the timeline, except large parallel steps of which most items succeeded
-    error_type: str = ""  # of the step's own exception, if the attempt has failed with its StepFailed
+    failed_steps: list[str] = []
+    error_type: str = ""
 
 
 def base_name(checkpoint: str) -> str:
-    """Returns the name of a checkpoint without its number and its turn."""
-    return re.sub(r"(#\d+)?(@\d+)?$", "", checkpoint) if checkpoint[-1:].isdecimal() else checkpoint
+    """Returns the name of a checkpoint without its number and its turn, such as ``charge`` for ``charge#2@3``."""
+    if not checkpoint[-1:].isdecimal():
+        return checkpoint
+    return re.sub(r"(#\d+)?(@\d+)?$", "", checkpoint)

@@ -5,7 +5,7 @@ the key that a publisher would compute. ``KeyRules.fields`` has the sources as t
 drops what it does not know when it saves the rules.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, time, timedelta
 from decimal import Decimal
@@ -38,8 +38,13 @@ _split_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class KeyType(Struct, frozen=True, omit_defaults=True):
-    """How a JSON value becomes that of a key. ``name`` is ``ENCRYPTED``, one of ``PARSED_TYPES``, or empty. ``items``
-    are the types in a tuple. ``members`` has the keys of an enum's values, where these are not the values' texts."""
+    """Describes how to convert a field's JSON to the value from which a publisher computes the key.
+
+    Attributes:
+        name: ``ENCRYPTED``, a key of ``PARSED_TYPES``, or an empty string.
+        items: The types of a tuple's items.
+        members: The keys for an enum's values, where they differ from the values' texts.
+    """
 
     name: str = ""
     items: "tuple[KeyType, ...]" = ()
@@ -58,8 +63,13 @@ class KeyType(Struct, frozen=True, omit_defaults=True):
 
 
 class KeyField(Struct, frozen=True, omit_defaults=True):
-    """A field of a key. JSON may have it under any of the ``names``. ``default`` is JSON, or empty if there is
-    none."""
+    """A field of the payload that is part of a key.
+
+    Attributes:
+        names: The names under which the JSON may have the field. The last one is the declared name.
+        type: How its JSON is converted.
+        default: Its default as JSON, or an empty string if it has none.
+    """
 
     names: tuple[str, ...]
     type: KeyType = KeyType()
@@ -67,19 +77,26 @@ class KeyField(Struct, frozen=True, omit_defaults=True):
 
     def read(self, body: bytes) -> Any:
         """Returns the field's value. Raises ValueError, RecursionError and SettingsError."""
-        stored: bytes | msgspec.Raw = body
+        field_json: bytes | msgspec.Raw = body
         if self.names != (WHOLE_PAYLOAD,):
             fields = _split_fields(body)
-            stored = next((fields[name] for name in self.names if name in fields), self.default.encode())
-        data = msgspec.json.decode(stored)
-        if encryption.MARKER in bytes(stored):
+            values = (fields[name] for name in self.names if name in fields)
+            field_json = next(values, self.default.encode())
+        data = msgspec.json.decode(field_json)
+        if encryption.MARKER in bytes(field_json):
             data = encryption.with_secret_objects(data)
         return self.type.read(data)
 
 
 class KeySource(Struct, frozen=True, omit_defaults=True, dict=True):
-    """The fields of a key. ``label`` names a unique key. With a ``version``, other versions of the payload are not
-    read. With a ``secret_prefix``, a key that lacks it is read again, because the encryption keys have changed."""
+    """Describes how to read one key from a payload.
+
+    Attributes:
+        fields: The fields that make up the key.
+        label: The name of a unique key.
+        version: The only version of the payload that is read, or 0 for all versions.
+        secret_prefix: How a key begins that is derived from the present encryption keys. Any other is read again.
+    """
 
     fields: tuple[KeyField, ...]
     label: str = ""
@@ -102,7 +119,9 @@ class KeySource(Struct, frozen=True, omit_defaults=True, dict=True):
         """Returns the key in a payload, or None if it has none that this process can read."""
         try:
             values = [field.read(body) for field in self.fields]
-            return key_of(values[0] if len(values) == 1 else values)
+            if len(values) == 1:
+                return key_of(values[0])
+            return key_of(values)
         except (NoKey, msgspec.DecodeError, ValueError, RecursionError, SettingsError, ImportError):
             return None
 
@@ -126,31 +145,37 @@ def describe_source(text: str | None) -> str:
 
 
 def lacks_keys(sources: Mapping[str, str], headers: Headers) -> bool:
-    """It runs twice for each event of a queue with keys, so it skips the headers that have no source."""
-    is_named = h.NAME in headers
-    for header in _KEY_HEADERS if is_named and sources else sources:
-        if (is_named or header in _KEY_HEADERS) and _source_to_read(sources, header, headers):
+    """Returns whether one of an event's keys is missing or outdated, and must be read from its payload."""
+    # This runs twice for each event of a queue with keys, so it skips the headers that can have no source.
+    candidates: Iterable[str] = sources
+    if sources and h.NAME in headers:
+        candidates = _KEY_HEADERS  # The event's job may have sources of its own.
+    for header in candidates:  # noqa: SIM110 - A generator is slower.
+        if header in _KEY_HEADERS and _source_to_read(sources, header, headers):
             return True
     return False
 
 
 def with_keys(sources: Mapping[str, str], headers: Headers, body: bytes) -> Headers:
     """Returns the headers with the missing and outdated keys that the payload has."""
-    completed = dict(headers)
+    new_headers = dict(headers)
     for header in _KEY_HEADERS:
-        source = _source_to_read(sources, header, completed)
-        if source is None or (key := source.read(body)) is None:
+        source = _source_to_read(sources, header, new_headers)
+        if source is None:
+            continue
+        key = source.read(body)
+        if key is None:
             continue
         if header == h.UNIQUE_KEY:
-            completed[header] = labelled_key(source.label, key)
+            new_headers[header] = labelled_key(source.label, key)
         elif header == h.UNIQUE_BY:
-            completed.pop(h.UNIQUE_KEY, None)
-            completed |= {h.UNIQUE_BY: source.label, h.LIMIT_KEY: key}
+            new_headers.pop(h.UNIQUE_KEY, None)
+            new_headers |= {h.UNIQUE_BY: source.label, h.LIMIT_KEY: key}
         else:
-            completed |= {header: key, _ORIGIN_HEADERS[header]: source.name}
+            new_headers |= {header: key, _ORIGIN_HEADERS[header]: source.name}
         if header == h.LIMIT_KEY:
-            completed.pop(h.UNIQUE_BY, None)  # It would merge the events that have this limit key.
-    return completed
+            new_headers.pop(h.UNIQUE_BY, None)  # It would merge the events that have this limit key.
+    return new_headers
 
 
 def _source_to_read(sources: Mapping[str, str], header: str, headers: Headers) -> KeySource | None:
@@ -158,7 +183,9 @@ def _source_to_read(sources: Mapping[str, str], header: str, headers: Headers) -
     text = sources.get(header)
     if h.NAME in headers:
         text = sources.get(entry_name(header, h.name_of(headers)), text)
-    if text is None or (header == h.KEY and h.REPLY_TO in headers):  # A request has no place in an order.
+    if text is None:
+        return None
+    if header == h.KEY and h.REPLY_TO in headers:  # A request has no place in an order.
         return None
     source = _parse_source(text)
     if source.version and source.version != h.number(headers, h.VERSION, 1):

@@ -72,4 +72,6 @@ def is_stream(name: str) -> bool:
 
 def max_stream_size(stream: str) -> int:
     """Returns the size limit of the stream, in bytes."""
-    return MAX_STREAM_SIZE // 10 if stream.endswith(RECENT_SUFFIX) else MAX_STREAM_SIZE
+    if stream.endswith(RECENT_SUFFIX):
+        return MAX_STREAM_SIZE // 10
+    return MAX_STREAM_SIZE

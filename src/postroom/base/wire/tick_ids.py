@@ -7,20 +7,22 @@ from typing import Final
 _DUE: Final = re.compile(r"@\d{4}-\d\d-\d\dT[\d:.]+Z")
 
 
-def tick_id(queue: str, due: datetime) -> str:
+def tick_id(queue: str, due_time: datetime) -> str:
     """Returns the id of the queue's event for this due time, such as ``report@2027-03-01T07:00:00Z``."""
-    return f"{queue}@{due.isoformat().removesuffix('+00:00')}Z"
+    return f"{queue}@{due_time.isoformat().removesuffix('+00:00')}Z"
 
 
-def due_of(queue: str, id: str) -> datetime | None:
+def due_of(queue: str, event_id: str) -> datetime | None:
     """Returns the due time in an id that ``tick_id`` has made for this queue, or None for any other id."""
     try:
-        due = datetime.fromisoformat(id.removeprefix(f"{queue}@"))
+        due_time = datetime.fromisoformat(event_id.removeprefix(f"{queue}@"))
     except ValueError:
         return None
-    return due if due.tzinfo is not None and tick_id(queue, due) == id else None
+    if due_time.tzinfo is None or tick_id(queue, due_time) != event_id:
+        return None
+    return due_time
 
 
-def is_tick_id(id: str) -> bool:
+def is_tick_id(event_id: str) -> bool:
     """Returns whether the id looks like that of any schedule's event."""
-    return _DUE.search(id) is not None
+    return _DUE.search(event_id) is not None

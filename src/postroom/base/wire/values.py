@@ -40,7 +40,7 @@ MAX_RECORDING_ROUNDS: Final = 10
 
 _decode_untyped: Final = Codec[Any](Any).decode
 _SCALARS: Final[dict[str, type]] = {
-    kind.__name__: kind for kind in (datetime, date, time, timedelta, Decimal, UUID, bytes, int, float)
+    cls.__name__: cls for cls in (datetime, date, time, timedelta, Decimal, UUID, bytes, int, float)
 }
 _PLAIN: Final = (str, int, float, bool, type(None))
 _SAFE_STRING: Final = "django.utils.safestring:SafeString"
@@ -58,6 +58,8 @@ class SortedSet(set[Any]):
 
 
 class SortedFrozenSet(frozenset[Any]):
+    """A frozen set that iterates in the same order in every process."""
+
     def __iter__(self) -> Iterator[Any]:
         return iter(in_order(frozenset.__iter__(self)))
 
@@ -66,8 +68,11 @@ def with_sorted_sets(value: Any) -> Any:
     """Returns a decoded value whose sets, at any depth, iterate in a fixed order. Lists, dicts and objects are
     changed in place. Sets of integers already have such an order."""
     if isinstance(value, set | frozenset):
-        is_ordered = all(type(item) is int for item in value)
-        return value if is_ordered else (SortedSet if isinstance(value, set) else SortedFrozenSet)(value)
+        if all(type(item) is int for item in value):
+            return value
+        if isinstance(value, set):
+            return SortedSet(value)
+        return SortedFrozenSet(value)
     if isinstance(value, list):
         value[:] = map(with_sorted_sets, value)
     elif isinstance(value, dict):
@@ -87,11 +92,12 @@ def may_contain_sets(annotation: Any) -> bool:
 
 
 def in_order(items: Iterator[Any]) -> list[Any]:
-    listed = list(items)
+    """Sorts the items. If they cannot be compared, it sorts them by their ``repr``."""
+    values = list(items)
     try:
-        return sorted(listed)
+        return sorted(values)
     except TypeError:
-        return sorted(listed, key=repr)
+        return sorted(values, key=repr)
 
 
 class StoredValue(Struct, frozen=True):
@@ -114,8 +120,13 @@ class Unfaithful(WrongReply):
 
 class ValueType:
     """Encodes and decodes the values of one annotation. Raises DeclarationError if they cannot be JSON.
-    ``name`` is what warnings call the values. ``records_inner_subclasses`` is for the result of a step. In any other
-    result, the annotation decides which fields of a nested record the reader gets."""
+
+    Args:
+        annotation: The type of the values.
+        name: What warnings call the values.
+        records_inner_subclasses: Whether nested records keep their subclasses, as in the result of a step.
+            Otherwise the annotation decides which of their fields the reader gets.
+    """
 
     def __init__(self, annotation: Any, name: str = "a value", *, records_inner_subclasses: bool = False) -> None:
         self.name = name
@@ -168,7 +179,10 @@ class ValueType:
         tried_paths: set[tuple[str | int, ...]] = set()
         for round_number in range(MAX_RECORDING_ROUNDS):
             candidates = [change for change in changes if change.path not in tried_paths]
-            candidates = [change for change in candidates if self._records(change, is_first_round=not round_number)]
+            is_first_round = round_number == 0
+            candidates = [
+                change for change in candidates if self._should_record(change, is_first_round=is_first_round)
+            ]
             if not candidates:
                 break
             tried_paths.update(change.path for change in candidates)
@@ -181,7 +195,7 @@ class ValueType:
             body, shape = new_body, new_shape
         return body, shape, changes
 
-    def _records(self, change: ValueChange, *, is_first_round: bool) -> bool:
+    def _should_record(self, change: ValueChange, *, is_first_round: bool) -> bool:
         if change.kind is ChangeKind.BASE_CLASS:
             return self._records_inner_subclasses or not change.path
         if change.kind is ChangeKind.UNVALIDATED:
@@ -189,7 +203,8 @@ class ValueType:
         return change.kind in (ChangeKind.OTHER_MEMBER, ChangeKind.OTHER_RECORD)
 
     def encode_argument(self, value: Any, max_bytes: int) -> tuple[bytes, str]:
-        """Does what ``encode`` does, by the rules for the arguments of jobs."""
+        """Returns the JSON and the shape of an argument. As for the arguments of jobs, no classes are recorded.
+        Raises WrongReply if it would arrive as a wrong value."""
         body, shape = self._encode(value, max_bytes, "the argument")
         try:
             check_argument(self.name, mark_compounding(self._compare(value, body, shape), self._codec.reread))
@@ -211,17 +226,24 @@ class ValueType:
         return ExpectedType(self.declared)
 
     def _encode(self, value: Any, max_bytes: int, subject: str) -> tuple[bytes, str]:
+        """Returns a value's JSON and shape, without comparing the value with what they decode to."""
+        shape = None
         try:
-            encode = encode_result if self.annotation is Any else self._validated
-            body = encode(value, max_bytes, subject)
-            shape = shape_of(value) if self._is_vague or isinstance(value, str) else None
+            if self.annotation is Any:
+                body = encode_result(value, max_bytes, subject)
+            else:
+                body = self._encode_validated(value, max_bytes, subject)
+            if self._is_vague or isinstance(value, str):
+                shape = shape_of(value)
         except RecursionError:
             raise WrongReply(f"{subject} {TOO_DEEP}") from None
-        return body, "" if shape is None else msgspec.json.encode(shape).decode()
+        if shape is None:
+            return body, ""
+        return body, msgspec.json.encode(shape).decode()
 
-    def _validated(self, value: Any, max_bytes: int, subject: str) -> bytes:
+    def _encode_validated(self, value: Any, max_bytes: int, subject: str) -> bytes:
         try:
-            enveloped, _ = self._codec.round_trip({"result": value})
+            envelope, _ = self._codec.round_trip({"result": value})
         except ConvertedTwice as error:
             body = error.body[len(_ENVELOPE) : -1]
             check_result(value, body, max_bytes, subject)
@@ -229,7 +251,7 @@ class ValueType:
         except (BadBody, TypeError, ValueError, OverflowError) as error:
             encode_result(value, max_bytes, subject)  # It explains a value that is no JSON at all.
             raise WrongReply(f"{subject} does not fit the annotation {name_of(self.annotation)}: {error}") from error
-        body = enveloped[len(_ENVELOPE) : -1]
+        body = envelope[len(_ENVELOPE) : -1]
         check_result(value, body, max_bytes, subject)
         return body
 
@@ -277,14 +299,18 @@ class UncheckedType(ValueType):
         except WrongReply:
             return body, shape
         records = exact_classes.read_records(annotated_shape)
-        return annotated_body if records else body, exact_classes.with_records(shape, records)
+        if records:
+            body = annotated_body
+        return body, exact_classes.with_records(shape, records)
 
     def decode(self, body: bytes, shape: str) -> Any:
         data = self._decode(body, shape)
         if exact_classes.read_records(shape):
             return with_attributes(data, self.annotated.decode(body, shape))
+        if self.annotated is ANY:
+            return data
         try:
-            return data if self.annotated is ANY else with_attributes(data, self.annotated.decode(body, ""))
+            return with_attributes(data, self.annotated.decode(body, ""))
         except BadBody:
             return data
 
@@ -301,9 +327,12 @@ def result_type(function: Callable[..., Any]) -> ValueType:
 
 def is_vague(annotation: Any) -> bool:
     """Returns whether an annotation leaves the values open, as ``dict[str, Any]`` and ``list | None`` do."""
-    inside = [each for each in get_args(annotation) if each not in (str, type(None))]
-    is_container = get_origin(annotation) in (dict, list, Union, UnionType)
-    return annotation in _VAGUE or (is_container and bool(inside) and all(map(is_vague, inside)))
+    if annotation in _VAGUE:
+        return True
+    if get_origin(annotation) not in (dict, list, Union, UnionType):
+        return False
+    arguments = [argument for argument in get_args(annotation) if argument not in (str, type(None))]
+    return bool(arguments) and all(map(is_vague, arguments))
 
 
 ANY: Final = ValueType(Any)
@@ -313,30 +342,46 @@ ANY: Final = ValueType(Any)
 def shape_of(value: Any) -> Any:
     """Returns what ``apply_shape`` needs to rebuild a value from its JSON, or None if JSON keeps it as it is. Tuples
     become lists, and objects with fields become dicts."""
-    kind = type(value)
-    if kind in _PLAIN:
+    cls = type(value)
+    if cls in _PLAIN:
         return None
     if isinstance(value, dict):
-        keys = {str(number): _scalar_name(key) for number, key in enumerate(value) if not isinstance(key, str)}
-        inside = _item_shapes(iter(value.values()))
-        return {"keys": keys, "values": inside} if keys or inside else None
-    if isinstance(value, set | frozenset):
-        return {"set": _item_shapes(set.__iter__(value) if isinstance(value, set) else frozenset.__iter__(value))}
+        keys = {str(position): _scalar_name(key) for position, key in enumerate(value) if not isinstance(key, str)}
+        item_shapes = _item_shapes(iter(value.values()))
+        if keys or item_shapes:
+            return {"keys": keys, "values": item_shapes}
+        return None
+    if isinstance(value, set):
+        return {"set": _item_shapes(set.__iter__(value))}
+    if isinstance(value, frozenset):
+        return {"set": _item_shapes(frozenset.__iter__(value))}
     if isinstance(value, list | tuple):
-        return {"list": inside} if (inside := _item_shapes(iter(value))) else None
-    if f"{kind.__module__}:{kind.__qualname__}" == _SAFE_STRING:
+        item_shapes = _item_shapes(iter(value))
+        return {"list": item_shapes} if item_shapes else None
+    if f"{cls.__module__}:{cls.__qualname__}" == _SAFE_STRING:
         return "SafeString"
     if isinstance(value, PurePath):
         return "Path"
-    return None if isinstance(value, int | float) else _scalar_name(value)
+    if isinstance(value, int | float):
+        return None
+    return _scalar_name(value)
 
 
 def _scalar_name(value: Any) -> str | None:
-    return next((name for name, kind in _SCALARS.items() if isinstance(value, kind)), None)
+    for name, cls in _SCALARS.items():
+        if isinstance(value, cls):
+            return name
+    return None
 
 
 def _item_shapes(values: Iterator[Any]) -> dict[str, Any]:
-    return {str(number): shape for number, value in enumerate(values) if (shape := shape_of(value)) is not None}
+    """Returns the shapes of those items that need one, by their positions as text."""
+    shapes = {}
+    for position, value in enumerate(values):
+        shape = shape_of(value)
+        if shape is not None:
+            shapes[str(position)] = shape
+    return shapes
 
 
 def apply_shape(data: Any, shape: Any) -> Any:
@@ -350,13 +395,13 @@ def apply_shape(data: Any, shape: Any) -> Any:
             return msgspec.convert(data, _SCALARS[name], strict=False)
         case {"keys": keys, "values": values}:
             return {
-                apply_shape(key, keys.get(str(number))): apply_shape(value, values.get(str(number)))
-                for number, (key, value) in enumerate(data.items())
+                apply_shape(key, keys.get(str(position))): apply_shape(value, values.get(str(position)))
+                for position, (key, value) in enumerate(data.items())
             }
-        case {"list": inside}:
-            return [apply_shape(value, inside.get(str(number))) for number, value in enumerate(data)]
-        case {"set": inside}:
-            items = apply_shape(data, {"list": inside})
+        case {"list": item_shapes}:
+            return [apply_shape(value, item_shapes.get(str(position))) for position, value in enumerate(data)]
+        case {"set": item_shapes}:
+            items = apply_shape(data, {"list": item_shapes})
             try:
                 return with_sorted_sets({tuple(item) if isinstance(item, list) else item for item in items})
             except TypeError:  # they were objects with fields
@@ -391,10 +436,10 @@ class TypedDictionary(dict[str, Any]):
         return TypedDictionary, (dict(dict.items(self)), self._instance)
 
 
-def with_attributes(data: Any, typed: Any) -> Any:
-    """Returns parsed JSON in which the objects also behave like their counterparts in ``typed``."""
-    if isinstance(data, dict) and not isinstance(typed, dict):
-        return TypedDictionary(data, typed)
-    if isinstance(data, list) and isinstance(typed, list | tuple):
-        return [with_attributes(*pair) for pair in zip(data, typed, strict=True)]
+def with_attributes(data: Any, typed_value: Any) -> Any:
+    """Returns parsed JSON in which the objects also behave like their counterparts in ``typed_value``."""
+    if isinstance(data, dict) and not isinstance(typed_value, dict):
+        return TypedDictionary(data, typed_value)
+    if isinstance(data, list) and isinstance(typed_value, list | tuple):
+        return [with_attributes(*pair) for pair in zip(data, typed_value, strict=True)]
     return data

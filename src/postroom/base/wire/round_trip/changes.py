@@ -91,7 +91,8 @@ class ValueChange(Struct, frozen=True):
 
     def describe_warning(self) -> str:
         """Returns the rest of a sentence that begins with the name of the whole value."""
-        sent_class, arriving_class = type(self.sent).__name__, type(self.arriving).__name__
+        sent_class = type(self.sent).__name__
+        arriving_class = type(self.arriving).__name__
         if self.kind in _REMEDIES:
             return (
                 f"has a {sent_class}, which arrives as a {arriving_class}, at `{self.field}`. {_REMEDIES[self.kind]}"
@@ -123,6 +124,6 @@ def warn_of_changes(subject: str, changes: Iterable[ValueChange]) -> None:
 
 @lru_cache(1000)
 def warn_once(subject: str, finding: str) -> None:
-    import logging  # --help does without
+    import logging  # A late import keeps --help fast.
 
     logging.getLogger("postroom").warning("%s %s", subject, finding)

@@ -17,6 +17,7 @@ from itertools import compress, count
 from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from postroom.base.wire.records import field_values, is_model, is_record, without_parameters
 from postroom.base.wire.secret import is_masked, is_only_mask, is_secret_type
@@ -36,15 +37,21 @@ _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 def compare(
     sent: Any, arriving: Any, expected: ExpectedType, *, is_validated: bool = False, finds_all_classes: bool = False
 ) -> list[ValueChange]:
-    """Returns the changes of a value. ``is_validated`` says that even its plain parts have been through the
-    annotation's validators. ``finds_all_classes`` is for a caller that records them."""
+    """Returns the differences between a value and what its JSON decodes to.
+
+    Args:
+        sent: The original value.
+        arriving: The decoded value.
+        expected: Their annotation.
+        is_validated: Whether even the plain parts of ``sent`` have been through the annotation's validators.
+        finds_all_classes: Whether to report every changed class instead of a sample, so that they can be recorded.
+    """
     if is_builtin(sent) and _are_equal(sent, arriving):
         return []
-    place = _ComparedPart((), "$", expected)
+    owner = None
     if is_validated:
-        place = _ComparedPart(
-            (), "$", expected, is_in_record=True, owner=ValidatedOwner((), expected, sent, arriving)
-        )
+        owner = ValidatedOwner(path=(), expected=expected, sent=sent, arriving=arriving)
+    place = _ComparedPart(path=(), field="$", expected=expected, is_in_record=is_validated, owner=owner)
     comparison = _ValueComparison(expected, finds_all_classes=finds_all_classes)
     with suppress(RecursionError):  # JSON carries deeper values than this walk can reach.
         comparison.visit(sent, arriving, place)
@@ -61,6 +68,16 @@ def is_builtin(value: Any) -> bool:
 
 
 class _ComparedPart(Struct, frozen=True):
+    """The place within a value that the comparison has reached.
+
+    Attributes:
+        path: The steps that lead to it.
+        field: The path for messages, such as ``$.rows[*].price``.
+        expected: The annotation of this place.
+        is_in_record: Whether it was sent within a record, so that its content must not change.
+        owner: The outermost validated object around it, if any.
+    """
+
     path: Path
     field: str
     expected: ExpectedType
@@ -78,6 +95,8 @@ class _ComparedPart(Struct, frozen=True):
 
 
 class _ValueComparison:
+    """Walks a sent value and its decoded counterpart side by side, and collects their differences in ``changes``."""
+
     def __init__(self, root: ExpectedType, *, finds_all_classes: bool) -> None:
         self.changes: list[ValueChange] = []
         self._root = root
@@ -88,7 +107,7 @@ class _ValueComparison:
         if type(sent) is not type(arriving):
             kind = self._classify(sent, arriving, place)
             if kind is not None:
-                self._add(kind, sent, arriving, place)
+                self._add_change(kind, sent, arriving, place)
                 if kind is ChangeKind.OTHER_RECORD or not (is_record(sent) and is_record(arriving)):
                     return
         if is_record(arriving) and (is_record(sent) or isinstance(sent, Mapping)):
@@ -102,7 +121,7 @@ class _ValueComparison:
         else:
             self._visit_scalar(sent, arriving, place)
 
-    def _add(self, kind: ChangeKind, sent: Any, arriving: Any, place: _ComparedPart) -> None:
+    def _add_change(self, kind: ChangeKind, sent: Any, arriving: Any, place: _ComparedPart) -> None:
         self.changes.append(ValueChange(kind, place.path, place.field, sent, arriving, place.owner))
 
     def _classify(self, sent: Any, arriving: Any, place: _ComparedPart) -> ChangeKind | None:
@@ -124,13 +143,15 @@ class _ValueComparison:
         for name, value in field_values(arriving).items():
             if name not in sent_values or _is_same_scalar(sent_values[name], value):
                 continue
-            first = len(self.changes)
+            first_change = len(self.changes)
             expected = fields.get(name, ANYTHING)
             field_place = _ComparedPart((*place.path, name), f"{place.field}.{name}", expected, is_in_record, owner)
             self.visit(sent_values[name], value, field_place)
-            found = self.changes[first:]
-            if any(map(_may_come_from_serializer, found)) and _is_written_alike(sent, arriving, name):
-                self.changes[first:] = [change for change in found if not _may_come_from_serializer(change)]
+            field_changes = self.changes[first_change:]
+            if any(map(_may_come_from_serializer, field_changes)) and _is_written_alike(sent, arriving, name):
+                self.changes[first_change:] = [
+                    change for change in field_changes if not _may_come_from_serializer(change)
+                ]
 
     def _visit_mapping(self, sent: Mapping[Any, Any], arriving: Mapping[Any, Any], place: _ComparedPart) -> None:
         if place.expected.named_children and arriving.keys() <= sent.keys():
@@ -138,22 +159,23 @@ class _ValueComparison:
                 if not _is_same_scalar(sent[key], value):
                     self.visit(sent[key], value, place.child(key))
             return
-        keys, values = list(arriving), list(arriving.values())
-        sent_keys, sent_values = list(sent), list(sent.values())
+        keys = list(arriving)
+        values = list(arriving.values())
+        sent_keys = list(sent)
+        sent_values = list(sent.values())
         if keys != sent_keys and arriving.keys() <= sent.keys():
-            sent_keys, sent_values = keys, [sent[key] for key in keys]
+            sent_keys = keys
+            sent_values = [sent[key] for key in keys]
         if len(sent_keys) != len(keys):
             if place.is_in_record:
-                self._add(ChangeKind.CONTENT, sent, arriving, place)
+                self._add_change(ChangeKind.CONTENT, sent, arriving, place)
             return
-        for position in self._select(sent_values, values, place):
+        for position in self._select_positions(sent_values, values, place):
             key = keys[position]
             if type(key) is str and key == sent_keys[position]:
                 self.visit(sent_values[position], values[position], place.child(key))
             else:
-                key_place = _ComparedPart(
-                    place.path, place.field, place.expected.keys, place.is_in_record, place.owner
-                )
+                key_place = replace(place, expected=place.expected.keys)
                 self.visit(sent_keys[position], key, key_place)
                 self.visit(sent_values[position], values[position], place.child(position))
 
@@ -166,23 +188,23 @@ class _ValueComparison:
     def _visit_sequence(self, sent: list[Any], arriving: list[Any], place: _ComparedPart) -> None:
         if len(sent) != len(arriving):
             if place.is_in_record:
-                self._add(ChangeKind.CONTENT, sent, arriving, place)
+                self._add_change(ChangeKind.CONTENT, sent, arriving, place)
             return
-        first = len(self.changes)
-        for position in self._select(sent, arriving, place):
+        first_change = len(self.changes)
+        for position in self._select_positions(sent, arriving, place):
             if not _is_same_scalar(sent[position], arriving[position]):
                 self.visit(sent[position], arriving[position], place.child(position))
-        may_be_reordered = any(change.kind is not ChangeKind.UNTYPED for change in self.changes[first:])
+        may_be_reordered = any(change.kind is not ChangeKind.UNTYPED for change in self.changes[first_change:])
         if may_be_reordered and _is_reordered(sent, arriving):
-            del self.changes[first:]
+            del self.changes[first_change:]
             if place.is_in_record:
-                self._add(ChangeKind.ORDER, sent, arriving, place)
+                self._add_change(ChangeKind.ORDER, sent, arriving, place)
 
-    def _select(self, sent: list[Any], arriving: list[Any], place: _ComparedPart) -> Iterator[int]:
+    def _select_positions(self, sent: list[Any], arriving: list[Any], place: _ComparedPart) -> Iterator[int]:
         """Yields the positions that are worth a walk. All collections of a field share one sample."""
-        visited = self._visited_items.get(place.field, 0)
-        sample_size = min(len(sent), max(0, SAMPLE_SIZE - visited))
-        self._visited_items[place.field] = visited + sample_size
+        visited_count = self._visited_items.get(place.field, 0)
+        sample_size = min(len(sent), max(0, SAMPLE_SIZE - visited_count))
+        self._visited_items[place.field] = visited_count + sample_size
         yield from range(sample_size)
         if sample_size == len(sent):
             return
@@ -204,17 +226,19 @@ class _ValueComparison:
         if is_input or not _has_other_content(sent, arriving):
             return
         if isinstance(sent, str) and len(sent) == len(arriving) and Counter(sent) == Counter(arriving):
-            self._add(ChangeKind.ORDER, sent, arriving, place)
+            self._add_change(ChangeKind.ORDER, sent, arriving, place)
         else:
-            self._add(ChangeKind.CONTENT, sent, arriving, place)
+            self._add_change(ChangeKind.CONTENT, sent, arriving, place)
 
 
 def _classify_records(sent: Any, arriving: Any, expected: ExpectedType) -> ChangeKind | None:
+    """Returns the kind of change for two records of different classes, or None if the difference is harmless."""
     is_subclass = _is_instance(sent, type(arriving))
     is_base_class = _is_instance(arriving, type(sent))
     if is_subclass and is_base_class:
         return None
-    sent_member, arriving_member = expected.member_for(sent), expected.member_for(arriving)
+    sent_member = expected.member_for(sent)
+    arriving_member = expected.member_for(arriving)
     if sent_member is None:
         return ChangeKind.CONVERTED
     if sent_member is not arriving_member:
@@ -228,7 +252,8 @@ def _classify_values(sent: Any, arriving: Any, place: _ComparedPart) -> ChangeKi
     """Returns the kind of change for values of different classes, of which at most one is a record."""
     if is_secret_type(type(arriving)):
         return None
-    sent_member, arriving_member = place.expected.member_for(sent), place.expected.member_for(arriving)
+    sent_member = place.expected.member_for(sent)
+    arriving_member = place.expected.member_for(arriving)
     if type(sent) in JSON_TYPES and not place.is_in_record:
         if sent_member is None or arriving_member in (None, *JSON_TYPES):
             return None
@@ -250,7 +275,8 @@ def _is_instance(value: Any, cls: type) -> bool:
     """Does what ``isinstance`` does, but ignores type parameters, and that a script may be imported twice."""
     if type(value) is cls:
         return True
-    own_class, cls = without_parameters(type(value)), without_parameters(cls)
+    own_class = without_parameters(type(value))
+    cls = without_parameters(cls)
     if "__main__" in (own_class.__module__, cls.__module__) and own_class.__qualname__ == cls.__qualname__:
         return True
     return cls in own_class.__mro__

@@ -34,12 +34,15 @@ def mark_compounding(changes: list[ValueChange], reread: Reread) -> list[ValueCh
         if change.kind is not ChangeKind.CONTENT or change.owner is None or change.field in examined_fields:
             continue
         examined_fields.add(change.field)
-        if not _settles(change) and _compounds(change, change.owner, reread):
-            return [*changes[:position], replace(change, kind=ChangeKind.COMPOUNDING), *changes[position + 1 :]]
+        if not _converges(change) and _compounds(change, change.owner, reread):
+            marked_changes = list(changes)
+            marked_changes[position] = replace(change, kind=ChangeKind.COMPOUNDING)
+            return marked_changes
     return changes
 
 
 def _compounds(change: ValueChange, owner: ValidatedOwner, reread: Reread) -> bool:
+    """Returns whether another round trip changes the part further, and the first change is reproducible."""
     cls = type(owner.arriving)
     path = change.path[len(owner.path) :]
     if (cls, change.field) in _regenerated_fields:
@@ -50,7 +53,7 @@ def _compounds(change: ValueChange, owner: ValidatedOwner, reread: Reread) -> bo
         return [difference for difference in differences if difference.path == path]
 
     try:
-        changes_further = not all(map(_settles, find_differences(owner.arriving)))
+        changes_further = not all(map(_converges, find_differences(owner.arriving)))
     except Exception:  # noqa: BLE001 - The validators refuse what they have made of the value.
         changes_further = True
     if not changes_further:
@@ -65,7 +68,7 @@ def _compounds(change: ValueChange, owner: ValidatedOwner, reread: Reread) -> bo
     return not is_regenerated
 
 
-def _settles(change: ValueChange) -> bool:
+def _converges(change: ValueChange) -> bool:
     """Returns whether repeating this change cannot lead ever further away from the value."""
     if change.kind is not ChangeKind.CONTENT:
         return True

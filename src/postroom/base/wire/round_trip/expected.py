@@ -15,7 +15,9 @@ class ExpectedType:
     """The union of the annotations that apply to one place. ``classes`` is empty if they leave the value open."""
 
     def __init__(self, *annotations: Any) -> None:
-        self.members = [member for annotation in annotations for member in union_members(annotation)]
+        self.members: list[Any] = []
+        for annotation in annotations:
+            self.members += union_members(annotation)
         self.classes = frozenset(filter(None, map(_class_of, self.members)))
 
     def member_for(self, value: Any) -> type | None:
@@ -36,7 +38,7 @@ class ExpectedType:
         for member in self.members:
             for step, annotation in _named_annotations(member).items():
                 annotations.setdefault(step, []).append(annotation)
-        return {step: ExpectedType(*found) for step, found in annotations.items()}
+        return {step: ExpectedType(*step_annotations) for step, step_annotations in annotations.items()}
 
     @cached_property
     def items(self) -> "ExpectedType":
@@ -51,27 +53,39 @@ class ExpectedType:
 
     @cached_property
     def keys(self) -> "ExpectedType":
-        return ExpectedType(*(key for member in self.members if _is_mapping(member) for key in get_args(member)[:1]))
+        """The keys of a mapping."""
+        annotations: list[Any] = []
+        for member in filter(_is_mapping, self.members):
+            annotations += get_args(member)[:1]
+        return ExpectedType(*annotations)
 
     @cached_property
     def reachable_classes(self) -> frozenset[type]:
         """The classes that are named here, or at any depth below."""
-        return frozenset(cls for place in self._descend() for cls in place.classes)
+        classes: set[type] = set()
+        for place in self._descend():
+            classes |= place.classes
+        return frozenset(classes)
 
     @cached_property
     def has_union_of_records(self) -> bool:
         """Whether a union here, or at any depth below, has several members with records."""
-        return any(sum(map(_mentions_record, place.members)) > 1 for place in self._descend())
+        for place in self._descend():
+            record_members = [member for member in place.members if _mentions_record(member)]
+            if len(record_members) > 1:
+                return True
+        return False
 
     def _descend(self) -> Iterator["ExpectedType"]:
+        """Yields this type, and each type that is nested in it at any depth."""
         places = [self]
-        visited = {}
+        annotations_by_id = {}
         for place in places:
             yield place
             for member in place.members:
                 for annotation in _inner_annotations(member):
-                    if id(annotation) not in visited:  # Not every annotation can be hashed.
-                        visited[id(annotation)] = annotation
+                    if id(annotation) not in annotations_by_id:  # Not every annotation can be hashed.
+                        annotations_by_id[id(annotation)] = annotation
                         places.append(ExpectedType(annotation))
 
 

@@ -3,19 +3,21 @@
 from collections import deque
 from collections.abc import Mapping
 from enum import Enum
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from postroom.base.wire.records import field_values, is_record, without_parameters
 from postroom.base.wire.secret import MASK, is_secret_type
 
+_FINGERPRINT_LENGTH: Final = 12
+
 
 def fingerprint(value: Any) -> str:
     """Returns a digest by which another process can recognize the value. It says nothing about secrets."""
     from hashlib import sha256
 
-    return sha256(outline(value).encode()).hexdigest()[:12]
+    return sha256(outline(value).encode()).hexdigest()[:_FINGERPRINT_LENGTH]
 
 
 def outline(value: Any) -> str:
