@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from postroom.core.consumer.queue_selection import QueueSelection
 
 KILL_AFTER = 8.0
-OPEN_FILES = 24_576  # enough for all the jobs that a worker runs by itself
 LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 
 
@@ -146,6 +145,7 @@ def _run(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
 
     from msgspec import structs
 
+    from postroom.base.policy.budgets import OPEN_FILES
     from postroom.base.policy.startup import PoolFlags
     from postroom.base.system.container import allow_open_files, cores
     from postroom.core.consumer.consumer import ConsumerOptions, consume

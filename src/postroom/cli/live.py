@@ -8,11 +8,12 @@ import asyncio
 import errno
 import logging
 import os
-import resource
+import sys
 from contextlib import suppress
 from typing import Any
 
 from postroom.base.system.child_processes import stop_signals
+from postroom.base.system.container import allow_open_files
 from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import PostroomError, SettingsError
 
@@ -20,6 +21,8 @@ from .app_and_broker import application_for
 from .input import address, url
 
 log = logging.getLogger("postroom.live")
+
+RECOMMENDED_OPEN_FILES = 10_000
 
 
 def add_arguments(parser: Any) -> None:
@@ -69,11 +72,9 @@ def run(args: Any) -> None:
 
 
 def _allow_many_connections() -> None:
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):  # macOS allows less than it says
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    if hard != resource.RLIM_INFINITY and hard < 10_000:
-        log.warning("this process may have %d connections at most: raise the limit of open files (ulimit -n)", hard)
+    limit = allow_open_files(sys.maxsize)
+    if limit < RECOMMENDED_OPEN_FILES:
+        log.warning("this process may have %d connections at most: raise the limit of open files (ulimit -n)", limit)
 
 
 async def _serve(server: Any, host: str, port: int) -> None:

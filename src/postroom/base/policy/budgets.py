@@ -47,6 +47,8 @@ MAX_LAG: Final = 0.15
 """A worker whose timers are later than so many seconds cannot keep up with its jobs."""
 FILES_PER_JOB: Final = 16
 """How many of a process's open files each job is charged."""
+OPEN_FILES: Final = int(THREADS.urgent + TASKS.urgent) * FILES_PER_JOB
+"""The number of open files that is enough for all the jobs that these budgets allow."""
 
 MEMORY_SHARES: Final = BudgetLimits(0.7, 0.8, 0.85, 0.9)
 """Of the memory that is available to jobs."""
