@@ -86,8 +86,8 @@ def blame(
         # A handler that blocks the shared event loop makes the async events of other queues overdue too.
         thread_slots = [slot for slot in running if slot[0] not in on_loop]
         loop_slots = [list(slot) for slot in running if slot[0] in on_loop]
-        guilty, groups = blame(thread_slots, overdue)
-        return guilty, groups + loop_slots
+        culprits, groups = blame(thread_slots, overdue)
+        return culprits, groups + loop_slots
     if overdue:
         overdue_events = set(overdue)
         running = [slot for slot in running if overdue_events.intersection(slot)]
@@ -101,7 +101,7 @@ def blame(
 
 
 class Crash(Struct, frozen=True, eq=False):
-    """One death of an executor, after which so many ``suspects``, or batches of them, must run again alone."""
+    """One death of an executor. ``suspects`` is the number of events or batches that must run again alone."""
 
     suspects: int
 

@@ -12,6 +12,11 @@ from typing import Final, NamedTuple
 from .concurrency import BASE
 from .report import Bottleneck
 
+LAG_DECREASE: Final = 0.75
+LAG_RECOVERY: Final = 1.1
+"""The factors by which the limits for plain jobs change while the worker lags, and while it does not."""
+ROUNDING_TOLERANCE: Final = 1e-6
+
 
 class SlotPurpose(IntEnum):
     """Why a queue asks for a slot. It is the index of the limit that applies."""
@@ -40,9 +45,9 @@ class BudgetLimits(NamedTuple):
 
 UNLIMITED: Final = BudgetLimits(math.inf, math.inf, math.inf, math.inf)
 THREADS: Final = BudgetLimits(320, 352, 376, 384)
-"""For plain jobs. Several queues at the default ceiling leave others room to grow."""
+"""The limits for plain jobs. Several queues at the default ceiling leave others room to grow."""
 TASKS: Final = BudgetLimits(1024, 1088, 1136, 1152)
-"""For async jobs."""
+"""The limits for async jobs."""
 MAX_LAG: Final = 0.15
 """A worker whose timers are later than so many seconds cannot keep up with its jobs."""
 FILES_PER_JOB: Final = 16
@@ -51,7 +56,7 @@ OPEN_FILES: Final = int(THREADS.urgent + TASKS.urgent) * FILES_PER_JOB
 """The number of open files that is enough for all the jobs that these budgets allow."""
 
 MEMORY_SHARES: Final = BudgetLimits(0.7, 0.8, 0.85, 0.9)
-"""Of the memory that is available to jobs."""
+"""The shares of the available memory that jobs may use."""
 MIN_MEMORY: Final = 10_000_000
 """The bytes that count as available in any case, so that one job can run."""
 NEGLIGIBLE_MEMORY: Final = 1_000_000
@@ -65,20 +70,20 @@ UNPROVEN_MEMORY: Final = 500_000_000
 PROOF_SECONDS: Final = 1.0
 
 CONNECTION_SHARES: Final = BudgetLimits(0.6, 0.66, 0.7, 0.75)
-"""Of a server's connections, including those of all other clients."""
+"""The shares of a server's connections that may be in use, including those of all other clients."""
 CONNECTIONS_STEP: Final = 8
 """A worker takes one in so many of the spare connections at a time, because other workers see the same ones."""
 FEW_CONNECTIONS: Final = BudgetLimits(1, 2, 3, 4)
-"""What a worker may use before it has asked the server, or while others use more than their share."""
+"""The connections that a worker may use before it has asked the server, or while others use more than their share."""
 LAST_CONNECTIONS: Final = BudgetLimits(1, 1, 1, 2)
-"""What it may use in any case."""
+"""The connections that a worker may use in any case."""
 SHORT_JOBS_SHARE: Final = 0.22
 URGENT_JOBS_SHARE: Final = 0.15
 """While a larger share of the connections is free, a short or an urgent job gets one beside all long jobs."""
 POOLER_CONNECTIONS: Final = BudgetLimits(4, 5, 6, 7)
 """A pooler does not tell its size. Three workers stay below the 20 connections of PgBouncer's default."""
 ASSUMED_CONNECTIONS: Final = 15
-"""For a server that cannot be asked. SQLAlchemy's default pool has as many."""
+"""The connections assumed for a server that cannot be asked. SQLAlchemy's default pool has as many."""
 
 
 class Booking(NamedTuple):
@@ -119,27 +124,34 @@ class Budget:
     def room(self, cost: float, purpose: SlotPurpose, queue: str = "") -> float:
         """Returns for how many more jobs of this cost the queue has room. It is negative if too many are
         running."""
-        used = self.used if self._booking is None else self.used + self._booked(self._booking, purpose, queue)
+        usage = self.used
+        if self._booking is not None:
+            usage += self._booked_amount(self._booking, purpose, queue)
         if purpose is SlotPurpose.LONG:
-            return self._jobs(min(self.limits.long - self.used_by_long, self.limits.first - used), cost)
-        return self._jobs(self.limits[purpose] - used, cost)
+            free_amount = min(self.limits.long - self.used_by_long, self.limits.first - usage)
+        else:
+            free_amount = self.limits[purpose] - usage
+        return self._count_fitting_jobs(free_amount, cost)
 
-    def _booked(self, booking: Booking, purpose: SlotPurpose, queue: str) -> float:
+    def _booked_amount(self, booking: Booking, purpose: SlotPurpose, queue: str) -> float:
+        """Returns how much of the booking a request of this queue and purpose must leave free."""
         if booking.queue == queue or purpose is SlotPurpose.URGENT:
             return 0.0
         waits_for_long_jobs = booking.is_long and self.used_by_long + booking.amount > self.limits.long
-        return 0.0 if waits_for_long_jobs and purpose is SlotPurpose.FIRST else booking.amount
+        if waits_for_long_jobs and purpose is SlotPurpose.FIRST:
+            return 0.0
+        return booking.amount
 
     def fair_share(self, cost: float, queues: int) -> float:
         """Returns how many jobs of this cost a queue gets if so many queues share the budget equally."""
-        return self._jobs(self.limits.growth / queues, cost)
+        return self._count_fitting_jobs(self.limits.growth / queues, cost)
 
-    def _jobs(self, amount: float, cost: float) -> float:
+    def _count_fitting_jobs(self, amount: float, cost: float) -> float:
         if amount == math.inf:
             return math.inf
         if self._is_shareable:
-            return math.ceil(amount / cost - 1e-6)
-        return math.floor(amount / cost + 1e-6)
+            return math.ceil(amount / cost - ROUNDING_TOLERANCE)
+        return math.floor(amount / cost + ROUNDING_TOLERANCE)
 
 
 def max_thread_limits(allowed: int | None) -> BudgetLimits:
@@ -151,7 +163,7 @@ def max_thread_limits(allowed: int | None) -> BudgetLimits:
 
 
 def thread_limits(
-    most: BudgetLimits, previous: BudgetLimits, running: float, running_long: float, lag: float
+    max_limits: BudgetLimits, previous: BudgetLimits, running: float, running_long: float, lag: float
 ) -> BudgetLimits:
     """Returns the limits for plain jobs, after the worker's timer has been late by ``lag`` seconds.
 
@@ -159,13 +171,13 @@ def thread_limits(
     limits fall by a quarter then, and otherwise rise by a tenth. Long jobs keep no worker busy, so they do not count.
     """
     if lag > MAX_LAG:
-        short = min(previous.growth, running) - running_long
-        growth = running_long + max(BASE, short * 3 / 4)
+        running_short = min(previous.growth, running) - running_long
+        growth = running_long + max(BASE, running_short * LAG_DECREASE)
     else:
-        growth = max(running_long + BASE, previous.growth * 1.1)
-    if growth >= most.growth:
-        return most
-    return most.times(growth / most.growth)._replace(urgent=most.urgent)
+        growth = max(running_long + BASE, previous.growth * LAG_RECOVERY)
+    if growth >= max_limits.growth:
+        return max_limits
+    return max_limits.times(growth / max_limits.growth)._replace(urgent=max_limits.urgent)
 
 
 def core_limits(cores: int, used_by_long: float) -> BudgetLimits:
@@ -187,37 +199,47 @@ def server_limits(running: int, running_long: int, limit: int, free: int) -> Bud
     """Returns how many jobs may use a server that has ``free`` of its ``limit`` connections left while ``running``
     jobs use it, of which ``running_long`` are long. A limit of 0 means that it has refused a connection."""
     if not limit:
-        return BudgetLimits(*(max(least, running * 3 // 4) for least in LAST_CONNECTIONS))
-    floors = _min_connections(running_long, free / limit)
+        return BudgetLimits(*(max(minimum, running * 3 // 4) for minimum in LAST_CONNECTIONS))
+    min_limits = _min_connections(running_long, free / limit)
     limits = []
-    for share, least in zip(CONNECTION_SHARES, floors, strict=True):
-        spare = share * limit - (limit - free)
-        change = math.ceil(spare / CONNECTIONS_STEP) if spare >= 1 else math.floor(spare / 2)
+    for share, minimum in zip(CONNECTION_SHARES, min_limits, strict=True):
+        spare_connections = share * limit - (limit - free)
+        change = _connection_step(spare_connections)
         # Some of the running jobs may not have connected yet, so the spare connections alone are no bound.
-        most = math.floor(share * limit)
-        limits.append(max(least, min(running + change, most)))
+        maximum = math.floor(share * limit)
+        limits.append(max(minimum, min(running + change, maximum)))
     growth, long, first, urgent = limits
     if running < first:  # rounding the steps must not close the reserve for urgent jobs
         urgent = max(urgent, first + 1)
     return BudgetLimits(growth, long, first, urgent)
 
 
+def _connection_step(spare_connections: float) -> int:
+    """Returns how many more connections a worker takes. A negative result gives back half of an excess."""
+    if spare_connections >= 1:
+        return math.ceil(spare_connections / CONNECTIONS_STEP)
+    return math.floor(spare_connections / 2)
+
+
 def _min_connections(running_long: int, free_share: float) -> BudgetLimits:
-    """Jobs that hang do not give their connections back when other clients need more. So the reserve lies on top."""
+    """Returns the limits that a worker keeps even if other clients use more than their share of the connections.
+
+    Jobs that hang do not give their connections back, so the reserve is added to the number of long jobs.
+    """
     if free_share <= URGENT_JOBS_SHARE:
         return LAST_CONNECTIONS
-    least = FEW_CONNECTIONS._replace(urgent=max(FEW_CONNECTIONS.urgent, running_long + 2))
+    limits = FEW_CONNECTIONS._replace(urgent=max(FEW_CONNECTIONS.urgent, running_long + 2))
     if free_share <= SHORT_JOBS_SHARE:
-        return least
-    return least._replace(first=max(FEW_CONNECTIONS.first, running_long + 1))
+        return limits
+    return limits._replace(first=max(FEW_CONNECTIONS.first, running_long + 1))
 
 
 def pooler_limits(running_long: int, busy: int) -> BudgetLimits:
     """Returns the limits behind a pooler, which has ``busy`` connections in a transaction. Further long jobs hold
     none while they wait, so the reserve lies on top of them. That is bounded, because session pooling keeps one."""
-    waiting = min(BASE, max(0, running_long - busy))
+    waiting_jobs = min(BASE, max(0, running_long - busy))
     growth, *reserve = POOLER_CONNECTIONS
-    return BudgetLimits(growth, *(limit + waiting for limit in reserve))
+    return BudgetLimits(growth, *(limit + waiting_jobs for limit in reserve))
 
 
 def fixed_limits(jobs: int) -> BudgetLimits:
@@ -227,12 +249,12 @@ def fixed_limits(jobs: int) -> BudgetLimits:
     return BudgetLimits(growth, math.ceil((growth + first) / 2), first, jobs)
 
 
-def proven_slots(before: float, seconds: float, running: int) -> float:
+def proven_slots(previous_slots: float, seconds: float, running: int) -> float:
     """Returns for how many slots a queue's memory counts as known, after one of its ``running`` jobs has ended.
 
     A job of ``PROOF_SECONDS`` proves one slot, and a quicker one a part of it, because it may have returned early.
     Jobs that ran one after the other prove no more than ``BASE`` slots."""
-    return min(before + min(1.0, seconds / PROOF_SECONDS), max(BASE, 2 * running))
+    return min(previous_slots + min(1.0, seconds / PROOF_SECONDS), max(BASE, 2 * running))
 
 
 def slots_of_small_jobs(proven_seconds: float, observed: int) -> int:

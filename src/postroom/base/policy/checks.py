@@ -32,6 +32,7 @@ UNPROVEN_AFTER = (
 CROWDED_OUT_AFTER = 60.0  # seconds without progress after which a pool that other queues occupy causes a warning
 JUST_EMPTIED = 1.5  # seconds; a consumer checks every second whether its queues are empty
 UNRELAYED_AFTER = 60.0  # seconds after which an event should have left its outbox, which it normally does at once
+TOLERATED_RUNS = 3  # how many mean run times, or intervals of a rate limit, may pass without progress
 
 
 class Level(enum.IntEnum):
@@ -97,10 +98,16 @@ class CheckState(enum.StrEnum):
 
 
 class CheckThresholds(Struct, frozen=True):
-    """The thresholds of the checks. ``burst`` and ``steady`` are (warning, critical) for the estimated drain time, in
-    seconds. ``burst`` applies if the queue was empty within ``steady_after`` seconds. ``stuck`` is the seconds for
-    which events may wait without any finishing. ``dead`` is the number of dead letters that is tolerated.
-    A queue that ``scales_to_zero`` needs no consumer while it is idle."""
+    """The thresholds of the checks. All times are in seconds.
+
+    Attributes:
+        burst: The estimated drain times from which a new backlog is a warning, and from which it is critical.
+        steady: The same for a lasting backlog.
+        steady_after: How long after the queue was last empty its backlog counts as lasting.
+        stuck: How long events may wait while none finishes.
+        dead: The number of dead letters that is tolerated.
+        scales_to_zero: Whether the queue needs no consumer while it is idle.
+    """
 
     burst: tuple[float, float] = (120.0, 240.0)
     steady: tuple[float, float] = (30.0, 60.0)
@@ -111,10 +118,16 @@ class CheckThresholds(Struct, frozen=True):
 
 
 class QueueObservation(Struct, frozen=True):
-    """The input of a check: the broker's counts for a queue, and its consumers' reports. Reports of consumers that
-    are shutting down are in ``stopping``. ``delayed`` and ``oldest`` are None if the broker does not know them.
-    ``former`` has the stored failures of consumers that no longer answer, and ``backlog_age`` is the seconds for
-    which the stored metrics have shown ready events."""
+    """The input of a check: the broker's counts for a queue, and its consumers' reports.
+
+    Attributes:
+        reports: The reports of the consumers that are not shutting down.
+        stopping: The reports of those that are.
+        delayed: The number of delayed events, or None if the broker does not know it.
+        oldest: The age of the oldest ready event, or None if the broker does not know it.
+        former: The stored failures of consumers that no longer answer.
+        backlog_age: The seconds for which the stored metrics have shown ready events.
+    """
 
     ready: int
     consumers: int
@@ -129,7 +142,8 @@ class QueueObservation(Struct, frozen=True):
 
     @property
     def failures(self) -> list[FailureReport]:
-        return [*(report.failures for report in (*self.reports, *self.stopping)), *self.former]
+        current_failures = [report.failures for report in (*self.reports, *self.stopping)]
+        return [*current_failures, *self.former]
 
 
 class Judgement(Struct, frozen=True):
@@ -140,100 +154,120 @@ class Judgement(Struct, frozen=True):
     seconds: float | None = None
 
 
-def judge(seen: QueueObservation, bounds: CheckThresholds) -> list[Judgement]:
+def judge(observation: QueueObservation, thresholds: CheckThresholds) -> list[Judgement]:
     """Returns everything that is wrong with a queue, the worst first and each state once. The dead letters are a
     matter of their own, and come last."""
-    found: dict[CheckState, Judgement] = {}
-    for judgement in (judge_consumers(seen, bounds), judge_backlog(seen, bounds)):
+    by_state: dict[CheckState, Judgement] = {}
+    for judgement in (judge_consumers(observation, thresholds), judge_backlog(observation, thresholds)):
         if judgement.level:
-            found.setdefault(judgement.state, judgement)
-    ordered = sorted(found.values(), key=lambda judgement: -SEVERITY.index(judgement.level))
-    if seen.dead > bounds.dead:
-        ordered.append(Judgement(Level.WARNING, CheckState.DEAD_LETTERS))
-    return ordered
+            by_state.setdefault(judgement.state, judgement)
+    judgements = sorted(by_state.values(), key=lambda judgement: -SEVERITY.index(judgement.level))
+    if observation.dead > thresholds.dead:
+        judgements.append(Judgement(Level.WARNING, CheckState.DEAD_LETTERS))
+    return judgements
 
 
 def is_abandoned(ready: int, oldest: float | None, consumers: int, paused: bool) -> bool:
     """Returns whether old events wait in a queue that is not paused and has no consumer. ``oldest`` is the age of the
     oldest one. If the broker does not know it, every event counts as old."""
-    return ready > 0 and consumers == 0 and not paused and (oldest is None or oldest > ABANDONED_AFTER)
+    if paused or consumers or ready <= 0:
+        return False
+    return oldest is None or oldest > ABANDONED_AFTER
 
 
-def judge_backlog(seen: QueueObservation, bounds: CheckThresholds) -> Judgement:
-    """Judges whether the queue's backlog will be drained within ``bounds``. A queue that is paused, failing, stuck or
-    without consumers, or whose consumers do not answer, gets that state instead."""
-    events = backlog(seen.ready, seen.reports)
-    if seen.paused:
-        return Judgement(Level.WARNING if events else Level.OK, CheckState.PAUSED)
-    if broken := judge_failures(seen):
-        return broken
-    if events == 0 or _is_held(seen) or _is_scaled_to_zero(seen, bounds):
-        return _judge_healthy(seen, 0.0)
-    if _lacks_consumers(seen):
-        found = _judge_unconsumed(seen)
-        return _judge_starting(seen, bounds, found.seconds or 0.0) if found.state is CheckState.STARTING else found
-    if not seen.reports:
+def judge_backlog(observation: QueueObservation, thresholds: CheckThresholds) -> Judgement:
+    """Judges whether the queue's backlog will be drained within ``thresholds``. A queue that is paused, failing,
+    stuck or without consumers, or whose consumers do not answer, gets that state instead."""
+    events = backlog(observation.ready, observation.reports)
+    if observation.paused:
+        level = Level.WARNING if events else Level.OK
+        return Judgement(level, CheckState.PAUSED)
+    if judgement := judge_failures(observation):
+        return judgement
+    if events == 0 or _is_held(observation) or _is_scaled_to_zero(observation, thresholds):
+        return _judge_healthy(observation, 0.0)
+    if _lacks_consumers(observation):
+        judgement = _judge_unconsumed(observation)
+        if judgement.state is CheckState.STARTING:
+            return _judge_starting(observation, thresholds, judgement.seconds or 0.0)
+        return judgement
+    if not observation.reports:
         return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER)
-    still = seconds_without_progress(seen.reports)
-    if still > _stuck_threshold(seen.reports, bounds):
-        return Judgement(Level.CRITICAL, CheckState.STUCK, still)
-    seconds = time_to_clear(seen.ready, seen.reports)
-    silent = count_answers(seen) < seen.consumers
-    if seconds is None:
-        return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER) if silent else _judge_starting(seen, bounds, still)
-    state, (warn, critical) = _backlog_thresholds(seen, bounds)
-    if seconds > critical:
-        return Judgement(Level.CRITICAL, state, seconds)
-    if seconds > warn:
-        return Judgement(Level.WARNING, state, seconds)
-    if silent:
-        return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER, seconds)
-    if (
-        still > CROWDED_OUT_AFTER
-        and main_occupant(seen.reports)
-        and not any(report.limited for report in seen.reports)
-    ):
-        return Judgement(Level.WARNING, CheckState.LONG_RUNNING, still)
-    return _judge_healthy(seen, seconds)
+    return _judge_progress(observation, thresholds)
 
 
-def judge_consumers(seen: QueueObservation, bounds: CheckThresholds) -> Judgement:
+def _judge_progress(observation: QueueObservation, thresholds: CheckThresholds) -> Judgement:
+    """Judges how quickly the consumers drain a backlog. At least one of them must have answered."""
+    reports = observation.reports
+    stalled_seconds = seconds_without_progress(reports)
+    if stalled_seconds > _stuck_threshold(reports, thresholds):
+        return Judgement(Level.CRITICAL, CheckState.STUCK, stalled_seconds)
+    drain_time = time_to_clear(observation.ready, reports)
+    lacks_answers = count_answers(observation) < observation.consumers
+    if drain_time is None:
+        if lacks_answers:
+            return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER)
+        return _judge_starting(observation, thresholds, stalled_seconds)
+
+    if _backlog_age(observation) > thresholds.steady_after:
+        state = CheckState.BACKLOG_STEADY
+        warning_time, critical_time = thresholds.steady
+    else:
+        state = CheckState.BACKLOG_BURST
+        warning_time, critical_time = thresholds.burst
+    if drain_time > critical_time:
+        return Judgement(Level.CRITICAL, state, drain_time)
+    if drain_time > warning_time:
+        return Judgement(Level.WARNING, state, drain_time)
+
+    if lacks_answers:
+        return Judgement(Level.UNKNOWN, CheckState.NO_ANSWER, drain_time)
+    has_limits = any(report.limited for report in reports)
+    if stalled_seconds > CROWDED_OUT_AFTER and main_occupant(reports) and not has_limits:
+        return Judgement(Level.WARNING, CheckState.LONG_RUNNING, stalled_seconds)
+    return _judge_healthy(observation, drain_time)
+
+
+def judge_consumers(observation: QueueObservation, thresholds: CheckThresholds) -> Judgement:
     """Judges whether the queue's consumers answer and make progress. Also warns of a pause, a long-running event and
     consumers of different projects. An idle consumer of an empty queue is fine."""
-    if seen.paused:
+    if observation.paused:
         return Judgement(Level.WARNING, CheckState.PAUSED)
-    if _is_scaled_to_zero(seen, bounds):
-        return judge_failures(seen) or _judge_healthy(seen)
-    if _lacks_consumers(seen) and not _is_held(seen):
-        return _judge_unconsumed(seen)
-    if any(report.problem for report in seen.reports):
+    if _is_scaled_to_zero(observation, thresholds):
+        return judge_failures(observation) or _judge_healthy(observation)
+    if _lacks_consumers(observation) and not _is_held(observation):
+        return _judge_unconsumed(observation)
+    if any(report.problem for report in observation.reports):
         return Judgement(Level.CRITICAL, CheckState.NOT_CONSUMING)
-    if count_answers(seen) < seen.consumers:
+    if count_answers(observation) < observation.consumers:
         return Judgement(Level.CRITICAL, CheckState.NO_ANSWER)
-    if broken := judge_failures(seen):
-        return broken
-    still = seconds_without_progress(seen.reports)
-    if backlog(seen.ready, seen.reports) and still > _stuck_threshold(seen.reports, bounds):
-        return Judgement(Level.CRITICAL, CheckState.STUCK, still)
-    running = longest_running([*seen.reports, *seen.stopping])
-    if running is not None and running.seconds > long_running_threshold(
-        running.limit, pooled_capacity(seen.reports)[0]
+    if judgement := judge_failures(observation):
+        return judgement
+    stalled_seconds = seconds_without_progress(observation.reports)
+    if backlog(observation.ready, observation.reports) and stalled_seconds > _stuck_threshold(
+        observation.reports, thresholds
     ):
-        return Judgement(Level.WARNING, CheckState.LONG_RUNNING, running.seconds)
-    if any(find_other_project(seen.reports, report.project) for report in seen.reports):
+        return Judgement(Level.CRITICAL, CheckState.STUCK, stalled_seconds)
+    mean = pooled_capacity(observation.reports).mean
+    event = longest_running([*observation.reports, *observation.stopping])
+    if event is not None and event.seconds > long_running_threshold(event.limit, mean):
+        return Judgement(Level.WARNING, CheckState.LONG_RUNNING, event.seconds)
+    if any(find_other_project(observation.reports, report.project) for report in observation.reports):
         return Judgement(Level.WARNING, CheckState.OTHER_PROJECT)
-    return _judge_healthy(seen)
+    return _judge_healthy(observation)
 
 
-def is_overlooked(seen: QueueObservation, bounds: CheckThresholds) -> bool:
+def is_overlooked(observation: QueueObservation, thresholds: CheckThresholds) -> bool:
     """Returns whether the broker has events that could start, although every consumer finds the queue empty.
     ``judge_backlog`` and ``judge_consumers`` take that for progress. It may be true for a moment, so the caller must
     confirm it."""
-    if seen.paused or seen.stopping or not 0 < seen.consumers <= len(seen.reports):
+    if observation.paused or observation.stopping or not 0 < observation.consumers <= len(observation.reports):
         return False
-    if seen.oldest is not None and seen.oldest <= _stuck_threshold(seen.reports, bounds):
+    if observation.oldest is not None and observation.oldest <= _stuck_threshold(observation.reports, thresholds):
         return False
-    return backlog(seen.ready, seen.reports) > 0 and all(_finds_empty(report) for report in seen.reports)
+    return backlog(observation.ready, observation.reports) > 0 and all(
+        _finds_empty(report) for report in observation.reports
+    )
 
 
 def _finds_empty(report: ConsumerReport) -> bool:
@@ -245,54 +279,63 @@ def _finds_empty(report: ConsumerReport) -> bool:
     return report.emptied is not None and report.emptied < JUST_EMPTIED
 
 
-def judge_failures(seen: QueueObservation) -> Judgement | None:
+def judge_failures(observation: QueueObservation) -> Judgement | None:
     """Returns FAILING if every event fails, unless the failed events are gone or one has just succeeded. Fewer than
     ``MANY_FAILURES`` failed events only warn, because the events themselves may be bad."""
-    failures = find_constant_failures(seen.failures)
-    if are_gone(failures, seen) or fails_intermittently(seen.failures):
+    failures = find_constant_failures(observation.failures)
+    if are_gone(failures, observation) or fails_intermittently(observation.failures):
         return None
-    return Judgement(
-        Level.CRITICAL if len(failures) >= MANY_FAILURES else Level.WARNING, CheckState.FAILING, failures[0].seconds
-    )
+    level = Level.CRITICAL if len(failures) >= MANY_FAILURES else Level.WARNING
+    return Judgement(level, CheckState.FAILING, failures[0].seconds)
 
 
-def are_gone(failures: Sequence[RecentFailure], seen: QueueObservation) -> bool:
+def are_gone(failures: Sequence[RecentFailure], observation: QueueObservation) -> bool:
     """Returns whether none of these failed events is left, because somebody has dropped, purged or cancelled them."""
-    held = sum(report.in_hand for report in seen.reports)
-    is_empty = not (seen.dead or seen.ready or held)
-    return all(
-        not seen.dead if failure.fate == "buried" else failure.fate == "retried" and is_empty and seen.delayed == 0
-        for failure in failures
-    )
+    return all(_is_gone(failure, observation) for failure in failures)
 
 
-def count_answers(seen: QueueObservation) -> int:
+def _is_gone(failure: RecentFailure, observation: QueueObservation) -> bool:
+    if observation.dead:
+        return False
+    if failure.fate == "retried":
+        has_held_events = any(report.in_hand for report in observation.reports)
+        return not observation.ready and not has_held_events and observation.delayed == 0
+    return failure.fate == "buried"
+
+
+def count_answers(observation: QueueObservation) -> int:
     """Returns how many consumers answered, including stopping ones, which RabbitMQ counts until they exit."""
-    return len(seen.reports) + len(seen.stopping)
+    return len(observation.reports) + len(observation.stopping)
 
 
 def longest_running(reports: Sequence[ConsumerReport]) -> RunningEventReport | None:
     """Returns the event that has been running longest, if any."""
-    running = [each for report in reports for each in report.running]
-    return max(running, key=lambda event: event.seconds, default=None)
+    events: list[RunningEventReport] = []
+    for report in reports:
+        events += report.running
+    return max(events, key=lambda event: event.seconds, default=None)
 
 
 def long_running_threshold(limit: float | None, mean: float | None) -> float:
     """Returns the seconds after which an event counts as long-running: half of its time limit or, without a limit,
     the greater of an hour and three times the recent ``mean``."""
-    return max(LONG_RUNNING_AFTER, 3 * (mean or 0.0)) if limit is None else limit / 2
+    if limit is not None:
+        return limit / 2
+    return max(LONG_RUNNING_AFTER, TOLERATED_RUNS * (mean or 0.0))
 
 
 def judge_outbox(age: float | None, relays: int | None, late: tuple[float, float]) -> Judgement:
     """Judges whether an outbox has a relay, and whether events leave it promptly, however many there are. ``age`` is
     the seconds that the oldest has waited, or None if it is empty. ``relays`` is the number of running relays, or
     None if none is needed. ``late`` is the (warning, critical) threshold for ``age``."""
-    warn, critical = late
-    waited = age or 0.0
+    warning_age, critical_age = late
+    seconds = age or 0.0
     if relays == 0:
-        return Judgement(Level.CRITICAL if waited > warn else Level.WARNING, CheckState.NO_RELAY, age)
-    if waited > warn:
-        return Judgement(Level.CRITICAL if waited > critical else Level.WARNING, CheckState.OUTBOX_LATE, age)
+        level = Level.CRITICAL if seconds > warning_age else Level.WARNING
+        return Judgement(level, CheckState.NO_RELAY, age)
+    if seconds > warning_age:
+        level = Level.CRITICAL if seconds > critical_age else Level.WARNING
+        return Judgement(level, CheckState.OUTBOX_LATE, age)
     return Judgement(Level.OK, CheckState.FINE, age)
 
 
@@ -305,64 +348,75 @@ def is_unrelayed(age: float | None, relays: int | None) -> bool:
 def seconds_without_progress(reports: Sequence[ConsumerReport]) -> float:
     """Returns the seconds since any of these consumers finished an event or found the queue empty. If none ever did,
     returns the longest uptime."""
-    moved = [age for report in reports for age in (report.quiet, report.emptied) if age is not None]
-    return min(moved) if moved else max((report.up for report in reports), default=0.0)
+    ages = [report.quiet for report in reports if report.quiet is not None]
+    ages += [report.emptied for report in reports if report.emptied is not None]
+    if ages:
+        return min(ages)
+    return max((report.up for report in reports), default=0.0)
 
 
-def _stuck_threshold(reports: Sequence[ConsumerReport], bounds: CheckThresholds) -> float:
+def _stuck_threshold(reports: Sequence[ConsumerReport], thresholds: CheckThresholds) -> float:
     """Returns the seconds without a finished event after which the queue counts as stuck. Slow events and a low rate
     limit extend that time."""
     intervals = [report.limited.interval for report in reports if report.limited]
-    return max(bounds.stuck, 3 * (pooled_capacity(reports)[0] or 0.0), 3 * max(intervals, default=0.0))
+    mean = pooled_capacity(reports).mean or 0.0
+    usual_gap = max([mean, *intervals])
+    return max(thresholds.stuck, TOLERATED_RUNS * usual_gap)
 
 
-def _is_held(seen: QueueObservation) -> bool:
+def _is_held(observation: QueueObservation) -> bool:
     """Returns whether the queue's consumers wait for the end of a ``Retry``'s hold. On RabbitMQ they have
     unsubscribed meanwhile."""
-    return bool(seen.reports) and all(report.held_for for report in seen.reports)
+    return bool(observation.reports) and all(report.held_for for report in observation.reports)
 
 
-def _lacks_consumers(seen: QueueObservation) -> bool:
+def _lacks_consumers(observation: QueueObservation) -> bool:
     """Returns whether the queue has no consumer, or only consumers that are shutting down."""
-    return seen.consumers == 0 or (not seen.reports and len(seen.stopping) >= seen.consumers)
+    if observation.consumers == 0:
+        return True
+    return not observation.reports and len(observation.stopping) >= observation.consumers
 
 
-def _is_scaled_to_zero(seen: QueueObservation, bounds: CheckThresholds) -> bool:
+def _is_scaled_to_zero(observation: QueueObservation, thresholds: CheckThresholds) -> bool:
     """Returns whether the queue is without consumers by design: it is idle, or its autoscaler still has time."""
-    is_early = not seen.ready or (seen.oldest is not None and seen.oldest < SCALE_UP_SECONDS)
-    return bounds.scales_to_zero and _lacks_consumers(seen) and not seen.reports and is_early
+    if not thresholds.scales_to_zero or observation.reports or not _lacks_consumers(observation):
+        return False
+    if not observation.ready:
+        return True
+    return observation.oldest is not None and observation.oldest < SCALE_UP_SECONDS
 
 
-def _judge_healthy(seen: QueueObservation, seconds: float | None = None) -> Judgement:
+def _judge_healthy(observation: QueueObservation, seconds: float | None = None) -> Judgement:
     """Returns FINE, or a warning if events wait for newer code."""
-    if needs_newer_code([report.failures for report in seen.reports]):
+    if needs_newer_code([report.failures for report in observation.reports]):
         return Judgement(Level.WARNING, CheckState.NEEDS_NEWER_CODE)
     return Judgement(Level.OK, CheckState.FINE, seconds)
 
 
-def _judge_starting(seen: QueueObservation, bounds: CheckThresholds, seconds: float) -> Judgement:
+def _judge_starting(observation: QueueObservation, thresholds: CheckThresholds, seconds: float) -> Judgement:
     """Judges a backlog whose consumers have finished nothing in their first ``seconds``. It is too early to call the
     queue stuck, but it may have been before a restart, which does not show that it works."""
-    if any(report.limited and seconds < report.limited.interval for report in seen.reports):
+    if any(report.limited and seconds < report.limited.interval for report in observation.reports):
         return Judgement(Level.OK, CheckState.STARTING, seconds)  # Its rate may have allowed no start yet.
-    is_doubtful = seconds > UNPROVEN_AFTER or (seen.oldest or 0.0) > bounds.stuck
+    is_doubtful = seconds > UNPROVEN_AFTER or (observation.oldest or 0.0) > thresholds.stuck
     return Judgement(Level.WARNING if is_doubtful else Level.OK, CheckState.STARTING, seconds)
 
 
-def _judge_unconsumed(seen: QueueObservation) -> Judgement:
+def _judge_unconsumed(observation: QueueObservation) -> Judgement:
     """Judges a queue without an active consumer: its consumers are broken, starting, stopping or absent."""
-    if any(report.problem for report in seen.reports):
+    if any(report.problem for report in observation.reports):
         return Judgement(Level.CRITICAL, CheckState.NOT_CONSUMING)
-    if seen.reports:
-        return Judgement(Level.OK, CheckState.STARTING, min(report.up for report in seen.reports))
-    if seen.stopping:
+    if observation.reports:
+        return Judgement(Level.OK, CheckState.STARTING, min(report.up for report in observation.reports))
+    if observation.stopping:
         return Judgement(Level.WARNING, CheckState.STOPPING)
     return Judgement(Level.CRITICAL, CheckState.NO_CONSUMERS)
 
 
-def _backlog_thresholds(seen: QueueObservation, bounds: CheckThresholds) -> tuple[CheckState, tuple[float, float]]:
-    emptied = [report.emptied for report in seen.reports if report.emptied is not None]
-    since = min(emptied) if emptied else max(seen.backlog_age, *(report.up for report in seen.reports))
-    if since > bounds.steady_after:
-        return CheckState.BACKLOG_STEADY, bounds.steady
-    return CheckState.BACKLOG_BURST, bounds.burst
+def _backlog_age(observation: QueueObservation) -> float:
+    """Returns the seconds for which the queue is known not to have been empty."""
+    times_since_empty = [report.emptied for report in observation.reports if report.emptied is not None]
+    if times_since_empty:
+        return min(times_since_empty)
+    longest_uptime = max(report.up for report in observation.reports)
+    return max(observation.backlog_age, longest_uptime)

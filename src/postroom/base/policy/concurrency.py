@@ -14,12 +14,12 @@ from typing import Final
 
 from msgspec import Struct
 
-from .report import Bottleneck
+from .report import MIN_RUN_TIME, Bottleneck
 
 BASE: Final = 8
-"""The rule allows fewer jobs only below a lower ceiling. Other systems run about as many by default."""
+"""The first and lowest limit, unless the ceiling is lower. Other systems run about as many by default."""
 DEFAULT_CEILING: Final = 64
-"""It is below the limits that common clients have by default, such as the 100 connections of httpx."""
+"""The highest limit. It is below the default limits of common clients, such as the 100 connections of httpx."""
 TOLERANCE: Final = 1.4
 """The limit rises after a round that costs at most so many times the usual. After any other it falls by a quarter,
 or by half if the round costs twice the usual."""
@@ -35,6 +35,8 @@ REST_FACTOR: Final = 10
 """A failure keeps its slot for no longer than so many successes take."""
 RECENT_SUCCESS: Final = 5.0
 """Without a success in so many seconds, failures do not keep their slots. So a run of bad jobs passes quickly."""
+DECAY: Final = 0.9
+"""The weight that a step's earlier outcomes keep with each new round."""
 
 
 class _Round(Struct):
@@ -58,18 +60,20 @@ class _LimitStep(Struct):
     successes: float = 0.0
     failures: float = 0.0
 
-    def add(self, ended: _Round) -> None:
-        self.successes = 0.9 * self.successes + ended.successes
-        self.failures = 0.9 * self.failures + ended.outcomes - ended.successes
+    def add(self, last_round: _Round) -> None:
+        self.successes = DECAY * self.successes + last_round.successes
+        self.failures = DECAY * self.failures + last_round.outcomes - last_round.successes
 
-    def new_failures(self, lower: "Sequence[_LimitStep]", *, is_strict: bool = False) -> float:
-        """Returns how many of this step's failures neither the ``lower`` steps nor chance explain. ``is_strict``
-        assumes that the lower steps were unlucky, so that a few stray failures there excuse none here."""
-        usual_failures = sum(step.failures for step in lower)
+    def new_failures(self, lower_steps: "Sequence[_LimitStep]", *, is_strict: bool = False) -> float:
+        """Returns how many of this step's failures neither the ``lower_steps`` steps nor chance explain.
+        ``is_strict`` assumes that the lower steps were unlucky, so that a few stray failures there excuse none
+        here."""
+        usual_failures = sum(step.failures for step in lower_steps)
         if is_strict:
             usual_failures = max(0.0, usual_failures - 2 * math.sqrt(usual_failures))
-        expected = self.successes * usual_failures / max(1, sum(step.successes for step in lower))
-        return self.failures - TOLERANCE * expected - 3 * math.sqrt(expected)
+        expected_failures = self.successes * usual_failures / max(1, sum(step.successes for step in lower_steps))
+        # The square root of a count is its standard deviation.
+        return self.failures - TOLERANCE * expected_failures - 3 * math.sqrt(expected_failures)
 
 
 class ConcurrencyLimit:
@@ -84,7 +88,7 @@ class ConcurrencyLimit:
         self._has_outcome = False
         self._mostly_fails = False
         self._succeeded_at = -math.inf
-        self._rest = MAX_REST
+        self._rest_seconds = MAX_REST
         self._resting_until: list[float] = []  # a heap
         self.start_over(-math.inf)
 
@@ -94,7 +98,7 @@ class ConcurrencyLimit:
         self._round = _Round(now)
         self._usual_cost: float | None = None
         self._was_slowed = False
-        self._undone: _LimitStep | None = None
+        self._undone_step: _LimitStep | None = None
         self._retry_at = -math.inf
 
     def fall_back(self, now: float) -> None:
@@ -110,11 +114,13 @@ class ConcurrencyLimit:
     def bottleneck(self) -> Bottleneck:
         if self.limit == self._ceiling:
             return Bottleneck.CEILING
-        if self._undone is not None:
+        if self._undone_step is not None:
             return Bottleneck.NEW_FAILURES
         if self._mostly_fails:
             return Bottleneck.FAILURES
-        return Bottleneck.SLOWER if self._was_slowed else Bottleneck.STARTING
+        if self._was_slowed:
+            return Bottleneck.SLOWER
+        return Bottleneck.STARTING
 
     def slots(self, now: float) -> int:
         """Returns how many jobs may run now, which is the limit without the slots that failures keep."""
@@ -145,63 +151,74 @@ class ConcurrencyLimit:
         self._has_outcome = True
         if succeeded:
             self._succeeded_at = now
-        elif now - self._succeeded_at < RECENT_SUCCESS and seconds < self._rest:
-            heapq.heappush(self._resting_until, now + self._rest - seconds)
+        elif now - self._succeeded_at < RECENT_SUCCESS and seconds < self._rest_seconds:
+            heapq.heappush(self._resting_until, now + self._rest_seconds - seconds)
         if now - seconds < self._round.began:  # it began under the previous limit
             return
         self._round.outcomes += jobs
         if succeeded:
             self._round.successes += jobs
-            self._round.log_seconds += jobs * math.log(seconds + 1e-6)
-        needed = self.limit if self._usual_cost is None else max(2 * BASE, self.limit)
-        if self._round.outcomes >= needed:
+            self._round.log_seconds += jobs * math.log(seconds + MIN_RUN_TIME)
+        round_size = self.limit
+        if self._usual_cost is not None:
+            round_size = max(2 * BASE, round_size)
+        if self._round.outcomes >= round_size:
             self._end_round(now)
 
     def _end_round(self, now: float) -> None:
-        ended = self._round
+        """Begins a new round. Undoes the latest step if it has brought failures, and otherwise judges the cost."""
+        last_round = self._round
         self._round = _Round(now)
-        *lower, step = self._steps
-        self._mostly_fails = 2 * ended.successes < ended.outcomes
-        if ended.successes:
-            self._rest = min(MAX_REST, REST_FACTOR * ended.typical_seconds)
-            if self._mostly_fails and not lower:
+        *lower_steps, step = self._steps
+        self._mostly_fails = 2 * last_round.successes < last_round.outcomes
+        if last_round.successes:
+            self._rest_seconds = min(MAX_REST, REST_FACTOR * last_round.typical_seconds)
+            if self._mostly_fails and not lower_steps:
                 return  # Compared with such a round, any number of failures would pass for usual.
-        step.add(ended)
-        is_outage = not ended.successes and step.successes > 0  # This limit has worked before.
-        still_fails = now < self._retry_at and ended.successes < ended.outcomes
-        if self._undone and still_fails and self._undone.new_failures([step]) <= MAX_NEW_FAILURES:
-            self._undone = None  # The failures go on, so that step has not caused them.
-        is_suspicious = self._undone is not None or self._mostly_fails
-        if lower and not is_outage and step.new_failures(lower, is_strict=is_suspicious) > MAX_NEW_FAILURES:
-            self._undone = self._steps.pop()
+        step.add(last_round)
+        is_outage = not last_round.successes and step.successes > 0  # This limit has worked before.
+        still_fails = now < self._retry_at and last_round.successes < last_round.outcomes
+        if self._undone_step and still_fails and self._undone_step.new_failures([step]) <= MAX_NEW_FAILURES:
+            self._undone_step = None  # The failures go on, so that step has not caused them.
+        is_suspicious = self._undone_step is not None or self._mostly_fails
+        may_undo = bool(lower_steps) and not is_outage
+        if may_undo and step.new_failures(lower_steps, is_strict=is_suspicious) > MAX_NEW_FAILURES:
+            self._undone_step = self._steps.pop()
             self._retry_at = now + UNDO_SECONDS
             return
-        if ended.successes:
-            self._judge_cost(now, ended)
+        if last_round.successes:
+            self._judge_cost(now, last_round)
         else:
             self.start_over(now)
 
-    def _judge_cost(self, now: float, ended: _Round) -> None:
-        cost = ended.typical_seconds
-        usual = self._usual_cost or cost
-        between = math.sqrt(usual * cost)
-        if cost <= TOLERANCE * usual:
-            self._usual_cost = min(usual, between)
-            if ended.was_full and not self._mostly_fails:
+    def _judge_cost(self, now: float, last_round: _Round) -> None:
+        """Raises the limit if the round's jobs were as quick as usual, and lowers it if they were slower."""
+        cost = last_round.typical_seconds
+        usual_cost = self._usual_cost or cost
+        blended_cost = math.sqrt(usual_cost * cost)
+        if cost <= TOLERANCE * usual_cost:
+            self._usual_cost = min(usual_cost, blended_cost)
+            if last_round.was_full and not self._mostly_fails:
                 self._grow(now)
         elif self.limit == self._base:  # the jobs have become slower for reasons of their own
-            self._usual_cost = between
+            self._usual_cost = blended_cost
         else:
-            decrease = self.limit // 2 if cost > 2 * usual else self.limit // 4
+            decrease = self.limit // 2 if cost > 2 * usual_cost else self.limit // 4
             self._set_limit(self.limit - decrease)
             self._was_slowed = True
 
     def _grow(self, now: float) -> None:
-        *lower, step = self._steps
-        if self._undone and (now < self._retry_at or (lower and step.new_failures(lower) >= 1)):
-            return
-        is_careful = self._undone is not None or self._was_slowed
-        self._set_limit(self.limit + (self.limit // 4 if is_careful else self.limit))
+        """Doubles the limit. After a setback, adds only a quarter, once the failures have stopped."""
+        *lower_steps, step = self._steps
+        if self._undone_step:
+            if now < self._retry_at:
+                return
+            if lower_steps and step.new_failures(lower_steps) >= 1:
+                return
+        if self._undone_step or self._was_slowed:
+            self._set_limit(self.limit + self.limit // 4)
+        else:
+            self._set_limit(2 * self.limit)
 
     def _set_limit(self, limit: int) -> None:
         """Takes a step, and keeps the lower ones to which it may be undone: the first, and those with successes."""

@@ -21,6 +21,8 @@ _RATE: Final = re.compile(r"(\d{1,30})/(s|m|h|d)")
 
 
 class Setting(StrEnum):
+    """What a control changes. A total counts all events of the queue, whatever their keys."""
+
     LIMIT = "limit"
     RATE = "rate"
     PAUSED = "paused"
@@ -64,15 +66,23 @@ class Control(Struct, frozen=True, array_like=True):
 
 def decode_controls(messages: Iterable[Message]) -> list[Control]:
     """Returns the controls in messages that were published to ``reserved_names.CONTROLS``."""
-    return [control for message in messages for control in msgspec.json.decode(message.body, type=list[Control])]
+    controls: list[Control] = []
+    for message in messages:
+        controls += msgspec.json.decode(message.body, type=list[Control])
+    return controls
 
 
 def parse_rate(rate: object) -> float | None:
     """Returns the seconds between two starts at a rate such as ``"100/m"``, or None if it is not a valid rate."""
-    parts = _RATE.fullmatch(rate) if isinstance(rate, str) else None
-    if parts is None or int(parts[1]) == 0:
+    if not isinstance(rate, str):
         return None
-    return UNIT_SECONDS[parts[2]] / int(parts[1])
+    match = _RATE.fullmatch(rate)
+    if match is None:
+        return None
+    starts, unit = match.groups()
+    if int(starts) == 0:
+        return None
+    return UNIT_SECONDS[unit] / int(starts)
 
 
 def new_controls(
@@ -87,20 +97,22 @@ def new_controls(
     if not values:
         raise PostroomError(f"queue {queue!r}: there is nothing to change; give a limit, a rate or a pause")
     controls: dict[Setting, Control] = {}
-    for given, value in values.items():
-        number = _parse_value(queue, given, value)
+    for given_setting, value in values.items():
+        number = _parse_value(queue, given_setting, value)
         if key is not None:
-            _check_setting_of_key(queue, rules, given)
-            controls[given] = Control(queue, key, given, number, rules.key_fields, now)
+            _check_key_setting(queue, rules, given_setting)
+            controls[given_setting] = Control(
+                queue, key, given_setting, value=number, fields=rules.key_fields, changed_at=now
+            )
             continue
-        setting = _setting_of_queue(queue, rules, given)
+        setting = _resolve_queue_setting(queue, rules, given_setting)
         if setting in controls:
             raise PostroomError(f"queue {queue!r}: without a key, {setting} is given twice; give only {setting}")
-        controls[setting] = Control(queue, "", setting, number, "", now)
+        controls[setting] = Control(queue, key="", setting=setting, value=number, fields="", changed_at=now)
     return list(controls.values())
 
 
-def _check_setting_of_key(queue: str, rules: KeyRules, setting: Setting) -> None:
+def _check_key_setting(queue: str, rules: KeyRules, setting: Setting) -> None:
     if setting in TOTALS.values():
         raise PostroomError(f"queue {queue!r}: {setting} counts the whole queue; change it without a key")
     if rules.key_level is None:
@@ -111,21 +123,23 @@ def _check_setting_of_key(queue: str, rules: KeyRules, setting: Setting) -> None
         )
 
 
-def _setting_of_queue(queue: str, rules: KeyRules, given: Setting) -> Setting:
+def _resolve_queue_setting(queue: str, rules: KeyRules, setting: Setting) -> Setting:
     """Returns the total that a setting without a key stands for."""
-    if given is Setting.PAUSED:
+    if setting is Setting.PAUSED:
         raise PostroomError(
             f"queue {queue!r}: paused needs a key; for the whole queue, run `postroom pause {queue}` or "
             f"`postroom resume {queue}`"
         )
-    if given in TOTALS and rules.throttle is not None and rules.throttle.by_key:
+    if setting in TOTALS and rules.throttle is not None and rules.throttle.by_key:
         raise PostroomError(
-            f"queue {queue!r}: its {given} counts each key; give a key, or change {TOTALS[given]} for the whole queue"
+            f"queue {queue!r}: its {setting} counts each key; give a key, or change "
+            f"{TOTALS[setting]} for the whole queue"
         )
-    return TOTALS.get(given, given)
+    return TOTALS.get(setting, setting)
 
 
 def _parse_value(queue: str, setting: Setting, value: object) -> float | None:
+    """Converts a value as users write it to ``Control.value``. Raises PostroomError if it is invalid."""
     if value is None:
         return None
     if setting is Setting.PAUSED:
@@ -133,7 +147,8 @@ def _parse_value(queue: str, setting: Setting, value: object) -> float | None:
             return 1.0 if value else None
         advice = "give True or False"
     elif setting in (Setting.RATE, Setting.TOTAL_RATE):
-        if (interval := parse_rate(value)) is not None:
+        interval = parse_rate(value)
+        if interval is not None:
             return interval
         advice = f"write {RATE_EXAMPLES}"
     else:

@@ -1,8 +1,8 @@
 """Finds what a queue's failures have in common."""
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from .backlog import Minute
 from .failures import (
@@ -20,84 +20,119 @@ DOMINANT_SHARE: Final = 0.7
 CONTRAST: Final = 4.0
 """The factor by which attempts must fail more often in one place than elsewhere."""
 
-_PLACES: Final[dict[str, Callable[[FailureReport], str]]] = {
-    "release": lambda report: report.release,
-    "host": lambda report: report.origin.host,
-    "consumer": lambda report: f"{report.origin.host}:{report.origin.pid}" if report.origin.pid else "",
-}
+PlaceGetter = Callable[[FailureReport], str]
+"""Returns the *place* of a report's attempts, which is their release, their host or their consumer."""
+
+
+class FailingStep(NamedTuple):
+    """A step that has failed in ``failed_flows`` of the latest ``ended_flows``."""
+
+    name: str
+    failed_flows: int
+    ended_flows: int
 
 
 def find_common_traits(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> dict[str, str]:
     """Returns the ``name``, ``step``, ``release``, ``host`` or ``consumer`` that most recent failures share. The last
     three are named only if attempts succeed elsewhere, or did under the previous release in ``minutes``."""
-    recent = sum_recent_attempts(reports)
-    places = {kind: _worst_place(reports, place_of) for kind, place_of in _PLACES.items()}
-    for kind in ("host", "consumer"):
-        if places[kind] and not _others_succeed_meanwhile(reports, _PLACES[kind], places[kind]):
-            places[kind] = ""
-    if places["release"] or places["host"]:
-        del places["consumer"]
-    elif not places["consumer"]:
-        places["release"] = _new_release(reports, minutes)
-    found = {"name": dominant_key(recent.names), "step": dominant_key(recent.steps), **places}
-    return {kind: value for kind, value in found.items() if value}
+    release = _find_worst_place(reports, lambda report: report.release)
+    host = _find_faulty_place(reports, lambda report: report.origin.host)
+    consumer = ""
+    if not release and not host:
+        consumer = _find_faulty_place(reports, _consumer_name)
+        if not consumer:
+            release = _find_breaking_release(reports, minutes)
+    attempts = sum_recent_attempts(reports)
+    traits = {
+        "name": dominant_key(attempts.names),
+        "step": dominant_key(attempts.steps),
+        "release": release,
+        "host": host,
+        "consumer": consumer,
+    }
+    return {kind: value for kind, value in traits.items() if value}
 
 
-def find_failing_step(records: Sequence[EndedFlows]) -> tuple[str, int, int] | None:
-    """Returns a step that has failed in most of the latest flows, with the number of these and of all, or None.
-    ``records`` begin with the oldest."""
-    ended, failed = 0, Counter[str]()
+def find_failing_step(records: Sequence[EndedFlows]) -> FailingStep | None:
+    """Returns a step that has failed in most of the latest flows, or None. ``records`` begin with the oldest."""
+    ended_flows = 0
+    failures_by_step: Counter[str] = Counter()
     for record in reversed(records):
-        ended += record.count
-        failed.update(record.failed_in)
-        if ended >= MIN_FAILURES:
-            return next(
-                ((step, count, ended) for step, count in failed.most_common(1) if count >= DOMINANT_SHARE * ended),
-                None,
-            )
-    return None
+        ended_flows += record.count
+        failures_by_step.update(record.failed_in)
+        if ended_flows >= MIN_FAILURES:
+            break
+    if ended_flows < MIN_FAILURES or not failures_by_step:
+        return None
+    step, failed_flows = failures_by_step.most_common(1)[0]
+    if failed_flows < DOMINANT_SHARE * ended_flows:
+        return None
+    return FailingStep(step, failed_flows, ended_flows)
 
 
 def dominant_key(counts: Mapping[str, int]) -> str:
     """Returns the key that has at least the share ``DOMINANT_SHARE`` of the total, or an empty string."""
-    least = DOMINANT_SHARE * sum(counts.values())
-    return next((key for key, count in counts.items() if count and count >= least), "")
+    threshold = DOMINANT_SHARE * sum(counts.values())
+    for key, count in counts.items():
+        if count and count >= threshold:
+            return key
+    return ""
 
 
-def _worst_place(reports: Sequence[FailureReport], place_of: Callable[[FailureReport], str]) -> str:
-    failed: defaultdict[str, int] = defaultdict(int)
+def _consumer_name(report: FailureReport) -> str:
+    if not report.origin.pid:
+        return ""
+    return f"{report.origin.host}:{report.origin.pid}"
+
+
+def _find_worst_place(reports: Sequence[FailureReport], get_place: PlaceGetter) -> str:
+    """Returns the place that has most of the failures and a far higher failure rate, or an empty string."""
+    failures: Counter[str] = Counter()
     attempts: Counter[str] = Counter()
     for report in reports:
-        failed[place_of(report)] += report.recent.failed
-        attempts[place_of(report)] += report.recent.failed + report.recent.consumed
-    place = dominant_key(failed)
+        failures[get_place(report)] += report.recent.failed
+        attempts[get_place(report)] += report.recent.failed + report.recent.consumed
+    place = dominant_key(failures)
     if not place:
         return ""
-    expected_elsewhere = (attempts.total() - attempts[place]) * failed[place] / attempts[place]
-    failed_elsewhere = sum(failed.values()) - failed[place]
-    return place if expected_elsewhere >= max(MIN_EVENTS, CONTRAST * failed_elsewhere) else ""
+    other_attempts = attempts.total() - attempts[place]
+    other_failures = failures.total() - failures[place]
+    failures_at_same_rate = other_attempts * failures[place] / attempts[place]
+    if failures_at_same_rate < max(MIN_EVENTS, CONTRAST * other_failures):
+        return ""
+    return place
 
 
-def _others_succeed_meanwhile(
-    reports: Sequence[FailureReport], place_of: Callable[[FailureReport], str], place: str
-) -> bool:
-    """Returns whether an attempt has succeeded elsewhere since the middle of this place's recent attempts. The
-    successes of a predecessor may only show that the fault had not begun."""
-    here = sum_recent_attempts([report for report in reports if place_of(report) == place])
-    elsewhere = [report for report in reports if place_of(report) != place]
-    return seconds_since_success(elsewhere) <= (here.seconds + here.quiet) / 2
+def _find_faulty_place(reports: Sequence[FailureReport], get_place: PlaceGetter) -> str:
+    """Returns the worst place if attempts have succeeded elsewhere at the same time, or else an empty string.
+
+    A success counts from the middle of the place's recent attempts. An earlier one, such as a predecessor's, may only
+    show that the fault had not begun.
+    """
+    place = _find_worst_place(reports, get_place)
+    if not place:
+        return ""
+    attempts = sum_recent_attempts([report for report in reports if get_place(report) == place])
+    other_reports = [report for report in reports if get_place(report) != place]
+    if seconds_since_success(other_reports) > (attempts.seconds + attempts.quiet) / 2:
+        return ""
+    return place
 
 
-def _new_release(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> str:
+def _find_breaking_release(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> str:
     """Returns the release of all failures, if the queue was healthy before it and has not been since."""
     releases = {report.release for report in reports if report.recent.failed or report.latest}
     if len(releases) != 1:
         return ""
     (release,) = releases
-    before = [minute for minute in minutes if minute.release != release]
+    earlier_minutes = [minute for minute in minutes if minute.release != release]
     # The minute of the deploy also has the successes of the previous release.
-    since = [minute for minute in minutes if minute.release == release][1:]
-    return release if before and _is_healthy(before[-1]) and not any(map(_is_healthy, since)) else ""
+    release_minutes = [minute for minute in minutes if minute.release == release][1:]
+    if not earlier_minutes or not _is_healthy(earlier_minutes[-1]):
+        return ""
+    if any(_is_healthy(minute) for minute in release_minutes):
+        return ""
+    return release
 
 
 def _is_healthy(minute: Minute) -> bool:

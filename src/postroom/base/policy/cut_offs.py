@@ -35,16 +35,34 @@ def find_repeated_cut_offs(cut_offs: Sequence[CutOff], reports: Sequence[Consume
     """Returns the cut-offs of the event or the job of a queue that deploys keep cutting off, oldest first. Returns an
     empty list if there is none, or if the queue's consumers have a longer grace period now."""
     graces = [report.grace or 0.0 for report in reports if not report.stopping]
-    running = {each.event for report in reports for each in report.running}
-    by_event: defaultdict[str, list[CutOff]] = defaultdict(list)
-    by_name: defaultdict[str, list[CutOff]] = defaultdict(list)
-    for each in sorted(cut_offs, key=lambda each: each.at):
-        if each.grace >= min(graces, default=0.0):
-            by_event[each.event].append(each)
-            if not by_name[each.name] or each.at - by_name[each.name][-1].at > DEPLOY_SECONDS:
-                by_name[each.name].append(each)
-    found = [its for its in by_event.values() if len(its) >= MIN_EVENT_CUT_OFFS]
-    found += [its for its in by_name.values() if len(its) >= MIN_JOB_CUT_OFFS]
-    return max(
-        (its for its in found if now - its[-1].at < PROBLEM_SECONDS or its[-1].event in running), key=len, default=[]
-    )
+    current_grace = min(graces, default=0.0)
+    relevant_cut_offs = [cut_off for cut_off in cut_offs if cut_off.grace >= current_grace]
+    relevant_cut_offs.sort(key=lambda cut_off: cut_off.at)
+    running_ids: set[str] = set()
+    for report in reports:
+        running_ids.update(entry.event for entry in report.running)
+
+    current_groups = []
+    for group in _repeats_by_event(relevant_cut_offs) + _repeats_by_job(relevant_cut_offs):
+        last_cut_off = group[-1]
+        if now - last_cut_off.at < PROBLEM_SECONDS or last_cut_off.event in running_ids:
+            current_groups.append(group)
+    return max(current_groups, key=len, default=[])
+
+
+def _repeats_by_event(cut_offs: Sequence[CutOff]) -> list[list[CutOff]]:
+    """Returns the cut-offs of each event that was cut off too often."""
+    groups: defaultdict[str, list[CutOff]] = defaultdict(list)
+    for cut_off in cut_offs:
+        groups[cut_off.event].append(cut_off)
+    return [group for group in groups.values() if len(group) >= MIN_EVENT_CUT_OFFS]
+
+
+def _repeats_by_job(cut_offs: Sequence[CutOff]) -> list[list[CutOff]]:
+    """Returns one cut-off per deploy for each job that too many deploys have cut off."""
+    groups: defaultdict[str, list[CutOff]] = defaultdict(list)
+    for cut_off in cut_offs:
+        group = groups[cut_off.name]
+        if not group or cut_off.at - group[-1].at > DEPLOY_SECONDS:
+            group.append(cut_off)
+    return [group for group in groups.values() if len(group) >= MIN_JOB_CUT_OFFS]

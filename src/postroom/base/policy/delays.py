@@ -11,6 +11,7 @@ IDLE_PAUSE: Final = 3600.0
 """How long a queue may be paused while nothing waits."""
 MIN_FLOW_WAIT: Final = 120.0
 OVERDUE_FACTOR: Final = 10.0
+"""A flow is overdue if it has waited this many times as long as usual, and longer than ``MIN_FLOW_WAIT``."""
 MIN_WAITS: Final = 10
 """The number of finished waits that say what is usual."""
 MIN_FLOWS: Final = 3
@@ -18,21 +19,30 @@ SINGLE_FLOW_WAIT: Final = 3600.0
 """Fewer than ``MIN_FLOWS`` overdue flows are a problem only after this time."""
 
 
-def is_old_pause(paused: float | None, waiting: int, oldest: float | None) -> bool:
-    """Returns whether a pause has lasted longer than ``IDLE_PAUSE``, or has held up events for longer than
-    ``BLOCKING_PAUSE``. ``paused`` is its age, and ``oldest`` that of the oldest of the ``waiting`` events. Each is
-    None if it is unknown."""
-    ages = [age for age in (paused, oldest) if age is not None]
-    return (paused or 0.0) > IDLE_PAUSE or (waiting > 0 and min(ages, default=0.0) > BLOCKING_PAUSE)
+def is_old_pause(pause_age: float | None, waiting_count: int, oldest_age: float | None) -> bool:
+    """Returns whether a pause has lasted too long, or has held up events for too long.
+
+    ``oldest_age`` is the age of the oldest waiting event. Either age is None if it is unknown.
+    """
+    if pause_age is not None and pause_age > IDLE_PAUSE:
+        return True
+    known_ages = [age for age in (pause_age, oldest_age) if age is not None]
+    return waiting_count > 0 and min(known_ages, default=0.0) > BLOCKING_PAUSE
 
 
-def usual_wait(finished: Sequence[float]) -> float | None:
-    """Returns the 90th percentile of the ``finished`` waits' durations, or None if there are too few."""
-    return sorted(finished)[len(finished) * 9 // 10 - 1] if len(finished) >= MIN_WAITS else None
+def usual_wait(durations: Sequence[float]) -> float | None:
+    """Returns the 90th percentile of the durations of finished waits, or None if there are too few."""
+    if len(durations) < MIN_WAITS:
+        return None
+    rank = len(durations) * 9 // 10
+    return sorted(durations)[rank - 1]
 
 
 def overdue_waits(ages: Sequence[float], usual: float) -> list[float]:
     """Returns the ages of the waits that last far longer than ``usual``. Returns an empty list if there are fewer
     than ``MIN_FLOWS`` of them and none exceeds ``SINGLE_FLOW_WAIT``."""
-    overdue = [age for age in ages if age > max(MIN_FLOW_WAIT, OVERDUE_FACTOR * usual)]
-    return overdue if len(overdue) >= MIN_FLOWS or max(overdue, default=0.0) > SINGLE_FLOW_WAIT else []
+    threshold = max(MIN_FLOW_WAIT, OVERDUE_FACTOR * usual)
+    overdue_ages = [age for age in ages if age > threshold]
+    if len(overdue_ages) >= MIN_FLOWS or max(overdue_ages, default=0.0) > SINGLE_FLOW_WAIT:
+        return overdue_ages
+    return []

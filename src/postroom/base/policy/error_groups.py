@@ -32,9 +32,12 @@ def signature(error: str, step: str = "") -> str:
     event: ids, numbers, names, paths and quoted texts. Recognized status and error codes stay. Errors with the same
     signature belong to one group. It begins with the ``step`` of a flow that has failed, if there is one."""
     error = extract_exception(error, step)[:MAX_LENGTH]
-    end = found.end() if (found := re.match(_CLASS, error)) else 0
-    message = re.sub(_OPEN_QUOTE, "…", without_identifiers(error[end:], "…"))
-    return prefix_with_step(step, error[:end] + re.sub(_LIST, "…", message))
+    class_match = re.match(_CLASS, error)
+    error_class = class_match[0] if class_match else ""
+    message = without_identifiers(error.removeprefix(error_class), "…")
+    message = re.sub(_OPEN_QUOTE, "…", message)
+    message = re.sub(_LIST, "…", message)
+    return prefix_with_step(step, error_class + message)
 
 
 def error_example(error: str, step: str = "") -> str:
@@ -44,24 +47,36 @@ def error_example(error: str, step: str = "") -> str:
 
 def prefix_with_step(step: str, error: str) -> str:
     """Returns the name of a failed step followed by its own exception. Without a step, returns ``error``."""
-    return ": ".join(filter(None, (f"step {step}", extract_exception(error, step)))) if step else error
+    if not step:
+        return error
+    exception = extract_exception(error, step)
+    if not exception:
+        return f"step {step}"
+    return f"step {step}: {exception}"
 
 
 def failed_step(reason: str) -> str:
     """Returns the step whose StepFailed a reason quotes, or an empty string. A dead flow stores only its reason."""
-    found = re.match(_STEP_FAILED, extract_exception(reason))
-    return found[1][1:-1] if found else ""
+    match = re.match(_STEP_FAILED, extract_exception(reason))
+    if match is None:
+        return ""
+    quoted_name = match[1]
+    return quoted_name[1:-1]
 
 
 def extract_exception(reason: str, step: str = "") -> str:
     """Returns the exception that a dead letter's reason quotes, or else the whole reason. If the failed ``step``
     is known, the StepFailed around its exception is left out."""
-    burial = re.match(_BURIAL, reason)
-    error = reason[burial.end() :] if burial else reason
-    return re.sub(_STEP_FAILED, "", error) if step else error
+    error = reason
+    if prefix := re.match(_BURIAL, reason):
+        error = reason[prefix.end() :]
+    if step:
+        error = re.sub(_STEP_FAILED, "", error)
+    return error
 
 
 def without_details(reason: str) -> str:
     """Returns the part of a reason that cannot quote a payload: its exception's type, or the text before a colon."""
-    burial = re.match(rf"(?:{_BURIAL})([\w.]+)", reason)
-    return burial[1] if burial else reason.partition(":")[0]
+    if match := re.match(rf"(?:{_BURIAL})(?P<type>[\w.]+)", reason):
+        return match["type"]
+    return reason.partition(":")[0]

@@ -3,6 +3,7 @@
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Final, Literal
 
 from msgspec import Struct, structs
@@ -32,7 +33,21 @@ RECOVERED_BY: Final = 50
 JUST_SUCCEEDED: Final = 10.0
 """Seconds after a success in which a handler that fails often is not said to fail with every event."""
 MAX_ERRORS: Final = 20
-ENDLESS_RETRIES: Final = ((60.0, 150, MANY_FAILURES), (300.0, 10, MANY_FAILURES), (3600.0, 10, 1))
+MAX_FAILURE_SAMPLES: Final = 100
+MAX_MESSAGE_LENGTH: Final = 300
+
+
+class _RetryThreshold(Struct, frozen=True):
+    seconds: float
+    count: int
+    events: int
+
+
+ENDLESS_RETRIES: Final = (
+    _RetryThreshold(seconds=60.0, count=150, events=MANY_FAILURES),
+    _RetryThreshold(seconds=300.0, count=10, events=MANY_FAILURES),
+    _RetryThreshold(seconds=3600.0, count=10, events=1),
+)
 """The seconds, retries and different events from which ``Retry`` without any success is a problem. A job that polls
 for a result asks for a few retries of one event, and stays below each of them."""
 RETRY_GRACE: Final = 120.0
@@ -59,10 +74,19 @@ class RecentFailure(Struct, frozen=True):
 
 
 class RecentAttempts(Struct, frozen=True, omit_defaults=True):
-    """A queue's attempts of the last ``seconds``. ``events`` is the number of different events that have failed, and
-    ``errors`` counts the failures by their ``signature``; both cover only the latest hundred failures. ``quiet`` and
-    ``streak`` are the seconds and the successes since the last failure. ``names`` and ``steps`` count the same
-    failures as ``errors``, with an empty key for those that have none."""
+    """A summary of a queue's recent attempts. Its details cover only the latest ``MAX_FAILURE_SAMPLES`` failures.
+
+    Attributes:
+        seconds: How far back the summary reaches.
+        consumed: The number of successes.
+        failed: The number of failures.
+        events: The number of different events that have failed.
+        errors: The numbers of failures by their ``signature``.
+        quiet: The seconds since the last failure.
+        streak: The number of successes since the last failure.
+        names: The numbers of failures by the event's name, which may be empty.
+        steps: The numbers of failures by the flow's step, which may be empty.
+    """
 
     seconds: float = 0.0
     consumed: int = 0
@@ -123,7 +147,16 @@ class _FailureSample(Struct, frozen=True):
     step: str
 
 
+class _FailedEvent(Struct, frozen=True):
+    failed_at: float
+    attempts: int
+    error: str
+    fate: Fate
+
+
 class _Bucket(Struct):
+    """The numbers of attempts in a period of ``BUCKET_SECONDS``."""
+
     began: float
     consumed: int = 0
     failed: int = 0
@@ -134,108 +167,133 @@ class FailureTracker:
 
     def __init__(self, origin: Origin | None = None) -> None:
         self._origin = origin or Origin()
-        self._expired: Counter[str] = Counter()
+        self._expiry_counts: Counter[str] = Counter()
         self._expired_at = 0.0
-        self._consumed: float | None = None
-        self._latest: dict[str, tuple[float, int, str, Fate]] = {}  # since the last success
-        self._newer: float | None = None
+        self._succeeded_at: float | None = None
+        self._failed_events: dict[str, _FailedEvent] = {}  # since the last success
+        self._needed_newer_code_at: float | None = None
         self._buckets: deque[_Bucket] = deque(maxlen=SAMPLE_SIZE)  # only those with attempts
-        self._errors: deque[_FailureSample] = deque(maxlen=100)
-        self._streak = 0
-        self._retries: dict[str, _RetryStreak] = {}  # by the events' name
+        self._samples: deque[_FailureSample] = deque(maxlen=MAX_FAILURE_SAMPLES)
+        self._success_streak = 0
+        self._retry_streaks: dict[str, _RetryStreak] = {}  # by the events' name
 
     @property
     def has_retries(self) -> bool:
-        return bool(self._retries)
+        return bool(self._retry_streaks)
 
     def retried(self, now: float, event: str, name: str, reason: str, delay: float) -> None:
         """Records a ``Retry`` that counts as no attempt."""
-        streak = self._retries.get(name)
+        streak = self._retry_streaks.get(name)
         if streak is None or now > streak.ends:
-            if streak is None and len(self._retries) >= MAX_ERRORS:
-                self._retries.pop(next(iter(self._retries)))
-            streak = self._retries[name] = _RetryStreak(Retries(name), now)
+            if streak is None and len(self._retry_streaks) >= MAX_ERRORS:
+                self._retry_streaks.pop(next(iter(self._retry_streaks)))
+            streak = self._retry_streaks[name] = _RetryStreak(Retries(name), now)
         streak.ends = max(streak.ends, now + delay + RETRY_GRACE)
         streak.retries.seconds = now - streak.began
         streak.retries.count += 1
-        streak.retries.reason = reason[:300]
+        streak.retries.reason = reason[:MAX_MESSAGE_LENGTH]
         if len(streak.retries.events) < MANY_FAILURES:
             streak.retries.events.add(event)
 
     def end_retries(self, names: Iterable[str]) -> None:
         """Records that events with these names have succeeded."""
         for name in names:
-            self._retries.pop(name, None)
+            self._retry_streaks.pop(name, None)
 
     def consumed(self, now: float, events: int = 1) -> None:
-        self._consumed = now
-        self._latest.clear()
-        self._bucket(now).consumed += events
-        self._streak += events
+        """Records that a number of events have succeeded."""
+        self._succeeded_at = now
+        self._failed_events.clear()
+        self._current_bucket(now).consumed += events
+        self._success_streak += events
 
     def failed(
         self, now: float, event: str, error: str, message: str = "", fate: Fate = "", name: str = "", step: str = ""
     ) -> None:
         """Records a failed attempt. ``error`` is as in ``RecentFailure``, and ``message`` is the whole error. Only
         the latest ``MANY_FAILURES`` events are kept."""
-        attempts = self._latest.pop(event, (now, 0, "", ""))[1]
-        self._latest[event] = now, attempts + 1, error, fate
-        if len(self._latest) > MANY_FAILURES:
-            del self._latest[next(iter(self._latest))]
-        self._bucket(now).failed += 1
-        self._errors.append(_FailureSample(now, event, (message or error)[:300], name, step))
-        self._streak = 0
+        attempts = 1
+        if previous_failure := self._failed_events.pop(event, None):
+            attempts += previous_failure.attempts
+        self._failed_events[event] = _FailedEvent(now, attempts, error, fate)
+        if len(self._failed_events) > MANY_FAILURES:
+            del self._failed_events[next(iter(self._failed_events))]
+        self._current_bucket(now).failed += 1
+        self._samples.append(_FailureSample(now, event, (message or error)[:MAX_MESSAGE_LENGTH], name, step))
+        self._success_streak = 0
 
     def expired(self, now: float, name: str) -> None:
         """Records that an event with this name has expired before it ran."""
-        if self._expiries(now) is None:
-            self._expired.clear()
-        self._expired[name if name in self._expired or len(self._expired) < MAX_ERRORS else ""] += 1
+        if self._current_expiries(now) is None:
+            self._expiry_counts.clear()
+        if name not in self._expiry_counts and len(self._expiry_counts) >= MAX_ERRORS:
+            name = ""
+        self._expiry_counts[name] += 1
         self._expired_at = now
 
     def newer(self, now: float) -> None:
         """Records that an event needs newer code."""
-        self._newer = now
+        self._needed_newer_code_at = now
 
     def report(self, now: float, release: str = "") -> "FailureReport":
-        failures = [RecentFailure(event, now - its[0], *its[1:]) for event, its in self._latest.items()]
-        consumed, newer = (None if at is None else now - at for at in (self._consumed, self._newer))
-        streaks = [streak.retries for streak in self._retries.values() if now <= streak.ends]
-        retries = [
-            structs.replace(streak, events=set(streak.events), reason=signature(streak.reason)) for streak in streaks
+        failures = [
+            RecentFailure(event, now - failure.failed_at, failure.attempts, failure.error, failure.fate)
+            for event, failure in self._failed_events.items()
         ]
-        recent, expiries = self._recent(now), self._expiries(now)
-        return FailureReport(consumed, failures, newer, recent, expiries, self._origin, release, retries)
+        return FailureReport(
+            consumed=_seconds_since(self._succeeded_at, now),
+            latest=failures,
+            newer=_seconds_since(self._needed_newer_code_at, now),
+            recent=self._summarize_attempts(now),
+            expiries=self._current_expiries(now),
+            origin=self._origin,
+            release=release,
+            retries=self._current_retries(now),
+        )
 
-    def _expiries(self, now: float) -> Expiries | None:
-        quiet, consumed = now - self._expired_at, math.inf if self._consumed is None else now - self._consumed
-        return Expiries(dict(self._expired), quiet) if self._expired and not _is_over(quiet, consumed) else None
+    def _current_retries(self, now: float) -> list[Retries]:
+        copies = []
+        for streak in self._retry_streaks.values():
+            if now <= streak.ends:
+                retries = streak.retries
+                copies.append(structs.replace(retries, events=set(retries.events), reason=signature(retries.reason)))
+        return copies
 
-    def _bucket(self, now: float) -> _Bucket:
+    def _current_expiries(self, now: float) -> Expiries | None:
+        if not self._expiry_counts:
+            return None
+        expiry_age = now - self._expired_at
+        if self._succeeded_at is not None and _is_over(expiry_age, now - self._succeeded_at):
+            return None
+        return Expiries(dict(self._expiry_counts), expiry_age)
+
+    def _current_bucket(self, now: float) -> _Bucket:
         if not self._buckets or now - self._buckets[-1].began >= BUCKET_SECONDS:
             self._buckets.append(_Bucket(now))
         return self._buckets[-1]
 
-    def _recent(self, now: float) -> RecentAttempts:
+    def _summarize_attempts(self, now: float) -> RecentAttempts:
         total = _Bucket(now)
         for bucket in reversed(self._buckets):
-            if now - bucket.began > (FORGET_AFTER if total.consumed + total.failed < SAMPLE_SIZE else WINDOW):
+            has_full_sample = total.consumed + total.failed >= SAMPLE_SIZE
+            max_age = WINDOW if has_full_sample else FORGET_AFTER
+            if now - bucket.began > max_age:
                 break
             total = _Bucket(bucket.began, total.consumed + bucket.consumed, total.failed + bucket.failed)
-        failures = [each for each in self._errors if each.at >= total.began]
-        errors = _most_frequent([Counter(signature(each.error, each.step) for each in failures)])
-        latest = {signature(each.error, each.step): each for each in failures}
+        failures = [failure for failure in self._samples if failure.at >= total.began]
+        errors = _most_frequent([Counter(signature(failure.error, failure.step) for failure in failures)])
+        samples = {signature(failure.error, failure.step): failure for failure in failures}
         return RecentAttempts(
             seconds=now - total.began,
             consumed=total.consumed,
             failed=total.failed,
-            events=len({each.event for each in failures}),
+            events=len({failure.event for failure in failures}),
             errors=errors,
-            examples={group: error_example(latest[group].error, latest[group].step) for group in errors},
-            quiet=now - self._errors[-1].at if self._errors else FORGET_AFTER,
-            streak=self._streak,
-            names=_most_frequent([Counter(each.name for each in failures)]),
-            steps=_most_frequent([Counter(each.step for each in failures)]),
+            examples={group: error_example(samples[group].error, samples[group].step) for group in errors},
+            quiet=now - self._samples[-1].at if self._samples else FORGET_AFTER,
+            streak=self._success_streak,
+            names=_most_frequent([Counter(failure.name for failure in failures)]),
+            steps=_most_frequent([Counter(failure.step for failure in failures)]),
         )
 
 
@@ -267,20 +325,26 @@ def strip_for_storage(report: FailureReport) -> FailureReport:
     )
 
 
-def age_report(stored: FailureReport, age: float, succeeded: float, successes: int) -> FailureReport:
-    """Returns what still holds of a report that was stored ``age`` seconds ago. ``succeeded`` is the seconds since
+def age_report(report: FailureReport, age: float, success_age: float, successes: int) -> FailureReport:
+    """Returns what still holds of a report that was stored ``age`` seconds ago. ``success_age`` is the seconds since
     the queue's latest success in any consumer, and ``successes`` is their number since the report."""
-    latest = [structs.replace(each, seconds=each.seconds + age) for each in stored.latest]
-    recent = structs.replace(stored.recent, seconds=stored.recent.seconds + age, quiet=stored.recent.quiet + age)
-    is_outdated = successes >= SAMPLE_SIZE or recent.quiet > FORGET_AFTER or _is_over(recent.quiet, succeeded)
-    expiries = stored.expiries and structs.replace(stored.expiries, quiet=stored.expiries.quiet + age)
-    return structs.replace(
-        stored,
-        consumed=None if stored.consumed is None else stored.consumed + age,
-        latest=[each for each in latest if each.seconds < succeeded],
-        recent=RecentAttempts() if is_outdated else recent,
-        expiries=None if expiries is None or _is_over(expiries.quiet, succeeded) else expiries,
-    )
+    failures = [structs.replace(failure, seconds=failure.seconds + age) for failure in report.latest]
+    failures = [failure for failure in failures if failure.seconds < success_age]
+
+    attempts = structs.replace(report.recent, seconds=report.recent.seconds + age, quiet=report.recent.quiet + age)
+    if successes >= SAMPLE_SIZE or attempts.quiet > FORGET_AFTER or _is_over(attempts.quiet, success_age):
+        attempts = RecentAttempts()
+
+    expiries = report.expiries
+    if expiries is not None:
+        expiries = structs.replace(expiries, quiet=expiries.quiet + age)
+        if _is_over(expiries.quiet, success_age):
+            expiries = None
+
+    own_success_age = report.consumed
+    if own_success_age is not None:
+        own_success_age += age
+    return structs.replace(report, consumed=own_success_age, latest=failures, recent=attempts, expiries=expiries)
 
 
 def seconds_since_success(reports: Sequence[FailureReport]) -> float:
@@ -290,23 +354,29 @@ def seconds_since_success(reports: Sequence[FailureReport]) -> float:
 
 def current_expiries(reports: Sequence[FailureReport]) -> list[Expiries]:
     """Returns the consumers' expiries, except those from which the queue has recovered."""
-    succeeded = seconds_since_success(reports)
-    return [each.expiries for each in reports if each.expiries and not _is_over(each.expiries.quiet, succeeded)]
+    success_age = seconds_since_success(reports)
+    all_expiries = [report.expiries for report in reports if report.expiries]
+    return [expiries for expiries in all_expiries if not _is_over(expiries.quiet, success_age)]
 
 
 def endless_retries(reports: Sequence[FailureReport]) -> list[Retries]:
     """Returns the jobs that have done nothing but raise ``Retry`` for too long, with the sums of all consumers."""
     totals: dict[str, Retries] = {}
-    for retries in (retries for report in reports for retries in report.retries):
+    for retries in chain.from_iterable(report.retries for report in reports):
         total = totals.setdefault(retries.name, Retries(retries.name, retries.seconds, reason=retries.reason))
         total.seconds = min(total.seconds, retries.seconds)  # The job may have succeeded in one of the consumers.
         total.count += retries.count
         total.events |= retries.events
-    return [total for total in totals.values() if any(_reaches(total, *threshold) for threshold in ENDLESS_RETRIES)]
+    return [total for total in totals.values() if _is_endless(total)]
 
 
-def _reaches(retries: Retries, seconds: float, count: int, events: int) -> bool:
-    return retries.seconds >= seconds and retries.count >= count and len(retries.events) >= events
+def _is_endless(retries: Retries) -> bool:
+    return any(
+        retries.seconds >= threshold.seconds
+        and retries.count >= threshold.count
+        and len(retries.events) >= threshold.events
+        for threshold in ENDLESS_RETRIES
+    )
 
 
 def needs_newer_code(reports: Sequence[FailureReport]) -> bool:
@@ -318,49 +388,54 @@ def find_constant_failures(reports: Sequence[FailureReport]) -> list[RecentFailu
     """Returns the latest failures, newest first, if the reports of a queue's consumers show that its handler fails
     for every event. Otherwise returns an empty list."""
     failures = failures_since_success(reports)
-    never = all(report.consumed is None for report in reports)
-    return (
-        failures
-        if len(failures) >= MANY_FAILURES or (never and sum(each.attempts for each in failures) >= MANY_FAILURES)
-        else []
-    )
+    if len(failures) >= MANY_FAILURES:
+        return failures
+    has_never_succeeded = all(report.consumed is None for report in reports)
+    attempts = sum(failure.attempts for failure in failures)
+    if has_never_succeeded and attempts >= MANY_FAILURES:
+        return failures
+    return []
 
 
 def failures_since_success(reports: Sequence[FailureReport]) -> list[RecentFailure]:
     """Returns the events that have failed since any consumer of the queue last succeeded, newest first."""
-    since = seconds_since_success(reports)
+    success_age = seconds_since_success(reports)
     attempts: defaultdict[str, int] = defaultdict(int)
-    latest: dict[str, RecentFailure] = {}
-    for failure in sorted((each for report in reports for each in report.latest), key=lambda each: each.seconds):
-        if failure.seconds < since and (failure.fate != "retried" or failure.seconds < FORGET_AFTER):
+    last_failures: dict[str, RecentFailure] = {}
+    failures = chain.from_iterable(report.latest for report in reports)
+    for failure in sorted(failures, key=lambda failure: failure.seconds):
+        is_gone = failure.fate == "retried" and failure.seconds >= FORGET_AFTER
+        if failure.seconds < success_age and not is_gone:
             attempts[failure.event] += failure.attempts
-            latest.setdefault(failure.event, failure)
-    return [structs.replace(failure, attempts=attempts[event]) for event, failure in latest.items()]
+            last_failures.setdefault(failure.event, failure)
+    return [structs.replace(failure, attempts=attempts[event]) for event, failure in last_failures.items()]
 
 
 def sum_recent_attempts(reports: Sequence[FailureReport]) -> RecentAttempts:
     """Adds up the recent attempts of a queue's consumers."""
-    recent = [report.recent for report in reports]
+    summaries = [report.recent for report in reports]
     return RecentAttempts(
-        seconds=max((each.seconds for each in recent), default=0.0),
-        consumed=sum(each.consumed for each in recent),
-        failed=sum(each.failed for each in recent),
-        events=max((each.events for each in recent), default=0),  # a retry may have run in another consumer
-        errors=_most_frequent(each.errors for each in recent),
-        quiet=min((each.quiet for each in recent), default=FORGET_AFTER),
-        streak=min((each.streak for each in recent if each.failed), default=0),
-        names=_most_frequent(each.names for each in recent),
-        steps=_most_frequent(each.steps for each in recent),
+        seconds=max((summary.seconds for summary in summaries), default=0.0),
+        consumed=sum(summary.consumed for summary in summaries),
+        failed=sum(summary.failed for summary in summaries),
+        events=max((summary.events for summary in summaries), default=0),  # a retry may have run in another consumer
+        errors=_most_frequent(summary.errors for summary in summaries),
+        quiet=min((summary.quiet for summary in summaries), default=FORGET_AFTER),
+        streak=min((summary.streak for summary in summaries if summary.failed), default=0),
+        names=_most_frequent(summary.names for summary in summaries),
+        steps=_most_frequent(summary.steps for summary in summaries),
     )
 
 
-def is_often_failing(recent: RecentAttempts) -> bool:
+def is_often_failing(attempts: RecentAttempts) -> bool:
     """Returns whether a high share of attempts fail, for enough different events, while others succeed. Returns False
     once the handler has recovered."""
-    if (recent.quiet > RECOVERED_AFTER and recent.streak) or recent.streak >= RECOVERED_BY or not recent.consumed:
+    if not attempts.consumed or attempts.streak >= RECOVERED_BY:
         return False
-    is_high = recent.failed >= HIGH_FAILURE_SHARE * (recent.consumed + recent.failed)
-    return is_high and recent.failed >= MIN_FAILURES and recent.events >= MIN_EVENTS
+    if attempts.streak and attempts.quiet > RECOVERED_AFTER:
+        return False
+    is_high = attempts.failed >= HIGH_FAILURE_SHARE * (attempts.consumed + attempts.failed)
+    return is_high and attempts.failed >= MIN_FAILURES and attempts.events >= MIN_EVENTS
 
 
 def fails_intermittently(reports: Sequence[FailureReport]) -> bool:
@@ -368,12 +443,19 @@ def fails_intermittently(reports: Sequence[FailureReport]) -> bool:
     return seconds_since_success(reports) < JUST_SUCCEEDED and is_often_failing(sum_recent_attempts(reports))
 
 
-def _is_over(quiet: float, succeeded: float) -> bool:
-    """Returns whether a fault that last occurred ``quiet`` seconds ago is over. Time alone does not show that: the
-    latest success, ``succeeded`` seconds ago, must have followed it."""
-    return quiet > RECOVERED_AFTER and succeeded < quiet
+def _is_over(fault_age: float, success_age: float) -> bool:
+    """Returns whether a fault that last occurred ``fault_age`` seconds ago is over. Time alone does not show that:
+    the latest success, ``success_age`` seconds ago, must have followed it."""
+    return fault_age > RECOVERED_AFTER and success_age < fault_age
+
+
+def _seconds_since(moment: float | None, now: float) -> float | None:
+    if moment is None:
+        return None
+    return now - moment
 
 
 def _most_frequent(counts: Iterable[Mapping[str, int]]) -> dict[str, int]:
+    """Adds up the counts, and returns the ``MAX_ERRORS`` highest sums."""
     total: Counter[str] = sum(map(Counter, counts), Counter())
     return dict(total.most_common(MAX_ERRORS))

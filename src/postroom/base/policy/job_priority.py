@@ -31,15 +31,16 @@ class PriorityTurns:
 
     def eligible(self, waiting: Iterable[int]) -> list[int]:
         """Returns the highest of the ``waiting`` priorities, and each one above which all have had their turns."""
-        eligible = []
+        priorities = []
         for priority in sorted(waiting, reverse=True):
-            eligible.append(priority)
+            priorities.append(priority)
             if self._turns[priority] < ADVANTAGE:
                 break
-        return eligible
+        return priorities
 
     def took_turn(self, priority: int) -> None:
+        """Counts a turn of this priority, which gives all higher priorities their advantage again."""
         self._turns[priority] += 1
-        for other in self._turns:
-            if other > priority:
-                self._turns[other] = 0
+        for other_priority in self._turns:
+            if other_priority > priority:
+                self._turns[other_priority] = 0

@@ -1,4 +1,8 @@
-"""A queue's options for keys, limits and priorities, and what they mean for one event."""
+"""A queue's options for keys, limits and priorities, and what they mean for one event.
+
+A *line* holds the waiting events that share a key, and its *level* is the kind of that key. See
+``brokers/lines/README.md``.
+"""
 
 from functools import cached_property
 from typing import Final, Literal
@@ -12,6 +16,7 @@ from postroom.base.wire.message import Headers, bounded_key
 Keep = Literal["latest", "first"]
 
 UniqueKey = tuple[str, str, int]
+"""An opaque deduplication key. It consists of a field's name, its value and the payload's version."""
 
 LinePath = tuple[str, ...]
 """The names of an event's lines below the queue's: that of its tenant, then that of its ordering or unique key."""
@@ -130,33 +135,37 @@ class KeyRules(Struct, frozen=True, dict=True):
         """The kind of line whose limit a consumer enforces too, so that it may hold more events than may run."""
         if self.has_rate or self.total is not None:
             return None
-        levels = (level for level in (QUEUE, *self.key_headers) if level != UNIQUE)
-        return next((level for level in levels if self.limits[level].at_once), None)
+        for level in (QUEUE, *self.key_headers):
+            if level != UNIQUE and self.limits[level].at_once:
+                return level
+        return None
 
     def why_lines_are_needed(self) -> str:
         """Returns what RabbitMQ cannot enforce, and what to do instead. Returns an empty string if it can do all."""
-        modes = self.unique.values()
-        has_own_unique_key = self.key_headers.get(UNIQUE) == h.UNIQUE_KEY
-        for is_used, option, alternative in (
-            (self.fair, "fair_by, or limit_by without a limit or rate,", "use limit_by with a limit"),
-            (
-                self.total is not None,
-                "total_limit or total_rate beside limit_by or unique_by",
-                "limit either each key or the whole queue",
-            ),
-            (self.priorities, "priorities=True", "use urgent=True, or another queue"),
-            (any(mode.debounce for mode in modes), "debounce", 'give a rate, such as rate="1/m"'),
-            (any(mode.keep == "first" for mode in modes), 'keep="first"', "use once=True with your own event_id"),
-            (
-                has_own_unique_key,
-                "unique_by with limit_by or on a shared queue",
-                "give the job its own queue, without limit_by",
-            ),
-            (self.ordered and self.throttle is not None, "order_by with limit or rate", "use concurrency"),
-        ):
-            if is_used:
-                return f"{option} needs SQLite or PostgreSQL as the broker; on RabbitMQ, {alternative}"
-        return ""
+        if self.fair:
+            option = "fair_by, or limit_by without a limit or rate,"
+            alternative = "use limit_by with a limit"
+        elif self.total is not None:
+            option = "total_limit or total_rate beside limit_by or unique_by"
+            alternative = "limit either each key or the whole queue"
+        elif self.priorities:
+            option = "priorities=True"
+            alternative = "use urgent=True, or another queue"
+        elif any(uniqueness.debounce for uniqueness in self.unique.values()):
+            option = "debounce"
+            alternative = 'give a rate, such as rate="1/m"'
+        elif any(uniqueness.keep == "first" for uniqueness in self.unique.values()):
+            option = 'keep="first"'
+            alternative = "use once=True with your own event_id"
+        elif self.key_headers.get(UNIQUE) == h.UNIQUE_KEY:
+            option = "unique_by with limit_by or on a shared queue"
+            alternative = "give the job its own queue, without limit_by"
+        elif self.ordered and self.throttle is not None:
+            option = "order_by with limit or rate"
+            alternative = "use concurrency"
+        else:
+            return ""
+        return f"{option} needs SQLite or PostgreSQL as the broker; on RabbitMQ, {alternative}"
 
     def lacks_keys(self, headers: Headers) -> bool:
         """Returns whether an event needs ``with_keys``, as it does if it is older than the queue's options."""
@@ -206,10 +215,14 @@ def unique_key(headers: Headers) -> UniqueKey | None:
     if h.awaits_result(headers) or h.CANCELS in headers or h.BURYING in headers:
         return None
     version = h.number(headers, h.VERSION, 1)
-    if (key := h.key(headers, h.UNIQUE_KEY)) is not None:
+    key = h.key(headers, h.UNIQUE_KEY)
+    if key is not None:
         return "", key, version
-    field, key = h.text(headers, h.UNIQUE_BY), h.key(headers, h.LIMIT_KEY)
-    return None if not field or key is None else (field, key, version)
+    field = h.text(headers, h.UNIQUE_BY)
+    key = h.key(headers, h.LIMIT_KEY)
+    if not field or key is None:
+        return None
+    return field, key, version
 
 
 def _line_name(kind: str, headers: Headers, header: str) -> str:

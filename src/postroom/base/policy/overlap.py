@@ -12,6 +12,8 @@ MAX_UNKNOWN: Final = 120.0
 
 
 class RunState(StrEnum):
+    """What is known about a schedule's previous run."""
+
     ENDED = "ended"
     """It has succeeded, is dead, or was cancelled, dropped or deleted."""
     UNFINISHED = "unfinished"

@@ -5,14 +5,18 @@ import math
 
 from msgspec import Struct
 
-HELD_SECONDS = 1.0
-AHEAD_SECONDS = 0.05
-FOLLOWER_SECONDS = 0.25
+from .report import MIN_RUN_TIME
+
+HELD_SECONDS = 1.0  # of work that a consumer holds for each slot
+AHEAD_SECONDS = 0.05  # of work that an executor gets ahead for each slot
+FOLLOWER_SECONDS = 0.25  # of work that a consumer holds behind the first event of a key
 MAX_MEAN_AHEAD = 0.2  # seconds; beside longer events, the wait for the consumer does not matter
 RECORDED_SHARE = 0.2  # of AHEAD_SECONDS, for events that count as started as soon as they are sent ahead
 MAX_HELD = 500
 MAX_AHEAD = 500
 HALF_LIFE = 15.0
+EVENT_WEIGHT = 0.02  # of one event in the moving average of the run time
+MAX_WEIGHT = 0.5  # of one measurement in that average
 
 
 def prefetch_count(mean: float | None, slots: int) -> int:
@@ -23,8 +27,8 @@ def prefetch_count(mean: float | None, slots: int) -> int:
     """
     if mean is None:
         return slots
-    wanted = int(HELD_SECONDS * slots / max(mean, 1e-6))
-    return max(slots, min(MAX_HELD, wanted))
+    count = int(HELD_SECONDS * slots / max(mean, MIN_RUN_TIME))
+    return max(slots, min(MAX_HELD, count))
 
 
 def ahead_count(mean: float | None, slots: int = 1) -> int:
@@ -32,7 +36,7 @@ def ahead_count(mean: float | None, slots: int = 1) -> int:
     never waits for the consumer, and few events wait behind a slow one."""
     if mean is None or mean > MAX_MEAN_AHEAD:
         return 0
-    return min(MAX_AHEAD, int(AHEAD_SECONDS * slots / max(mean, 1e-6)))
+    return min(MAX_AHEAD, int(AHEAD_SECONDS * slots / max(mean, MIN_RUN_TIME)))
 
 
 def follower_count(mean: float | None) -> int:
@@ -40,7 +44,7 @@ def follower_count(mean: float | None) -> int:
     work. So the wait for the broker between two such runs hardly counts."""
     if mean is None or mean > MAX_MEAN_AHEAD:
         return 0
-    return min(MAX_AHEAD, int(FOLLOWER_SECONDS / max(mean, 1e-6)))
+    return min(MAX_AHEAD, int(FOLLOWER_SECONDS / max(mean, MIN_RUN_TIME)))
 
 
 def recorded_ahead_count(mean: float | None, slots: int, note_seconds: float) -> int:
@@ -55,12 +59,12 @@ def update_mean(mean: float | None, seconds: float, events: int) -> float:
     """Returns the moving average of the run time, after ``events`` more took ``seconds`` in total. It rises fast and
     falls slowly, so that one slow event already lowers the prefetch. A delay of a few milliseconds on a busy machine
     does not count as slow."""
-    latest = seconds / max(events, 1)
+    run_time = seconds / max(events, 1)
     if mean is None:
-        return latest
-    slower = latest > max(mean, AHEAD_SECONDS)
-    weight = 0.5 if slower else min(0.5, 0.02 * events)
-    return mean + weight * (latest - mean)
+        return run_time
+    is_slower = run_time > max(mean, AHEAD_SECONDS)
+    weight = MAX_WEIGHT if is_slower else min(MAX_WEIGHT, EVENT_WEIGHT * events)
+    return mean + weight * (run_time - mean)
 
 
 class ThroughputTally(Struct):
@@ -76,17 +80,22 @@ class ThroughputTally(Struct):
 
     def add(self, now: float, seconds: float, events: int) -> None:
         """Records a number of finished ``events`` that took ``seconds`` in total."""
-        kept = self._kept(now)
-        self._events = self._events * kept + events
-        self._seconds = self._seconds * kept + seconds
+        factor = self._decay_factor(now)
+        self._events = self._events * factor + events
+        self._seconds = self._seconds * factor + seconds
         self.mean = self._seconds / self._events
         self.done += events
         self.latest = now
 
     def rate(self, now: float) -> float:
         """Returns the recent throughput in events per second."""
-        window = HALF_LIFE / math.log(2) * (1 - math.pow(0.5, max(now - self.began, 1.0) / HALF_LIFE))
-        return self._events * self._kept(now) / window
+        age = max(now - self.began, 1.0)
+        # The length of the tally's life, in which each second has decayed like the events of that second.
+        window = HALF_LIFE / math.log(2) * (1 - math.pow(0.5, age / HALF_LIFE))
+        return self._events * self._decay_factor(now) / window
 
-    def _kept(self, now: float) -> float:
-        return 0.0 if self.latest is None else math.pow(0.5, max(0.0, now - self.latest) / HALF_LIFE)
+    def _decay_factor(self, now: float) -> float:
+        """Returns the fraction of the sums that has not decayed since the latest event."""
+        if self.latest is None:
+            return 0.0
+        return math.pow(0.5, max(0.0, now - self.latest) / HALF_LIFE)

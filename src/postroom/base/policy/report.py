@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
@@ -14,6 +14,8 @@ from .failures import FailureReport
 from .key_rules import StartLimits
 
 MAX_RUNNING: Final = 100
+MIN_RUN_TIME: Final = 1e-6
+"""The seconds that an event is assumed to take at least, so that no calculation divides by zero."""
 
 ConsumerMoment = Literal["ready", "stopping", "stopped"]
 """The points in its life that a consumer announces to the application."""
@@ -89,8 +91,11 @@ class LimitReport(Struct, frozen=True):
 
     def least_time(self, events: int, mean: float) -> float:
         """Returns the seconds that a backlog needs under these limits, if an event runs for ``mean`` seconds."""
-        together = events if self.most is None else self.most
-        return together * max(self.interval, mean / self.at_once if self.at_once else 0.0)
+        limited_events = events if self.most is None else self.most
+        seconds_per_event = self.interval
+        if self.at_once:
+            seconds_per_event = max(seconds_per_event, mean / self.at_once)
+        return limited_events * seconds_per_event
 
 
 class ExecutorReport(Struct, frozen=True):
@@ -174,7 +179,9 @@ class KeyBacklog(Struct, frozen=True):
     def blocked(self) -> int:
         """How many wait for another event's retry, for a pause, or for the hold of one of the busiest keys."""
         on_hold = self.paused + sum(key.waiting for key in self.busiest if key.reason == KeyWait.HOLD)
-        return min(self.waiting, self.behind_retries + on_hold) if on_hold else self.behind_retries
+        if not on_hold:
+            return self.behind_retries
+        return min(self.waiting, self.behind_retries + on_hold)
 
     @property
     def open_keys(self) -> list[BusyKey]:
@@ -231,9 +238,7 @@ class ConsumerReport(Struct, frozen=True):
     keys: KeyBacklog | None = None  # None unless the broker keeps the queue's events in lines
     also: list[str] = []  # on the wire, further queues that it stands for; see ``brokers/merged_reports.py``
     held_for: float = 0.0  # for how long a ``Retry`` still holds the whole queue
-    unfinished: list[str] | None = (
-        None  # on request, the ids of the events that it holds and the ticks it has delayed
-    )
+    unfinished: list[str] | None = None  # on request, the ids of its held events and delayed ticks
     declared_by: str = ""  # a ``DeclaredBy``, possibly of a later release, while there is a ``bottleneck``
     old_code: OldCode | None = None  # always None from a consumer of release 0.7 or earlier
 
@@ -250,37 +255,55 @@ class ConsumerReport(Struct, frozen=True):
         return max(0, self.in_hand - self.started)
 
 
+class PooledCapacity(NamedTuple):
+    """The ``mean`` run time of an event over several consumers, if it is known, and their total ``slots``."""
+
+    mean: float | None
+    slots: int
+
+
 def have_all_answered(reports: Sequence[ConsumerReport], expected: Mapping[str, int]) -> bool:
     """Returns whether all expected consumers have answered. ``expected`` counts each queue's consumers, without the
     stopping ones. Where it is 0, any one answer is enough."""
-    staying = Counter(report.queue for report in reports if not report.stopping)
-    heard = {report.queue for report in reports}
-    return all(staying[queue] >= count if count else queue in heard for queue, count in expected.items())
+    active_counts = Counter(report.queue for report in reports if not report.stopping)
+    answered_queues = {report.queue for report in reports}
+    return all(queue in answered_queues and active_counts[queue] >= count for queue, count in expected.items())
 
 
 def most_frequent_key(keys: Counter[str]) -> KeyShare | None:
     """Returns the most frequent key with its share, or None if there is no key or the empty key, which stands for
     events without one, is the most frequent."""
-    return next((KeyShare(key, events, keys.total()) for key, events in keys.most_common(1) if key), None)
+    if not keys:
+        return None
+    key, events = keys.most_common(1)[0]
+    if not key:
+        return None
+    return KeyShare(key, events, keys.total())
 
 
 def main_occupant(reports: Sequence[ConsumerReport]) -> Occupant | None:
     """Returns the queue that runs the most events in this queue's pools, or None if this queue runs any itself."""
-    occupants = [each for report in reports for each in report.occupants]
+    occupants: list[Occupant] = []
+    for report in reports:
+        occupants += report.occupants
     if not occupants or any(report.running for report in reports):
         return None
     events: Counter[str] = Counter()
-    for each in occupants:
-        events[each.queue] += each.events
-    main = max(occupants, key=lambda each: (events[each.queue], each.longest.seconds))
-    return Occupant(main.queue, events[main.queue], main.longest)
+    for occupant in occupants:
+        events[occupant.queue] += occupant.events
+    top_occupant = max(occupants, key=lambda occupant: (events[occupant.queue], occupant.longest.seconds))
+    return Occupant(top_occupant.queue, events[top_occupant.queue], top_occupant.longest)
 
 
 def find_other_project(reports: Sequence[ConsumerReport], project: Collection[str]) -> ConsumerReport | None:
     """Returns the first report whose project has no name in common with ``project``, or None. An empty project is
     unknown, and is never taken for another one."""
-    others = (report for report in reports if report.project and project)
-    return next((report for report in others if set(project).isdisjoint(report.project)), None)
+    if not project:
+        return None
+    for report in reports:
+        if report.project and set(project).isdisjoint(report.project):
+            return report
+    return None
 
 
 def time_to_clear(ready: int, reports: Sequence[ConsumerReport]) -> float | None:
@@ -295,14 +318,16 @@ def time_to_clear(ready: int, reports: Sequence[ConsumerReport]) -> float | None
     seconds = events * mean / slots
     if events > slots and any(report.busiest and not report.limited for report in reports):
         # The events of an ordering key run one at a time, so a few keys leave most slots idle.
-        used = max(1, sum(len(report.running) for report in reports), mean * sum(report.rate for report in reports))
-        seconds = max(seconds, events * mean / used)
+        running_count = sum(len(report.running) for report in reports)
+        rate = sum(report.rate for report in reports)
+        busy_slots = max(1, running_count, mean * rate)
+        seconds = max(seconds, events * mean / busy_slots)
     for key in busy_keys(reports):
         if key.reason == KeyWait.ORDER:
             seconds = max(seconds, key.waiting * mean)
-    for limits in (report.limited for report in reports):
-        if limits is not None:
-            seconds = max(seconds, limits.least_time(events, mean))
+    for report in reports:
+        if report.limited is not None:
+            seconds = max(seconds, report.limited.least_time(events, mean))
     return seconds
 
 
@@ -313,20 +338,23 @@ def busy_keys(reports: Sequence[ConsumerReport]) -> list[BusyKey]:
 
 def binding_limit(ready: int, reports: Sequence[ConsumerReport]) -> LimitReport | None:
     """Returns the queue's limits if they hold its backlog back, so that further consumers would not help."""
-    limited = next((report.limited for report in reports if report.limited), None)
+    limits = next((report.limited for report in reports if report.limited), None)
     mean, slots = pooled_capacity(reports)
-    if limited is None or mean is None:
+    if limits is None or mean is None:
         return None
     events = backlog(ready, reports)
-    return limited if limited.least_time(events, mean) >= events * (mean / slots) else None
+    time_without_limits = events * (mean / slots)
+    if limits.least_time(events, mean) < time_without_limits:
+        return None
+    return limits
 
 
 def backlog(ready: int, reports: Sequence[ConsumerReport]) -> int:
     """Returns the number of waiting events: ready in the broker, prefetched but unstarted, or postponed by limits.
     Those behind a retry or a hold of their key do not count, because no consumer could start them."""
-    blocked = max((report.keys.blocked for report in reports if report.keys), default=0)
-    prefetched = sum(max(0, report.in_hand - report.slots) for report in reports)
-    return max(0, ready - blocked) + count_postponed(reports) + prefetched
+    blocked_count = max((report.keys.blocked for report in reports if report.keys), default=0)
+    prefetched_count = sum(max(0, report.in_hand - report.slots) for report in reports)
+    return max(0, ready - blocked_count) + count_postponed(reports) + prefetched_count
 
 
 def count_postponed(reports: Sequence[ConsumerReport]) -> int:
@@ -334,10 +362,13 @@ def count_postponed(reports: Sequence[ConsumerReport]) -> int:
     return sum(report.limited.put_off for report in reports if report.limited)
 
 
-def pooled_capacity(reports: Sequence[ConsumerReport]) -> tuple[float | None, int]:
+def pooled_capacity(reports: Sequence[ConsumerReport]) -> PooledCapacity:
     """Returns an event's mean run time over all consumers, and their total number of slots. A consumer that has not
     finished an event yet is assumed to be as fast as the others."""
-    known = [report for report in reports if report.mean is not None]
     slots = sum(report.slots for report in reports)
-    per_second = sum(report.slots / max(report.mean or 0.0, 1e-6) for report in known)
-    return (sum(report.slots for report in known) / per_second if known else None), slots
+    measured_reports = [report for report in reports if report.mean is not None]
+    if not measured_reports:
+        return PooledCapacity(mean=None, slots=slots)
+    measured_slots = sum(report.slots for report in measured_reports)
+    rate = sum(report.slots / max(report.mean or 0.0, MIN_RUN_TIME) for report in measured_reports)
+    return PooledCapacity(mean=measured_slots / rate, slots=slots)

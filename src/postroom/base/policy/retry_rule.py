@@ -33,7 +33,10 @@ class RetryRule(Struct, frozen=True):
 
 def rule_for(error: BaseException, rules: Mapping[type[Exception], RetryRule]) -> RetryRule:
     """Returns the rule for the exception's class or its nearest base class, or else an empty rule."""
-    return next((rules[kind] for kind in type(error).__mro__ if kind in rules), _EMPTY_RULE)
+    for error_class in type(error).__mro__:
+        if error_class in rules:
+            return rules[error_class]
+    return _EMPTY_RULE
 
 
 _EMPTY_RULE = RetryRule()

@@ -8,9 +8,15 @@ from .concurrency import DEFAULT_CEILING
 
 
 class PoolFlags(Struct, frozen=True):
-    """The command's flags that size its pools, or None for those not given, and its number of ``cores``.
-    ``memory``, in bytes, and ``connections`` override what the consumer finds. ``max_concurrency`` is the ceiling of
-    the jobs that declare none. ``open_files`` is the limit of each process, if jobs could reach it."""
+    """The command's flags that size its pools, and the machine's limits. A flag that was not given is None.
+
+    Attributes:
+        cores: The number of cores that the consumer may use.
+        memory: The bytes that jobs may use. It overrides what the consumer detects.
+        connections: The database connections that jobs may use. It overrides what the consumer detects.
+        max_concurrency: The ceiling of the jobs that declare none.
+        open_files: Each process's limit of open files, if jobs could reach it.
+    """
 
     processes: int | None = None
     threads: int | None = None
@@ -32,4 +38,4 @@ class Startup(Struct):
     As their ``parent`` it runs no events, and forks their executors whether or not that seems safe.
     Otherwise it is their only ``executor``. In both roles it calls ``on_consumer``."""
     announces: bool = False
-    """``on_consumer`` must be called."""
+    """Whether the consumer must call ``Extension.on_consumer``."""

@@ -5,8 +5,9 @@ from typing import Final
 IN_A_ROW: Final = 4  # urgent events before an ordinary one gets a turn
 
 
-def urgent_quota(taken: int, most: int) -> int:
-    """Returns how many of the next ``most`` events may be urgent while ordinary ones wait. ``taken`` is the number of
-    events taken so far."""
-    turns = IN_A_ROW + 1
-    return most - ((taken + most) // turns - taken // turns)
+def urgent_quota(taken_count: int, count: int) -> int:
+    """Returns how many of the next ``count`` events may be urgent while ordinary ones wait. ``taken_count`` is the
+    number of events taken so far."""
+    cycle_length = IN_A_ROW + 1  # Each cycle ends with the turn of an ordinary event.
+    ordinary_turns = (taken_count + count) // cycle_length - taken_count // cycle_length
+    return count - ordinary_turns

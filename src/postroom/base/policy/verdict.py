@@ -107,11 +107,15 @@ class UnrecordedEnding(StrEnum):
 
 
 class FailedAttempt(Struct):
-    """An attempt that did not consume its event. ``after`` is the delay that ``Retry`` asked for, in seconds.
+    """An attempt that did not consume its event.
 
-    ``max_attempts`` and ``backoff``: those of the signal, or of the handler's rule for this exception, if it has one.
-    ``checkpointed``: the attempt has stored progress, so earlier failures no longer count. ``steps`` is set for the
-    event of a flow or of its step.
+    Attributes:
+        after: The delay that ``Retry`` asked for, in seconds.
+        seconds: The attempt's run time.
+        max_attempts: Overrides the queue's option. It comes from the signal, or from the rule for this exception.
+        backoff: Overrides the queue's option in the same way.
+        checkpointed: Whether the attempt has stored progress, so that earlier failures no longer count.
+        steps: The report of the steps, if the event belongs to a flow or to one of its steps.
     """
 
     kind: FailureKind
@@ -133,105 +137,107 @@ class FailedAttempt(Struct):
         return "" if self.steps is None else self.steps.step
 
 
-def is_acknowledged(message: Message, failed: FailedAttempt, now: float) -> bool:
+def is_acknowledged(message: Message, failure: FailedAttempt, now: float) -> bool:
     """Returns whether a failed event is neither retried nor buried. A request's error is its reply."""
-    if failed.kind.discards:
+    if failure.kind.discards:
         return True
     if h.REPLY_TO not in message.headers:
         return False
-    if failed.kind is FailureKind.RETRY:
+    if failure.kind is FailureKind.RETRY:
         deadline = h.moment(message.headers, h.DEADLINE) or math.inf
-        return now + failed.after >= deadline
-    return failed.kind is not FailureKind.BURY
+        return now + failure.after >= deadline
+    return failure.kind is not FailureKind.BURY
 
 
-def after_failure(message: Message, failed: FailedAttempt, limits: RetryOptions, moment: Moment) -> Verdict:
+def after_failure(message: Message, failure: FailedAttempt, options: RetryOptions, moment: Moment) -> Verdict:
     """Returns the verdict for an event whose attempt has failed. ``FailureKind`` has the rules."""
-    if failed.checkpointed:
+    if failure.checkpointed:
         message = Message(message.id, b"", h.without_past(message.headers), message.published)
-    if is_acknowledged(message, failed, moment.now):
+    if is_acknowledged(message, failure, moment.now):
         return AckVerdict()
-    if failed.kind is FailureKind.RETRY and failed.max_attempts is None:
-        return _after_uncounted_retry(message, failed, limits, moment)
-    if failed.kind is FailureKind.NEWER:
-        return _wait_for_newer_code(message, failed.error, limits, moment)
+    if failure.kind is FailureKind.RETRY and failure.max_attempts is None:
+        return _after_uncounted_retry(message, failure, options, moment)
+    if failure.kind is FailureKind.NEWER:
+        return _wait_for_newer_code(message, failure.error, options, moment)
     headers = {name: value for name, value in message.headers.items() if name != h.FAILED_STEP}
-    if failed.step:
-        headers[h.FAILED_STEP] = failed.step
-    if failed.kind is FailureKind.UNDECODABLE:
-        return make_burial(headers, f"its payload does not fit the queue: {failed.error}", "", moment)
+    if failure.step:
+        headers[h.FAILED_STEP] = failure.step
+    if failure.kind is FailureKind.UNDECODABLE:
+        return make_burial(headers, f"its payload does not fit the queue: {failure.error}", "", moment)
     attempts = h.number(headers, h.ATTEMPTS) + 1
-    if failed.kind is FailureKind.BURY:
+    if failure.kind is FailureKind.BURY:
         headers = h.rescheduled(headers, attempts=attempts)
-        return make_burial(headers, f"the handler buried it: {failed.error}", failed.traceback, moment)
+        return make_burial(headers, f"the handler buried it: {failure.error}", failure.traceback, moment)
 
     first_failed = h.moment(headers, h.FIRST_FAILED) or moment.now
     headers = _remove_obsolete(
-        h.rescheduled(headers, attempts=attempts, first_failed=first_failed, last_error=failed.error)
+        h.rescheduled(headers, attempts=attempts, first_failed=first_failed, last_error=failure.error)
     )
-    headers[h.TRACEBACK] = h.without_middle(failed.traceback, MAX_TRACEBACK_LENGTH)
-    max_attempts = limits.max_attempts if failed.max_attempts is None else failed.max_attempts
+    headers[h.TRACEBACK] = h.without_middle(failure.traceback, MAX_TRACEBACK_LENGTH)
+    max_attempts = options.max_attempts if failure.max_attempts is None else failure.max_attempts
     if attempts >= max_attempts:
         if attempts > 1:
-            reason = f"all {attempts} attempts failed, the last with {failed.error}"
+            reason = f"all {attempts} attempts failed, the last with {failure.error}"
         else:
-            reason = f"it failed: {failed.error}"
-        return make_burial(headers, reason, failed.traceback, moment)
-    if failed.kind is FailureKind.RETRY:
-        return _retry(message, headers, failed.after, limits, moment)
-    first_delay = limits.backoff if failed.backoff is None else failed.backoff
-    return _retry(message, headers, _backoff(attempts, first_delay, limits, moment), limits, moment)
+            reason = f"it failed: {failure.error}"
+        return make_burial(headers, reason, failure.traceback, moment)
+    if failure.kind is FailureKind.RETRY:
+        return _retry(message, headers, failure.after, options, moment)
+    first_delay = options.backoff if failure.backoff is None else failure.backoff
+    return _retry(message, headers, _backoff(attempts, first_delay, options, moment), options, moment)
 
 
-def _backoff(attempts: int, first_delay: float, limits: RetryOptions, moment: Moment) -> float:
-    return min(backoff(attempts, first_delay, moment.chance), limits.until_next_run)
+def _backoff(attempts: int, first_delay: float, options: RetryOptions, moment: Moment) -> float:
+    return min(backoff(attempts, first_delay, moment.chance), options.until_next_run)
 
 
-def _after_uncounted_retry(message: Message, failed: FailedAttempt, limits: RetryOptions, moment: Moment) -> Verdict:
+def _after_uncounted_retry(
+    message: Message, failure: FailedAttempt, options: RetryOptions, moment: Moment
+) -> Verdict:
     """Returns the verdict for a ``Retry`` without ``max_attempts``, which does not count as an attempt."""
     retries = h.number(message.headers, h.RETRIES) + 1
     headers = h.rescheduled(message.headers, retries=retries)
     has_failed_before = h.number(message.headers, h.ATTEMPTS) != 0
     # The reason for the retry must not hide the error of a real failure.
-    if failed.steps is None and not has_failed_before:
-        headers[h.LAST_ERROR] = failed.error
-    return _retry(message, _remove_obsolete(headers), failed.after, limits, moment)
+    if failure.steps is None and not has_failed_before:
+        headers[h.LAST_ERROR] = failure.error
+    return _retry(message, _remove_obsolete(headers), failure.after, options, moment)
 
 
-def newer_code_reason(headers: Headers, known: int | None) -> str:
-    """Returns why only newer code can read an event, or an empty string. ``known`` is the version of its payload that
-    this code has, or None if it lacks the event's job."""
-    if known is None:
+def newer_code_reason(headers: Headers, known_version: int | None) -> str:
+    """Returns why only newer code can read an event, or an empty string. ``known_version`` is the version of its
+    payload that this code has, or None if it lacks the event's job."""
+    if known_version is None:
         return f"this worker does not know the job {h.name_of(headers)!r}"
     # Even if the payload can be decoded, it may have a new field or another meaning.
     version = h.number(headers, h.VERSION, 1)
-    if version > known:
-        return f"its payload has version {version}, and this worker knows version {known}"
+    if version > known_version:
+        return f"its payload has version {version}, and this worker knows version {known_version}"
     return ""
 
 
-def _wait_for_newer_code(message: Message, error: str, limits: RetryOptions, moment: Moment) -> Verdict:
+def _wait_for_newer_code(message: Message, error: str, options: RetryOptions, moment: Moment) -> Verdict:
     """Postpones an event that needs newer code, without counting an attempt. Buries it after a day."""
-    since = h.moment(message.headers, h.NEWER_SINCE) or moment.now
-    waited = max(0.0, moment.now - since)
+    waiting_since = h.moment(message.headers, h.NEWER_SINCE) or moment.now
+    waited_seconds = max(0.0, moment.now - waiting_since)
     headers = _remove_obsolete(h.rescheduled(message.headers, last_error=f"waits for newer code: {error}"))
     headers.pop(h.TRACEBACK, None)
     headers.pop(h.FAILED_STEP, None)
-    if waited >= NEWER_CODE_TIMEOUT:
+    if waited_seconds >= NEWER_CODE_TIMEOUT:
         return make_burial(headers, f"no worker with newer code came within a day: {error}", "", moment)
-    headers[h.NEWER_SINCE] = since
-    if limits.in_place and not limits.in_lines:
+    headers[h.NEWER_SINCE] = waiting_since
+    if options.in_place and not options.in_lines:
         headers = _keep_generation(message, headers)
-    return RescheduleVerdict(headers, newer_code_delay(waited, moment.chance))
+    return RescheduleVerdict(headers, newer_code_delay(waited_seconds, moment.chance))
 
 
-def _retry(message: Message, headers: Headers, delay: float, limits: RetryOptions, moment: Moment) -> Verdict:
+def _retry(message: Message, headers: Headers, delay: float, options: RetryOptions, moment: Moment) -> Verdict:
     """Returns the verdict to retry the event with these headers after ``delay`` seconds. An ordered event that its
     consumer holds meanwhile is marked as ``HELD``, and keeps its generation."""
-    if not limits.in_place or limits.in_lines:
+    if not options.in_place or options.in_lines:
         return RescheduleVerdict(headers, delay)
-    held = {h.HELD: moment.now, **headers}
-    return RescheduleVerdict(_keep_generation(message, held), delay)
+    held_headers = {h.HELD: moment.now, **headers}
+    return RescheduleVerdict(_keep_generation(message, held_headers), delay)
 
 
 def _remove_obsolete(headers: Headers) -> Headers:
@@ -242,7 +248,7 @@ def _remove_obsolete(headers: Headers) -> Headers:
     return headers
 
 
-def after_crash(message: Message, cause: ExitCause, limits: RetryOptions, moment: Moment) -> Verdict:
+def after_crash(message: Message, cause: ExitCause, options: RetryOptions, moment: Moment) -> Verdict:
     """Returns the verdict for an event that killed its executor: a retry with backoff, or a burial at ``max_crashes``
     or ``max_attempts``. A crash also counts as a failed attempt. A kill at the time limit is a timeout like any
     other, which only ``max_attempts`` limits."""
@@ -263,24 +269,25 @@ def after_crash(message: Message, cause: ExitCause, limits: RetryOptions, moment
         headers[h.TIMEOUT_KILLS] = h.number(message.headers, h.TIMEOUT_KILLS) + 1
 
     crashes = lost_executors - h.number(headers, h.TIMEOUT_KILLS)
-    if crashes >= limits.max_crashes and not is_timeout:
+    if crashes >= options.max_crashes and not is_timeout:
         exhausted_limit = "max_crashes"
         executors = "1 executor" if crashes == 1 else f"{crashes} executors"
         reason = f"it killed {executors}; {cause.describe('the last')}"
-    elif attempts >= limits.max_attempts:
+    elif attempts >= options.max_attempts:
         exhausted_limit = "max_attempts"
         reason = f"all {attempts} attempts failed; in the last {error}" if attempts > 1 else error
     else:
-        return _retry(message, headers, _backoff(attempts, limits.backoff, limits, moment), limits, moment)
+        return _retry(message, headers, _backoff(attempts, options.backoff, options, moment), options, moment)
 
     # A job that a flow has called reports its last crash to the flow.
-    reports_last_crash = limits.handles_last_crash or h.STEP_OPTIONS in message.headers
+    reports_last_crash = options.handles_last_crash or h.STEP_OPTIONS in message.headers
     if reports_last_crash and h.EXHAUSTED not in message.headers:
         return RescheduleVerdict(headers | {h.EXHAUSTED: exhausted_limit}, 0.0)
     return make_burial(headers, reason, "", moment)
 
 
 def _keep_generation(message: Message, headers: Headers) -> Headers:
+    """Resets the generation in the new headers to that of the message, and returns them."""
     if h.GENERATION in message.headers:
         headers[h.GENERATION] = message.headers[h.GENERATION]
     else:
@@ -301,8 +308,10 @@ def mark_suspect(message: Message, delay: float = 0.0) -> RescheduleVerdict:
 
 def make_burial(headers: Headers, reason: str, traceback: str, moment: Moment) -> BuryVerdict:
     """Returns the verdict that buries an event, with the reason, traceback, time and host in its headers."""
-    kept = h.without_request(headers)
-    return BuryVerdict(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
+    kept_headers = h.without_request(headers)
+    return BuryVerdict(
+        h.rescheduled(kept_headers, died=moment.now, reason=reason, traceback=traceback, host=moment.host)
+    )
 
 
 def mark_unrecorded(burial: BuryVerdict, ending: UnrecordedEnding) -> BuryVerdict:
