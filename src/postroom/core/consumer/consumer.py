@@ -98,7 +98,7 @@ class ConsumerOptions(Struct, frozen=True):
     queues: QueueSelection
     flags: dict[str, str]
     grace: float | None
-    monitor: bool
+    each: bool
     health: tuple[str, int] | None
     log: LogStyle
     kill_after: float
