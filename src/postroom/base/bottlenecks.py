@@ -49,12 +49,13 @@ _OTHER_REASONS: Final[dict[tuple[str, str], str]] = {
 
 def describe_bottleneck(reports: Iterable[ConsumerReport]) -> str:
     """Returns a clause about the commonest bottleneck of these consumers, or "" if any of them has a free slot."""
-    active = [report for report in reports if not report.stopping]
-    if not active or any(report.bottleneck not in _REASONS for report in active):
+    active_reports = [report for report in reports if not report.stopping]
+    if not active_reports or any(report.bottleneck not in _REASONS for report in active_reports):
         return ""
-    ((bottleneck, _),) = Counter(report.bottleneck for report in active).most_common(1)
-    declared_by = next((report.declared_by for report in active if report.declared_by), DeclaredBy.JOB)
-    return explain(bottleneck, declared_by, slots=sum(report.slots for report in active))
+    counts = Counter(report.bottleneck for report in active_reports)
+    bottleneck, _ = counts.most_common(1)[0]
+    declared_by = next((report.declared_by for report in active_reports if report.declared_by), DeclaredBy.JOB)
+    return explain(bottleneck, declared_by, slots=sum(report.slots for report in active_reports))
 
 
 def explain(bottleneck: str, declared_by: str, slots: int) -> str:

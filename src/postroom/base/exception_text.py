@@ -11,6 +11,7 @@ from postroom.base.wire.error_info import ErrorInfo
 
 MAX_ERROR_LENGTH: Final = 1000
 MAX_TRACEBACK_LENGTH: Final = 16_384
+MAX_HANDLER_FRAMES: Final = 50
 
 _PACKAGE_FOLDER: Final = os.path.normpath(f"{__file__}/../..")
 """The folder of the package ``postroom``."""
@@ -26,29 +27,31 @@ def sentence(error: BaseException) -> str:
 
 
 def info(error: BaseException) -> ErrorInfo:
+    """Returns the exception's name and message, truncated to ``MAX_ERROR_LENGTH`` characters together."""
     name = name_of(error)[: MAX_ERROR_LENGTH // 2]
-    return ErrorInfo(name, _truncate(text(error), MAX_ERROR_LENGTH - len(name) - 2))
+    return ErrorInfo(name, _truncate(text(error), MAX_ERROR_LENGTH - len(name) - len(": ")))
 
 
 def name_of(error: BaseException) -> str:
     """Returns the name of the exception's class, with its module unless it is built in or Postroom's own."""
-    kind = type(error)
-    module = str(kind.__module__)
-    known = module == "builtins" or module.startswith("postroom.")
-    return kind.__qualname__ if known else f"{module}.{kind.__qualname__}"
+    error_class = type(error)
+    module = str(error_class.__module__)
+    if module == "builtins" or module.startswith("postroom."):
+        return error_class.__qualname__
+    return f"{module}.{error_class.__qualname__}"
 
 
 def text(error: BaseException) -> str:
     """Returns the exception's message, or a placeholder if ``str`` raises."""
     try:
         return _truncate(str(error), MAX_ERROR_LENGTH)
-    except BaseException as broken:  # noqa: BLE001 - a __str__ of the user's may raise anything
-        return f"(its text cannot be read: {type(broken).__name__})"
+    except BaseException as read_error:  # noqa: BLE001 - a __str__ of the user's may raise anything
+        return f"(its text cannot be read: {type(read_error).__name__})"
 
 
 def handler_traceback(error: BaseException) -> str:
     """Returns the traceback of a handler's exception, without Postroom's frames around the handler."""
-    return _format_traceback(error, -50, lambda file: file.startswith(_AROUND_HANDLERS))
+    return _format_traceback(error, -MAX_HANDLER_FRAMES, lambda file: file.startswith(_AROUND_HANDLERS))
 
 
 def startup_traceback(error: BaseException) -> str:
@@ -56,20 +59,21 @@ def startup_traceback(error: BaseException) -> str:
     return _format_traceback(error, None, lambda file: file.startswith(_PACKAGE_FOLDER) or "importlib" in file)
 
 
-def _format_traceback(error: BaseException, limit: int | None, left_out: Callable[[str], bool]) -> str:
+def _format_traceback(error: BaseException, limit: int | None, is_hidden: Callable[[str], bool]) -> str:
+    """Formats the traceback of an exception and of its causes, without the frames of hidden files."""
     try:
         trace = tracebacks.TracebackException.from_exception(error, limit=limit, compact=True)
-        each: tracebacks.TracebackException | None = trace
-        while each is not None:
-            each.stack[:] = [frame for frame in each.stack if not left_out(frame.filename)]
-            each = each.__cause__ or each.__context__
+        chained_trace: tracebacks.TracebackException | None = trace
+        while chained_trace is not None:
+            chained_trace.stack[:] = [frame for frame in chained_trace.stack if not is_hidden(frame.filename)]
+            chained_trace = chained_trace.__cause__ or chained_trace.__context__
         lines = list(trace.format())
-    except BaseException as broken:  # noqa: BLE001 - it reads the exception's attributes, which may raise anything
+    except BaseException as read_error:  # noqa: BLE001 - it reads the exception's attributes, which may raise anything
         frames = [
-            frame for frame in tracebacks.extract_tb(error.__traceback__, limit) if not left_out(frame.filename)
+            frame for frame in tracebacks.extract_tb(error.__traceback__, limit) if not is_hidden(frame.filename)
         ]
         lines = ["Traceback (most recent call last):\n", *tracebacks.format_list(frames)]
-        lines.append(f"{type(error).__name__}: (it cannot be shown: reading it raised {type(broken).__name__})\n")
+        lines.append(f"{type(error).__name__}: (it cannot be shown: reading it raised {type(read_error).__name__})\n")
     return _truncate("".join(lines), MAX_TRACEBACK_LENGTH)
 
 
@@ -80,9 +84,11 @@ def _truncate(text: str, limit: int) -> str:
 
 def describe_import_error(error: Exception) -> str:
     """Returns one line with an import error's type and message, and the file and line that raised it."""
-    what = tracebacks.format_exception_only(error)[-1].strip()
+    summary = tracebacks.format_exception_only(error)[-1].strip()
     if isinstance(error, SyntaxError):
-        return f"{what} ({error.filename}, line {error.lineno})"
+        return f"{summary} ({error.filename}, line {error.lineno})"
     # Skip the frames of the import system.
     frames = [frame for frame in tracebacks.extract_tb(error.__traceback__) if "importlib" not in frame.filename]
-    return f"{what} ({frames[-1].filename}, line {frames[-1].lineno})" if frames else what
+    if not frames:
+        return summary
+    return f"{summary} ({frames[-1].filename}, line {frames[-1].lineno})"

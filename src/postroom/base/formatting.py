@@ -19,7 +19,10 @@ NAMES_SHOWN = 3
 
 def first_line(text: str) -> str:
     """Returns the first line that is not empty, with unprintable characters escaped."""
-    return safe(next((line for line in text.splitlines() if line.strip()), "").strip())
+    for line in text.splitlines():
+        if line.strip():
+            return safe(line.strip())
+    return ""
 
 
 def prefix_with_name(name: str, text: str) -> str:
@@ -37,10 +40,12 @@ def pluralize(number: int, noun: str = "job") -> str:
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
-def format_names(names: Sequence[str], most: int = NAMES_SHOWN) -> str:
+def format_names(names: Sequence[str], limit: int = NAMES_SHOWN) -> str:
     """Returns the first few names, and how many are left out: ``a, b, c and 297 more``."""
-    shown = ", ".join(names[:most])
-    return f"{shown} and {len(names) - most:,} more" if len(names) > most else shown
+    text = ", ".join(names[:limit])
+    if len(names) > limit:
+        text += f" and {len(names) - limit:,} more"
+    return text
 
 
 def format_count(number: int | None) -> str:
@@ -60,25 +65,30 @@ def format_duration(seconds: float | None) -> str:
         return UNKNOWN
     if seconds < 1:
         return f"{1000 * max(seconds, 0):.0f} ms"
-    left = int(seconds)
+    remainder = int(seconds)
     parts = []
-    for unit, size in (("d", 86400), ("h", 3600), ("min", 60), ("s", 1)):
-        if left >= size:
-            parts.append(f"{left // size} {unit}")
-            left %= size
+    for unit, unit_seconds in (("d", 86400), ("h", 3600), ("min", 60), ("s", 1)):
+        if remainder >= unit_seconds:
+            parts.append(f"{remainder // unit_seconds} {unit}")
+            remainder %= unit_seconds
         elif parts:
             break
     return " ".join(parts[:2])
 
 
-def format_progress(its: Progress | None) -> str:
+def format_progress(progress: Progress | None) -> str:
     """Formats a handler's progress, as in ``3 of 10: page 3``. Returns ``UNKNOWN`` if there is none."""
-    if its is None:
+    if progress is None:
         return UNKNOWN
-    numbers = " of ".join(
-        _format_number(each) for each in (its.done, its.total) if its.done is not None and each is not None
-    )
-    return ": ".join(filter(None, (numbers, first_line(its.text)))) or UNKNOWN
+    parts = []
+    if progress.done is not None:
+        count = _format_number(progress.done)
+        if progress.total is not None:
+            count += f" of {_format_number(progress.total)}"
+        parts.append(count)
+    if text := first_line(progress.text):
+        parts.append(text)
+    return ": ".join(parts) or UNKNOWN
 
 
 def _format_number(value: float) -> str:
@@ -90,8 +100,11 @@ def format_time(seconds: float | None, zone: bool = False) -> str:
     ``UNKNOWN`` for None or a value out of range."""
     if seconds is None:
         return UNKNOWN
+    time_format = "%Y-%m-%d %H:%M:%S"
+    if zone:
+        time_format += " %Z"
     try:
-        return time.strftime("%Y-%m-%d %H:%M:%S %Z" if zone else "%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+        return time.strftime(time_format, time.localtime(seconds))
     except (OverflowError, ValueError, OSError):  # another program may have written any number
         return UNKNOWN
 
@@ -106,7 +119,7 @@ def format_payload(body: bytes, indent: int = -1) -> str:
 
 
 def payload_fields(message: Message) -> dict[str, Any]:
-    """Returns a body's fields for JSON output: ``format_payload``, or ``body`` in base64 if it is not JSON."""
+    """Returns a body's fields for JSON output: ``payload``, or ``body`` in base64 if it is not JSON."""
     try:
         parse(message.body)
     except BadBody:
@@ -116,4 +129,6 @@ def payload_fields(message: Message) -> dict[str, Any]:
 
 def truncate(text: str, width: int | None) -> str:
     """Truncates the text to ``width`` characters, the last of which is then an ellipsis. None means no limit."""
-    return text if width is None or len(text) <= width else text[: max(width - 1, 0)] + "…"
+    if width is None or len(text) <= width:
+        return text
+    return text[: max(width - 1, 0)] + "…"

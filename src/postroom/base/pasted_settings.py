@@ -26,6 +26,8 @@ _SCHEMES: Final = {
 }
 """Postroom's names for the schemes of Celery, dj-database-url and django-environ."""
 
+_DEFAULT_VHOST_PATHS: Final = ("/", "//", "/%2F", "/%2f")
+
 _HOSTS: Final = r"(?:(?:\[[\w:.%]+\]|[\w.%-]*)(?::\d+)?,)*(?:\[[\w:.%]+\]|[\w.%-]*)(?::\d+)?"
 
 _WITH_COMMENT: Final = rf"(?:^\W?sqlite:|@{_HOSTS}/|://{_HOSTS}/(?=[^@]*$))\S*\s+#|://[^/\s]+\s+#\s[^/]*$"
@@ -40,14 +42,15 @@ OWN_FILE: Final = (
 
 def strip_invisible(text: str) -> str:
     """Returns the text without surrounding white space, line ends and invisible characters."""
-    while (shorter := text.strip().strip(_INVISIBLE)) != text:
-        text = shorter
-    return text
+    while True:
+        stripped_text = text.strip().strip(_INVISIBLE)
+        if stripped_text == text:
+            return text
+        text = stripped_text
 
 
 def strip_quotes(text: str) -> str:
-    """Returns the text ``strip_invisible`` and without surrounding quotes, which ``docker run --env-file`` leaves in
-    a value."""
+    """Removes surrounding quotes, white space and invisible characters. ``docker run --env-file`` keeps quotes."""
     text = strip_invisible(text)
     while len(text) > 1 and text[0] + text[-1] in _QUOTES:
         text = strip_invisible(text[1:-1])
@@ -55,13 +58,17 @@ def strip_quotes(text: str) -> str:
 
 
 def bare_url(text: str) -> str:
-    """Returns the URL ``strip_quotes``, without a leading ``NAME=`` or ``psql``, and with its scheme in lower
-    case."""
+    """Returns the URL without quotes, without a leading ``NAME=`` or ``psql``, and with its scheme in lower case."""
     text = strip_quotes(text)
-    while ("=" in text or ": " in text or "psql" in text) and (before := re.match(_BEFORE_URL, text)):
-        text = strip_quotes(text[before.end() :])
+    while "=" in text or ": " in text or "psql" in text:
+        prefix = re.match(_BEFORE_URL, text)
+        if prefix is None:
+            break
+        text = strip_quotes(text[prefix.end() :])
     scheme, slashes, rest = text.partition("://")
-    return f"{scheme.lower()}://{rest}" if slashes and scheme.replace("+", "").isalnum() else text
+    if slashes and scheme.replace("+", "").isalnum():
+        return f"{scheme.lower()}://{rest}"
+    return text
 
 
 def as_text(url: object, name: str) -> str:
@@ -89,6 +96,11 @@ def broker_url(text: str, base: str) -> str:
         return _resolve_sqlite_url(url, base)
     if re.search(r"\s(?:\w+=)?[\"']?(?:postgres|amqp)\w*://", re.sub(r"[;,]\s+", ";", url)):
         raise SettingsError(f"the URL {masked_url(url)!r} is followed by a second one: give only one")
+    return _normalize_server_url(url)
+
+
+def _normalize_server_url(url: str) -> str:
+    """Converts a URL of Celery, SQLAlchemy, JDBC or a Django library to one of PostgreSQL or RabbitMQ."""
     scheme, slashes, rest = url.partition("://")
     is_jdbc = scheme == "jdbc:postgresql"
     if not slashes or not (is_jdbc or scheme.replace("+", "").replace("_", "").isalnum()):
@@ -119,14 +131,16 @@ def with_escaped_login(url: str) -> str:
 
     scheme, _, rest = url.partition("://")
     if scheme.startswith("smtp"):  # the path is an address, which has an @ of its own
-        parts = re.fullmatch(rf"(?s)(.*)@({_HOSTS}/[^/]*@.*)", rest)
+        match = re.fullmatch(rf"(?s)(.*)@({_HOSTS}/[^/]*@.*)", rest)
     elif re.match(rf"{_HOSTS}(?:[/?#]|$)", rest):
-        parts = None
+        match = None
     else:
-        parts = re.fullmatch(rf"(?s)(.*?)@({_HOSTS}(?:[/?].*)?)", rest)
-    if parts is None:
+        match = re.fullmatch(rf"(?s)(.*?)@({_HOSTS}(?:[/?].*)?)", rest)
+    if match is None:
         return url
-    return f"{scheme}://{quote(unquote_to_bytes(parts[1].encode(errors='replace')), safe=':')}@{parts[2]}"
+    login, location = match.groups()
+    raw_login = unquote_to_bytes(login.encode(errors="replace"))
+    return f"{scheme}://{quote(raw_login, safe=':')}@{location}"
 
 
 def _resolve_sqlite_url(url: str, base: str) -> str:
@@ -155,29 +169,43 @@ def _resolve_sqlite_url(url: str, base: str) -> str:
 def _merge_hosts(scheme: str, rest: str) -> str:
     """Merges Celery's list ``amqp://a/prod;amqp://b/prod`` into ``a,b/prod``. ``rest`` follows the first scheme.
     Raises SettingsError if the URLs differ in more than their hosts."""
-    first, *others = re.split(r"\s*[;,]\s*(?:py)?(amqps?|postgres|postgresql)://", rest)
-    hosts, settings = [], set()
-    for its_scheme, each in zip([scheme, *others[::2]], [first, *others[1::2]], strict=True):
-        login, at, place = (each.removesuffix(";") if others else each).rpartition("@")
-        host = re.split(r"[/?]", place)[0]
-        hosts.append(host if "=" in host or ";" not in host else host.strip(";").replace(";", ","))
-        before, after = login + at, place.removeprefix(host)
-        settings.add((its_scheme, before, "" if after in ("/", "//", "/%2F", "/%2f") else after))
-    if len(settings) > 1:
+    # Schemes alternate with the rest of their URLs.
+    pieces = [scheme, *re.split(r"\s*[;,]\s*(?:py)?(amqps?|postgres|postgresql)://", rest)]
+    schemes = pieces[::2]
+    addresses = pieces[1::2]
+    is_list = len(addresses) > 1
+    if is_list:
+        addresses = [address.removesuffix(";") for address in addresses]
+
+    hosts = []
+    logins = set()
+    paths = set()
+    for address in addresses:
+        _, _, location = address.rpartition("@")
+        login = address.removesuffix(location)
+        host = re.split(r"[/?]", location)[0]
+        path = location.removeprefix(host)
+        if "=" not in host:
+            host = host.strip(";").replace(";", ",")
+        hosts.append(host)
+        logins.add(login)
+        paths.add("" if path in _DEFAULT_VHOST_PATHS else path)
+    if len(set(schemes)) > 1 or len(logins) > 1 or len(paths) > 1:
         raise SettingsError(
             f"the URLs in the list {masked(f'{scheme}://{rest}')!r} differ in more than their hosts: write "
             f"{scheme}://user:password@host1,host2/name"
         )
-    if not others and re.search(r"[?&]\w+=", before):  # that @ may be in an option, and not before the hosts
+    if not is_list and re.search(r"[?&]\w+=", login):  # That @ may be in an option, and not before the hosts.
         return rest
-    return before + ",".join(hosts) + after
+    return login + ",".join(hosts) + path
 
 
 def _with_escaped_options(rest: str) -> str:
     """Escapes ``@`` and ``#`` in the options if the login is among them, as in ``db1/shop?user=a@b&password=c#d``."""
-    place, _, query = rest.partition("?")
-    if re.search(r"(?:^|&)(?:user|password|sslpassword)=", query) and re.fullmatch(
-        rf"(?s)(?:.*@)?{_HOSTS}(?:/[^/@:]*)?", place
-    ):
-        return f"{place}?{query.replace('@', '%40').replace('#', '%23')}"
-    return rest
+    location, _, query = rest.partition("?")
+    if not re.search(r"(?:^|&)(?:user|password|sslpassword)=", query):
+        return rest
+    if not re.fullmatch(rf"(?s)(?:.*@)?{_HOSTS}(?:/[^/@:]*)?", location):
+        return rest
+    query = query.replace("@", "%40").replace("#", "%23")
+    return f"{location}?{query}"

@@ -24,6 +24,8 @@ EXPECTED: Final = frozenset(
 )
 """States that are part of a deploy, of maintenance or of a long job. They are shown, but send no alert."""
 
+MAX_HEADLINE_LENGTH: Final = 300
+
 
 class Problem(Struct, frozen=True):
     """Something that is wrong now. Its texts may come from users, so escape them wherever you write them.
@@ -81,21 +83,28 @@ class Problem(Struct, frozen=True):
             return ""
         if self.state is CheckState.DEAD_LETTERS:
             return f"dead/?queue={quote(self.queue, safe='')}"
-        return f"queue/{quote(self.queue)}/{'flows/' if self.state is CheckState.FLOWS_WAITING else ''}"
+        if self.state is CheckState.FLOWS_WAITING:
+            return f"queue/{quote(self.queue)}/flows/"
+        return f"queue/{quote(self.queue)}/"
 
     def sentence(self, private: bool = False) -> str:
         """Returns ``what`` with the error. With ``private``, it includes the values from payloads."""
-        error = f"{'most frequent ' if len(self.errors) > 1 else ''}error: {self.error}" if self.error else ""
-        return "; ".join(filter(None, (self.what, self.private if private else "", error)))
+        clauses = [self.what]
+        if private:
+            clauses.append(self.private)
+        if self.error:
+            label = "most frequent error" if len(self.errors) > 1 else "error"
+            clauses.append(f"{label}: {self.error}")
+        return "; ".join(clause for clause in clauses if clause)
 
 
 def with_errors(problem: Problem, errors: Mapping[str, int]) -> Problem:
     """Returns a copy of the problem with the most frequent errors in ``errors`` and ``error``. The argument maps each
     error's ``signature`` to its count."""
-    frequent = tuple(headline(error) for error, _ in Counter(errors).most_common(MAX_ERRORS) if error)
-    return structs.replace(problem, error=frequent[0] if frequent else "", errors=frequent)
+    headlines = tuple(headline(error) for error, _ in Counter(errors).most_common(MAX_ERRORS) if error)
+    return structs.replace(problem, error=headlines[0] if headlines else "", errors=headlines)
 
 
 def headline(error: str) -> str:
     """Returns as much of an error or a signature as a problem shows."""
-    return truncate(first_line(error), 300)
+    return truncate(first_line(error), MAX_HEADLINE_LENGTH)

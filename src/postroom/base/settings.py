@@ -28,6 +28,12 @@ LIVE = "live"
 """The names of the built-in programs of ``postroom run``."""
 HISTORY_OFF: Final = "off"
 MIN_HISTORY_SIZE: Final = 10_000_000
+MAX_HISTORY_DAYS: Final = 3650
+MAX_SIZE: Final = 2**60
+SIZE_UNITS: Final = {"MB": 10**6, "GB": 10**9}
+DEFAULT_LIVE_PORT: Final = 8001
+MAX_RELEASE_LENGTH: Final = 100
+SHORT_COMMIT_LENGTH: Final = 12
 RELEASE_VARIABLES: Final = (
     "SENTRY_RELEASE",
     "HEROKU_BUILD_COMMIT",
@@ -96,18 +102,22 @@ class Settings(Struct):
         """The default port of ``postroom live``: the one in ``live_url``, or 8001."""
         host, colon, rest = self.live_url.partition(":")
         port = rest.partition("/")[0]
-        return int(port) if colon and not host and port.isdigit() else 8001
+        if colon and not host and port.isdigit():
+            return int(port)
+        return DEFAULT_LIVE_PORT
 
     def shown(self, name: str) -> str:
         """Returns a setting as text that contains no password."""
         value = getattr(self, name)
         if value is not None and name in ("encryption_keys", "live_secret", "alerts"):
             return "***"
-        return masked_url(value) if value and name in ("broker", "management") else masked(str(value))
+        if value and name in ("broker", "management"):
+            return masked_url(value)
+        return masked(str(value))
 
     def __repr__(self) -> str:
-        shown = (f"{name}={self.shown(name)}" for name in self.__struct_fields__ if name != "sources")
-        return f"Settings({', '.join(shown)}, sources={self.sources})"
+        fields = (f"{name}={self.shown(name)}" for name in self.__struct_fields__ if name != "sources")
+        return f"Settings({', '.join(fields)}, sources={self.sources})"
 
 
 SETTINGS = tuple(
@@ -147,9 +157,12 @@ def _parse_live_secret(value: object, source: str) -> str:
 def _parse_encryption_keys(value: object, source: str) -> tuple[str, ...]:
     from importlib.util import find_spec
 
-    listed = value if isinstance(value, list | tuple) else [value]
-    texts = [key.decode(errors="replace") if isinstance(key, bytes) else str(key) for key in listed]
-    keys = tuple(strip_quotes(key) for text in texts for key in strip_quotes(text).replace(",", " ").split())
+    entries = value if isinstance(value, list | tuple) else [value]
+    keys: list[str] = []
+    for entry in entries:
+        text = entry.decode(errors="replace") if isinstance(entry, bytes) else str(entry)
+        words = strip_quotes(text).replace(",", " ").split()
+        keys += [strip_quotes(word) for word in words]
     if not all(re.fullmatch(r"[A-Za-z0-9_-]{43}=", key) for key in keys):
         raise SettingsError(
             f"encryption_keys from {source} must be Fernet keys, the newest first. This prints one: python -c "
@@ -157,42 +170,53 @@ def _parse_encryption_keys(value: object, source: str) -> tuple[str, ...]:
         )
     if keys and find_spec("cryptography") is None:
         raise SettingsError(f"encryption_keys from {source} needs cryptography: pip install 'postroom[encryption]'")
-    return keys
+    return tuple(keys)
 
 
 def _parse_origins(value: object, source: str) -> list[str]:
     origins = value.split() if isinstance(value, str) else value
-    if not isinstance(origins, list | tuple) or not all(
-        isinstance(each, str) and each.startswith(("http://", "https://")) and each.count("/") == 2
-        for each in origins
-    ):
+    if not isinstance(origins, list | tuple) or not all(_is_origin(origin) for origin in origins):
         raise SettingsError(
             f'live_origins from {source} must be a list such as ["https://example.com"], not {masked(repr(value))}'
         )
     return list(origins)
 
 
+def _is_origin(value: object) -> bool:
+    """Returns whether the value is an HTTP or HTTPS URL without a path."""
+    return isinstance(value, str) and value.startswith(("http://", "https://")) and value.count("/") == 2
+
+
 def _parse_alerts(value: object, source: str) -> str:
+    # A webhook's query may contain other URLs, but none of a mail server.
+    """Returns the URL of a webhook or a mail server. It is a secret, so no error quotes it."""
     # A webhook's query may contain other URLs, but none of a mail server.
     if re.search(r"://(?:[^?]*[,;\s]['\"]?https?|.*[,;\s]['\"]?smtps?)://", str(value)):
         raise SettingsError(f"alerts from {source} has several URLs: give either one webhook or one mail server")
     url = with_escaped_login(bare_url(str(value)))
-    found = re.fullmatch(r"(http|smtp)s?://(?:[^/?#]*@)?(?:\[[\w:.%]+\]|[\w.-]+)(?::\d{0,5})?([/?#].*)?", url)
-    kind, path = (found[1], found[2] or "") if found else ("", "")
-    if not url.isprintable() or not (
-        (kind == "http" and " " not in path) or (kind == "smtp" and "@" in path.partition("?")[0])
-    ):
-        raise SettingsError(  # it is a secret, so it is not quoted
-            f"alerts from {source} must be a webhook (https://…), or a mail server with an address, such as"
-            " smtp://localhost/ops@example.com"
-        )
-    if url.startswith("smtp:") and (option := re.search(r"(?i)[?&](\w*(?:ssl|tls)|secure)=(?!false|0)", path)):
+    match = re.fullmatch(r"(http|smtp)s?://(?:[^/?#]*@)?(?:\[[\w:.%]+\]|[\w.-]+)(?::\d{0,5})?([/?#].*)?", url)
+    if match and url.isprintable():
+        protocol, path = match.groups("")
+        if protocol == "http" and " " not in path:
+            return url
+        recipient = path.partition("?")[0]
+        if protocol == "smtp" and "@" in recipient:
+            _check_mail_options(path, source, requires_tls=url.startswith("smtps:"))
+            return url
+    raise SettingsError(
+        f"alerts from {source} must be a webhook (https://…), or a mail server with an address, such as"
+        " smtp://localhost/ops@example.com"
+    )
+
+
+def _check_mail_options(path: str, source: str, *, requires_tls: bool) -> None:
+    option = re.search(r"(?i)[?&](\w*(?:ssl|tls)|secure)=(?!false|0)", path)
+    if option and not requires_tls:
         raise SettingsError(
             f"alerts from {source} has the unknown option {option[1]!r}: remove it, and write smtps:// to require TLS"
         )
-    if kind == "smtp" and re.search(r"[?&]from=(?![^&]+(?:@|%40)[^&])", path):
+    if re.search(r"[?&]from=(?![^&]+(?:@|%40)[^&])", path):
         raise SettingsError(f"alerts from {source} has a sender that is not an address: write ?from=app@example.com")
-    return url
 
 
 def _parse_management(value: object, source: str) -> str:
@@ -200,7 +224,8 @@ def _parse_management(value: object, source: str) -> str:
 
 
 def _parse_outbox(value: object, source: str) -> str:
-    if re.search(r"[/@=]", text := str(value)):
+    text = str(value)
+    if re.search(r"[/@=]", text):
         raise SettingsError(
             f"outbox from {source} is {masked_url(bare_url(text))!r}: write module:function, which opens a connection"
             " to that database"
@@ -223,7 +248,9 @@ def _parse_dashboard_url(value: object, source: str) -> str:
 def _parse_release(value: object, source: str) -> str:
     text = "".join(character if character.isprintable() else "?" for character in str(value).strip())
     is_commit = len(text) == 40 and set(text) <= set("0123456789abcdef")
-    return text[: 12 if is_commit else 100]
+    if is_commit:
+        return text[:SHORT_COMMIT_LENGTH]
+    return text[:MAX_RELEASE_LENGTH]
 
 
 def _parse_history(value: object, source: str) -> str:
@@ -241,19 +268,26 @@ def _parse_history(value: object, source: str) -> str:
 def _parse_history_days(value: object, source: str) -> float:
     with suppress(ValueError):
         days = value / timedelta(days=1) if isinstance(value, timedelta) else float(str(value))
-        if 0 < days <= 3650:
+        if 0 < days <= MAX_HISTORY_DAYS:
             return days
-    raise SettingsError(f"history_days from {source} is {value!r}: give a number above 0 and up to 3650")
+    raise SettingsError(
+        f"history_days from {source} is {value!r}: give a number above 0 and up to {MAX_HISTORY_DAYS}"
+    )
 
 
 def size_in_bytes(value: object) -> int | None:
     """Parses a number of bytes, or a size such as "500MB" or "2GB". Returns None if the value is neither."""
     text = str(value).upper().strip()
-    unit = {"MB": 10**6, "GB": 10**9}.get(text[-2:], 1)
-    with suppress(ValueError):
-        if 0 <= (size := float(text if unit == 1 else text[:-2]) * unit) < 2**60:
-            return int(size)
-    return None
+    suffix = text[-2:]
+    if suffix in SIZE_UNITS:
+        text = text.removesuffix(suffix)
+    try:
+        size = float(text) * SIZE_UNITS.get(suffix, 1)
+    except ValueError:
+        return None
+    if not 0 <= size < MAX_SIZE:
+        return None
+    return int(size)
 
 
 def _parse_history_size(value: object, source: str) -> int:

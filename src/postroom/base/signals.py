@@ -5,6 +5,8 @@ from typing import Literal
 
 from .system.durations import in_seconds
 
+MAX_RETRY_DELAY = 365 * 86400  # seconds
+
 
 class Signal(Exception):
     """The base class of the exceptions that a handler raises on purpose. ``reason`` is a text for people."""
@@ -39,7 +41,7 @@ class Retry(Signal):
         hold: bool | Literal["queue"] = False,
     ) -> None:
         seconds: float = in_seconds(after)
-        if not 0 <= seconds <= 365 * 86400:
+        if not 0 <= seconds <= MAX_RETRY_DELAY:
             raise ValueError(f"Retry(after={after!r}): give seconds or a timedelta, from 0 to a year")
         if max_attempts is not None and max_attempts < 1:
             raise ValueError(f"Retry(max_attempts={max_attempts!r}): it must be at least 1")
@@ -111,5 +113,5 @@ class ShuttingDown(BaseException):
 
 
 # Results of tasks store an exception by its path, and processes of release 0.3 and earlier must find it too.
-for _kind in (Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached):
-    _kind.__module__ = "postroom.queues.signals"
+for _signal_class in (Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached):
+    _signal_class.__module__ = "postroom.queues.signals"

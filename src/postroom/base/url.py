@@ -17,6 +17,9 @@ _KEYWORD: Final = (
 _SCHEMES_WITH_USERS: Final = ("amqp", "postgres", "sqlite", "memory")
 """In these URLs a login without a colon is a user. Elsewhere it may be a token."""
 
+MAX_NAMESPACE_LENGTH: Final = 40
+MAX_PORT_DIGITS: Final = 5
+
 
 class SQLAlchemyURL(Protocol):
     def render_as_string(self, hide_password: bool = ...) -> str: ...
@@ -47,18 +50,20 @@ def split(url: str) -> UrlParts:
     hexadecimal digits has a meaning there: ``%25`` is ``%``. Raises SettingsError, which never quotes the password.
     """
     scheme, _, rest = url.partition("://")
-    login, _, place = rest.rpartition("@")
+    login, _, location = rest.rpartition("@")
     user, _, password = login.partition(":")
-    place, _, query = place.partition("?")
-    hosts, _, path = place.partition("/")
+    location, _, query = location.partition("?")
+    hosts, _, path = location.partition("/")
     if not is_utf8(url):
         raise SettingsError(f"the URL {masked(url)!a} holds bytes that are not UTF-8: write them with percent signs")
-    if any(mark in user for mark in "/?#") or "#" in place + query:
+    if any(mark in user for mark in "/?#") or "#" in location + query:
         raise SettingsError(
             f"the URL {masked(url)!r} has an @ or a # after its host: write %40 for @ and %23 for # there"
         )
     # The server's errors would quote a password that is taken for a part of a name.
-    names = (login if re.match(r"\d+[/;]", password) else user) + place
+    names = user + location
+    if re.match(r"\d+[/;]", password):  # The supposed login is probably a host with its port and options.
+        names = login + location
     if re.search(r"(?i)(?:password|pwd)\s*=", names) or re.search(r"(?i)[;,?\s](?:password|pwd)\s*=", query):
         raise SettingsError(f"the URL {masked(url)!r} has misplaced options: write ?name=value&name=value")
     return UrlParts(scheme, _percent_decode(user), _percent_decode(password), hosts, path, query)
@@ -73,14 +78,14 @@ def _percent_decode(text: str) -> str:
         return text
 
 
-def unknown_option(url: str, name: str, known: Sequence[str], advice: str = "") -> SettingsError:
+def unknown_option(url: str, name: str, valid_names: Sequence[str], advice: str = "") -> SettingsError:
     """Returns the error for an option that the broker does not take. ``advice`` says what to write instead."""
-    shown = masked(url)
-    if not re.search(rf"[?&]{re.escape(name)}(?:[=&]|$)", shown):  # it may be a part of the password
-        hint = f": {advice}" if advice else did_you_mean(name, known)
-        return SettingsError(f"the URL {shown!r} has an unknown option (in a password, write %26 for &){hint}")
-    hint = f": {advice}" if advice else did_you_mean(name, known, otherwise=": remove it")
-    return SettingsError(f"the URL {shown!r} has the unknown option {name!r}{hint}")
+    safe_url = masked(url)
+    if not re.search(rf"[?&]{re.escape(name)}(?:[=&]|$)", safe_url):  # it may be a part of the password
+        hint = f": {advice}" if advice else did_you_mean(name, valid_names)
+        return SettingsError(f"the URL {safe_url!r} has an unknown option (in a password, write %26 for &){hint}")
+    hint = f": {advice}" if advice else did_you_mean(name, valid_names, otherwise=": remove it")
+    return SettingsError(f"the URL {safe_url!r} has the unknown option {name!r}{hint}")
 
 
 def without_login(url: str) -> str:
@@ -95,25 +100,43 @@ def masked(text: str) -> str:
     A password may contain any character, so its end cannot be told. This errs on hiding too much: everything from
     the login's first colon to the last ``@``, and all that follows ``password=`` or a similar keyword, a port that
     is not a number, or a scheme without ``//``."""
-    start, end = _login_span(text)
-    cuts = [found.end() for found in re.finditer(_KEYWORD, text)]
-    if slashless := re.search(r"(?i)(?:amqp|postgres|postgresql|http|smtp)s?:", text.partition("://")[0]):
-        cuts.append(slashless.end())
-    if end or "://" in text:
-        cuts += _find_invalid_ports(text, end + 1 if end else text.index("://") + 3)
-    if not cuts:
-        return f"{text[:start]}***{text[end:]}" if start < end else text
-    cut = min(cuts)
-    namespace = re.search(r"&namespace=[\w-]+\Z", text[cut:])  # it stays, because it distinguishes brokers
-    shown = text[:cut]
-    if start < min(end, cut):
-        shown = f"{text[:start]}***{text[end:cut]}" if end < cut else text[:start]
-    return f"{shown}***{namespace[0] if namespace else ''}"
+    login_start, login_end = _login_span(text)
+    tail_start = _find_secret_tail(text, login_end)
+    if tail_start is None:
+        if login_start < login_end:
+            return f"{text[:login_start]}***{text[login_end:]}"
+        return text
+
+    if login_start >= min(login_end, tail_start):  # No login precedes the tail.
+        head = text[:tail_start]
+    elif login_end < tail_start:
+        head = f"{text[:login_start]}***{text[login_end:tail_start]}"
+    else:  # The tail begins within the login.
+        head = text[:login_start]
+    # The namespace stays, because it distinguishes brokers.
+    if namespace := re.search(r"&namespace=[\w-]+\Z", text[tail_start:]):
+        return f"{head}***{namespace[0]}"
+    return f"{head}***"
 
 
 def masked_url(value: str) -> str:
     """Returns a URL with its passwords masked, or ``***`` for any other value, which may be a password."""
-    return masked(value) if re.match(r"(?:jdbc:)?[A-Za-z][\w+.-]*://|(?:amqp|postgres|http)\w*:", value) else "***"
+    if re.match(r"(?:jdbc:)?[A-Za-z][\w+.-]*://|(?:amqp|postgres|http)\w*:", value):
+        return masked(value)
+    return "***"
+
+
+def _find_secret_tail(text: str, login_end: int) -> int | None:
+    """Returns the index from which the whole rest of the text may be a password, or None."""
+    starts = [match.end() for match in re.finditer(_KEYWORD, text)]
+    prefix, separator, _ = text.partition("://")
+    if incomplete_scheme := re.search(r"(?i)(?:amqp|postgres|postgresql|http|smtp)s?:", prefix):
+        starts.append(incomplete_scheme.end())
+    if login_end:
+        starts += _find_invalid_ports(text, login_end + 1)
+    elif separator:
+        starts += _find_invalid_ports(text, len(prefix + separator))
+    return min(starts, default=None)
 
 
 def _login_span(text: str) -> tuple[int, int]:
@@ -121,25 +144,30 @@ def _login_span(text: str) -> tuple[int, int]:
     end = max(text.rfind("@"), 0)
     start = 0
     # Prose may precede the URL, but a login without a scheme may not: its password could contain "://".
-    if url := re.match(r"(?:[^:]|:\s|(?<=jdbc):)*?://", text[:end]):
-        start = url.end()
-    if separator := re.search("[:;]" if url else ":", text[start:end]):  # a semicolon is a mistyped colon
+    if prefix := re.match(r"(?:[^:]|:\s|(?<=jdbc):)*?://", text[:end]):
+        start = prefix.end()
+    separator_pattern = "[:;]" if prefix else ":"  # In a URL, a semicolon is a mistyped colon.
+    if separator := re.search(separator_pattern, text[start:end]):
         return start + separator.end(), end
-    if url and "/" not in text[start:end] and not any(scheme in url[0] for scheme in _SCHEMES_WITH_USERS):
+    if prefix and "/" not in text[start:end] and not any(scheme in prefix[0] for scheme in _SCHEMES_WITH_USERS):
         return start, end
     return end, end
 
 
 def _find_invalid_ports(text: str, start: int) -> list[int]:
     """Returns where ports start that are not numbers. Such a port is probably a password without its ``@host``."""
-    wrong = []
-    for host in re.split(r"/|\?[A-Za-z_]+=", text[start:])[0].split(","):
-        address = host.find("]") + 1 if host.startswith("[") else 0  # the length of an IPv6 address
-        name, colon, port = host[address:].partition(":")
-        if colon and not (port.isascii() and port.isdigit() and len(port) <= 5):
-            wrong.append(start + address + len(name) + 1)
+    positions = []
+    hosts = re.split(r"/|\?[A-Za-z_]+=", text[start:])[0]
+    for host in hosts.split(","):
+        ipv6_length = 0
+        if host.startswith("["):
+            ipv6_length = host.find("]") + 1
+        name, colon, port = host[ipv6_length:].partition(":")
+        is_valid = port.isascii() and port.isdigit() and len(port) <= MAX_PORT_DIGITS
+        if colon and not is_valid:
+            positions.append(start + ipv6_length + len(name) + 1)
         start += len(host) + 1
-    return wrong
+    return positions
 
 
 def in_namespace(url: str, namespace: str) -> str:
@@ -148,38 +176,52 @@ def in_namespace(url: str, namespace: str) -> str:
     scheme, _, rest = url.partition("://")
     if not namespace or scheme == "memory":
         return url
-    if scheme != "sqlite":
-        _, _, query = rest.rpartition("@")[2].partition("?")
-        if "namespace=" in query:
-            return url
-        return f"{url}{'&' if query else '?'}namespace={namespace}"
-    before, dot, suffix = url.rpartition(".") if "." in url.rpartition("/")[2] else (url, "", "")
-    if before.endswith(f".{namespace}"):
+    if scheme == "sqlite":
+        return _add_namespace_to_file(url, namespace)
+    _, _, location = rest.rpartition("@")
+    _, _, query = location.partition("?")
+    if "namespace=" in query:
         return url
-    added = f"{before}.{namespace}{dot}{suffix}"
+    separator = "&" if query else "?"
+    return f"{url}{separator}namespace={namespace}"
+
+
+def _add_namespace_to_file(url: str, namespace: str) -> str:
+    _, _, file_name = url.rpartition("/")
+    if "." not in file_name:
+        return f"{url}.{namespace}"
+    stem, _, suffix = url.rpartition(".")
+    if stem.endswith(f".{namespace}"):
+        return url
+    new_url = f"{stem}.{namespace}.{suffix}"
     if suffix == namespace and suffix not in ("db", "sqlite", "sqlite3"):
         from pathlib import Path
 
         # A name without an extension ends in its namespace. Releases up to 0.3 added it again, and a file that
         # they have created stays in use.
-        return added if Path(added.removeprefix("sqlite:///")).exists() else url
-    return added
+        if not Path(new_url.removeprefix("sqlite:///")).exists():
+            return url
+    return new_url
 
 
 def namespace_of(url: str) -> str:
     """Returns the namespace in the URL of a server, or an empty string. Raises SettingsError."""
     from urllib.parse import parse_qsl
 
-    return validate_namespace(dict(parse_qsl(split(url).query)).get("namespace", ""), "the broker URL")
+    options = dict(parse_qsl(split(url).query))
+    return validate_namespace(options.get("namespace", ""), "the broker URL")
 
 
 def validate_namespace(namespace: object, source: str) -> str:
     """Returns the namespace, which may be empty. Raises SettingsError, naming its ``source``, unless it is a string
     of up to 40 letters, digits, hyphens and underscores."""
-    text = namespace if isinstance(namespace, str) else " "
-    if text and not (len(text) <= 40 and text.isascii() and text.replace("-", "").replace("_", "").isalnum()):
-        raise SettingsError(f"namespace from {source} is {namespace!r}: give up to 40 letters, digits, - and _")
-    return text
+    if isinstance(namespace, str) and len(namespace) <= MAX_NAMESPACE_LENGTH and namespace.isascii():
+        letters = namespace.replace("-", "").replace("_", "")
+        if not namespace or letters.isalnum():
+            return namespace
+    raise SettingsError(
+        f"namespace from {source} is {namespace!r}: give up to {MAX_NAMESPACE_LENGTH} letters, digits, - and _"
+    )
 
 
 def is_loopback(host: str) -> bool:

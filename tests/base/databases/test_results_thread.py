@@ -19,7 +19,7 @@ def in_one_batch(calls):
         assert queued.wait(PATIENCE)
         for query in queries:
             statements.append(query.statement)
-            query.found = int(query.statement != "obsolete") if query.changes else [query.values]
+            query.result = int(query.statement != "obsolete") if query.changes else [query.values]
             query.error = ValueError() if query.statement == "wrong" else None
 
     async def call_all():

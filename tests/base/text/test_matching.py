@@ -55,7 +55,7 @@ def test_an_address_matches_as_a_whole(text: str, found: bool, words: bool) -> N
 def test_only_a_search_finds_one_of_several_joined_words(
     value: str, text: str, as_whole: bool, as_word: bool
 ) -> None:
-    assert (Value(value).in_text(text), Value(value, words=True).in_text(text)) == (as_whole, as_word)
+    assert (Value(value).in_text(text), Value.for_search(value).in_text(text)) == (as_whole, as_word)
 
 
 @pytest.mark.parametrize(

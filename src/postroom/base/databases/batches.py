@@ -12,10 +12,10 @@ def delete_in_batches(oldest: Callable[[], object], delete: Callable[[], int]) -
 
     If the oldest row has gone during a rest, another process is at work, and this one leaves the backlog to it. The
     process that has deleted last sees no change, so one of them always continues."""
-    expected = oldest()
-    while expected and delete():
-        expected = oldest()
-        if expected:
+    oldest_row = oldest()
+    while oldest_row and delete():
+        oldest_row = oldest()
+        if oldest_row:
             yield
-            if oldest() != expected:
+            if oldest() != oldest_row:
                 return

@@ -30,9 +30,12 @@ class ConnectionTarget(Struct, frozen=True):
     @classmethod
     def of(cls, connection: Any) -> Self:
         """Returns the server, database and user of a connection to PostgreSQL. Empty for other drivers."""
-        address, login = getattr(connection, "_addr", None), getattr(connection, "_params", None)
+        address = getattr(connection, "_addr", None)
+        login = getattr(connection, "_params", None)
         if address and login is not None:  # asyncpg has no public attributes for them
-            host, port = address if isinstance(address, tuple) else (address, 0)
+            if not isinstance(address, tuple):  # It is the path of a Unix socket.
+                address = (address, 0)
+            host, port = address
             superuser = getattr(connection.get_settings(), "is_superuser", None)
             return cls(host, port, login.database, login.user, is_superuser=superuser == "on")
         info: Any = getattr(connection, "info", None)
@@ -57,10 +60,16 @@ class DatabaseKind(StrEnum):
 
 
 class ConnectionPool(Struct, frozen=True, array_like=True):
-    """A pool of database connections in one process. It is ``enough_for`` so many events at a time, of plain
-    handlers, of async ones or of both. ``shortage`` tells users what happens with more events, and what to raise.
+    """A pool of database connections in one process.
 
-    It opens ``min_size`` connections at once, and keeps up to ``max_idle`` open after their use."""
+    Attributes:
+        enough_for: The number of events that it can serve at a time.
+        shortage: A text that tells users what happens with more events, and which setting to raise.
+        for_plain: Whether synchronous handlers use it.
+        for_async: Whether async handlers use it.
+        min_size: The number of connections that it opens at once.
+        max_idle: The number of connections that it keeps open after their use.
+    """
 
     enough_for: int
     shortage: str
@@ -87,11 +96,12 @@ def row_count(cursor: Any) -> int:
 def is_in_transaction(connection: Any) -> bool | None:
     """Returns whether a driver's connection is in a transaction, or None if the driver does not tell. It sends
     nothing, and a closed connection is in none."""
-    if (pgconn := getattr(connection, "pgconn", None)) is not None:  # psycopg 3, whose ``info`` is slower
+    pgconn = getattr(connection, "pgconn", None)
+    if pgconn is not None:  # psycopg 3, whose ``info`` is slower
         return bool(not connection.closed and pgconn.transaction_status != IDLE)
     if hasattr(connection, "in_transaction"):  # SQLite
         return bool(connection.in_transaction)
-    if hasattr(getattr(connection, "info", None), "transaction_status"):
+    if hasattr(getattr(connection, "info", None), "transaction_status"):  # psycopg2
         return bool(not connection.closed and connection.info.transaction_status != IDLE)
     if not hasattr(connection, "is_in_transaction"):
         return None
@@ -104,12 +114,12 @@ def is_in_transaction(connection: Any) -> bool | None:
 def override_attributes(connection: Any, attributes: dict[str, Any]) -> Callable[[], None]:
     """Sets each of the ``attributes`` that the connection has, and skips the others. Returns a function that restores
     the previous values."""
-    before = {name: getattr(connection, name) for name in attributes if hasattr(connection, name)}
-    for name in before:
+    previous_values = {name: getattr(connection, name) for name in attributes if hasattr(connection, name)}
+    for name in previous_values:
         setattr(connection, name, attributes[name])
 
     def restore() -> None:
-        for name, value in reversed(before.items()):
+        for name, value in reversed(previous_values.items()):
             setattr(connection, name, value)
 
     return restore

@@ -94,21 +94,21 @@ class Dialect(Struct, frozen=True):
 
     def missing_tables(self, execute: Callable[[str], Sequence[Any]]) -> list[str]:
         """Returns the names of Postroom's tables that the database lacks."""
-        existing = {name for (name,) in execute(_LIST_TABLES[self.vendor])}
-        return [table for table in TABLES if table not in existing]
+        existing_tables = {name for (name,) in execute(_LIST_TABLES[self.vendor])}
+        return [table for table in TABLES if table not in existing_tables]
 
     def create_statements(self, tables: Iterable[str] = TABLES) -> list[str]:
         """Returns the idempotent statements that create these tables and their indexes."""
-        result = []
+        statements = []
         for table in tables:
             columns = [column.format(**_TYPES[self.vendor]) for column in COLUMNS[table]]
             indexes = INDEXES.get(table, {}).items()
             if self.vendor == "mysql":  # MySQL has no CREATE INDEX IF NOT EXISTS
                 columns += [f"INDEX {name} ({keys})" for name, keys in indexes]
-            result.append(f"CREATE TABLE IF NOT EXISTS {table} (\n    " + ",\n    ".join(columns) + "\n)")
+            statements.append(f"CREATE TABLE IF NOT EXISTS {table} (\n    " + ",\n    ".join(columns) + "\n)")
             if self.vendor != "mysql":
-                result += [f"CREATE INDEX IF NOT EXISTS {name} ON {table} ({keys})" for name, keys in indexes]
-        return result
+                statements += [f"CREATE INDEX IF NOT EXISTS {name} ON {table} ({keys})" for name, keys in indexes]
+        return statements
 
 
 def error_code(error: BaseException) -> object:
@@ -117,25 +117,29 @@ def error_code(error: BaseException) -> object:
     cause = error.__cause__ or error
     if cause.args and isinstance(cause.args[0], int):
         return cause.args[0]
-    sqlite = getattr(cause, "sqlite_errorcode", None)
-    if sqlite is not None:
-        return sqlite & 0xFF  # without the extended code
-    names = ("sqlstate", "pgcode", "errno")  # of psycopg, psycopg2 and mariadb
-    return next((code for name in names if (code := getattr(cause, name, None)) is not None), None)
+    sqlite_code = getattr(cause, "sqlite_errorcode", None)
+    if sqlite_code is not None:
+        return sqlite_code & 0xFF  # without the extended code
+    for attribute in ("sqlstate", "pgcode", "errno"):  # of psycopg, psycopg2 and mariadb
+        code = getattr(cause, attribute, None)
+        if code is not None:
+            return code
+    return None
 
 
 def dialect_of(connection: Any) -> Dialect:
     """Returns the dialect of a DB-API connection. Raises PostroomError if its driver is not supported."""
     # An instrumented connection may be a subclass of the driver's.
-    modules = (kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__)
+    modules = (cls.__module__.partition(".")[0] for cls in connection.__class__.__mro__)
     driver = next((module for module in modules if module in _VENDORS), None)
     if driver is None:
-        kind = type(connection)
+        cls = type(connection)
         raise PostroomError(
-            f"{kind.__module__}.{kind.__qualname__} is not a connection that the outbox supports: {SUPPORTED}"
+            f"{cls.__module__}.{cls.__qualname__} is not a connection that the outbox supports: {SUPPORTED}"
         )
     module = import_module(driver)
-    return Dialect(_VENDORS[driver], "?" if module.paramstyle == "qmark" else "%s", module.Error)
+    placeholder = "?" if module.paramstyle == "qmark" else "%s"
+    return Dialect(vendor=_VENDORS[driver], mark=placeholder, error=module.Error)
 
 
 def vendor_of(dialect: str) -> str:

@@ -82,11 +82,16 @@ class PostgreSQL(DriverConnection):
             return
         poll = select.poll()
         poll.register(pgconn.socket, select.POLLIN)
-        while pgconn.transaction_status == _ACTIVE and (left := until - time.monotonic()) > 0:
+        while pgconn.transaction_status == _ACTIVE:
+            timeout = until - time.monotonic()
+            if timeout <= 0:
+                return
             if pgconn.is_busy():
-                poll.poll(left * 1000)
+                poll.poll(timeout * 1000)
                 pgconn.consume_input()
-            elif (result := pgconn.get_result()) is None or result.status in _COPYING:
+                continue
+            result = pgconn.get_result()
+            if result is None or result.status in _COPYING:
                 return
 
 
@@ -108,9 +113,10 @@ class AsyncSQLite(DriverConnection):
 
     def cancel(self) -> None:
         # The method awaits nothing. A task would run it too late, when SQLAlchemy has begun to close the connection.
-        if inspect.iscoroutine(interrupting := self._connection.interrupt()):
-            with closing(interrupting), suppress(StopIteration, ValueError):  # the latter if it is closed
-                interrupting.send(None)
+        coroutine = self._connection.interrupt()
+        if inspect.iscoroutine(coroutine):
+            with closing(coroutine), suppress(StopIteration, ValueError):  # the latter if it is closed
+                coroutine.send(None)
 
 
 class MariaDB(DriverConnection):
@@ -125,12 +131,14 @@ class MariaDB(DriverConnection):
 
     def cancel(self) -> Callable[[], None]:
         session = self._connection.thread_id
-        return partial(self._kill, session() if callable(session) else session)
+        if callable(session):  # It is a method in some drivers.
+            session = session()
+        return partial(self._kill, session)
 
     def _kill(self, session: int) -> None:
         """Kills the statement that the server's ``session`` is running, if any, through a second connection. It asks
         the server whether there is one, because the drivers do not tell."""
-        with self._connect() as other, closing(other.cursor()) as cursor:
+        with self._connect() as connection, closing(connection.cursor()) as cursor:
             cursor.execute(f"{_IS_RUNNING} AND id = {session:d}")
             if cursor.fetchall():
                 cursor.execute(f"KILL QUERY {session:d}")

@@ -35,18 +35,24 @@ Statement = tuple[str, Sequence[Any]]
 
 
 class Query(Struct, eq=False):
-    """A statement. ``found`` gets the rows, or their number if it ``changes`` rows. ``locked`` is set if its
-    ``error`` is that another transaction has locked a row.
+    """A statement, and its outcome once it has run.
 
-    Queries with ``after_commit`` are the last ones of their batch. They must see the batch's changes, and all that
-    other processes have committed before those. ``epoch`` is described in ``ResultsThread.fenced``."""
+    Attributes:
+        changes: Whether the statement changes rows.
+        after_commit: Whether it runs at the end of its batch. It must then see the batch's changes, and all that
+            other processes have committed before those.
+        epoch: The database's epoch in which it must run. See ``ResultsThread.fenced``.
+        result: The rows that it has read, or the number that it has changed.
+        error: The exception, if it has failed.
+        locked: Whether it has failed because another transaction has locked a row.
+    """
 
     statement: str
     values: Sequence[Any]
     changes: bool
     after_commit: bool = False
     epoch: str = ""
-    found: Any = None
+    result: Any = None
     error: Exception | None = None
     locked: bool = False
 
@@ -63,20 +69,20 @@ class _QueryRequest(Struct, eq=False):
 class ResultsThread:
     """Implements ``brokers.base.ResultsTable``.
 
-    ``carry_out`` runs a batch of queries and stores each one's result or error; if it raises, the whole batch fails.
-    ``failure`` converts an error into a BrokerError. ``disconnect`` is called when the thread is idle."""
+    ``run_batch`` runs a batch of queries and stores each one's result or error; if it raises, the whole batch fails.
+    ``convert_error`` converts an error into a BrokerError. ``disconnect`` is called when the thread is idle."""
 
     def __init__(
         self,
-        carry_out: Callable[[list[Query]], None],
-        failure: Callable[[Exception], BrokerError],
+        run_batch: Callable[[list[Query]], None],
+        convert_error: Callable[[Exception], BrokerError],
         disconnect: Callable[[], None],
     ) -> None:
-        self._carry_out = carry_out
-        self._failure = failure
+        self._run_batch = run_batch
+        self._convert_error = convert_error
         self._epoch = ""
         self._thread: ServiceThread[_QueryRequest] = ServiceThread(
-            "postroom-results", self._work, disconnect, IDLE_TIMEOUT
+            "postroom-results", self._serve, disconnect, IDLE_TIMEOUT
         )
 
     def fenced(self, epoch: str) -> Self:
@@ -89,67 +95,71 @@ class ResultsThread:
         return view
 
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
-        return self._run((statement, values), changes, None)[0]
+        result, _ = self._run((statement, values), changes=changes, check=None)
+        return result
 
     async def call_async(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
         """Runs a statement and returns its rows, or their number if it ``changes`` rows. Retries while a row is
         locked, and blocks no thread of the caller's. The caller must limit how long it waits. Raises BrokerError."""
-        return (await self._run_async((statement, values), changes, None))[0]
+        result, _ = await self._run_async((statement, values), changes=changes, check=None)
+        return result
 
     def change_and_check(self, change: Statement, check: Statement) -> tuple[int, Any]:
         """Commits a change and then runs the read ``check``, in one round trip. Returns the number of changed rows
         and the rows found. Of the callers that share a commit and a check, the first that has changed a row acts
         for the later ones, which get None. If it has stopped waiting, its retry must repeat the call. A caller that
         has changed nothing acts for nobody, because its retry may already be over."""
-        return self._run(change, True, check)
+        return self._run(change, changes=True, check=check)
 
     async def change_and_check_async(self, change: Statement, check: Statement) -> tuple[int, Any]:
-        return await self._run_async(change, True, check)
+        return await self._run_async(change, changes=True, check=check)
 
-    def _run(self, statement: Statement, changes: bool, check: Statement | None) -> tuple[Any, Any]:
-        until = time.monotonic() + STATEMENT_TIMEOUT
+    def _run(self, statement: Statement, *, changes: bool, check: Statement | None) -> tuple[Any, Any]:
+        deadline = time.monotonic() + STATEMENT_TIMEOUT
         while True:
-            answered = gate()
+            completion = gate()
             request = _QueryRequest(
-                Query(*statement, changes, epoch=self._epoch), _make_check_query(check), answered.open
+                Query(*statement, changes=changes, epoch=self._epoch), _make_check_query(check), completion.open
             )
             self._thread.put(request)
-            if not answered.wait(2 * STATEMENT_TIMEOUT):
+            if not completion.wait(2 * STATEMENT_TIMEOUT):
                 raise BrokerError(f"the table of results was busy for {2 * STATEMENT_TIMEOUT:g} s: try again later")
-            if not request.query.locked or time.monotonic() >= until:
-                return self._answer_to(request.query), self._answer_to(request.check)
+            if not request.query.locked or time.monotonic() >= deadline:
+                return self._get_result(request.query), self._get_result(request.check)
             sleep(LOCK_RETRY_INTERVAL)
 
-    async def _run_async(self, statement: Statement, changes: bool, check: Statement | None) -> tuple[Any, Any]:
+    async def _run_async(self, statement: Statement, *, changes: bool, check: Statement | None) -> tuple[Any, Any]:
         import asyncio
 
-        until = time.monotonic() + STATEMENT_TIMEOUT
+        deadline = time.monotonic() + STATEMENT_TIMEOUT
         while True:
-            answered = asyncio.Event()
-            query = Query(*statement, changes, epoch=self._epoch)
-            request = _QueryRequest(query, _make_check_query(check), answered.set, asyncio.get_running_loop())
+            completion = asyncio.Event()
+            query = Query(*statement, changes=changes, epoch=self._epoch)
+            request = _QueryRequest(query, _make_check_query(check), completion.set, asyncio.get_running_loop())
             self._thread.put(request)
-            await answered.wait()
-            if not request.query.locked or time.monotonic() >= until:
-                return self._answer_to(request.query), self._answer_to(request.check)
+            await completion.wait()
+            if not request.query.locked or time.monotonic() >= deadline:
+                return self._get_result(request.query), self._get_result(request.check)
             await asyncio.sleep(LOCK_RETRY_INTERVAL)
 
-    def _answer_to(self, query: Query | None) -> Any:
+    def _get_result(self, query: Query | None) -> Any:
         if query is None:
             return None
         if query.error is not None:
-            raise self._failure(query.error) from query.error
-        return query.found if query.changes else list(query.found)  # other callers may have the same list
+            raise self._convert_error(query.error) from query.error
+        if query.changes:
+            return query.result
+        return list(query.result)  # other callers may have the same list
 
     def close(self) -> None:
         """Disconnects. The next statement connects again."""
         self._thread.close(IDLE_TIMEOUT)
 
-    def _work(self, requests: list[_QueryRequest]) -> None:
-        for first in range(0, len(requests), MAX_BATCH_SIZE):
-            batch = requests[first : first + MAX_BATCH_SIZE]
+    def _serve(self, requests: list[_QueryRequest]) -> None:
+        for start in range(0, len(requests), MAX_BATCH_SIZE):
+            batch = requests[start : start + MAX_BATCH_SIZE]
             try:
-                self._carry_out(_share_reads(batch))
+                self._run_batch(_share_reads(batch))
             except Exception as error:  # noqa: BLE001 - raised in the caller's thread
                 for request in batch:
                     request.query.error = request.query.error or error
@@ -157,7 +167,9 @@ class ResultsThread:
 
 
 def _make_check_query(statement: Statement | None) -> Query | None:
-    return None if statement is None else Query(*statement, changes=False, after_commit=True)
+    if statement is None:
+        return None
+    return Query(*statement, changes=False, after_commit=True)
 
 
 def _share_reads(batch: list[_QueryRequest]) -> list[Query]:
@@ -165,7 +177,8 @@ def _share_reads(batch: list[_QueryRequest]) -> list[Query]:
     queries: dict[object, Query] = {}
     checks: dict[object, Query] = {}
     for request in batch:
-        query, check = request.query, request.check
+        query = request.query
+        check = request.check
         key = query if query.changes else (query.statement, query.epoch, *query.values)
         request.query = queries.setdefault(key, query)
         if check is not None:
@@ -176,20 +189,20 @@ def _share_reads(batch: list[_QueryRequest]) -> list[Query]:
 def _answer(batch: list[_QueryRequest]) -> None:
     """Withholds each check from the requests after the first one that has changed a row, and wakes the callers. An
     event loop is woken once for all its tasks."""
-    taken: set[Query] = set()
+    claimed_checks: set[Query] = set()
     callbacks: defaultdict[AbstractEventLoop | None, list[Callable[[], object]]] = defaultdict(list)
     for request in batch:
-        if request.check in taken:
+        if request.check in claimed_checks:
             request.check = None
-        elif request.check is not None and request.query.error is None and request.query.found:
-            taken.add(request.check)
+        elif request.check is not None and request.query.error is None and request.query.result:
+            claimed_checks.add(request.check)
         callbacks[request.loop].append(request.answered)
-    for loop, its in callbacks.items():
+    for loop, loop_callbacks in callbacks.items():
         if loop is None:
-            _call_all(its)
+            _call_all(loop_callbacks)
         else:
             with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(_call_all, its)
+                loop.call_soon_threadsafe(_call_all, loop_callbacks)
 
 
 def _call_all(callbacks: list[Callable[[], object]]) -> None:

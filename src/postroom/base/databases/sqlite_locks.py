@@ -26,9 +26,9 @@ def blocks_writers(statement: str, connection: Any, in_transaction: bool) -> boo
 
 def is_locked(error: BaseException) -> bool:
     """Returns whether an exception of sqlite3, Django or SQLAlchemy says that SQLite gave up waiting for a lock."""
-    return type(error).__name__ == "OperationalError" and any(
-        isinstance(argument, str) and "database is locked" in argument for argument in error.args
-    )
+    if type(error).__name__ != "OperationalError":
+        return False
+    return any(isinstance(argument, str) and "database is locked" in argument for argument in error.args)
 
 
 def _has_write_ahead_log(connection: Any) -> bool:

@@ -5,11 +5,16 @@ from functools import cache
 from typing import Final
 
 MAX_THREADS: Final = 1000
-"""Each call has a connection, so their pool is the real limit. With fewer threads, as in the loop's default executor,
+"""The maximum number of threads, which is meant never to be reached.
+
+Each call has a connection, so their pool is the real limit. With fewer threads, as in the loop's default executor,
 calls that wait for a lock could occupy them all while the lock's holder needs one."""
 
 
 @cache
 def transaction_threads(pid: int) -> ThreadPoolExecutor:
-    """Returns this process's threads for work that a task with an open transaction waits for."""
+    """Returns this process's threads for work that a task with an open transaction waits for.
+
+    ``pid`` is only the key of the cache, so that a forked process gets threads of its own.
+    """
     return ThreadPoolExecutor(MAX_THREADS, "postroom-transaction")

@@ -14,7 +14,12 @@ _NUMBERS: Final = re.compile(r"[0-9]+(?:[,-][0-9]+)*")
 
 
 class Doubt(Struct, frozen=True):
-    """``what`` says what a schedule means, with its next times. ``advice`` has the unambiguous spellings."""
+    """A warning about a schedule that is easily misread.
+
+    Attributes:
+        what: What the schedule means, with its next times.
+        advice: How to write it unambiguously.
+    """
 
     what: str
     advice: str
@@ -27,53 +32,79 @@ def find_doubt(schedule: ScheduleTimes) -> Doubt | None:
     """Returns why a schedule is easily misread, or None. Each doubt names a spelling that has the same times and
     raises no doubt."""
     if not schedule.cron:
-        if schedule.seconds != WEEK:
-            return None
-        return Doubt(
-            f"An interval of 7 days is due on Thursdays at 00:00 UTC, whenever it was started: "
-            f"{_describe_next_times(schedule)}",
-            'Name the day with a cron expression, such as "0 0 * * mon", or "0 0 * * thu" in UTC to keep these times',
-        )
+        return _check_weekly_interval(schedule)
     fields = schedule.cron.split()
     if len(fields) != 6:
         return None
-    given = " ".join(fields)
-    second, minute, hour, *_, weekday = fields
-    if hour == "*" and "?" not in fields and _NUMBERS.fullmatch(second) and _could_be_hours(minute):
-        shorter = " ".join(fields[:5])
-        same = " ".join(fields[1:] if second == "0" else [second, minute, "0-23", *fields[3:]])
-        return Doubt(
-            f'"{given}" has six fields, so it begins with the second and runs every hour: {_describe_next_times(schedule)}',
-            f'If it should begin with minute and hour, write "{shorter}". To keep these times, write "{same}"',
-        )
-    if "?" in fields and re.search(r"(?<![#/])[1-7]", weekday):
-        ours, theirs = (
-            " ".join([*fields[:5], _name_weekdays(weekday, sunday)]).replace("?", "*") for sunday in (0, 1)
-        )
-        return Doubt(
-            f'In "{given}" weekday 1 is Monday, although it is Sunday in Quartz: {_describe_next_times(schedule)}',
-            f'If it comes from Quartz, write "{theirs}". To keep these times, write "{ours}"',
-        )
-    return None
+    if "?" in fields:
+        return _check_quartz_weekday(schedule, fields)
+    return _check_leading_second(schedule, fields)
+
+
+def _check_weekly_interval(schedule: ScheduleTimes) -> Doubt | None:
+    if schedule.seconds != WEEK:
+        return None
+    next_times = _describe_next_times(schedule)
+    return Doubt(
+        f"An interval of 7 days is due on Thursdays at 00:00 UTC, whenever it was started: {next_times}",
+        'Name the day with a cron expression, such as "0 0 * * mon", or "0 0 * * thu" in UTC to keep these times',
+    )
+
+
+def _check_quartz_weekday(schedule: ScheduleTimes, fields: list[str]) -> Doubt | None:
+    """Returns a doubt if an expression in the style of Quartz has a weekday's number, which differs there."""
+    *other_fields, weekday = fields
+    if not re.search(r"(?<![#/])[1-7]", weekday):
+        return None
+
+    def rewrite(sunday: int) -> str:
+        return " ".join([*other_fields, _name_weekdays(weekday, sunday)]).replace("?", "*")
+
+    expression = " ".join(fields)
+    return Doubt(
+        f'In "{expression}" weekday 1 is Monday, although it is Sunday in Quartz: {_describe_next_times(schedule)}',
+        f'If it comes from Quartz, write "{rewrite(sunday=1)}". To keep these times, write "{rewrite(sunday=0)}"',
+    )
+
+
+def _check_leading_second(schedule: ScheduleTimes, fields: list[str]) -> Doubt | None:
+    """Returns a doubt if the second and the minute look as if they were meant as a minute and an hour."""
+    second, minute, hour, *date_fields = fields
+    if hour != "*" or not _NUMBERS.fullmatch(second) or not _could_be_hours(minute):
+        return None
+    expression = " ".join(fields)
+    correction = " ".join(fields[:-1])
+    if second == "0":
+        equivalent = " ".join([minute, hour, *date_fields])
+    else:
+        equivalent = " ".join([second, minute, "0-23", *date_fields])
+    next_times = _describe_next_times(schedule)
+    return Doubt(
+        f'"{expression}" has six fields, so it begins with the second and runs every hour: {next_times}',
+        f'If it should begin with minute and hour, write "{correction}". To keep these times, write "{equivalent}"',
+    )
 
 
 def _could_be_hours(field: str) -> bool:
-    return bool(_NUMBERS.fullmatch(field)) and max(map(int, re.split("[,-]", field))) < 24
+    if not _NUMBERS.fullmatch(field):
+        return False
+    return all(int(number) < 24 for number in re.split("[,-]", field))
 
 
 def _name_weekdays(weekday: str, sunday: int) -> str:
     """Replaces the numbers of weekdays by names, if Sunday has the number ``sunday``. ``L`` needs a number."""
 
-    def name(found: re.Match[str]) -> str:
-        day = (int(found[1]) - sunday) % 7
-        return f"{day}L" if found[2] else WEEKDAYS[day][:3]
+    def replace(match: re.Match[str]) -> str:
+        day = (int(match["number"]) - sunday) % 7
+        if match["last"]:
+            return f"{day}L"
+        return WEEKDAYS[day][:3]
 
-    return re.sub(r"(?<![#/0-9])0*([0-7])([lL]?)", name, weekday)
+    return re.sub(r"(?<![#/0-9])0*(?P<number>[0-7])(?P<last>[lL]?)", replace, weekday)
 
 
 def _describe_next_times(schedule: ScheduleTimes) -> str:
-    times = [schedule.after(datetime.now(UTC))]
-    while len(times) < 3:
-        times.append(schedule.after(times[-1]))
-    local = (time.astimezone(zone(schedule.timezone)) for time in times)
-    return f"next on {', '.join(f'{time:%a %Y-%m-%d %H:%M:%S}' for time in local)} {schedule.timezone}"
+    timezone = zone(schedule.timezone)
+    times = schedule.upcoming(datetime.now(UTC), count=3)
+    texts = [f"{time.astimezone(timezone):%a %Y-%m-%d %H:%M:%S}" for time in times]
+    return f"next on {', '.join(texts)} {schedule.timezone}"

@@ -23,6 +23,8 @@ from postroom.errors import DeclarationError
 
 Missed = Literal["latest", "all", "none"]
 
+MIN_INTERVAL: Final = 0.1
+MAX_INTERVAL: Final = 366 * 86_400
 MAX_CRON_LENGTH: Final = 1000
 MAX_ZONE_LENGTH: Final = 64
 MAX_COMPARED_TIMES: Final = 500
@@ -36,6 +38,7 @@ _PRINTED_CRON: Final = re.compile(
     r"(@\w+|\S+(?:\s+\S+){4,5})\s+([A-Za-z][\w/+-]*)(?:, only on weekday ([0-6](?:,[0-6])*))?"
 )
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_HOUR_INDEX: Final = 2  # in an expression of six fields
 
 
 class Tick(Struct, frozen=True):
@@ -49,10 +52,17 @@ class Tick(Struct, frozen=True):
 
 
 class ScheduleTimes(Struct, frozen=True):
-    """When the events of a queue are due: at each multiple of ``seconds`` since midnight UTC of 1970-01-01, or at the
-    times of a ``cron`` expression in a ``timezone``. ``weekdays`` keeps only those times that are on these days,
-    where Sunday is 0. The expression cannot say that, because it matches the day of the month *or* the weekday.
-    ``has_default_zone`` is true if ``cron`` was given no time zone."""
+    """The times at which a schedule is due, given by an interval or by a cron expression.
+
+    Attributes:
+        seconds: The interval, or 0. Its multiples count from midnight UTC of 1970-01-01.
+        cron: The expression, or an empty string.
+        timezone: The name of the expression's time zone.
+        missed: Which of the overdue times still get an event.
+        weekdays: If given, only times on these days count, where Sunday is 0. The expression cannot say that,
+            because it matches the day of the month *or* the weekday.
+        has_default_zone: Whether ``cron`` was given no time zone.
+    """
 
     seconds: float = 0.0
     cron: str = ""
@@ -66,43 +76,49 @@ class ScheduleTimes(Struct, frozen=True):
             return f"{self.cron} {self.timezone}, only on weekday {','.join(map(str, self.weekdays))}"
         if self.cron:
             return f"{self.cron} {self.timezone}"
-        unit = next(unit for unit in "dhms" if self.seconds % UNIT_SECONDS[unit] == 0 or unit == "s")
+        whole_units = (unit for unit in ("d", "h", "m") if self.seconds % UNIT_SECONDS[unit] == 0)
+        unit = next(whole_units, "s")
         return f"every {self.seconds / UNIT_SECONDS[unit]:.15g}{unit}"
 
     def after(self, moment: datetime) -> datetime:
         """Returns the first scheduled time after ``moment``, or raises StopIteration. When clocks change, a skipped
         time is due right after the gap, and a repeated time is due once, as in Debian's cron."""
         if not self.cron:
-            step = timedelta(seconds=self.seconds)
-            return _EPOCH + ((moment - _EPOCH) // step + 1) * step
+            interval = timedelta(seconds=self.seconds)
+            elapsed_intervals = (moment - _EPOCH) // interval
+            return _EPOCH + (elapsed_intervals + 1) * interval
+        local_times = _cron_times(self.cron.replace("?", "*"), moment.astimezone(UTC), zone(self.timezone))
+        if self.weekdays:
+            local_times = (time for time in local_times if time.isoweekday() % 7 in self.weekdays)
+        times = (time.astimezone(UTC) for time in local_times)
         # Within an hour that exists twice, CronSim also names times of the first one.
-        local = _cron_times(self.cron.replace("?", "*"), moment.astimezone(UTC), zone(self.timezone))
-        times = (
-            each.astimezone(UTC) for each in local if not self.weekdays or each.isoweekday() % 7 in self.weekdays
-        )
         return next(time for time in times if time > moment)
 
     def due(self, since: datetime, now: datetime) -> list[datetime]:
         """Returns the times after ``since``, up to ``now``, for which to publish an event. ``missed`` decides which
         of the overdue times are included."""
-        wanted = MAX_MISSED if self.missed == "all" else 1
+        needed_count = MAX_MISSED if self.missed == "all" else 1
         window = timedelta(minutes=1)
         while True:  # in growing windows back from now, to avoid listing every time of a long outage
             start = max(since, now - window)
             times = list(takewhile(lambda time: time <= now, self._times(start)))
-            if len(times) >= wanted or start == since:
+            if len(times) >= needed_count or start == since:
                 break
             window *= 4
         if self.missed == "all":
             return times[-MAX_MISSED:]
-        in_time = [time for time in times if (now - time).total_seconds() <= MISSED_AFTER]
-        return in_time or ([] if self.missed == "none" else times[-1:])
+        recent_times = [time for time in times if (now - time).total_seconds() <= MISSED_AFTER]
+        if recent_times or self.missed == "none":
+            return recent_times
+        return times[-1:]
 
     def has_replaced(self, due: datetime, now: datetime) -> bool:
         """Returns whether ``due`` is a time of this schedule that is more than ``MISSED_AFTER`` overdue, and the next
         time has come too."""
-        overdue = (now - due).total_seconds() > MISSED_AFTER
-        return overdue and self.after(due - timedelta(microseconds=1)) == due and self.after(due) <= now
+        if (now - due).total_seconds() <= MISSED_AFTER:
+            return False
+        is_scheduled_time = self.after(due - timedelta(microseconds=1)) == due
+        return is_scheduled_time and self.after(due) <= now
 
     def upcoming(self, moment: datetime, count: int) -> list[datetime]:
         """Returns the first ``count`` times after ``moment``."""
@@ -114,8 +130,8 @@ class ScheduleTimes(Struct, frozen=True):
         if not self.cron:
             return self.seconds < seconds
         times_of_day = self.cron.split()[:-3]
-        daily = ScheduleTimes(cron=" ".join([*times_of_day, "* * *"]))
-        if not daily._has_gap_before(now + timedelta(days=2), seconds, now):
+        daily_schedule = ScheduleTimes(cron=" ".join([*times_of_day, "* * *"]))
+        if not daily_schedule._has_gap_before(now + timedelta(days=2), seconds, now):
             return False  # Leaving out days only widens the gaps.
         horizon = now + timedelta(days=9 * 366)  # It includes two leap days.
         return structs.replace(self, timezone="UTC")._has_gap_before(horizon, seconds, now)
@@ -139,12 +155,14 @@ def _cron_times(expression: str, start: datetime, timezone: tzinfo) -> Iterator[
     from cronsim import CronSim
 
     fields = expression.split()
-    if len(fields) != 6 or fields[2] in ("*", "0-23"):
+    has_seconds = len(fields) == 6
+    if not has_seconds or fields[_HOUR_INDEX] in ("*", "0-23"):
         yield from CronSim(expression, start.astimezone(timezone))
         return
-    for local in CronSim(" ".join(fields[1:]), (start - timedelta(minutes=1)).astimezone(timezone)):
-        minute = local.astimezone(UTC)
-        for time in CronSim(f"{fields[0]} * * * * *", max(start, minute - timedelta(seconds=1))):
+    seconds, *other_fields = fields
+    for local_minute in CronSim(" ".join(other_fields), (start - timedelta(minutes=1)).astimezone(timezone)):
+        minute = local_minute.astimezone(UTC)
+        for time in CronSim(f"{seconds} * * * * *", max(start, minute - timedelta(seconds=1))):
             if time.replace(second=0) != minute:
                 break
             yield time.astimezone(timezone)
@@ -179,7 +197,7 @@ def parse_schedule(every: "str | float | timedelta | ScheduleTimes", missed: Mis
         seconds = float(every)
     else:
         raise DeclarationError(f'every={every!r:.80}: write "30s", "5m", "2h" or "1d", or cron("0 7 * * *")')
-    if not 0.1 <= seconds <= 366 * 86_400:
+    if not MIN_INTERVAL <= seconds <= MAX_INTERVAL:
         raise DeclarationError(f"every={every!r:.80}: give 0.1 seconds to a year")
     return ScheduleTimes(seconds=seconds, missed=missed)
 
@@ -187,10 +205,10 @@ def parse_schedule(every: "str | float | timedelta | ScheduleTimes", missed: Mis
 def from_printed(text: str) -> ScheduleTimes | str:
     """Converts ``str(schedule)`` to what ``parse_schedule`` takes, and returns any other text unchanged. Raises
     DeclarationError."""
-    printed = _PRINTED_CRON.fullmatch(text.strip())
-    if printed is None:
+    match = _PRINTED_CRON.fullmatch(text.strip())
+    if match is None:
         return text.removeprefix("every ")
-    expression, timezone, weekdays = printed.groups("")
+    expression, timezone, weekdays = match.groups("")
     days = tuple(int(day) for day in weekdays.split(",") if day)
     return structs.replace(cron(expression, timezone), weekdays=days)
 
@@ -225,28 +243,31 @@ def _zone_names() -> dict[str, str]:
     return {name.lower(): name for name in available_timezones()}
 
 
-def _validate(given: ScheduleTimes) -> ScheduleTimes:
+def _validate(original: ScheduleTimes) -> ScheduleTimes:
     """Validates the schedule's expression and time zone, and returns the schedule with the expression in the standard
     form. Raises DeclarationError, also if the schedule is never due."""
     from cronsim import CronSimError
 
     from .cron_forms import normalize_cron
 
-    if not isinstance(given.cron, str):
-        raise DeclarationError(f'cron({given.cron!r}): write a text such as "0 7 * * mon"')
-    if len(given.cron) > MAX_CRON_LENGTH:
+    if not isinstance(original.cron, str):
+        raise DeclarationError(f'cron({original.cron!r}): write a text such as "0 7 * * mon"')
+    if len(original.cron) > MAX_CRON_LENGTH:
         raise DeclarationError(
-            f"a cron expression has at most {MAX_CRON_LENGTH:,} characters, not {len(given.cron):,}: use ranges such"
+            f"a cron expression has at most {MAX_CRON_LENGTH:,} characters, not "
+            f"{len(original.cron):,}: use ranges such"
             ' as "9-17" and steps such as "*/5"'
         )
-    schedule = given if given.seconds else structs.replace(given, cron=normalize_cron(given.cron))
+    schedule = original
+    if not original.seconds:
+        schedule = structs.replace(original, cron=normalize_cron(original.cron))
     schedule = structs.replace(schedule, timezone=check_timezone(schedule.timezone))
     try:
         schedule.after(datetime.now(UTC))
     except CronSimError as error:
         raise DeclarationError(
-            f'cron({given.cron!r}): {error}; write minute, hour, day, month and weekday, such as "0 7 * * mon"'
+            f'cron({original.cron!r}): {error}; write minute, hour, day, month and weekday, such as "0 7 * * mon"'
         ) from None
     except StopIteration:
-        raise DeclarationError(f"cron({given.cron!r}) never matches a date") from None
+        raise DeclarationError(f"cron({original.cron!r}) never matches a date") from None
     return schedule

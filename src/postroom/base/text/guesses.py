@@ -12,7 +12,12 @@ from postroom.errors import did_you_mean
 
 
 def _by_guess(table: Mapping[str, str]) -> dict[str, str]:
-    return {guess: ours for ours, guesses in table.items() for guess in guesses.split()}
+    """Inverts a table, so that each guess leads to Postroom's spelling."""
+    spellings = {}
+    for spelling, guesses in table.items():
+        for guess in guesses.split():
+            spellings[guess] = spelling
+    return spellings
 
 
 METHODS: Final = _by_guess(
@@ -153,41 +158,53 @@ def spelling_of_option(name: str) -> str | None:
 
 def equivalent_option(name: str) -> str | None:
     """Returns the name of Postroom's option for a guessed one, or None if there is no single equivalent."""
-    found = re.fullmatch(r"@?\w+\((\w+)=[^(]+\)", spelling_of_option(name) or "")
-    return found[1] if found else None
+    match = re.fullmatch(r"@?\w+\((\w+)=[^(]+\)", spelling_of_option(name) or "")
+    return match[1] if match else None
 
 
 def caveat(name: str) -> str:
     """Returns a clause that says that ``max_attempts`` includes the first attempt if the guessed option counts
     retries, and otherwise an empty string."""
-    return ", which counts the first attempt too" if name in ("retry", "retries", "max_retries") else ""
+    if name in ("retry", "retries", "max_retries"):
+        return ", which counts the first attempt too"
+    return ""
 
 
-def option_hint(name: str, known: Collection[str]) -> str:
+def option_hint(name: str, valid_names: Collection[str]) -> str:
     """Returns the end of the error message for an unknown option: Postroom's equivalent, or a similar name among
-    ``known``, the options that are valid in its place."""
-    ours, spelling = equivalent_option(name), spelling_of_option(name)
-    if ours == "group":
+    ``valid_names``, the options that are valid in its place."""
+    option = equivalent_option(name)
+    spelling = spelling_of_option(name)
+    if option == "group":
         return f": write {spelling} to choose the job's workers, or @job(queue=…) to share a Queue's limits"
-    if ours in known:
-        return f"; did you mean {ours!r}{caveat(name)}?"
-    return f": write {spelling}{caveat(name)}" if spelling else did_you_mean(name, list(known))
+    if option in valid_names:
+        return f"; did you mean {option!r}{caveat(name)}?"
+    if spelling:
+        return f": write {spelling}{caveat(name)}"
+    return did_you_mean(name, list(valid_names))
 
 
 def argument_hint(names: Iterable[str]) -> str:
     """Returns the end of the error message for unknown keyword arguments of ``enqueue``: what to write for each that
     is one of ``OPTIONS``."""
-    return "".join(
-        f"; for {name}=, write {ours}{caveat(name)}" for name in names if (ours := spelling_of_option(name))
-    )
+    hint = ""
+    for name in names:
+        if spelling := spelling_of_option(name):
+            hint += f"; for {name}=, write {spelling}{caveat(name)}"
+    return hint
 
 
-def command_hint(word: str, known: Collection[str]) -> str:
-    """Returns the end of the error for an unknown command: Postroom's equivalent, or a similar ``known`` one."""
-    return f": write {COMMANDS[word]}" if word in COMMANDS else did_you_mean(word.replace("-", "_"), list(known))
+def command_hint(word: str, valid_names: Collection[str]) -> str:
+    """Returns the end of the error for an unknown command: Postroom's equivalent, or a similar valid name."""
+    if word in COMMANDS:
+        return f": write {COMMANDS[word]}"
+    return did_you_mean(word.replace("-", "_"), list(valid_names))
 
 
 def wrong_flag_message(words: Iterable[str], verb: str = "process_queue") -> str | None:
     """Returns the error for the first of ``FLAGS`` among the arguments of a consumer, if there is one."""
-    flags = (word.partition("=")[0] for word in words)
-    return next((f"{verb} has no option {flag}: write {FLAGS[flag]}" for flag in flags if flag in FLAGS), None)
+    for word in words:
+        flag = word.partition("=")[0]
+        if flag in FLAGS:
+            return f"{verb} has no option {flag}: write {FLAGS[flag]}"
+    return None

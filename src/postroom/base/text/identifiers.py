@@ -4,18 +4,27 @@ import re
 from functools import cache
 from typing import Final
 
+# The label of a status or error code, such as "exit_code". The lookbehinds exclude codes that are data: "zip code".
 _LABEL: Final = r"""
     (?:[a-z]+[_.]){0,3}(?<![a-z])(?<!zip[ _])(?<!postal[ _])(?<!coupon[ _])(?<!promo[ _])(?<!voucher[ _])
     (?<!tracking[ _])(?<!discount[ _])(?<!product[ _])(?<!invite[ _])(?<!verification[ _])(?<!invalid[ ])
     (?:status|(?:status|error|exit|return|pg)?code|errno|winerror|sqlstate|signal)"""
+
+# A word, number, address or path, without the full stop that may follow it.
 _WORD: Final = r"(?:[a-z]:(?=\\))?[@\#~.]{0,2}[\w/\\](?:[\w.+@/\\-]|(?<=\d)[,:](?=\d))*(?<!\.)"
+
+# A name after a word such as "user", with any surnames. The lookahead excludes words that continue the sentence.
 _NAME: Final = rf"""
     (?!(?:an?|the|no|not|is|was|has|had|does|did|can|cannot|could|may|must|with|and|or|in|of|for|to|on|at|by|from|id
          |already|unknown|invalid|\w{{4,}}(?:ed|ing|tion))(?![\w.@-]*\w))
     {_WORD}(?-i:[ ][A-Z][^\W\d_A-Z]+\b)*"""
+
 _ENTITY: Final = r"""
     (?:account|article|bucket|channel|coupon|invoice|order|organi[sz]ation|page|post|product|project|repository|room
       |sku|team|workspace)"""
+
+# One part of a message. The groups "code", "site", "host" and "label" are kept, and so is a "word" unless it matches
+# _IDENTIFIER. Whatever else the pattern matches is replaced.
 _PART: Final = rf"""(?ix)
     (?P<code>
         # A code with a label: "status 503", "[Errno 28]", "'code': 'card_declined'".
@@ -44,6 +53,8 @@ _PART: Final = rf"""(?ix)
       ){_NAME}
     | (?P<word>{_WORD})
 """
+
+# What shows that a single word is an identifier.
 _IDENTIFIER: Final = r"""(?x)
     [\d@\#\\] | /.*[/.]                                                         # 17, AB12x, an address, a path
     | \.(?:csv|docx?|gif|gz|html|jpe?g|json|pdf|png|svg|txt|webp|xlsx?|xml|zip)$
@@ -59,10 +70,15 @@ def without_identifiers(message: str, placeholder: str) -> str:
     """Returns the message with the placeholder for each number, id, slug, user name, address, path and quoted text.
     Recognized status and error codes stay. The caller limits the message's length."""
 
-    def replace(part: re.Match[str]) -> str:
-        if part["code"] or (part["word"] and not _compile(_IDENTIFIER).search(part["word"])):
-            return part[0]
-        return f"{part['site']}{part['host']}/{placeholder}" if part["site"] else (part["label"] or "") + placeholder
+    def replace(match: re.Match[str]) -> str:
+        if match["code"]:
+            return match[0]
+        if match["word"] and not _compile(_IDENTIFIER).search(match["word"]):
+            return match[0]
+        if match["site"]:
+            return f"{match['site']}{match['host']}/{placeholder}"
+        label = match["label"] or ""
+        return label + placeholder
 
     return _compile(_PART).sub(replace, message)
 
@@ -78,7 +94,7 @@ def _compile(pattern: str) -> re.Pattern[str]:
     ``<PHRASE>``. Every process imports this module, and few of them need it."""
     from http import HTTPStatus
 
-    statuses = [each for each in HTTPStatus if each >= 300]
-    codes = "|".join(str(each.value) for each in statuses)
-    phrases = "|".join(f"{each.value}:?[ ]{re.escape(each.phrase)}" for each in statuses)
+    statuses = [status for status in HTTPStatus if status >= HTTPStatus.MULTIPLE_CHOICES]
+    codes = "|".join(str(status.value) for status in statuses)
+    phrases = "|".join(f"{status.value}:?[ ]{re.escape(status.phrase)}" for status in statuses)
     return re.compile(pattern.replace("<STATUS>", codes).replace("<PHRASE>", phrases))

@@ -19,30 +19,36 @@ class LogStyle(Struct, frozen=True, array_like=True):
 
 class LineFormatter(logging.Formatter):
     """Formats a record as ``12:00:01 warning invites 01J… attempt 2 failed …``, or as JSON. ``describe`` returns a
-    record's text and its extra JSON fields. ``local`` converts a timestamp to local time. The further lines of a
-    message and its traceback are indented."""
+    record's text and its extra JSON fields. ``to_local_time`` converts a timestamp to local time. The further lines
+    of a message and its traceback are indented."""
 
     def __init__(
         self,
         style: LogStyle,
         describe: Callable[[logging.LogRecord], tuple[str, dict[str, Any]]],
-        local: Callable[[float], datetime] = datetime.fromtimestamp,
+        to_local_time: Callable[[float], datetime] = datetime.fromtimestamp,
     ) -> None:
         super().__init__()
         self.style = style
         self._describe = describe
-        self._local = local
+        self._to_local_time = to_local_time
 
     def format(self, record: logging.LogRecord) -> str:
         text, fields = self._describe(record)
-        exception = self.formatException(record.exc_info) if record.exc_info else record.exc_text or ""
-        stack = record.stack_info or ""
+        details = {}
+        exception = record.exc_text
+        if record.exc_info:
+            exception = self.formatException(record.exc_info)
+        if exception:
+            details["exception"] = exception
+        if record.stack_info:
+            details["stack"] = record.stack_info
         level = record.levelname.lower()
         if self.style.as_json:
-            more = {name: told for name, told in (("exception", exception), ("stack", stack)) if told}
-            return json_line({"time": round(record.created, 3), "level": level, "message": text, **fields, **more})
-        time = self._local(record.created).strftime(self.style.clock)
-        return safe_record("\n".join(filter(None, (f"{time} {level} {text}", exception, stack))))
+            return json_line({"time": round(record.created, 3), "level": level, "message": text, **fields, **details})
+        time = self._to_local_time(record.created).strftime(self.style.clock)
+        lines = [f"{time} {level} {text}", *details.values()]
+        return safe_record("\n".join(lines))
 
 
 class EscapingFormatter(logging.Formatter):

@@ -2,7 +2,7 @@
 ``nada@example.com``, nor ``4711`` in ``47110``. Upper and lower case are the same."""
 
 import re
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import msgspec
 
@@ -10,41 +10,81 @@ _FIELD: Final = re.compile(r"([^\W\d]\w*(?:\.\w+)*)\s*=\s*([^=].*)", re.DOTALL)
 _ADDRESS: Final = re.compile(r"[^\s@*\"]+@[^\s@*\"]+\.\w+")
 _QUOTED: Final = re.compile(r"\"([^\"]+)\"|'([^']+)'|“([^”]+)”")
 _NUMBER_SIGN: Final = re.compile(r"\A#(?=\d)")
-_ESCAPE: Final = (  # of a separator, in a repr, a URL or quoted JSON
-    r"(?<=\\[nrt])|(?<=\\xa0)|(?<=%(?:0[9AD]|2[0278CF]|3[ABCD]|5B))|(?<=\\u(?:00(?:2[27]|3[CE]|A0)|20[01].))"
+_NOTHING: Final = "(?!)"
+
+# An escaped separator ends in a letter or a digit, but a value may start right after it.
+_AFTER_ESCAPE: Final = (
+    r"(?<=\\[nrt])|(?<=\\xa0)"  # white space in a repr
+    r"|(?<=%(?:0[9AD]|2[0278CF]|3[ABCD]|5B))"  # white space or punctuation in a URL, such as %20
+    r"|(?<=\\u(?:00(?:2[27]|3[CE]|A0)|20[01].))"  # a quote, angle bracket, space or dash in JSON
 )
 _UNSPACED: Final = r"[\u0e00-\u0eff\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af]"
 """The letters of Thai, Lao, Japanese, Chinese and Korean, which need no space before or after a foreign word."""
-_WHOLE: Final = rf"(?:(?<![\w@])(?<!\w[.+-])(?<![^\W\d]'(?<!\bb'))|{_ESCAPE})", r"(?![\w@]|[.+-]\w|%40)"
-_WORD: Final = rf"(?:(?<![^\W_])(?<!\d\.(?=\d))|{_ESCAPE})", r"(?![^\W_]|(?<=\d)\.\d)"
+
+_VALUE_START: Final = (
+    r"(?:(?<![\w@])"  # not within a word, or after the @ of an address
+    r"(?<!\w[.+-])"  # not joined to a word, as "ada" is in "eve.ada"
+    r"(?<![^\W\d]'(?<!\bb'))"  # not after the apostrophe of "o'neil", unless it opens a literal b'…'
+    rf"|{_AFTER_ESCAPE})"
+)
+_VALUE_END: Final = r"(?![\w@]|[.+-]\w|%40)"  # not before more of the word, a joined word, or a plain or encoded @
+_WORD_START: Final = (
+    r"(?:(?<![^\W_])"  # not after a letter or a digit
+    r"(?<!\d\.(?=\d))"  # not after a decimal point, as "14" is in "3.14"
+    rf"|{_AFTER_ESCAPE})"
+)
+_WORD_END: Final = r"(?![^\W_]|(?<=\d)\.\d)"  # not before a letter, a digit or a decimal point
+
+# A frame of a traceback, with its lines of source.
 _FRAME: Final = re.compile(r'^[ |]*File ".*(?:\n[ |]{4,}.*)*', re.MULTILINE)
 
 
 class Value:
     """A value to find. ``customer.id=7`` finds it only in fields whose path ends in ``customer.id``.
 
-    By default, words that are joined by ``.``, ``-``, ``+`` or ``@`` are one value. That is what deleting needs. With
-    ``words``, the value may be one of them, as ``4711`` is in ``order-4711``, unless it is an email address. A ``*``
-    at either end then stands for any text, and quotes around the value and a ``#`` before a number are ignored."""
+    ``Value(text)`` matches strictly, as erasing requires: words that are joined by ``.``, ``-``, ``+`` or ``@`` are
+    one value. ``Value.for_search(text)`` matches more, and ``words=True`` is its older spelling.
+
+    Attributes:
+        text: The value, including the name of its field.
+        plain: The value without the name of its field.
+        path: The names before the ``=``, if there is one.
+        is_address: Whether the text is just an email address.
+        spellings: The forms of ``plain`` to look up in an index, where a number sign may be part of the value.
+        clue: Letters and digits that every match contains, by which a database can narrow the candidates.
+    """
 
     def __init__(self, text: str, words: bool = False) -> None:
-        self.text = _bare(text.strip()) if words else text.strip()
+        raw_value = text.strip()
+        self.text = _strip_decoration(raw_value) if words else raw_value
         self.is_address = "=" not in text and bool(_ADDRESS.fullmatch(self.text))
-        field = _FIELD.fullmatch(self.text)
-        self.path: tuple[str, ...] = tuple(field[1].casefold().split(".")) if field else ()
-        """The names before the ``=``, if there is one."""
-        typed = field[2] if field else text.strip()
-        self.plain = _bare(typed) if words else typed
-        """The value without the name of its field."""
-        self.spellings = tuple(dict.fromkeys((self.plain, _unquoted(typed), typed)))
-        """The forms of ``plain`` to look up in an index, because the number sign may be part of a stored value."""
-        self._in_text = _pattern(self.text, words and not self.is_address)
-        self._in_field = _pattern(self.plain, words and not _ADDRESS.fullmatch(self.plain))
+        self.path: tuple[str, ...] = ()
+        if match := _FIELD.fullmatch(self.text):
+            field_name, raw_value = match.groups()
+            self.path = tuple(field_name.casefold().split("."))
+        self.plain = _strip_decoration(raw_value) if words else raw_value
+        self.spellings = tuple(dict.fromkeys((self.plain, _strip_quotes(raw_value), raw_value)))
         self.clue: str = max(re.findall(r"[a-z0-9]+", self.plain.lower()), key=len, default="")
-        """Letters and digits that every match contains, by which a database can narrow the candidates."""
+        if words and not self.is_address:
+            self._text_pattern = _compile_word(self.text)
+        else:
+            self._text_pattern = _compile_whole(self.text)
+        if words and not _ADDRESS.fullmatch(self.plain):
+            self._field_pattern = _compile_word(self.plain)
+        else:
+            self._field_pattern = _compile_whole(self.plain)
+
+    @classmethod
+    def for_search(cls, text: str) -> Self:
+        """Returns a value that also matches one of several joined words, as ``4711`` does in ``order-4711``.
+
+        An email address still matches only as a whole. A ``*`` at either end stands for any text. Quotes around the
+        value and a ``#`` before a number are ignored.
+        """
+        return cls(text, words=True)
 
     def in_text(self, text: str) -> bool:
-        return self._in_text.search(text) is not None
+        return self._text_pattern.search(text) is not None
 
     def in_traceback(self, text: str) -> bool:
         """Returns whether the value occurs in a traceback's messages, ignoring files, line numbers and source."""
@@ -53,60 +93,87 @@ class Value:
     def in_field(self, name: str, text: str) -> bool:
         """Returns whether a field with this dotted name and this value matches."""
         path = tuple(name.casefold().split("."))
-        return self.in_text(text) or self._at(path, text)
+        return self.in_text(text) or self._matches_field(path, text)
 
     def in_json(self, body: bytes) -> bool:
         """Returns whether the value occurs in a JSON body's keys or values. Other bodies are searched as text."""
         if self.clue.encode() not in body.lower() and b"\\u" not in body:
             return False
         try:
-            data = msgspec.json.decode(body)
+            if self._in_data(msgspec.json.decode(body), path=()):
+                return True
             # A piece of JSON, such as '"team":7', spans several values.
-            return self._in_data(data, ()) or ('"' in self.text and self.in_text(body.decode()))
+            return '"' in self.text and self.in_text(body.decode())
         except (ValueError, RecursionError):
             return self.in_text(body.decode(errors="replace"))
 
     def removed_from(self, text: str, mark: str = "[erased]") -> str:
         """Returns the text with ``mark`` in the place of the value."""
-        return self._in_field.sub(mark, text)
+        return self._field_pattern.sub(mark, text)
 
     def _in_data(self, data: Any, path: tuple[str, ...]) -> bool:
         if isinstance(data, list):
-            return any(self._in_data(each, path) for each in data)
+            return any(self._in_data(item, path) for item in data)
         if isinstance(data, dict):
-            return any(self.in_text(key) or self._in_data(its, (*path, key.casefold())) for key, its in data.items())
+            return any(
+                self.in_text(key) or self._in_data(value, (*path, key.casefold())) for key, value in data.items()
+            )
         text = data if isinstance(data, str) else msgspec.json.encode(data).decode()
-        return self.in_text(text) or self._at(path, text)
+        return self.in_text(text) or self._matches_field(path, text)
 
-    def _at(self, path: tuple[str, ...], text: str) -> bool:
+    def _matches_field(self, path: tuple[str, ...], text: str) -> bool:
+        """Returns whether the field at this path is the one that the value names, and its text matches."""
         if not self.path or path[-len(self.path) :] != self.path:
             return False
-        found = self._in_field.search(text)
-        is_whole = found is not None and (found[0] == text or text in self.spellings)
-        return is_whole or (found is not None and ("*" in self.plain or "@" in self.plain))
+        match = self._field_pattern.search(text)
+        if match is None:
+            return False
+        if "*" in self.plain or "@" in self.plain:
+            return True  # Other text may surround a wildcard or an address, as in "Ada <ada@example.com>".
+        return match[0] == text or text in self.spellings
 
 
-def _unquoted(text: str) -> str:
-    quoted = _QUOTED.fullmatch(text)
-    return (quoted and "".join(quoted.groups("")).strip()) or text
+def _strip_quotes(text: str) -> str:
+    match = _QUOTED.fullmatch(text)
+    if match is None:
+        return text
+    content = "".join(match.groups("")).strip()
+    return content or text
 
 
-def _bare(text: str) -> str:
-    return _NUMBER_SIGN.sub("", _unquoted(text))
+def _strip_decoration(text: str) -> str:
+    """Removes the quotes around a value, and the ``#`` before a number."""
+    return _NUMBER_SIGN.sub("", _strip_quotes(text))
 
 
-def _pattern(text: str, words: bool) -> re.Pattern[str]:
-    core = text.strip("*") if words else text
-    if not core:
-        return re.compile("(?!)")
-    before, after = _WORD if words else _WHOLE
+def _compile_whole(text: str) -> re.Pattern[str]:
+    """Returns a pattern that matches the text unless it is joined to another word."""
+    if not text:
+        return re.compile(_NOTHING)
+    return _compile_with_boundaries(text, _escape(text), _VALUE_START, _VALUE_END)
+
+
+def _compile_word(text: str) -> re.Pattern[str]:
+    """Returns a pattern that matches the text also among joined words. A ``*`` at either end removes a boundary."""
+    literal = text.strip("*")
+    if not literal:
+        return re.compile(_NOTHING)
+    return _compile_with_boundaries(text, _escape(literal), _WORD_START, _WORD_END)
+
+
+def _compile_with_boundaries(text: str, pattern: str, start: str, end: str) -> re.Pattern[str]:
+    """Compiles the pattern for a text, with a boundary at each end where the text has a word character."""
     if text[0].isascii():
-        before = f"(?:{before}|(?<={_UNSPACED}))"
+        start = f"(?:{start}|(?<={_UNSPACED}))"
     if text[-1].isascii():
-        after = f"(?:{after}|(?={_UNSPACED}))"
-    if not text[0].isalnum() and text[0] != "_":
-        before = ""
-    if not text[-1].isalnum() and text[-1] != "_":
-        after = ""
-    literal = re.escape(core).replace("@", "(?:@|%40)").replace(r"\+", r"(?:\+|%2B)")
-    return re.compile(before + literal + after, re.IGNORECASE)
+        end = f"(?:{end}|(?={_UNSPACED}))"
+    if text[0].isalnum() or text[0] == "_":
+        pattern = start + pattern
+    if text[-1].isalnum() or text[-1] == "_":
+        pattern += end
+    return re.compile(pattern, re.IGNORECASE)
+
+
+def _escape(text: str) -> str:
+    """Returns a pattern for the literal text, whose ``@`` and ``+`` may be percent-encoded."""
+    return re.escape(text).replace("@", "(?:@|%40)").replace(r"\+", r"(?:\+|%2B)")

@@ -4,17 +4,18 @@ from types import FrameType
 
 
 def missing_name(module: str, name: str, caller: FrameType | None) -> AttributeError | ImportError:
-    missing = f"module {module!r} has no attribute {name!r}"
+    """Returns the error that a module's ``__getattr__`` raises. ``caller`` is the frame that asked for the name."""
+    message = f"module {module!r} has no attribute {name!r}"
     # ``from postroom import cli`` asks for a submodule before it imports it, which is no mistake.
     if caller is None or name.startswith("_") or caller.f_globals.get("__name__", "").startswith("importlib."):
-        return AttributeError(missing)
+        return AttributeError(message)
     from dis import opname
 
     from .guesses import NAMES
 
     if name not in NAMES:
-        return AttributeError(missing)
-    hint = f"{missing}: write {NAMES[name]}"
+        return AttributeError(message)
+    hint = f"{message}: write {NAMES[name]}"
     # An import statement discards the text of an AttributeError, and ``hasattr`` accepts no other error.
     is_import = opname[caller.f_code.co_code[caller.f_lasti]] == "IMPORT_FROM"
     return ImportError(hint) if is_import else AttributeError(hint)

@@ -34,8 +34,9 @@ def safe_record(text: str) -> str:
 
 def safe_coloured(line: str) -> str:
     """Escapes the unprintable characters of a line that another program has formatted, but keeps its colours."""
-    parts = _COLOUR.split(line.expandtabs())
-    return "".join(part if number % 2 else safe(part) for number, part in enumerate(parts))
+    parts = _COLOUR.split(line.expandtabs())  # Texts alternate with colour codes.
+    parts[::2] = [safe(text) for text in parts[::2]]
+    return "".join(parts)
 
 
 def json_line(value: Any) -> str:
@@ -57,5 +58,6 @@ def _safe_json_line(line: str) -> str:
 
 def json_escaped(text: str) -> str:
     """Returns the text with every character as a JSON escape sequence."""
-    units = text.encode("utf-16-be", "surrogatepass")
-    return "".join(f"\\u{units[n]:02x}{units[n + 1]:02x}" for n in range(0, len(units), 2))
+    utf16 = text.encode("utf-16-be", "surrogatepass")
+    code_units = [utf16[start : start + 2] for start in range(0, len(utf16), 2)]
+    return "".join(f"\\u{unit.hex()}" for unit in code_units)

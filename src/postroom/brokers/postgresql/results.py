@@ -53,14 +53,14 @@ def _send(connection: PostgreSQLConnection, queries: list[Query]) -> None:
             if len(queries) > 1:
                 _send(connection, [query])
             elif locked and query.statement.endswith(UNLESS_LOCKED):
-                query.found = 0
+                query.result = 0
             elif isinstance(error, errors.InvalidTextRepresentation) and HAS_ENDED in str(error):
                 query.error = BrokerError(f"{connection.server.shown} {HAS_ENDED}")
             else:
                 query.error, query.locked = error, locked
         return
     for query, result in zip(queries, asked, strict=True):
-        query.found = result.rowcount if query.changes else result.fetchall()
+        query.result = result.rowcount if query.changes else result.fetchall()
 
 
 def _storable(values: Sequence[Any]) -> list[Any]:

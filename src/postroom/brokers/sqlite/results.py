@@ -26,7 +26,7 @@ def _carry_out(handle: Handle, queries: list[Query]) -> None:
         with handle.transaction() if changes else handle.reading() as connection:
             for query in queries:
                 cursor = connection.execute(query.statement.replace("%s", "?"), query.values)
-                query.found = cursor.rowcount if query.changes else cursor.fetchall()
+                query.result = cursor.rowcount if query.changes else cursor.fetchall()
     except Exception as error:  # noqa: BLE001 - raised in the caller's thread
         # Retry each query alone to isolate a bad one, unless the batch may have been committed.
         if len(queries) > 1 and not isinstance(error, BrokerError) and not faults.busy(error):
