@@ -87,7 +87,7 @@ class RunLookup:
         unfinished = self._unfinished(queue, event_ids)
         states = {event_id: unfinished.state_of(event_id) for event_id in event_ids}
         if has_flow(queue):
-            stored = require_flow_rows(self._broker, queue).states_of(event_ids)
+            stored = require_flow_rows(self._broker, queue).read_states(event_ids)
             states |= {flow_id: _state_of_flow(state, states[flow_id]) for flow_id, state in stored.items()}
         for event_id in event_ids:
             if states[event_id] is RunState.UNKNOWN and in_history(self._broker, queue, event_id) is not None:

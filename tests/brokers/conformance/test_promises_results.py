@@ -62,7 +62,7 @@ def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str) -> Non
     its.add("never begun", "?paid", 1, StepState.DONE, "", b"1", retention=-1)
     its.add("never begun", "?paid", 2, StepState.DONE, "", b"1", retention=60)
     delete_expired_results(its.table)
-    left = [(its.one(event) is not None, len(its.steps_of(event))) for event in ("ended", "alive", "never begun")]
+    left = [(its.one(event) is not None, len(its.read_steps(event))) for event in ("ended", "alive", "never begun")]
     assert left == [(False, 0), (True, 1), (False, 1)]
 
 

@@ -38,5 +38,5 @@ def test_a_result_survives_a_crash_as_soon_as_it_is_stored(queue: str) -> None:
         for number in range(20):
             assert results.add("flow", "step", number, StepState.DONE, "", b"1")
         site.kill_server()
-        assert len(results.steps_of("flow")) == 20
+        assert len(results.read_steps("flow")) == 20
         site.close()

@@ -71,4 +71,4 @@ def test_a_result_that_is_refused_fails_alone(latin1: Site, queue: str) -> None:
     with pytest.raises(ValueRefused, match="cannot keep this text"):
         added.pop(10).result()
     assert all(each.result() for each in added)
-    assert len(results.steps_of("flow")) == 19
+    assert len(results.read_steps("flow")) == 19

@@ -306,7 +306,7 @@ def test_a_notification_is_remembered_as_long_as_its_flow(postroom: Room, monkey
     now = time.time() + 380 * 86400
     monkeypatch.setattr("postroom.extensions.results.cleanup.time", SimpleNamespace(time=lambda: now))
     delete_expired_results(results("shop").table)
-    assert results("shop").steps_of(early) == []
+    assert results("shop").read_steps(early) == []
     notify_flow("shop", alive, "rated", 1)
     postroom.drain()
     assert returned == [5, 5, 1]

@@ -58,7 +58,7 @@ def test_a_notification_that_is_stored_just_after_the_end_leaves_no_row(postroom
     notify_flow("shop", event, "paid", 2)
     postroom.drain()
     assert (stale, event_status("shop", event).result) == ([], 1)
-    assert not [row for row in results("shop").steps_of(event) if row.step == "?paid"]
+    assert not [row for row in results("shop").read_steps(event) if row.step == "?paid"]
 
 
 def test_a_timeout_that_a_drain_has_held_back_comes_in_the_next(postroom):
@@ -183,7 +183,7 @@ def test_a_loop_with_restart_keeps_few_rows_and_loses_no_notification(postroom):
         if number % 7 == 0:
             postroom.drain()
     postroom.drain()
-    assert len(results("chat").steps_of(event)) <= 101
+    assert len(results("chat").read_steps(event)) <= 101
     notify_flow("chat", event, "message")
     postroom.drain()
     assert (event_status("chat", event).result, effects) == (sum(range(300)), [*range(300)])
@@ -286,7 +286,7 @@ def test_a_dropped_flow_has_ended(postroom, error):
     event = queue_json_publish("shop", None)
     postroom.drain()
     assert list_flows("shop") == []
-    assert results("shop").steps_of(event) == []
+    assert results("shop").read_steps(event) == []
 
 
 def test_run_inside_a_step_is_refused_even_if_the_step_catches_that(postroom):

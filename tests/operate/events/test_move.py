@@ -127,8 +127,8 @@ def test_flows_go_on_after_their_finished_steps(brokers: tuple[Broker, Broker]) 
 
     assert (moved.events, moved.results) == (0, 3)
     assert not old.has_any()
-    assert [row.state for row in [new.one("e0"), *new.steps_of("e0")]] == [FlowState.RUNNING, *[StepState.DONE] * 4]
-    assert sorted((row.step, row.item, row.body) for row in [new.one("e2"), *new.steps_of("e2")]) == [
+    assert [row.state for row in [new.one("e0"), *new.read_steps("e0")]] == [FlowState.RUNNING, *[StepState.DONE] * 4]
+    assert sorted((row.step, row.item, row.body) for row in [new.one("e2"), *new.read_steps("e2")]) == [
         ("", 0, b'"how it goes on"'),
         *(("pack", item, b"%d" % item) for item in range(4)),
     ]

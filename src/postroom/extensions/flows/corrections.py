@@ -47,7 +47,7 @@ def allow(store: FlowStore, flow: str, history: History, step: str, calls: Calls
     failed = [row.item for row in history.rows.values() if row.step == step and row.state == StepState.FAILED]
     items = {item for item in failed if _USED_KEY + item_id(seed, item) not in history.corrections}
     body = msgspec.json.encode(CorrectableItems(items, _hashes_without(items, calls)))
-    store.results.forget_named(flow, [CORRECTION + seed])
+    store.results.forget_named_steps(flow, [CORRECTION + seed])
     store.results.add(flow, CORRECTION + seed, 0, StepState.DONE, "", body)
 
 

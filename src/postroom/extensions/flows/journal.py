@@ -96,15 +96,15 @@ class Journal:
         if self.record.forget:
             # If this delivery stalls here, it must not delete what a later one has stored under the same names.
             latest = self._results.latest_change(self.id)
-            checkpoints = self._results.steps_of(self.id)
+            checkpoints = self._results.read_steps(self.id)
             self.refresh()
             for row in checkpoints:
                 if not row.item and row.step in self.record.forget:
                     self.store.drop_dead_items(row)
-            self._results.forget_named(self.id, self.record.forget, latest)
+            self._results.forget_named_steps(self.id, self.record.forget, latest)
             self._continue(AmendInput(self._lease))
         # The rows are read after the claim, because a result that arrived before it has woken nobody.
-        rows = self._results.rows_of(self.id)
+        rows = self._results.read_rows(self.id)
         # Another delivery may have taken the flow over, and ended or restarted it before the rows were read.
         self._adopt(next((stored_in(row) for row in rows if not row.step), None))
         steps = [row for row in rows if row.step]
@@ -147,7 +147,7 @@ class Journal:
         if h.RUNNER in self.event.headers or self.record.cancellation or not store.broker.deletes_events:
             return
         if store.call(lambda: store.broker.find(store.queue, self.id)) is None:
-            self._results.forget_named(self.id, [""], self._stored.version)  # A newer version is kept.
+            self._results.forget_named_steps(self.id, [""], self._stored.version)  # A newer version is kept.
             raise LeaveFunction(Drop("the flow was cancelled"))
 
     def _forget_late_failures(self) -> None:
@@ -214,7 +214,7 @@ class Journal:
     def release_key(self, key: str) -> None:
         """Deletes the reservation of a key that has not been used."""
         self.refresh()
-        self._results.forget_named(self.id, [BEGUN + key])
+        self._results.forget_named_steps(self.id, [BEGUN + key])
 
     # Checkpoints
 
@@ -278,7 +278,7 @@ class Journal:
         self.refresh()
         row = self.history.rows[name, 0]
         if row.state == StepState.FAILED:
-            self._results.forget_named(self.id, [name])
+            self._results.forget_named_steps(self.id, [name])
         else:
             self._results.change_step(self.id, name, row.state, StepState.RESERVED, row.body)
             self._results.forget_failed_items(self.id, name)
@@ -346,7 +346,7 @@ class Journal:
         names = self.history.obsolete | {step for step, _ in self.history.rows}
         names |= self.history.corrections.keys()
         names |= {UPCOMING + name for name in self.history.upcoming}
-        self._results.forget_named(self.id, sorted(names | {BEGUN + key for key in self.history.keys}))
+        self._results.forget_named_steps(self.id, sorted(names | {BEGUN + key for key in self.history.keys}))
         for step, item in {row.step: row.item for row in sorted(old, key=lambda row: row.item)}.items():
             assert step.startswith(NOTIFIED)
             self._results.forget_items(self.id, step, item)

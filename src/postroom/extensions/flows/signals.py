@@ -198,7 +198,7 @@ def _store_notification(
             break  # otherwise a concurrent notification has taken this number
     latest = store.wake_if_ready(flow)
     if latest is not None and latest.state in ENDED:  # it has ended meanwhile, and may have deleted its rows already
-        store.results.forget_named(flow, [step])
+        store.results.forget_named_steps(flow, [step])
 
 
 def _waits_in_outbox(store: FlowStore, deadline: float) -> bool:

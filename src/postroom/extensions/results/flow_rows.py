@@ -162,7 +162,7 @@ class FlowRows(Results):
         """Returns a summary of the event's items for each step and state."""
         return [ItemSummary(*columns) for columns in self._select(_ITEMS_BY_STATE, self._queue, event)]
 
-    def forget_named(self, event: str, steps: Sequence[str], until: float = END_OF_TIME) -> None:
+    def forget_named_steps(self, event: str, steps: Sequence[str], until: float = END_OF_TIME) -> None:
         """Deletes these steps with their items, except rows whose time is after ``until``."""
         for batch in split_ids(steps):
             statement = DELETE_WHERE + f"at <= %s AND step IN ({make_placeholders(batch)})"
@@ -182,12 +182,12 @@ class FlowRows(Results):
         rows = self._select(_FLOWS, self._queue, state, limit)
         return [(str(event), decode_row(columns)) for event, *columns in rows]
 
-    def beginning_with(self, prefix: str, limit: int) -> list[str]:
+    def find_unfinished_ids(self, prefix: str, limit: int) -> list[str]:
         """Returns the ids that begin with ``prefix``, of flows that have not ended."""
         rows = self._select(_UNFINISHED_WITH_PREFIX, self._queue, len(prefix), prefix, limit)
         return [str(event) for (event,) in rows]
 
-    def states_of(self, flow_ids: Sequence[str]) -> dict[str, int]:
+    def read_states(self, flow_ids: Sequence[str]) -> dict[str, int]:
         """Returns the ``FlowState`` of each of these flows that has begun."""
         states: dict[str, int] = {}
         for batch in split_ids(flow_ids):

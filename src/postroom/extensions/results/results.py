@@ -92,13 +92,13 @@ class Results:
         """Returns a store of this class for the same table and queue."""
         return cls(rows.table, rows._queue)
 
-    def rows_of(self, event: str) -> list[ResultRow]:
+    def read_rows(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its output, as they were at one moment."""
         return [decode_row(columns) for columns in self._select(_ROWS_WITHOUT_OUTPUT, self._queue, event)]
 
-    def steps_of(self, event: str) -> list[ResultRow]:
+    def read_steps(self, event: str) -> list[ResultRow]:
         """Returns all rows of an event but its own."""
-        return [row for row in self.rows_of(event) if row.step]
+        return [row for row in self.read_rows(event) if row.step]
 
     def one(self, event: str, step: str = "", item: int = 0) -> ResultRow | None:
         """Returns the row of a step's item, or by default the event's own row."""

@@ -124,7 +124,7 @@ class ScheduleRows:
             _MARKS_QUEUE, name, version, state=_NO_STATE, body=body, at=now, expires=now + MARKS_RETENTION
         )
 
-    def pending_of(self, name: str) -> list[PendingChange]:
+    def read_pending(self, name: str) -> list[PendingChange]:
         """Returns the pending changes of one schedule, oldest first."""
         return _decode_pending_changes(
             self._select(f"{_SELECT_PENDING} AND event = %s ORDER BY at", _PENDING_QUEUE, name)

@@ -51,7 +51,7 @@ def _wait_for_previous(queue: str, schedule: ScheduleTimes, event_id: str) -> No
     if due is None:
         return
     flows = require_flow_rows(broker(), queue)
-    if flows.states_of([event_id]):  # The event continues its flow.
+    if flows.read_states([event_id]):  # The event continues its flow.
         return
     ticks = [flow_id for flow_id in flows.live_flows(f"{queue}@") if due_of(queue, flow_id) is not None]
     now = datetime.fromtimestamp(current().clock(), UTC)

@@ -100,7 +100,7 @@ class ScheduleStore:
                 return
 
     def _apply_pending(self, name: str) -> None:
-        for change in self._rows.pending_of(name):
+        for change in self._rows.read_pending(name):
             self._apply(decode_event(change.body), change.published, is_latest=False)
             self._rows.delete_pending(change)
 

@@ -144,7 +144,7 @@ def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: f
     has_gone_on = PostroomError(f"{refusal}: it has moved on in the meantime, so check its current state")
     if since is not None and since != stored.version:
         raise has_gone_on
-    found = store.results.steps_of(flow_id)
+    found = store.results.read_steps(flow_id)
     begun = [each for row in found if (each := begun_in(row, stored.record.instance))]
     rows = [*begun, *(row for row in found if not row.item and row.step[0] != ONCE)]
     times = {row.step: row.at for row in rows if stored.record.is_current(row.step)}
@@ -236,7 +236,7 @@ def find_flow(broker: Broker, queue: str, beginning: str) -> Flow | None:
     row = stored.one(beginning)
     if row is not None:
         return _flow_from_row(stored, queue, beginning, row)
-    candidates = stored.beginning_with(beginning, MAX_CANDIDATES)
+    candidates = stored.find_unfinished_ids(beginning, MAX_CANDIDATES)
     ids = [flow_id for flow_id in candidates if abbreviates(beginning, flow_id)]
     if not ids or names_another_event(broker, queue, beginning, ids[0]):
         return None
