@@ -130,7 +130,7 @@ PLAIN = {"user": "app", "password": "secret", "host": "db1", "port": "6543", "db
     ],
 )
 @pytest.mark.parametrize("name", ["broker", "history"])
-def test_urls_of_postgresql(name, given, found):
+def test_pasted_postgresql_urls_give_the_right_connection_parameters(name, given, found):
     configure(**{name: given})
     server = postgresql.server(getattr(runtime.settings(), name))
     assert conninfo_to_dict(server.conninfo).items() >= (PLAIN | found).items()
@@ -149,7 +149,7 @@ def test_urls_of_postgresql(name, given, found):
         ("amqps://mq1?ssl_cert_reqs=CERT_NONE", "amqps://mq1?verify=none"),
     ],
 )
-def test_urls_of_rabbitmq(given, same_as):
+def test_pasted_rabbitmq_urls_equal_their_plain_form(given, same_as):
     configure(broker=given)
     assert rabbitmq.parse(runtime.settings().broker) == rabbitmq.parse(same_as)
 

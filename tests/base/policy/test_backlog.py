@@ -27,14 +27,14 @@ def explained(ready: int, past: list[Minute], *keys: KeyShare, **report: Any) ->
     )
 
 
-def named(found: BacklogCauses) -> set[str]:
-    return {name for name in ("flood", "slowdown", "usual_consumers", "usual_rate") if getattr(found, name)}
+def named(causes: BacklogCauses) -> set[str]:
+    return {name for name in ("flood", "slowdown", "usual_consumers", "usual_rate") if getattr(causes, name)}
 
 
-def test_more_events() -> None:
-    found = explained(2400, minutes(HEALTHY, (2, 600, 0.1, 1, "v1")))
-    assert named(found) == {"usual_rate"}
-    assert (found.arriving, found.usual_rate) == (30, 5)
+def test_a_backlog_is_blamed_on_more_arrivals() -> None:
+    causes = explained(2400, minutes(HEALTHY, (2, 600, 0.1, 1, "v1")))
+    assert named(causes) == {"usual_rate"}
+    assert (causes.arriving, causes.usual_rate) == (30, 5)
 
 
 @pytest.mark.parametrize(
@@ -47,20 +47,22 @@ def test_more_events() -> None:
         ([(5, 300, 0.1, 1, "v2"), (2, 60, 1.0, 1, "v2")], "v2", ""),
     ],
 )
-def test_slower_events(since_then: list[Any], release: str, blamed: str) -> None:
-    found = explained(480, minutes(HEALTHY, *since_then), mean=1.0, rate=1.0, release=release)
-    assert named(found) == {"slowdown"}
-    assert found.slowdown is not None
-    assert (found.slowdown.usual, found.slowdown.release) == (pytest.approx(0.1), blamed)
+def test_a_backlog_is_blamed_on_slower_events_and_their_release(
+    since_then: list[Any], release: str, blamed: str
+) -> None:
+    causes = explained(480, minutes(HEALTHY, *since_then), mean=1.0, rate=1.0, release=release)
+    assert named(causes) == {"slowdown"}
+    assert causes.slowdown is not None
+    assert (causes.slowdown.usual, causes.slowdown.release) == (pytest.approx(0.1), blamed)
 
 
 def test_arrivals_are_not_blamed_when_hardly_any_event_finishes() -> None:
     assert named(explained(2400, minutes((5, 1, 0.1, 1, "v1")), mean=300.0, rate=0.003)) == set()
 
 
-def test_fewer_consumers() -> None:
-    found = explained(2400, minutes((3, 1800, 0.1, 4, "v1"), (2, 600, 0.1, 1, "v1")))
-    assert (named(found), found.usual_consumers) == ({"usual_consumers"}, 4)
+def test_a_backlog_is_blamed_on_lost_consumers() -> None:
+    causes = explained(2400, minutes((3, 1800, 0.1, 4, "v1"), (2, 600, 0.1, 1, "v1")))
+    assert (named(causes), causes.usual_consumers) == ({"usual_consumers"}, 4)
 
 
 def test_a_deploy_does_not_make_more_consumers_usual() -> None:
@@ -68,7 +70,7 @@ def test_a_deploy_does_not_make_more_consumers_usual() -> None:
 
 
 @pytest.mark.parametrize(("events", "total", "floods"), [(180, 200, True), (100, 200, False), (3, 3, False)])
-def test_one_key(events: int, total: int, floods: bool) -> None:
+def test_a_backlog_is_blamed_on_a_key_that_has_most_events(events: int, total: int, floods: bool) -> None:
     assert named(explained(2400, [], KeyShare("acme", events, total))) == ({"flood"} if floods else set())
 
 
@@ -85,7 +87,7 @@ def test_one_key(events: int, total: int, floods: bool) -> None:
         ([HEALTHY, (1, 20, 2.0, 1, "v1"), (1, 300, 0.1, 1, "v1")], False),
     ],
 )
-def test_much_slower(phases: list[Any], is_problem: bool) -> None:
+def test_a_severe_slowdown_is_a_problem_only_while_it_lasts(phases: list[Any], is_problem: bool) -> None:
     assert (find_severe_slowdown(minutes(*phases), None, NOW) is not None) is is_problem
     assert find_severe_slowdown(minutes(*phases), None, NOW + 600) is None
     assert find_severe_slowdown(minutes(*phases), 0.1, NOW) is None

@@ -22,7 +22,9 @@ from postroom.base.policy.blame import ExitCause, ExitKind, blame, stored_exit_k
         ([[1], [2]], [7], [], []),  # it was over its limit, but got through
     ],
 )
-def test_blame(in_hand: list[list[int]], overdue: list[int], guilty: list[int], groups: list[list[int]]) -> None:
+def test_only_a_lone_or_overdue_event_is_blamed_for_a_crash(
+    in_hand: list[list[int]], overdue: list[int], guilty: list[int], groups: list[list[int]]
+) -> None:
     assert blame(in_hand, overdue) == (guilty, groups)
 
 
@@ -36,7 +38,7 @@ def test_blame(in_hand: list[list[int]], overdue: list[int], guilty: list[int], 
         ([[1, 2], [3]], [3], {1: "a", 2: "a", 3: "b"}, [], [[1, 2], [3]]),  # a batch runs again as a whole
     ],
 )
-def test_blame_on_a_shared_loop(
+def test_overdue_events_on_a_shared_loop_are_isolated_instead_of_blamed(
     in_hand: list[list[int]], overdue: list[int], on_loop: dict[int, str], guilty: list[int], groups: list[list[int]]
 ) -> None:
     assert blame(in_hand, overdue, on_loop) == (guilty, groups)

@@ -135,7 +135,9 @@ FAILING = {"failures": FailureReport(9.0, [RecentFailure(event, 5.0, 1, "ValueEr
         pytest.param(make_observation(0, paused=True), Level.OK, CheckState.PAUSED, id="paused, and nothing waits"),
     ],
 )
-def test_waiting(figures: QueueObservation, level: Level, state: CheckState) -> None:
+def test_a_backlog_gets_the_level_and_state_of_its_metrics(
+    figures: QueueObservation, level: Level, state: CheckState
+) -> None:
     judgement = checks.judge_backlog(figures, CheckThresholds())
     assert (judgement.level, judgement.state) == (level, state)
 
@@ -239,7 +241,9 @@ def test_waiting(figures: QueueObservation, level: Level, state: CheckState) -> 
         ),
     ],
 )
-def test_working(figures: QueueObservation, level: Level, state: CheckState) -> None:
+def test_consumers_are_judged_by_their_answers_and_progress(
+    figures: QueueObservation, level: Level, state: CheckState
+) -> None:
     judgement = checks.judge_consumers(figures, CheckThresholds())
     assert (judgement.level, judgement.state) == (level, state)
 
@@ -257,12 +261,14 @@ def test_working(figures: QueueObservation, level: Level, state: CheckState) -> 
         (make_observation(0, consumers=0, paused=True), Level.WARNING, CheckState.PAUSED),
     ],
 )
-def test_consumers(figures: QueueObservation, level: Level, state: CheckState) -> None:
+def test_a_problem_with_consumers_is_reported_once(
+    figures: QueueObservation, level: Level, state: CheckState
+) -> None:
     (judgement,) = checks.judge(figures, CheckThresholds())
     assert (judgement.level, judgement.state) == (level, state)
 
 
-def test_dead_letters() -> None:
+def test_dead_letters_are_a_problem_only_above_the_threshold() -> None:
     def has_problem(dead, bounds):
         return CheckState.DEAD_LETTERS in [
             judgement.state for judgement in checks.judge(make_observation(dead=dead), bounds)
@@ -291,12 +297,14 @@ def test_what_is_not_known_is_worse_than_a_warning() -> None:
         pytest.param(31.0, 0, Level.CRITICAL, CheckState.NO_RELAY, id="long, for nobody"),
     ],
 )
-def test_an_outbox(age: float | None, relays: int, level: Level, state: CheckState) -> None:
+def test_an_outbox_is_judged_by_its_relays_and_its_oldest_event(
+    age: float | None, relays: int, level: Level, state: CheckState
+) -> None:
     judged = checks.judge_outbox(age, relays, (30.0, 120.0))
     assert (judged.level, judged.state, judged.seconds) == (level, state, age)
 
 
-def test_an_outbox_that_nobody_empties() -> None:
+def test_an_outbox_is_unrelayed_after_a_minute_without_a_relay() -> None:
     assert checks.is_unrelayed(61.0, 0)
     assert not checks.is_unrelayed(61.0, 1)
     assert not checks.is_unrelayed(59.0, 0)

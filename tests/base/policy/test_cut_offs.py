@@ -18,11 +18,11 @@ def cut(*events: tuple[str, float]) -> list[CutOff]:
         (cut(("a", 100), ("b", 500), ("c", 990)), 3),
     ],
 )
-def test_how_often(recorded: list[CutOff], times: int) -> None:
+def test_only_repeated_cut_offs_are_reported(recorded: list[CutOff], times: int) -> None:
     assert len(find_repeated_cut_offs(recorded, [make_report(grace=8.0)], 1000)) == times
 
 
-def test_it_ends_with_the_event_or_with_a_longer_grace() -> None:
+def test_the_problem_ends_with_the_event_or_with_a_longer_grace() -> None:
     recorded, running = cut(("a", 900), ("a", 990)), [RunningEventReport("a", 500, None, 1)]
     assert find_repeated_cut_offs(recorded, [make_report(grace=8.0, running=running)], 1500)
     assert not find_repeated_cut_offs(recorded, [make_report(grace=8.0)], 1500)

@@ -16,7 +16,9 @@ from postroom.base.policy.delays import is_old_pause, overdue_waits, usual_wait
         (None, 5, None, False),
     ],
 )
-def test_old_pause(paused: float | None, waiting: int, oldest: float | None, is_old: bool) -> None:
+def test_a_pause_becomes_old_sooner_if_events_wait(
+    paused: float | None, waiting: int, oldest: float | None, is_old: bool
+) -> None:
     assert is_old_pause(paused, waiting, oldest) is is_old
 
 
@@ -35,5 +37,5 @@ def test_an_outage_does_not_change_the_usual_wait() -> None:
         ([4000], 2, 1),
     ],
 )
-def test_overdue_waits(ages: list[float], usual: float, overdue: int) -> None:
+def test_waits_are_overdue_if_they_last_far_longer_than_usual(ages: list[float], usual: float, overdue: int) -> None:
     assert len(overdue_waits(ages, usual)) == overdue

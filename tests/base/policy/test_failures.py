@@ -9,7 +9,7 @@ def _of(now: float, *consumers: FailureTracker) -> list[tuple[str, int]]:
     return [(each.event, each.attempts) for each in find_constant_failures([its.report(now) for its in consumers])]
 
 
-def test_three_different_events_in_a_row() -> None:
+def test_three_different_failed_events_implicate_the_handler() -> None:
     consumer = FailureTracker()
     consumer.consumed(10.0)
     for now, event in enumerate("abab", 11):
@@ -21,7 +21,7 @@ def test_three_different_events_in_a_row() -> None:
     assert _of(22.0, consumer) == []
 
 
-def test_a_single_bad_event_among_good_ones() -> None:
+def test_one_bad_event_does_not_implicate_a_working_handler() -> None:
     consumer = FailureTracker()
     consumer.consumed(0.0)
     for now in range(1, 100):
@@ -29,7 +29,7 @@ def test_a_single_bad_event_among_good_ones() -> None:
     assert _of(100.0, consumer) == []
 
 
-def test_the_first_event_of_a_new_worker() -> None:
+def test_three_attempts_implicate_a_handler_that_never_succeeded() -> None:
     consumer = FailureTracker()
     consumer.failed(1.0, "a", "ValueError")
     consumer.failed(2.0, "a", "ValueError")
@@ -76,7 +76,7 @@ def _retrying(events, every, seconds):
     ("events", "every", "seconds", "is_problem"),
     [(10, 1, 30, False), (10, 1, 60, True), (4, 60, 360, True), (1, 5, 1800, False), (1, 60, 3600, True)],
 )
-def test_endless_retries(events, every, seconds, is_problem):
+def test_retries_are_a_problem_only_if_they_are_many_and_lasting(events, every, seconds, is_problem):
     assert bool(endless_retries([_retrying(events, every, seconds).report(seconds)])) is is_problem
 
 

@@ -30,7 +30,7 @@ def is_often(failures: FailureTracker, now: float) -> bool:
 
 
 @pytest.mark.parametrize("apart", [0.01, 1.0, 30.0])
-def test_three_of_ten_until_the_fault_is_gone(apart: float) -> None:
+def test_three_failures_in_ten_are_a_problem_until_the_fault_is_gone(apart: float) -> None:
     failures = FailureTracker()
     now = attempts(failures, 0, 1000, apart, lambda _: False)
     now = attempts(failures, now, max(50, int(100 / apart)), apart, lambda n: n % 10 < 3)

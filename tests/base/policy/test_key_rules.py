@@ -24,7 +24,7 @@ def event(description: str, **more: Header) -> Headers:
         event("from a queue with limits", **{"unique-by": ""}),
     ],
 )
-def test_both_must_run(other: Headers) -> None:
+def test_events_that_must_both_run_share_no_unique_key(other: Headers) -> None:
     assert unique_key(event("later")) == unique_key(event("plain")) is not None
     assert unique_key(other) != unique_key(event("plain"))
 

@@ -39,7 +39,7 @@ def test_a_slow_leak_is_found_beneath_garbage() -> None:
         pytest.param(lambda now: now / 100, id="hardly anything"),
     ],
 )
-def test_what_is_no_leak(size: Callable[[float], float]) -> None:
+def test_memory_that_does_not_keep_growing_is_no_leak(size: Callable[[float], float]) -> None:
     assert not any(growths(size, 1800))
 
 

@@ -46,7 +46,7 @@ def test_one_slow_event_stops_hoarding_and_many_fast_ones_begin_it_again() -> No
     assert prefetch_count(mean, 1) == 500
 
 
-def test_a_tally_forgets() -> None:
+def test_a_tally_forgets_old_throughput_and_run_times() -> None:
     tally = ThroughputTally(0.0)
     assert (tally.rate(100.0), tally.mean) == (0.0, None)
     for second in range(1, 601):

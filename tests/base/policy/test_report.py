@@ -16,7 +16,9 @@ from tests.base.policy.sample_reports import NEW_CONSUMER, make_report, make_run
         (10, [make_report(mean=2.0)] * 4, 5.0),
     ],
 )
-def test_time_to_clear(ready: int, reports: list[ConsumerReport], seconds: float | None) -> None:
+def test_the_drain_time_follows_from_backlog_and_capacity(
+    ready: int, reports: list[ConsumerReport], seconds: float | None
+) -> None:
     assert time_to_clear(ready, reports) == seconds
 
 
@@ -34,7 +36,7 @@ def test_limits_decide_how_long_a_queue_takes(limited: LimitReport, seconds: flo
     assert time_to_clear(10, [make_report(limited=limited), make_report(**NEW_CONSUMER)]) == seconds
 
 
-def test_consumers_of_different_speed() -> None:
+def test_the_throughputs_of_unequal_consumers_add_up() -> None:
     quick, slow, new = make_report(mean=0.1), make_report(mean=1.0), make_report(**NEW_CONSUMER)
     mean, slots = pooled_capacity([quick, slow])
     assert mean is not None

@@ -19,5 +19,5 @@ from postroom.base.policy.retry import backoff
         (7, 0.0, 0.5, 0.0),
     ],
 )
-def test_exponential_with_full_jitter(failures: int, first: float, chance: float, seconds: float) -> None:
+def test_backoff_is_exponential_with_full_jitter(failures: int, first: float, chance: float, seconds: float) -> None:
     assert backoff(failures, first, chance) == pytest.approx(seconds)

@@ -21,7 +21,7 @@ RULES = {ConnectionError: RetryRule(max_attempts=5, backoff=0), ValueError: Retr
     ("error", "attempts"),
     [(ConnectionError(), 5), (Busy(), 5), (ValueError("no such address"), 1), (UnicodeError(), 1), (KeyError(), 3)],
 )
-def test_the_nearest_class_counts(postroom: Room, error: Exception, attempts: int) -> None:
+def test_the_rule_of_the_nearest_exception_class_applies(postroom: Room, error: Exception, attempts: int) -> None:
     mails = Queue("mails", str, max_attempts=3)
     seen = []
 
@@ -45,7 +45,7 @@ def test_an_event_is_dropped_after_certain_exceptions(postroom: Room) -> None:
     assert (drained.dropped, drained.buried) == (1, 0)
 
 
-def test_a_retry_that_is_counted(postroom: Room) -> None:
+def test_max_attempts_of_retry_overrides_the_queue(postroom: Room) -> None:
     """Its own number of attempts holds, not that of the queue."""
     mails = Queue("mails", str, max_attempts=2)
     seen = []
@@ -62,7 +62,7 @@ def test_a_retry_that_is_counted(postroom: Room) -> None:
         Retry(after=1, max_attempts=0)
 
 
-def test_a_retry_of_the_applications_own(postroom: Room) -> None:
+def test_a_subclass_of_retry_needs_to_set_only_after(postroom: Room) -> None:
     """It need not know what other arguments there are."""
 
     class Later(Retry):
@@ -94,7 +94,7 @@ def test_a_retry_of_the_applications_own(postroom: Room) -> None:
         ({ValueError: RetryRule(backoff=-1)}, "backoff after ValueError is -1; give 0 to 86400 seconds"),
     ],
 )
-def test_rules_that_cannot_work(rules: Any, says: str) -> None:
+def test_invalid_retry_rules_are_refused(rules: Any, says: str) -> None:
     with pytest.raises(DeclarationError, match=says.replace("(", r"\(").replace(")", r"\)")):
 
         @assign_queue("mails", retry_rules=rules)

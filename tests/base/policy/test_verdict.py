@@ -50,7 +50,7 @@ def after(kind: FailureKind, message: Message, after: float = 0.0, limits: Retry
     )
 
 
-def test_the_first_failure() -> None:
+def test_the_first_failure_is_recorded_and_retried_with_backoff() -> None:
     verdict = after(FailureKind.FAILED, message())
     assert isinstance(verdict, RescheduleVerdict)
     assert verdict.delay == 2.0
@@ -107,17 +107,26 @@ def test_foreign_nonsense_in_the_headers_counts_as_absent(attempts: object) -> N
     assert verdict.headers[h.ATTEMPTS] == 1
 
 
-def test_the_signals() -> None:
+def test_drop_acknowledges_the_event() -> None:
     assert after(FailureKind.DROP, message()) == AckVerdict()
-    snoozed = after(FailureKind.RETRY, message(attempts=2), 7.0)
-    assert isinstance(snoozed, RescheduleVerdict)
-    assert snoozed.delay == 7.0
-    assert snoozed.headers[h.ATTEMPTS] == 2
-    buried = after(FailureKind.BURY, message())
-    assert isinstance(buried, BuryVerdict)
-    assert buried.headers[h.REASON] == "the handler buried it: ValueError: no"
-    rubbish = after(FailureKind.UNDECODABLE, message())
-    assert isinstance(rubbish, BuryVerdict)
+
+
+def test_retry_delays_the_event_without_counting_an_attempt() -> None:
+    verdict = after(FailureKind.RETRY, message(attempts=2), 7.0)
+    assert isinstance(verdict, RescheduleVerdict)
+    assert verdict.delay == 7.0
+    assert verdict.headers[h.ATTEMPTS] == 2
+
+
+def test_bury_makes_a_dead_letter_with_the_handlers_reason() -> None:
+    verdict = after(FailureKind.BURY, message())
+    assert isinstance(verdict, BuryVerdict)
+    assert verdict.headers[h.REASON] == "the handler buried it: ValueError: no"
+
+
+def test_an_undecodable_event_is_buried() -> None:
+    verdict = after(FailureKind.UNDECODABLE, message())
+    assert isinstance(verdict, BuryVerdict)
 
 
 def test_a_counted_retry_is_a_failure_after_the_pause_that_the_worker_wants() -> None:
@@ -197,13 +206,13 @@ def test_a_crash_is_an_attempt() -> None:
     assert last.headers[h.REASON] == "all 3 attempts failed; in the last its executor exited with status 3"
 
 
-def test_what_a_worker_buries_was_an_attempt() -> None:
+def test_bury_counts_as_an_attempt() -> None:
     verdict = after(FailureKind.BURY, message(attempts=1))
     assert isinstance(verdict, BuryVerdict)
     assert verdict.headers[h.ATTEMPTS] == 2
 
 
-def test_too_large() -> None:
+def test_an_oversized_event_is_buried_with_its_size() -> None:
     verdict = bury_oversized(message(), 1, NOW)
     assert isinstance(verdict, BuryVerdict)
     assert verdict.headers[h.REASON] == "it is 2 bytes, the queue's max_bytes is 1"
@@ -223,7 +232,7 @@ def test_a_revived_letter_starts_anew() -> None:
     assert h.for_requeue(dead.headers) == {"tenant": "ada", h.GENERATION: 3}
 
 
-def test_in_place_until_the_last_attempt() -> None:
+def test_an_ordered_event_is_retried_in_place_until_its_last_attempt() -> None:
     limits = structs.replace(LIMITS, in_place=True)
     fails = message(generation=4)
     verdict = after(FailureKind.FAILED, fails, limits=limits)
@@ -264,7 +273,7 @@ def test_a_request_is_retried_up_to_its_deadline() -> None:
     assert isinstance(after(FailureKind.RETRY, message(reply_to="here"), 1e6), RescheduleVerdict)
 
 
-def test_a_buried_request_is_none_any_more() -> None:
+def test_a_buried_request_loses_its_reply_headers() -> None:
     for verdict in (
         after(FailureKind.BURY, message(**ASKED, correlation_id="7")),
         after_crash(message(**ASKED, crashes=1), SEGFAULT, LIMITS, NOW),
@@ -285,16 +294,16 @@ def test_a_buried_request_is_none_any_more() -> None:
         (FailureKind.RETRY, "not yet", "Retry", "not yet"),
     ],
 )
-def test_an_error_by_name(kind: FailureKind, error: str, name: str, text: str) -> None:
+def test_the_reply_to_a_failure_names_the_error(kind: FailureKind, error: str, name: str, text: str) -> None:
     assert reply_to_failure(kind, ErrorInfo.from_stored(error), AckVerdict()) == error_reply(name, text)
 
 
-def test_nothing_while_it_is_retried_or_nobody_waits() -> None:
+def test_a_retried_or_expired_request_gets_no_reply() -> None:
     assert reply_to_failure(FailureKind.RETRY, "not yet", RescheduleVerdict({}, 1.0)) is None
     assert reply_to_failure(FailureKind.EXPIRED, "too late", AckVerdict()) is None
 
 
-def test_a_burial() -> None:
+def test_the_reply_to_a_burial_has_its_reason() -> None:
     assert reply_to_burial("Crashed", BuryVerdict({h.REASON: "it killed 3 executors"})) == error_reply(
         "Crashed", "it killed 3 executors"
     )

@@ -62,7 +62,7 @@ def test_an_interval_comes_at_its_multiples(every: Any, seconds: float, text: st
     assert found[0].timestamp() % seconds == 0
 
 
-def test_cron_in_a_time_zone() -> None:
+def test_cron_keeps_the_local_time_of_its_zone() -> None:
     schedule = declared(cron("0 7 * * mon", timezone="Europe/Berlin"))
     found = [each.astimezone(BERLIN) for each in times(schedule, datetime(2027, 3, 1, tzinfo=UTC), 6)]
     assert {(each.hour, each.minute, each.weekday()) for each in found} == {(7, 0, 0)}
@@ -120,7 +120,7 @@ def test_the_recommended_spelling_of_every_hour_holds_when_clocks_change(timezon
 
 @pytest.mark.medium
 @pytest.mark.parametrize("every", ["5m", cron("*/5 * * * *"), cron("*/5 * * * *", timezone="Asia/Kolkata")])
-def test_what_becomes_of_missed_events(every: Any) -> None:
+def test_missed_selects_the_overdue_times_that_are_published(every: Any) -> None:
     now = datetime(2027, 3, 1, 10, 17, tzinfo=UTC)
     quarter = [now.replace(minute=minute) for minute in (5, 10, 15)]
     since = now.replace(minute=3)
@@ -157,7 +157,7 @@ def test_what_becomes_of_missed_events(every: Any) -> None:
         (cron("0 7 * * *", timezone="Europe/Brelin"), "there is no time zone 'Europe/Brelin'"),
     ],
 )
-def test_what_cannot_be_a_schedule(every: Any, said: str) -> None:
+def test_an_invalid_schedule_is_refused(every: Any, said: str) -> None:
     with pytest.raises(DeclarationError, match=said):
         declared(every)
 
@@ -172,7 +172,7 @@ def test_a_time_zone_may_be_an_object() -> None:
     assert cron("0 7 * * *", timezone=BERLIN) == cron("0 7 * * *", timezone="Europe/Berlin")
 
 
-def test_queues_that_cannot_have_one() -> None:
+def test_a_schedule_is_refused_on_an_incompatible_queue() -> None:
     def work(event: int) -> None: ...
 
     with pytest.raises(DeclarationError, match="carries int, and a schedule publishes Tick"):
@@ -197,7 +197,7 @@ def test_queues_that_cannot_have_one() -> None:
         ("0 30 7 ? * MON-FRI", "30 7 * * 1-5"),
     ],
 )
-def test_expressions_as_people_paste_them(pasted: str, plain: str) -> None:
+def test_a_pasted_expression_has_the_times_of_its_plain_form(pasted: str, plain: str) -> None:
     start = berlin("2027-01-01 00:00")
     assert times(declared(cron(pasted)), start, 20) == times(cron(plain), start, 20)
 
@@ -217,7 +217,7 @@ def test_expressions_as_people_paste_them(pasted: str, plain: str) -> None:
         ("0 7 * * dec-jan", "Bad day-of-week"),
     ],
 )
-def test_expressions_that_are_refused(expression: str, said: str) -> None:
+def test_an_invalid_expression_is_refused_with_advice(expression: str, said: str) -> None:
     with pytest.raises(DeclarationError, match=said):
         declared(cron(expression))
 
@@ -247,7 +247,7 @@ def test_a_doubt_names_a_clear_spelling_of_the_same_times(every: Any, said: str,
 
 
 @pytest.mark.parametrize("expression", ["*/10 * * * * *", "0 */5 * * * *", "0 30 7 * * *", "0 0 7 ? * mon#2"])
-def test_six_fields_that_are_clear(expression: str) -> None:
+def test_unambiguous_six_fields_raise_no_doubt(expression: str) -> None:
     assert find_doubt(declared(cron(expression))) is None
 
 

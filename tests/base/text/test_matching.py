@@ -36,7 +36,7 @@ ORDER = {"customer": {"name": "Zoë", "id": 7}, "items": [{"name": "green tea"}]
     ],
 )
 def test_an_address_matches_as_a_whole(text: str, found: bool, words: bool) -> None:
-    assert Value("ada@example.com", words).in_json(json.dumps({"to": [text]}).encode()) == found
+    assert Value("ada@example.com", words=words).in_json(json.dumps({"to": [text]}).encode()) == found
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,10 @@ def test_a_value_may_be_confined_to_a_field(value: str, found: bool) -> None:
     assert Value(value).in_json(json.dumps(ORDER).encode()) == found
 
 
-def test_a_payload_that_is_no_json_and_a_traceback() -> None:
+def test_a_payload_that_is_not_json_is_searched_as_text() -> None:
     assert Value("x=1").in_json(b"{x=1\xff")
+
+
+def test_only_the_messages_of_a_traceback_are_searched() -> None:
     traceback = 'Traceback:\n  File "shop.py", line 4711, in pay\n    pay(4712)\nKeyError: 4713'
     assert [Value(each).in_traceback(traceback) for each in ("4711", "4712", "4713")] == [False, False, True]

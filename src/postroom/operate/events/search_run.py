@@ -57,7 +57,7 @@ class SearchRun:
         all_queues = known_queues_with(broker, query.queue)
         self.queues = _select_queues(query, all_queues)
         self.flow_queues = [queue for queue in self.queues if has_flows(queue, all_queues)]
-        self.value = Value(query.text, words=True)
+        self.value = Value.for_search(query.text)
         self.is_listing = not (query.text or query.name or query.event or query.parent or keep or self.filter.phases)
         self.matching_flows: dict[EventKey, SearchedRow] = {}
         self.unfinished_keys: set[EventKey] = set()
