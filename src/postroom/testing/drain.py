@@ -166,7 +166,7 @@ class Drain(InlineConsumer):
             elif outcome.kind in ERRORS:
                 self.drained.failed += 1
         if self._is_eager:
-            outcomes = [(events, _without_retry(outcome), error) for events, outcome, error in outcomes]
+            outcomes = [InlineOutcome(events, _without_retry(outcome), error) for events, outcome, error in outcomes]
         super().settle(outcomes)
         have_pauses_changed = self._follow_pauses()
         existing = self.broker.queues()

@@ -133,7 +133,7 @@ def _start_housekeeping(loop: asyncio.AbstractEventLoop) -> Housekeeping:
     housekeeping = Housekeeping()
 
     def on_cleaned_up() -> None:
-        loop.call_soon_threadsafe(timer.cleaned_up)
+        loop.call_soon_threadsafe(timer.schedule_next_cleanup)
 
     def serve_request(request: CleanUp | ForwardLeftovers) -> None:
         if isinstance(request, CleanUp):
