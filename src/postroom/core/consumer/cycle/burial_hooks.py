@@ -137,7 +137,7 @@ class _HookExecutor:
         self._idle_timer: asyncio.TimerHandle | None = None
 
     async def start(self) -> None:
-        """Starts the executor unless it is running. Raises what ``Executors.first`` raises."""
+        """Starts the executor unless it is running. Raises what ``Executors.import_application`` raises."""
         if self._process is None or self._process.stopping or self._process.status is not None:
             self._process, _ = await self._executors.import_application(self._executors.template, serves=False)
 
