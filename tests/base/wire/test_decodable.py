@@ -1,5 +1,4 @@
-"""What is found in a payload type is what makes each of its events fail, and nothing is problem in those that
-work."""
+"""A payload type is reported if none of its events could be decoded, and only then."""
 
 import datetime
 import enum
