@@ -50,6 +50,8 @@ def test_a_customers_reminders_are_cancelled(anywhere):
     assert ids(find_jobs(remind, {"customer": 7})) == {soon, later}
     assert ids(find_jobs("remind", {"channel": "mail"})) == {soon, other}
     assert ids(asyncio.run(afind_jobs(remind, {"customer": 7, "channel": "mail"}))) == {soon}
+    assert ids(find_jobs(remind, states="scheduled")) == {later}
+    assert not find_jobs(remind, states=["retrying", "sleeping", "prefetched"])
     assert find_jobs(remind, states="delayed").jobs == [
         FoundJob(later, "remind", "", "delayed", {"customer": 7, "channel": "text"})
     ]

@@ -168,7 +168,9 @@ def labels(broker: Broker, text: str) -> list[str]:
 @pytest.mark.parametrize("stored", ["4711", "#4711"])
 @pytest.mark.parametrize("form", ["#4711", '"#4711"', "order=#4711", "order='#4711'", '"{}"', "“{}”", 'order="{}"'])
 def test_a_number_is_found_as_people_write_it(broker: Broker, form: str, stored: str, monkeypatch) -> None:
-    monkeypatch.setattr("postroom.operate.events.search.RECENT", 1)  # so that only the index finds the older attempt
+    monkeypatch.setattr(
+        "postroom.operate.events.search_history.RECENT", 1
+    )  # so that only the index finds the older attempt
     broker.publish("orders", [event({"order": stored}), event({"order": stored + "0"})], 0, PATIENCE)
     record(broker, "earlier", "consumed", order=stored)
     record(broker, "later", "consumed", order=stored + "0")
@@ -267,6 +269,7 @@ def test_running_events_that_a_consumer_does_not_name_are_listed_with_a_note(loc
         eventually(lambda: len(list(local.folder.glob("started-*"))) == 120, consumer)
         eventually(lambda: found("running") == (["prefetched"] * 20 + ["running"] * 100, True), consumer)
         eventually(lambda: found("ready") == (["prefetched"] * 20, True), consumer)
+        eventually(lambda: found("prefetched") == (["prefetched"] * 20, True), consumer)
     finally:
         broker.close()
         consumer.terminate()

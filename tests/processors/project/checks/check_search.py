@@ -23,6 +23,7 @@ from postroom.operate.events.erase import erase_value
 from postroom.processors.email.models import Unsubscribed
 from postroom.processors.push.models import SwitchedOff
 from postroom.processors.tasks.models import StoredResult
+from tests.operate.events.every_phase import ATTEMPTS, STORED_PHASES, store_every_phase
 
 __all__ = ["_site"]
 
@@ -88,6 +89,21 @@ def test_an_action_takes_only_the_selected_results(postroom: Any) -> None:
     assert broker().figures("payments").dead == 3
     root.post("/queues/search/retry/", {"marks": field(preview, "marks")})
     assert [each.id for each in broker().peek("payments", 9)] == [event]
+
+
+def test_the_query_string_accepts_every_displayed_state(postroom: Any) -> None:
+    root = client_of("grace", is_superuser=True)
+    store_every_phase(broker())
+
+    def listed_phases(path: str) -> set[str]:
+        return set(re.findall(r"id=is-(\w+)", root.get(f"/queues/search/{path}&longer=1").content.decode()))
+
+    for phase in STORED_PHASES:
+        assert listed_phases(f"?state={phase}") == {phase}
+    for phase in ATTEMPTS:
+        assert phase in listed_phases(f"?outcome={phase}")
+    assert listed_phases("cancel/?state=waiting") == {"waiting"}
+    assert listed_phases("cancel/?state=succeeded") == set()
 
 
 def test_retries_are_listed_and_cancelled_apart_from_scheduled_events(postroom: Any) -> None:
