@@ -48,8 +48,17 @@ class KeyLimits(LimitValues, kw_only=True):
 
 
 class QueueLimits(Struct):
-    """``declared_per_key`` is None if the queue has no keys, and ``declared_total`` if it has no known rules.
-    ``keys`` begins with the paused and the held ones."""
+    """The declared limits of a queue, and their changes at run time.
+
+    Attributes:
+        key_fields: The fields of the payload from which keys are computed.
+        declared_total: The limits of the whole queue, or None if its rules are not known.
+        declared_per_key: The limits of each key, or None if the queue has no keys.
+        changed_total: The values that override ``declared_total``.
+        keys: The keys with settings of their own, beginning with the paused and the held ones.
+        has_more_keys: Whether ``keys`` is incomplete.
+        has_unused: Whether any stored setting has no effect.
+    """
 
     queue: str
     key_fields: str
@@ -75,7 +84,9 @@ class LimitChange(Struct, frozen=True):
 def find_rules(store: ControlStore, queue: str) -> KeyRules | None:
     """Returns the rules that the application declares, or else those by which workers have last served the queue."""
     assignment = registry.assignments().get(queue)
-    return stored_rules(store, queue) if assignment is None else assignment.key_rules
+    if assignment is None:
+        return stored_rules(store, queue)
+    return assignment.key_rules
 
 
 def require_controls(broker: Broker, queue: str) -> ControlStore:
@@ -112,7 +123,8 @@ def parse_values(texts: Mapping[str, str | None]) -> dict[Setting, object]:
     """Returns the values in a command's options or a form's fields. ``change_limits`` checks them."""
     values: dict[Setting, object] = {}
     for setting in LIMIT_SETTINGS:
-        if (text := texts.get(setting)) is None:
+        text = texts.get(setting)
+        if text is None:
             continue
         values[setting] = None if text == DEFAULT else text
         with suppress(ValueError):
@@ -120,49 +132,75 @@ def parse_values(texts: Mapping[str, str | None]) -> dict[Setting, object]:
     return values
 
 
-def read_limits(store: ControlStore, queue: str, most: int, key: str | None = None) -> QueueLimits:
-    """Returns a queue's limits, with those of one ``key`` or of at most ``most`` keys. Raises BrokerError."""
-    rules, now = find_rules(store, queue), store.now()
+def read_limits(store: ControlStore, queue: str, max_keys: int, key: str | None = None) -> QueueLimits:
+    """Returns a queue's limits, with those of one ``key`` or of at most ``max_keys`` keys. Raises BrokerError."""
+    rules = find_rules(store, queue)
+    now = store.now()
     if key is None:
         holds = read_holds(store, queue)
-        changed = store.of_queue(queue, len(Setting) * (most + 1))
-        names = [control.key for control in store.pauses(queue, most + 1)]
-        names = list(dict.fromkeys([*names, *holds, *(control.key for control in changed if not control.is_total)]))
+        controls = store.of_queue(queue, len(Setting) * (max_keys + 1))
+        names = [control.key for control in store.pauses(queue, max_keys + 1)]
+        names.extend(holds)
+        names.extend(control.key for control in controls if not control.is_total)
+        names = list(dict.fromkeys(names))
     else:
         names = [key]
         holds = {key: _closed_until(store, queue, key)}
-    total, keys = LimitValues(), {name: KeyLimits(key=name) for name in names[:most]}
+    total = LimitValues()
+    keys = {name: KeyLimits(key=name) for name in names[:max_keys]}
     for name, limits in keys.items():
         if now < holds.get(name, 0.0) < math.inf:
             limits.held_for = holds[name] - now
     for control in store.of_keys(queue, {"", *keys}):
-        if control.value is None or not (control.is_total or control.key in keys):
-            continue
-        values = total if control.is_total else keys[control.key]
-        if _is_unused(control, rules):
-            if not control.is_total:
-                keys[control.key].unused.append(control.setting)
-        elif control.setting is Setting.PAUSED:
-            keys[control.key].paused_at = control.changed_at
-        elif control.setting in _RATES:
-            values.rate = _rate_text(control.value)
-        else:
-            values.limit = int(control.value)
-    return QueueLimits(
+        if control.is_total:
+            if not _is_unused(control, rules):
+                _copy_value(control, total)
+        elif control.key in keys:
+            _copy_key_setting(control, rules, keys[control.key])
+    queue_limits = QueueLimits(
         queue=queue,
-        key_fields=rules.key_fields.partition(" ")[0] if rules else "",
-        declared_total=_values_of(rules.limits[QUEUE]) if rules else None,
-        declared_per_key=_values_of(rules.limits[rules.key_level]) if rules and rules.key_level else None,
+        key_fields="",
+        declared_total=None,
+        declared_per_key=None,
         changed_total=total,
         keys=list(keys.values()),
-        has_more_keys=len(names) > most,
+        has_more_keys=len(names) > max_keys,
         has_unused=bool(unused_controls(store, queue)),
     )
+    if rules is not None:
+        queue_limits.key_fields, _, _ = rules.key_fields.partition(" ")
+        queue_limits.declared_total = _to_limit_values(rules.limits[QUEUE])
+        if rules.key_level:
+            queue_limits.declared_per_key = _to_limit_values(rules.limits[rules.key_level])
+    return queue_limits
+
+
+def _copy_key_setting(control: Control, rules: KeyRules | None, limits: KeyLimits) -> None:
+    if control.value is None:
+        return
+    if _is_unused(control, rules):
+        limits.unused.append(control.setting)
+    elif control.setting is Setting.PAUSED:
+        limits.paused_at = control.changed_at
+    else:
+        _copy_value(control, limits)
+
+
+def _copy_value(control: Control, values: LimitValues) -> None:
+    if control.value is None:
+        return
+    if control.setting in _RATES:
+        values.rate = _format_rate(control.value)
+    else:
+        values.limit = int(control.value)
 
 
 def describe_limit(declared: object, changed: object = None) -> str:
     """Returns the limit or rate that is in force, with the declared one if it was changed."""
-    return str(declared or "unlimited") if changed is None else f"{changed} (declared: {declared or 'unlimited'})"
+    declared_text = str(declared or "unlimited")
+    if changed is None:
+        return declared_text
+    return f"{changed} (declared: {declared_text})"
 
 
 def paused_keys(store: ControlStore, queue: str) -> list[Control]:
@@ -174,28 +212,32 @@ def paused_keys(store: ControlStore, queue: str) -> list[Control]:
 def read_holds(store: ControlStore, queue: str) -> dict[str, float]:
     """Returns the held keys of a queue and of its flow's steps, each with the time at which its hold ends."""
     holds: dict[str, float] = {}
-    for part in _parts(store, queue):
-        for key, until in held_keys(store, part, store.now()).items():
-            holds[key] = max(until, holds.get(key, 0.0))
+    for queue_name in _queue_and_steps(store, queue):
+        for key, end_time in held_keys(store, queue_name, store.now()).items():
+            holds[key] = max(end_time, holds.get(key, 0.0))
     return holds
 
 
 def unused_controls(store: ControlStore, queue: str) -> list[Control]:
     """Returns up to ``PAGE_SIZE`` controls that have no effect, because the queue's declaration has changed."""
     rules = find_rules(store, queue)
-    if rules is not None and (found := store.with_other_fields(queue, rules.key_fields, PAGE_SIZE)):
-        return found
+    if rules is not None:
+        outdated_controls = store.with_other_fields(queue, rules.key_fields, PAGE_SIZE)
+        if outdated_controls:
+            return outdated_controls
     return [control for control in store.of_queue(queue, PAGE_SIZE) if _is_unused(control, rules)]
 
 
 def remove_unused(store: ControlStore, queue: str) -> LimitChange:
-    removed = 0
-    while unused := unused_controls(store, queue):
+    count = 0
+    while controls := unused_controls(store, queue):
         now = store.now()
-        removals = [structs.replace(old, value=None, changed_at=max(now, old.changed_at)) for old in unused]
+        removals = [
+            structs.replace(control, value=None, changed_at=max(now, control.changed_at)) for control in controls
+        ]
         store.change(_with_steps(store, queue, removals))
-        removed += len(unused)
-    return LimitChange("limit", f"removed the unused limits and pauses of {queue}, {removed:,} in all")
+        count += len(controls)
+    return LimitChange("limit", f"removed the unused limits and pauses of {queue}, {count:,} in all")
 
 
 def change_limits(
@@ -203,75 +245,97 @@ def change_limits(
 ) -> list[LimitChange]:
     """Gives a key, or the queue, all of these values, or raises PostroomError and changes nothing."""
     rules = find_rules(store, queue)
-    stored = {control.setting: control for control in store.of_keys(queue, [key or ""])}
+    stored_controls = {control.setting: control for control in store.of_keys(queue, [key or ""])}
     # What is stored can always be removed, even if the queue's present rules would refuse it.
-    controls, remaining = [], dict(values)
+    controls = []
+    new_values = dict(values)
     for setting, value in values.items():
-        old = stored.get(setting)
-        if value is None and old is not None and old.value is not None and old.is_total == (key is None):
-            fields = old.fields if rules is None or old.is_total else rules.key_fields
-            controls.append(structs.replace(old, value=None, fields=fields, changed_at=time.time()))
-            del remaining[setting]
-    if remaining or not controls:
+        old_control = stored_controls.get(setting)
+        if old_control is None or old_control.value is None:
+            continue
+        has_same_scope = old_control.is_total == (key is None)
+        if value is None and has_same_scope:
+            fields = old_control.fields if rules is None or old_control.is_total else rules.key_fields
+            controls.append(structs.replace(old_control, value=None, fields=fields, changed_at=time.time()))
+            del new_values[setting]
+    if new_values or not controls:
         if rules is None and queue not in registry.assignments():
             raise PostroomError(
                 f"queue {queue!r}: no worker has served it with limits or keys; name its application with --app"
             )
-        controls += new_controls(queue, rules, key, remaining, time.time())
-    changes = [_describe(store, rules, stored.get(control.setting), control) for control in controls]
-    store.change([_as_latest(store, control) for control in _with_steps(store, queue, controls)])
+        controls += new_controls(queue, rules, key, new_values, time.time())
+    changes = [_describe_change(store, rules, stored_controls.get(control.setting), control) for control in controls]
+    store.change([_date_as_latest(store, control) for control in _with_steps(store, queue, controls)])
     return changes
 
 
 def _with_steps(store: ControlStore, queue: str, controls: list[Control]) -> list[Control]:
     """Extends the pauses of a flow's keys to its parallel steps, also without the application."""
-    return with_steps(controls) if len(_parts(store, queue)) > 1 else controls
+    return with_steps(controls) if len(_queue_and_steps(store, queue)) > 1 else controls
 
 
-def _parts(store: ControlStore, queue: str) -> list[str]:
+def _queue_and_steps(store: ControlStore, queue: str) -> list[str]:
     """Returns the queue, and that of its parallel steps if it is a flow with keys."""
     steps = steps_queue(queue)
-    has_steps = role_of(steps) is QueueRole.STEPS and (
-        find_rules(store, steps) is not None or steps in store.queues()
-    )
-    return [queue, steps] if has_steps else [queue]
+    if role_of(steps) is not QueueRole.STEPS:
+        return [queue]
+    if find_rules(store, steps) is None and steps not in store.queues():
+        return [queue]
+    return [queue, steps]
 
 
 def _closed_until(store: ControlStore, queue: str, key: str) -> float:
-    with_rules = ((part, find_rules(store, part)) for part in _parts(store, queue))
-    return max((closed_until(store, part, rules, key) for part, rules in with_rules if rules), default=0.0)
+    """Returns the time until which a key is paused or held, in its queue or in that of its flow's steps."""
+    end_times = []
+    for queue_name in _queue_and_steps(store, queue):
+        rules = find_rules(store, queue_name)
+        if rules is not None:
+            end_times.append(closed_until(store, queue_name, rules, key))
+    return max(end_times, default=0.0)
 
 
-def _as_latest(store: ControlStore, control: Control) -> Control:
+def _date_as_latest(store: ControlStore, control: Control) -> Control:
     """Dates a change after the stored one, so that it wins even if this machine's clock is slow."""
-    stored = store.of_keys(control.queue, [control.key])
-    times = [math.nextafter(old.changed_at, math.inf) for old in stored if old.setting is control.setting]
+    stored_controls = store.of_keys(control.queue, [control.key])
+    times = [
+        math.nextafter(old_control.changed_at, math.inf)
+        for old_control in stored_controls
+        if old_control.setting is control.setting
+    ]
     return structs.replace(control, changed_at=max(control.changed_at, store.now(), *times))
 
 
-def _describe(store: ControlStore, rules: KeyRules | None, old: Control | None, new: Control) -> LimitChange:
-    subject = new.queue if new.is_total else f"a key of {new.queue}"
-    old_value = None if old is None else old.value
-    if new.setting is not Setting.PAUSED:
-        before, after = (_value_text(rules, new, value) for value in (old_value, new.value))
-        return LimitChange("limit", f"changed the {new.setting} of {subject} from {before} to {after}")
-    if new.value is not None:
+def _describe_change(
+    store: ControlStore, rules: KeyRules | None, old_control: Control | None, new_control: Control
+) -> LimitChange:
+    subject = new_control.queue if new_control.is_total else f"a key of {new_control.queue}"
+    old_value = None if old_control is None else old_control.value
+    if new_control.setting is not Setting.PAUSED:
+        old_text = _format_value(rules, new_control, old_value)
+        new_text = _format_value(rules, new_control, new_control.value)
+        return LimitChange("limit", f"changed the {new_control.setting} of {subject} from {old_text} to {new_text}")
+    if new_control.value is not None:
         return LimitChange("pause_key", f"paused {subject}")
     if old_value is not None:
         return LimitChange("resume_key", f"resumed {subject}")
-    if _closed_until(store, new.queue, new.key) > store.now():
+    if _closed_until(store, new_control.queue, new_control.key) > store.now():
         return LimitChange("resume_key", f"ended the hold of {subject}")
     return LimitChange("resume_key", f"resumed {subject} that was neither paused nor held")
 
 
-def _value_text(rules: KeyRules | None, control: Control, value: float | None) -> str:
+def _format_value(rules: KeyRules | None, control: Control, value: float | None) -> str:
     is_rate = control.setting in _RATES
     if value is not None:
-        return _rate_text(value) if is_rate else str(int(value))
-    if rules is None or (line := control.line_in(rules)) is None:
+        return _format_rate(value) if is_rate else str(int(value))
+    if rules is None:
         return DEFAULT
-    declared = _values_of(rules.limits[line[:1]])
-    return f"{DEFAULT} ({describe_limit(declared.rate if is_rate else declared.limit)})"
+    line = control.line_in(rules)
+    if line is None:
+        return DEFAULT
+    level = line[:1]  # The name of a line is its level, followed by its key.
+    declared_values = _to_limit_values(rules.limits[level])
+    declared_value = declared_values.rate if is_rate else declared_values.limit
+    return f"{DEFAULT} ({describe_limit(declared_value)})"
 
 
 def _is_unused(control: Control, rules: KeyRules | None) -> bool:
@@ -280,11 +344,14 @@ def _is_unused(control: Control, rules: KeyRules | None) -> bool:
     return control.line_in(rules) is None
 
 
-def _values_of(limits: StartLimits) -> LimitValues:
-    return LimitValues(limits.at_once or None, _rate_text(limits.interval) if limits.interval else None)
+def _to_limit_values(limits: StartLimits) -> LimitValues:
+    values = LimitValues(limit=limits.at_once or None)
+    if limits.interval:
+        values.rate = _format_rate(limits.interval)
+    return values
 
 
-def _rate_text(interval: float) -> str:
+def _format_rate(interval: float) -> str:
     """Returns a rate in the shortest unit that has a whole number of starts."""
     for unit, seconds in UNIT_SECONDS.items():
         starts = seconds / interval

@@ -1,4 +1,4 @@
-"""Which queues there are."""
+"""Lists the known queues and groups, and validates the names that operators type."""
 
 from contextlib import suppress
 
@@ -11,6 +11,8 @@ from postroom.core.queues import registry
 from postroom.core.queues.groups import declared_groups, expand_groups
 from postroom.core.queues.roles import role_of
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
+
+OVERDUE_REMEDY = "postroom worker runs them; postroom cancel deletes one"
 
 
 def known_queues(broker: Broker) -> list[str]:
@@ -32,8 +34,9 @@ def with_flow_queues(broker: Broker, queue: str) -> list[str]:
     if role_of(signals) is not QueueRole.SIGNALS or not broker.has_queue(signals):
         return [queue]
     steps = steps_queue(queue)
-    has_steps = role_of(steps) is QueueRole.STEPS and broker.has_queue(steps)
-    return [queue, signals, steps] if has_steps else [queue, signals]
+    if role_of(steps) is QueueRole.STEPS and broker.has_queue(steps):
+        return [queue, signals, steps]
+    return [queue, signals]
 
 
 def group_names() -> list[str]:
@@ -59,10 +62,12 @@ def require_queue(broker: Broker, queue: str) -> None:
     if is_stream(queue):
         raise UnknownQueue(f"{queue!r} is the name of a stream, not of a queue")
     if queue.endswith(DEAD_SUFFIX):
-        its = queue.removesuffix(DEAD_SUFFIX)
-        raise UnknownQueue(f"{queue!r} has the dead letters of the queue {its!r}: postroom dead list {its}")
+        owner = queue.removesuffix(DEAD_SUFFIX)
+        raise UnknownQueue(f"{queue!r} has the dead letters of the queue {owner!r}: postroom dead list {owner}")
     names = known_queues(broker)
-    if queue in names or not (names or broker.lists_queues):
+    if queue in names:
+        return
+    if not names and not broker.lists_queues:
         return
     if not broker.lists_queues and broker.has_queue(queue):  # Its job may have been renamed or deleted.
         return
@@ -74,12 +79,9 @@ def require_queue(broker: Broker, queue: str) -> None:
         raise UnknownQueue(f"{queue!r} is a group: name one of its queues, which postroom queues {queue} lists")
     if broker.has_foreign_queue(queue):
         raise UnknownQueue(f'another program has created the queue {queue!r}; to use it, declare Queue("{queue}")')
-    with_job = [name for name, assignment in registry.assignments().items() if queue in assignment.jobs]
-    hint = job_is_on(queue, with_job) or did_you_mean(queue, [*names, *groups])
+    job_queues = [name for name, assignment in registry.assignments().items() if queue in assignment.jobs]
+    hint = job_is_on(queue, job_queues) or did_you_mean(queue, [*names, *groups])
     raise UnknownQueue(f"there is no queue {queue!r}{hint}")
-
-
-OVERDUE_REMEDY = "postroom worker runs them; postroom cancel deletes one"
 
 
 def describe_overdue(count: int) -> str:

@@ -146,7 +146,7 @@ def test_what_the_applications_database_remembers_stays(
     django = SimpleNamespace(results=lambda using: partial(its))
     with monkeypatch.context() as patched:
         patched.setattr(runtime.current().configuration, "database", django)
-        patched.setattr("postroom.operate.events.move.kept_for", lambda queue: True)
+        patched.setattr("postroom.operate.events.move.stores_outcomes", lambda queue: True)
         for broker in brokers:
             patched.setattr(broker, "results", None)
         assert [each.results for each in move_events(*brokers, ["orders"], PATIENCE, lambda _: None)] == [0]

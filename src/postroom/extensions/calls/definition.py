@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
+from postroom.base.system.annotations import signature
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Content, Headers, Message
 from postroom.errors import WrongPayload
@@ -52,6 +53,14 @@ class JobDefinition(Struct, frozen=True, eq=False):
     @property
     def defaults(self) -> Mapping[str, Any]:
         return self.arguments.defaults
+
+    @property
+    def parameters(self) -> list[inspect.Parameter]:
+        """The parameters for which a caller gives arguments. A flow's ``Run`` is not among them."""
+        parameters = list(signature(self.function).parameters.values())
+        if self.is_flow:
+            return parameters[1:]
+        return parameters
 
     def attach(self) -> None:
         """Lets the function and its code lead to this definition."""

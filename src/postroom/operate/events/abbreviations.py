@@ -16,8 +16,10 @@ def abbreviates(text: str, event_id: str) -> bool:
         return False
     if time_in_id(event_id) is not None:
         return True
-    around_the_cut = event_id[len(text) - 1 :].partition("@")[0]
-    return len(around_the_cut) < 2 or not around_the_cut.isdigit()
+    # The remainder begins with the text's last character, and omits the "@job" of an id on a shared queue.
+    remainder, _, _ = event_id[len(text) - 1 :].partition("@")
+    splits_final_number = len(remainder) > 1 and remainder.isdigit()
+    return not splits_final_number
 
 
 def names_another_event(broker: Broker, queue: str, text: str, longer_id: str) -> bool:
@@ -25,8 +27,8 @@ def names_another_event(broker: Broker, queue: str, text: str, longer_id: str) -
     That event may have ended. Raises BrokerError."""
     if time_in_id(longer_id) is not None or not may_be_id(queue, text):
         return False
-    on_shared_queue = id_for_job(job_in_id(longer_id), text)
-    return any(_is_known(broker, queue, event_id) for event_id in {text, on_shared_queue} - {longer_id})
+    id_with_job = id_for_job(job_in_id(longer_id), text)
+    return any(_is_known(broker, queue, event_id) for event_id in {text, id_with_job} - {longer_id})
 
 
 def _is_known(broker: Broker, queue: str, event_id: str) -> bool:

@@ -31,7 +31,13 @@ from .state_filter import FLOWS, places_for_state
 
 
 class BulkAction(Struct, frozen=True):
-    """``states``: those that it applies to. ``done``: its past participle. ``effect``: a sentence for the preview."""
+    """An action on the results of a search.
+
+    Attributes:
+        states: The states of the hits to which it applies.
+        done: Its past participle, for messages.
+        effect: A sentence for the preview.
+    """
 
     states: tuple[str, ...]
     done: str
@@ -40,16 +46,16 @@ class BulkAction(Struct, frozen=True):
 
 SEARCH_ACTIONS: Final = {
     "retry": BulkAction(
-        (EventState.DEAD, EventState.DELAYED),
-        "retried",
-        "Dead letters are requeued, and jobs that wait after a failure run now.",
+        states=(EventState.DEAD, EventState.DELAYED),
+        done="retried",
+        effect="Dead letters are requeued, and jobs that wait after a failure run now.",
     ),
     "cancel": BulkAction(
-        (EventState.READY, EventState.DELAYED, "flow"),
-        "cancelled",
-        "Jobs that have not started are deleted for good, and flows that have begun compensate their steps.",
+        states=(EventState.READY, EventState.DELAYED, FLOWS),
+        done="cancelled",
+        effect="Jobs that have not started are deleted for good, and flows that have begun compensate their steps.",
     ),
-    "drop": BulkAction((EventState.DEAD,), "dropped", "Dead letters are deleted for good."),
+    "drop": BulkAction(states=(EventState.DEAD,), done="dropped", effect="Dead letters are deleted for good."),
 }
 
 
@@ -67,12 +73,11 @@ class Selection(Struct):
 def action_applies(action: str, hit: SearchHit, query: SearchQuery) -> bool:
     """Returns whether the action applies to a hit. An event that was published with a delay is only retried by its
     whole id, so that retrying a customer's events does not send next week's reminder today."""
-    planned = action == "retry" and hit.state == EventState.DELAYED and not hit.failed
-    return (
-        bool(hit.mark)
-        and hit.state in SEARCH_ACTIONS[action].states
-        and (not planned or hit.id in (query.event, query.text))
-    )
+    if not hit.mark or hit.state not in SEARCH_ACTIONS[action].states:
+        return False
+    if action == "retry" and hit.state == EventState.DELAYED and not hit.failed:
+        return hit.id in (query.event, query.text)
+    return True
 
 
 def select_events(
@@ -81,79 +86,90 @@ def select_events(
     query: SearchQuery,
     limit: int,
     seconds: float,
-    most: int,
+    max_selected: int,
     only: Callable[[SearchHit], bool] = lambda hit: True,
 ) -> Selection:
-    """Searches as ``search_events`` does, and returns the fingerprints of up to ``most`` events to which the action
-    applies, with up to ``limit`` hits of each state as a preview. ``only`` says which hits to consider."""
-    marks: defaultdict[str, set[bytes]] = defaultdict(set)
-    total, too_many = 0, False
+    """Searches as ``search_events`` does, and returns the fingerprints of up to ``max_selected`` events to which the
+    action applies, with up to ``limit`` hits of each state as a preview. ``only`` says which hits to consider."""
+    fingerprints: defaultdict[str, set[bytes]] = defaultdict(set)
+    total = 0
+    has_more = False
 
     def keep(hit: SearchHit) -> bool:
-        nonlocal total, too_many
+        nonlocal total, has_more
         if not action_applies(action, hit, query) or not only(hit):
             return False
-        too_many = total >= most
-        if not too_many:
-            total += 1
-            marks[hit.queue].add(hit.mark)
-        return not too_many
+        if total >= max_selected:
+            has_more = True
+            return False
+        total += 1
+        fingerprints[hit.queue].add(hit.mark)
+        return True
 
     # Flows stay in the query, because an event is also found by the checkpoints of its flow.
     places = {FLOWS, *SEARCH_ACTIONS[action].states}
     states = tuple(state for state in query.states if places.intersection(places_for_state(state)))
     result = search_events(broker, structs.replace(query, states=states), limit, seconds, keep)
-    if too_many:
-        result.gaps.append(f"More jobs match. An action takes {most:,} at a time, so repeat it for the others.")
-    return Selection(dict(marks), result)
+    if has_more:
+        result.gaps.append(
+            f"More jobs match. An action takes {max_selected:,} at a time, so repeat it for the others."
+        )
+    return Selection(dict(fingerprints), result)
 
 
-def apply_action(broker: Broker, action: str, queue: str, marks: Collection[bytes]) -> int:
+def apply_action(broker: Broker, action: str, queue: str, fingerprints: Collection[bytes]) -> int:
     """Applies the action to the events of a queue that have these fingerprints, and returns how many it has changed.
     Raises BrokerError."""
     change = {"retry": _retry, "cancel": _cancel, "drop": _drop}[action]
-    return change(broker, queue, marks)
+    return change(broker, queue, fingerprints)
 
 
-def _retry(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
-    chosen = partial(_is_marked, queue, marks)
-    number = dead.requeue_dead_letters(broker, [queue], chosen)
-    return number + (broker.make_due(queue, chosen) if number < len(marks) else 0)
+def _retry(broker: Broker, queue: str, fingerprints: Collection[bytes]) -> int:
+    is_selected = partial(_is_selected, queue, fingerprints)
+    count = dead.requeue_dead_letters(broker, [queue], is_selected)
+    if count < len(fingerprints):
+        count += broker.make_due(queue, is_selected)
+    return count
 
 
-def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
+def _cancel(broker: Broker, queue: str, fingerprints: Collection[bytes]) -> int:
     """Cancels the waiting events and flows that have these fingerprints, and returns how many. Flows are cancelled
     one by one, because they need more than the deletion of an event."""
     with_flows = has_flows(queue, known_queues_with(broker, queue))
-    number = 0 if with_flows else cancel_waiting_events(broker, queue, partial(_is_marked, queue, marks))
-    if number < len(marks):
-        for event_id in _waiting(broker, queue, marks, with_flows):
+    count = 0
+    if not with_flows:
+        count = cancel_waiting_events(broker, queue, partial(_is_selected, queue, fingerprints))
+    if count < len(fingerprints):
+        for event_id in _find_waiting_ids(broker, queue, fingerprints, with_flows=with_flows):
             with suppress(CancelUnconfirmed):
-                number += cancel_waiting_event(broker, queue, event_id) is not CancelOutcome.TOO_LATE
-    return number
+                if cancel_waiting_event(broker, queue, event_id) is not CancelOutcome.TOO_LATE:
+                    count += 1
+    return count
 
 
-def _drop(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
-    return dead.drop_dead_letters(broker, [queue], partial(_is_marked, queue, marks))
+def _drop(broker: Broker, queue: str, fingerprints: Collection[bytes]) -> int:
+    return dead.drop_dead_letters(broker, [queue], partial(_is_selected, queue, fingerprints))
 
 
-def _is_marked(queue: str, marks: Collection[bytes], message: Message) -> bool:
-    return event_fingerprint(queue, message) in marks
+def _is_selected(queue: str, fingerprints: Collection[bytes], message: Message) -> bool:
+    return event_fingerprint(queue, message) in fingerprints
 
 
-def _waiting(broker: Broker, queue: str, marks: Collection[bytes], with_flows: bool) -> list[str]:
+def _find_waiting_ids(broker: Broker, queue: str, fingerprints: Collection[bytes], *, with_flows: bool) -> list[str]:
     """Returns the ids of the flows and the waiting events that have these fingerprints."""
-    ids: dict[str, None] = {}
+    ids: dict[str, None] = {}  # an ordered set
 
     def visit(event: InspectedEvent) -> bool:
-        if _is_marked(queue, marks, event.message):
+        if _is_selected(queue, fingerprints, event.message):
             ids[event.message.id] = None
-        return len(ids) >= len(marks)
+        return len(ids) >= len(fingerprints)
 
-    browse = partial(broker.browse, queue, visit=visit)
-    if with_flows and (stored := find_results(broker, queue)):
-        ids |= dict.fromkeys(each.event for each in scan_rows(stored.table, queue) if flow_fingerprint(each) in marks)
+    results = find_results(broker, queue) if with_flows else None
+    if results is not None:
+        for row in scan_rows(results.table, queue):
+            if flow_fingerprint(row) in fingerprints:
+                ids[row.event] = None
     for state in (EventState.DELAYED, EventState.READY):
-        if len(ids) < len(marks):
-            browse(state)
+        if len(ids) < len(fingerprints):
+            broker.browse(queue, state, visit)
     return list(ids)

@@ -29,20 +29,31 @@ AUDIT_STREAM: Final = "audit" + STREAM_SUFFIX
 TIMEOUT: Final = 5.0
 MAX_TEXT_LENGTH: Final = 500
 
-_TEXTS: Final = ("who", "what", "reason", "key")
+_FAR_FUTURE: Final = 1e18
+_NO_LIMIT: Final = 1 << 62
+_FREE_TEXT_FIELDS: Final = ("who", "what", "reason", "key")
 
 
 class Actor(Struct, frozen=True):
-    """Who acts. ``via`` is ``command`` or ``dashboard``."""
+    """The operator who makes a change. ``via`` is ``command`` or ``dashboard``."""
 
     name: str
     via: str
 
 
 class AuditEntry(Struct, frozen=True):
-    """One change. ``at`` is in seconds since the epoch, and ``host`` ran the command or the dashboard. ``action`` is
-    one word, such as ``pause``, and ``what`` completes the sentence "``who`` has …". ``queue`` is empty if the change
-    concerns several queues or none. ``key`` is the key that was changed, only for those who may see payloads."""
+    """A change that an operator has made.
+
+    Attributes:
+        at: The Unix time of the change.
+        who: The operator's name.
+        via: ``command`` or ``dashboard``.
+        host: The host that ran the command or the dashboard.
+        action: One word for the change, such as ``pause``.
+        queue: The queue that was changed. It is empty if the change concerns several queues or none.
+        what: A description that completes the sentence "Ada has …".
+        key: The key that was changed. Only those who may see payloads may see it.
+    """
 
     id: str
     at: float
@@ -57,28 +68,36 @@ class AuditEntry(Struct, frozen=True):
 
 
 def record_change(
-    broker: Broker, actor: Actor, action: str, queue: str, what: str, reason: str = "", *, key: str = ""
+    broker: Broker, actor: Actor, action: str, queue: str, description: str, reason: str = "", *, key: str = ""
 ) -> None:
     """Records a change that has been made. If that fails or takes longer than ``TIMEOUT``, it logs the entry as a
     warning and returns, so that the audit log never stands in the way of a repair."""
-    who, what, reason = (safe(text[:MAX_TEXT_LENGTH]) for text in (actor.name, what, reason.strip()))
     entry = AuditEntry(
-        new_id(), time.time(), who, actor.via, socket.gethostname(), action, queue, what, reason, safe(key)
+        id=new_id(),
+        at=time.time(),
+        who=safe(actor.name[:MAX_TEXT_LENGTH]),
+        via=actor.via,
+        host=socket.gethostname(),
+        action=action,
+        queue=queue,
+        what=safe(description[:MAX_TEXT_LENGTH]),
+        reason=safe(reason.strip()[:MAX_TEXT_LENGTH]),
+        key=safe(key),
     )
     try:
         in_background(lambda: _store(broker, entry)).result(TIMEOUT)
     except Exception as error:  # noqa: BLE001 - the change is made, whatever happens here
-        why = str(error) or f"the broker did not answer within {TIMEOUT:g} s"
-        log.warning("%s has %s, but the audit log could not record it: %s", who, what, why)
+        cause = str(error) or f"the broker did not answer within {TIMEOUT:g} s"
+        log.warning("%s has %s, but the audit log could not record it: %s", entry.who, entry.what, cause)
 
 
-def audit_entries(broker: Broker, limit: int, queue: str = "", before: float = 1e18) -> list[AuditEntry]:
+def audit_entries(broker: Broker, limit: int, queue: str = "", before: float = _FAR_FUTURE) -> list[AuditEntry]:
     """Returns the latest entries before a time, newest first, of one queue or of all. Raises BrokerError."""
     if broker.results is not None:
-        return _entries(broker.results).latest(limit, queue, before)
+        return _entry_documents(broker.results).latest(limit, queue, before)
     entries = {record.value.id: record.value for record in _read_stream(broker)}
-    wanted = [entry for entry in entries.values() if queue in ("", entry.queue) and entry.at < before]
-    return sorted(wanted, key=lambda entry: -entry.at)[:limit]
+    matching_entries = [entry for entry in entries.values() if queue in ("", entry.queue) and entry.at < before]
+    return sorted(matching_entries, key=lambda entry: -entry.at)[:limit]
 
 
 def audit_retention(broker: Broker) -> float:
@@ -92,33 +111,40 @@ def latest_pauses(broker: Broker, queues: Collection[str]) -> dict[str, AuditEnt
 
     On RabbitMQ it appends an old pause to the stream again, so the pause stays known while anything looks at it."""
     if broker.results is not None:
-        pauses = _pauses(broker.results)
-        return {queue: entry for queue in queues if (entry := pauses.get(queue))}
+        pauses = _pause_documents(broker.results)
+        entries = {queue: pauses.get(queue) for queue in queues}
+        return {queue: entry for queue, entry in entries.items() if entry is not None}
     if not queues:
         return {}
-    latest: dict[str, DecodedEntry[AuditEntry]] = {}
+    latest_records: dict[str, DecodedEntry[AuditEntry]] = {}
     for record in sorted(_read_stream(broker), key=lambda record: record.value.at):
         if record.value.queue in queues and record.value.action in ("pause", "resume"):
-            latest[record.value.queue] = record
-    paused = [record for record in latest.values() if record.value.action == "pause"]
-    for record in paused:
+            latest_records[record.value.queue] = record
+    pause_records = [record for record in latest_records.values() if record.value.action == "pause"]
+    for record in pause_records:
         if record.appended < time.time() - STREAM_RETENTION / 2:
             _store(broker, record.value)
-    return {record.value.queue: record.value for record in paused}
+    return {record.value.queue: record.value for record in pause_records}
 
 
 def redact(broker: Broker, value: Value, change: bool) -> int:
     """Counts the entries that mention a value. With ``change``, removes it from them, except on RabbitMQ, which
     cannot change a stream. Raises BrokerError."""
-    number = 0
-    for entry in audit_entries(broker, 1 << 62):
-        texts = {name: value.removed_from(text) for name in _TEXTS if value.in_text(text := getattr(entry, name))}
-        number += bool(texts)
-        if texts and change and broker.results is not None:
+    count = 0
+    for entry in audit_entries(broker, _NO_LIMIT):
+        texts = {}
+        for name in _FREE_TEXT_FIELDS:
+            text = getattr(entry, name)
+            if value.in_text(text):
+                texts[name] = value.removed_from(text)
+        if not texts:
+            continue
+        count += 1
+        if change and broker.results is not None:
             redacted = structs.replace(entry, **texts)
-            _entries(broker.results).replace(entry.id, entry, redacted)
-            _pauses(broker.results).replace(entry.queue, entry, redacted)
-    return number
+            _entry_documents(broker.results).replace(entry.id, entry, redacted)
+            _pause_documents(broker.results).replace(entry.queue, entry, redacted)
+    return count
 
 
 def _store(broker: Broker, entry: AuditEntry) -> None:
@@ -126,17 +152,17 @@ def _store(broker: Broker, entry: AuditEntry) -> None:
         TypedStream(broker, AUDIT_STREAM, AuditEntry).append(entry, TIMEOUT)
         return
     if entry.action == "pause":
-        _pauses(broker.results).set(entry.queue, entry)
+        _pause_documents(broker.results).set(entry.queue, entry)
     elif entry.action == "resume":
-        _pauses(broker.results).delete(entry.queue)
-    _entries(broker.results).set(entry.id, entry, tag=entry.queue)
+        _pause_documents(broker.results).delete(entry.queue)
+    _entry_documents(broker.results).set(entry.id, entry, tag=entry.queue)
 
 
-def _entries(table: ResultsTable) -> Documents[AuditEntry]:
+def _entry_documents(table: ResultsTable) -> Documents[AuditEntry]:
     return Documents(table, "audit", AuditEntry)
 
 
-def _pauses(table: ResultsTable) -> Documents[AuditEntry]:
+def _pause_documents(table: ResultsTable) -> Documents[AuditEntry]:
     """Returns the latest pause of each queue."""
     return Documents(table, "pauses", AuditEntry)
 

@@ -17,36 +17,38 @@ from postroom.extensions.results.states import FlowState
 
 def cancel_waiting_event(broker: Broker, queue: str, event_id: str) -> CancelOutcome:
     """Cancels an event that is not running, or a flow that has begun, even one that waits without an event. Raises
-    Unconfirmed if it may still run, because its consumer does not answer."""
+    CancelUnconfirmed if it may still run, because its consumer does not answer."""
     outcome = cancel(CancelRequest(queue, event_id, broker=broker))
     if outcome is CancelOutcome.UNCONFIRMED:
         raise CancelUnconfirmed(queue, event_id)
     return outcome
 
 
-def cancel_waiting_events(broker: Broker, queue: str, which: Callable[[Message], bool]) -> int:
+def cancel_waiting_events(broker: Broker, queue: str, is_selected: Callable[[Message], bool]) -> int:
     """Cancels waiting events in one pass, as ``Broker.cancel_many`` does. The queue must have no flow."""
-    with DeletedEvents(broker, queue) as deleted:
-        return broker.cancel_many(queue, lambda event: h.RUNNER not in event.headers and which(event), deleted.add)
+    with DeletedEvents(broker, queue) as deletions:
+        return broker.cancel_many(
+            queue, lambda event: h.RUNNER not in event.headers and is_selected(event), deletions.add
+        )
 
 
 def purge_queue(broker: Broker, queue: str) -> int:
     """Deletes the ready and delayed events, and the flows that wait without one. Returns how many."""
-    stored = find_flow_rows(broker, queue)
-    with DeletedEvents(broker, queue, "its queue was purged") as deleted:
-        number = broker.purge(queue, deleted.add)
-        if stored is None:
-            return number
+    flow_rows = find_flow_rows(broker, queue)
+    with DeletedEvents(broker, queue, "its queue was purged") as deletions:
+        count = broker.purge(queue, deletions.add)
+        if flow_rows is None:
+            return count
         for state in SUSPENDED:
-            for flow_id, row in stored.flows(state, MAX_REPORTED):
-                deleted.add([stored_in(row).record.event or Message(flow_id, b"", {}, row.at)])
-        return number + stored.forget_flows(*SUSPENDED)
+            for flow_id, row in flow_rows.flows(state, MAX_REPORTED):
+                deletions.add([stored_in(row).record.event or Message(flow_id, b"", {}, row.at)])
+        return count + flow_rows.forget_flows(*SUSPENDED)
 
 
 def purge_dead_letters(broker: Broker, queue: str) -> int:
     """Deletes the queue's dead letters and the stored state of its dead flows. Returns the number of letters."""
-    deleted = broker.purge_dead(queue)
-    stored = find_flow_rows(broker, queue)
-    if stored is not None:
-        stored.forget_flows(FlowState.DEAD)
-    return deleted
+    count = broker.purge_dead(queue)
+    flow_rows = find_flow_rows(broker, queue)
+    if flow_rows is not None:
+        flow_rows.forget_flows(FlowState.DEAD)
+    return count

@@ -13,15 +13,19 @@ from postroom.core.history.recorder import MAX_PAYLOAD_BYTES
 
 FINGERPRINT_SIZE: Final = 8
 
-_JSON_TOKEN: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*(")?|[][{},]')
+_JSON_TOKEN: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*(?P<closing_quote>")?|[][{},]')
+"""Matches a bracket, a comma or a string. ``closing_quote`` is missing if the string was cut off."""
 _SPLIT_ESCAPE: Final = re.compile(r"(\\\\)|(?:\\u[dD][89abAB]\w\w)?\\(?:u\w{0,4})?\Z")
+"""Matches an escape at the end of a text, which may be incomplete. Group 1 skips over escaped backslashes."""
 
 
 def in_attempt(value: Value, attempt: RecordedAttempt) -> bool:
     """Returns whether the history has the value in an attempt's fields, payload, error, log or steps."""
+    for path, texts in attempt.fields.items():
+        if any(value.in_field(path, text) for text in texts):
+            return True
     return (
-        any(value.in_field(path, text) for path, texts in attempt.fields.items() for text in texts)
-        or (attempt.payload is not None and _in_payload(value, attempt.payload))
+        (attempt.payload is not None and _in_payload(value, attempt.payload))
         or value.in_text(attempt.error)
         or value.in_traceback(attempt.traceback)
         or any(value.in_text(line.text) for line in attempt.log)
@@ -42,23 +46,26 @@ def _in_payload(value: Value, payload: bytes) -> bool:
 def _complete_json(text: str) -> str:
     """Turns truncated JSON into valid JSON. A value that was cut must not match as a whole, so such a number is
     dropped, and such a string gets a trailing underscore."""
-    closers: list[str] = []
-    end, previous, rest = 0, "", ""
+    closing_brackets: list[str] = []
+    end = 0  # The text is kept up to this position.
+    previous_kind = ""
+    cut_string = ""
     for token in _JSON_TOKEN.finditer(text):
-        kind = token[0][0]
+        kind = text[token.start()]
         if kind in "[{":
-            closers.append("]" if kind == "[" else "}")
+            closing_brackets.append("]" if kind == "[" else "}")
         elif kind in "]}":
-            del closers[-1:]
-        is_key = kind == '"' and previous != '"' and closers[-1:] == ["}"]
+            del closing_brackets[-1:]
+        is_key = kind == '"' and previous_kind != '"' and closing_brackets[-1:] == ["}"]
         if kind == ",":
             end = token.start()
-        elif kind == '"' and not is_key and not token[1]:
-            end, rest = token.start(), _SPLIT_ESCAPE.sub(r"\1", text[token.start() :]) + '_"'
+        elif kind == '"' and not is_key and not token["closing_quote"]:
+            end = token.start()
+            cut_string = _SPLIT_ESCAPE.sub(r"\1", text[token.start() :]) + '_"'
         elif not is_key:
             end = token.end()
-        previous = kind
-    return text[:end] + rest + "".join(reversed(closers))
+        previous_kind = kind
+    return text[:end] + cut_string + "".join(reversed(closing_brackets))
 
 
 def _in_step(value: Value, step: RecordedStep) -> bool:
@@ -68,6 +75,7 @@ def _in_step(value: Value, step: RecordedStep) -> bool:
 
 def event_fingerprint(queue: str, message: Message) -> bytes:
     """Returns a fingerprint of an event. It differs after another attempt, and for a later event with the same id."""
-    past = h.number(message.headers, h.GENERATION), h.moment(message.headers, h.DIED)
-    identity = ascii((queue, message.id, message.published, past)).encode()
+    generation = h.number(message.headers, h.GENERATION)
+    died_at = h.moment(message.headers, h.DIED)
+    identity = ascii((queue, message.id, message.published, (generation, died_at))).encode()
     return blake2b(identity, digest_size=FINGERPRINT_SIZE).digest()

@@ -4,11 +4,11 @@ A *chooser* selects letters. ``progress`` is called with the number of letters r
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 from hashlib import sha256
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -37,13 +37,15 @@ LetterChooser = Callable[[Message], bool]
 Progress = Callable[[int], None]
 
 MAX_COPIES: Final = 5
-"""Letters with the same id that are shown."""
+"""How many letters with the same id are shown."""
 MAX_LISTED: Final = 100
-"""Letters of a group whose ids are kept."""
+"""How many letters of a group are listed."""
 PREVIEW_SIZE: Final = 300
+PROGRESS_STEP: Final = 100
+"""Progress is reported after so many letters."""
 
 
-class _AmongIds(Struct, frozen=True):
+class _IdChooser(Struct, frozen=True):
     """A chooser that selects only letters with these ids, so that the others need not be read."""
 
     ids: frozenset[str]
@@ -73,49 +75,53 @@ def choose_dead_letters(
     if name is not None:
         choosers.append(lambda message: fnmatchcase(h.name_of(message.headers), name))
     if error is not None:
-        choosers.append(_with_error(error))
+        choosers.append(_choose_by_error(error))
     if payload is not None:
-        choosers.append(_with_payload(payload, whole))
+        choosers.append(_choose_by_payload(payload, whole))
     if group is not None:
-        choosers.append(_in_group(group))
+        choosers.append(_choose_by_group(group))
 
     def meets_all(message: Message) -> bool:
         return all(choose(message) for choose in choosers)
 
-    return meets_all if ids is None else _AmongIds(frozenset(ids), meets_all)
+    if ids is None:
+        return meets_all
+    return _IdChooser(frozenset(ids), meets_all)
 
 
 def with_id(*ids: str) -> LetterChooser:
     return choose_dead_letters(ids=ids)
 
 
-def _with_error(text: str) -> LetterChooser:
+def _choose_by_error(text: str) -> LetterChooser:
     """Returns a chooser of the letters whose reason or last error contains ``text``, ignoring case."""
-    wanted = text.casefold()
+    folded_text = text.casefold()
 
     def choose(message: Message) -> bool:
         errors = f"{h.text(message.headers, h.REASON)}\n{h.text(message.headers, h.LAST_ERROR)}"
-        return wanted in errors.casefold()
+        return folded_text in errors.casefold()
 
     return choose
 
 
-def _in_group(error: str) -> LetterChooser:
-    """Returns a chooser of the letters whose ``error_group_id`` is ``error``."""
-    return lambda message: (
-        error_group_id(h.text(message.headers, h.REASON), h.name_of(message.headers), h.step_of(message.headers))
-        == error
-    )
+def _choose_by_group(group_id: str) -> LetterChooser:
+    """Returns a chooser of the letters whose ``error_group_id`` is ``group_id``."""
+
+    def choose(message: Message) -> bool:
+        headers = message.headers
+        return error_group_id(h.text(headers, h.REASON), h.name_of(headers), h.step_of(headers)) == group_id
+
+    return choose
 
 
-def _with_payload(text: str, whole: bool) -> LetterChooser:
+def _choose_by_payload(text: str, whole: bool) -> LetterChooser:
     """Returns a chooser of the letters whose payload contains ``text``, ignoring case. If ``whole`` is set or the
     text is an email address, it must be a whole value of the JSON."""
     value = Value(text)
     if whole or value.is_address:
         return lambda message: value.in_json(message.body)
-    wanted = text.casefold()
-    return lambda message: wanted in message.body.decode(errors="replace").casefold()
+    folded_text = text.casefold()
+    return lambda message: folded_text in message.body.decode(errors="replace").casefold()
 
 
 def dead_letter_details(message: Message) -> Letter:
@@ -124,48 +130,59 @@ def dead_letter_details(message: Message) -> Letter:
 
 
 def find_dead_letters(
-    broker: Broker, queue: str, beginnings: Sequence[str], progress: Progress
+    broker: Broker, queue: str, prefixes: Sequence[str], progress: Progress
 ) -> dict[str, list[Message]]:
     """Returns the letters with these ids, by id: several if there are copies. The beginning of an id is enough if it
     is unique.
 
     Raises PostroomError if a beginning fits no letter, or several."""
-    found: dict[str, dict[str, list[Message]]] = {beginning: {} for beginning in beginnings}
+    candidates: dict[str, dict[str, list[Message]]] = {prefix: {} for prefix in prefixes}
 
-    def look(_: str, message: Message) -> None:
-        for beginning, by_id in found.items():
-            # Two ids are enough to know that the beginning is not unique. A complete id always counts.
-            if message.id == beginning or (
-                abbreviates(beginning, message.id) and (len(by_id) < 2 or message.id in by_id)
-            ):
-                copies = by_id.setdefault(message.id, [])
+    def collect(_: str, message: Message) -> None:
+        for prefix, copies_by_id in candidates.items():
+            if _is_candidate(prefix, message.id, copies_by_id):
+                copies = copies_by_id.setdefault(message.id, [])
                 if len(copies) < MAX_COPIES:
                     copies.append(message)
 
-    if broker.shows_events:
-        sweep(broker, [queue], look, progress, beginnings)
-    if not all(beginning in by_id for beginning, by_id in found.items()):
-        found = {beginning: {} for beginning in beginnings}
-        sweep(broker, [queue], look, progress)
+    if broker.shows_events:  # Whole ids are found without reading all letters.
+        sweep(broker, [queue], collect, progress, prefixes)
+    if not all(prefix in copies_by_id for prefix, copies_by_id in candidates.items()):
+        candidates = {prefix: {} for prefix in prefixes}
+        sweep(broker, [queue], collect, progress)
     letters = {}
-    for beginning, by_id in found.items():
-        if not by_id:
-            raise PostroomError(
-                f"queue {queue!r} has no dead letter whose id begins with {beginning!r}; "
-                f"see: postroom dead list {queue}"
-            )
-        if beginning not in by_id and len(by_id) > 1:
-            raise PostroomError(
-                f"several dead letters of queue {queue!r} begin with {beginning!r}, "
-                f"{' and '.join(sorted(by_id))} among them: give more of the id"
-            )
-        id = beginning if beginning in by_id else next(iter(by_id))
-        if id != beginning and names_another_event(broker, queue, beginning, id):
-            raise PostroomError(
-                f"job {beginning!r} of queue {queue!r} is not a dead letter; if you mean {id!r}, give more of its id"
-            )
-        letters[id] = by_id[id]
+    for prefix, copies_by_id in candidates.items():
+        event_id = _resolve_prefix(broker, queue, prefix, copies_by_id)
+        letters[event_id] = copies_by_id[event_id]
     return letters
+
+
+def _is_candidate(prefix: str, event_id: str, candidate_ids: Collection[str]) -> bool:
+    if event_id == prefix or event_id in candidate_ids:
+        return True
+    # Two ids are enough to know that the prefix is ambiguous.
+    return len(candidate_ids) < 2 and abbreviates(prefix, event_id)
+
+
+def _resolve_prefix(broker: Broker, queue: str, prefix: str, candidate_ids: Collection[str]) -> str:
+    """Returns the one id for which the prefix stands, or raises PostroomError."""
+    if prefix in candidate_ids:
+        return prefix
+    if not candidate_ids:
+        raise PostroomError(
+            f"queue {queue!r} has no dead letter whose id begins with {prefix!r}; see: postroom dead list {queue}"
+        )
+    if len(candidate_ids) > 1:
+        raise PostroomError(
+            f"several dead letters of queue {queue!r} begin with {prefix!r}, "
+            f"{' and '.join(sorted(candidate_ids))} among them: give more of the id"
+        )
+    (event_id,) = candidate_ids
+    if names_another_event(broker, queue, prefix, event_id):
+        raise PostroomError(
+            f"job {prefix!r} of queue {queue!r} is not a dead letter; if you mean {event_id!r}, give more of its id"
+        )
+    return event_id
 
 
 def list_dead_letters(
@@ -175,25 +192,38 @@ def list_dead_letters(
     letters: deque[Letter] = deque(maxlen=limit)
     count = 0
 
-    def look(_: str, message: Message) -> None:
+    def collect(_: str, message: Message) -> None:
         nonlocal count
         if choose(message):
             count += 1
             letters.append(dead_letter_details(message))
 
-    sweep(broker, [queue], look, progress)
+    sweep(broker, [queue], collect, progress)
     return list(letters), count
 
 
+class LetterPreview(NamedTuple):
+    """A dead letter in a list, with only the beginning of its payload."""
+
+    id: str
+    died: float | None
+    body: bytes
+
+
 class LetterGroup(Struct):
-    """Letters of one queue with the same name and error. ``error``: its id. ``latest``: the letter that died last.
-    ``died``: the latest 100, oldest first, each as its id, when it died, and the beginning of its payload."""
+    """The dead letters of one queue that have the same name and error.
+
+    Attributes:
+        error: Their ``error_group_id``.
+        latest: The letter that died last.
+        died: The latest ``MAX_LISTED`` letters, oldest first.
+    """
 
     queue: str
     error: str
     count: int
     latest: Letter
-    died: deque[tuple[str, float | None, bytes]]
+    died: deque[LetterPreview]
 
 
 def group_dead_letters(
@@ -201,34 +231,39 @@ def group_dead_letters(
 ) -> list[LetterGroup]:
     """Returns the chosen letters grouped by queue, name and error. A queue's groups are in the order of their latest
     letters, oldest first."""
-    found: dict[tuple[str, str], LetterGroup] = {}
+    groups: dict[tuple[str, str], LetterGroup] = {}
 
-    def look(queue: str, message: Message) -> None:
+    def collect(queue: str, message: Message) -> None:
         if choose(message):
             latest = dead_letter_details(message)
-            key = queue, error_group_id(latest.reason, latest.name, latest.step)
-            group = found.pop(key, None) or LetterGroup(*key, 0, latest, deque(maxlen=MAX_LISTED))
-            found[key] = group
+            group_id = error_group_id(latest.reason, latest.name, latest.step)
+            group = groups.pop((queue, group_id), None)  # Inserting it again moves it to the end.
+            if group is None:
+                group = LetterGroup(queue, error=group_id, count=0, latest=latest, died=deque(maxlen=MAX_LISTED))
+            groups[queue, group_id] = group
             group.count += 1
             group.latest = latest
-            group.died.append((latest.id, latest.died, message.body[:PREVIEW_SIZE]))
+            group.died.append(LetterPreview(latest.id, latest.died, message.body[:PREVIEW_SIZE]))
 
-    sweep(broker, queues, look, progress)
-    return list(found.values())
+    sweep(broker, queues, collect, progress)
+    return list(groups.values())
 
 
 def pin_dead_letters(
     broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress
 ) -> tuple[LetterChooser, int]:
     """Returns a chooser of exactly the letters that ``choose`` selects now, and their number. Raises BrokerError."""
-    marks: Counter[bytes] = Counter()
+    fingerprints: Counter[bytes] = Counter()
 
-    def look(_: str, message: Message) -> None:
+    def collect(_: str, message: Message) -> None:
         if choose(message):
-            marks[event_fingerprint("", message)] += 1
+            fingerprints[event_fingerprint("", message)] += 1
 
-    sweep(broker, queues, look, progress)
-    return lambda message: event_fingerprint("", message) in marks and choose(message), marks.total()
+    def is_pinned(message: Message) -> bool:
+        return event_fingerprint("", message) in fingerprints and choose(message)
+
+    sweep(broker, queues, collect, progress)
+    return is_pinned, fingerprints.total()
 
 
 def queues_with_dead_letters(broker: Broker) -> list[str]:
@@ -274,12 +309,12 @@ def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: st
         data = parse_exactly(payload.encode())
     except BadBody as error:
         raise WrongPayload(f"this is not JSON: {error}") from error
-    own = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
+    user_headers = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
     name = h.name_of(letter.headers) or None
-    options = PublishOptions(priority=h.priority(letter.headers), name=name, headers=own, outbox=False)
-    event = publish_json(registry.find_route_of_event(queue, letter.headers), data, options, letter.headers)
+    options = PublishOptions(priority=h.priority(letter.headers), name=name, headers=user_headers, outbox=False)
+    event_id = publish_json(registry.find_route_of_event(queue, letter.headers), data, options, letter.headers)
     drop_dead_letters(broker, [queue], with_id(letter.id))
-    return event
+    return event_id
 
 
 def requeue_dead_letters(
@@ -300,8 +335,13 @@ def apply_to_dead_letters(
     broker: Broker, queues: Iterable[str], choose: LetterChooser, action: SweepAction, progress: Progress
 ) -> int:
     """Requeues or drops the chosen letters of these queues. Returns how many. Raises BrokerError."""
-    ids = choose.ids if isinstance(choose, _AmongIds) else None
-    return sweep(broker, queues, lambda _, message: action if choose(message) else None, progress, ids)[action]
+
+    def judge(_: str, message: Message) -> SweepAction | None:
+        return action if choose(message) else None
+
+    ids = choose.ids if isinstance(choose, _IdChooser) else None
+    counts = sweep(broker, queues, judge, progress, ids)
+    return counts[action]
 
 
 def sweep(
@@ -315,30 +355,45 @@ def sweep(
     applies the action that it returns; None keeps the letter. A dead flow is forgotten when its letter is dropped,
     and a child flow is cancelled. Returns how many letters got each action. Raises BrokerError."""
     counts: Counter[SweepAction] = Counter()
-    seen = 0
+    letters_read = 0
 
-    def judged(queue: str, dropped: list[str] | None, children: list[Message], message: Message) -> SweepAction:
-        nonlocal seen
-        seen += 1
-        if seen % 100 == 0:
-            progress(seen)
-        action = judge(queue, message) or SweepAction.KEEP
-        if action is SweepAction.DROP and dropped is not None:
-            dropped.append(message.id)
+    def decide(queue: str, message: Message) -> SweepAction:
+        nonlocal letters_read
+        letters_read += 1
+        if letters_read % PROGRESS_STEP == 0:
+            progress(letters_read)
+        return judge(queue, message) or SweepAction.KEEP
+
+    for queue in queues:
+        counts.update(_sweep_queue(broker, queue, partial(decide, queue), ids))
+    return counts
+
+
+def _sweep_queue(
+    broker: Broker, queue: str, decide: Callable[[Message], SweepAction], ids: Collection[str] | None
+) -> Mapping[SweepAction, int]:
+    """Sweeps one queue, and then cleans up after the flows whose letters were dropped."""
+    results = find_results(broker, queue)
+    may_have_flows = results is not None and results.has_any()
+    dropped_ids: list[str] = []
+    children: list[Message] = []
+
+    def decide_and_record(message: Message) -> SweepAction:
+        action = decide(message)
+        if action is SweepAction.DROP and may_have_flows:
+            dropped_ids.append(message.id)
             if h.STEP in message.headers:
                 children.append(message)
         return action
 
-    for queue in queues:
-        stored = find_results(broker, queue)
-        flows = stored is not None and stored.has_any()
-        dropped: list[str] = []
-        children: list[Message] = []
-        decide = partial(judged, queue, dropped if flows else None, children)
-        counts.update(
-            broker.sweep_dead(queue, decide) if ids is None else broker.sweep_dead_by_id(queue, ids, decide)
-        )
-        cancelled = {child.id for child in children if FlowStore(queue, broker).cancel_dead_child(child)}
-        if stored is not None:
-            stored.forget_dead([event_id for event_id in dropped if event_id not in cancelled])
+    if ids is None:
+        counts = broker.sweep_dead(queue, decide_and_record)
+    else:
+        counts = broker.sweep_dead_by_id(queue, ids, decide_and_record)
+    cancelled_ids = set()
+    for child in children:
+        if FlowStore(queue, broker).cancel_dead_child(child):
+            cancelled_ids.add(child.id)
+    if results is not None:
+        results.forget_dead([event_id for event_id in dropped_ids if event_id not in cancelled_ids])
     return counts

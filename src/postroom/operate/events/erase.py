@@ -60,8 +60,9 @@ def erase_value(broker: Broker, value: Value, delete: bool) -> Erasure:
     the others are still erased. Raises PostroomError if the value is too short, and BrokerError."""
     if len(value.text) < MIN_LENGTH:
         raise PostroomError(f"{value.text!r} would match too much: name its field, as in customer_id=7")
-    erasure, queues = Erasure(broker, value, delete), known_queues(broker)
-    stores = _CoreStores(erasure)
+    erasure = Erasure(broker, value, delete=delete)
+    queues = known_queues(broker)
+    eraser = _CoreEraser(erasure)
     if settings().app is None:
         erasure.left.append(
             "The application's database and, on RabbitMQ, its queues are not known: name it with --app MODULE."
@@ -69,8 +70,9 @@ def erase_value(broker: Broker, value: Value, delete: bool) -> Erasure:
     # The places are in the order in which an event passes them, so that it cannot slip into one that is done.
     for source in sources():
         with erasure.place(f"The outbox in {source.name}"):
-            stores.outbox(source)
-    any_delayed, consumers = broker.delayed() > 0, {}
+            eraser.erase_from_outbox(source)
+    any_delayed = broker.delayed() > 0
+    consumers = {}
     all_figures = broker.all_figures(queues)
     for queue, figures in all_figures.items():
         if isinstance(figures, Figures):
@@ -78,22 +80,24 @@ def erase_value(broker: Broker, value: Value, delete: bool) -> Erasure:
             if broker.counts_exactly and not (figures.ready or figures.in_hand or figures.delayed or figures.dead):
                 continue
             with erasure.place(f"The queue {queue}"):
-                stores.queue(queue, figures, any_delayed, roles.has_flows(queue, all_figures))
+                eraser.erase_from_queue(
+                    queue, figures, any_delayed=any_delayed, has_flows=roles.has_flows(queue, all_figures)
+                )
         elif not isinstance(figures, MissingQueue):
             erasure.left.append(f"The queue {queue} could not be searched: {figures}")
     extensions = current().extensions
     for extension in extensions.select(Extension.erase, extensions.stateful):
         extension.erase(erasure)
     with erasure.place("The history"):
-        stores.history(consumers)
+        eraser.erase_from_history(consumers)
     with erasure.place("The audit log"):
-        stores.audit_log()
-    erasure.counts = +erasure.counts
+        eraser.erase_from_audit_log()
+    erasure.counts = +erasure.counts  # This removes the counts that are zero.
     return erasure
 
 
-class _CoreStores:
-    """Has a method for each store that belongs to no extension."""
+class _CoreEraser:
+    """Erases a value from the stores that belong to no extension. In a dry run, each method only counts."""
 
     def __init__(self, erasure: Erasure) -> None:
         self._erasure = erasure
@@ -101,113 +105,127 @@ class _CoreStores:
         self._value = erasure.value
         self._delete = erasure.delete
 
-    def outbox(self, source: OutboxSource) -> None:
+    def erase_from_outbox(self, source: OutboxSource) -> None:
         with closing(source.open()) as database:
-            after = 0
+            cursor = 0
             try:
-                while rows := database.rows_after(after, PAGE_SIZE):
-                    after = rows[-1].number
+                while rows := database.rows_after(cursor, PAGE_SIZE):
+                    cursor = rows[-1].number
                     # A cancellation stays, because its event would run without it.
-                    found = [
+                    row_numbers = [
                         row.number for row in rows if not row.meta.cancel and in_message(self._value, row.message)
                     ]
                     if self._delete:
-                        database.delete(found)
-                    self._erasure.counts[f"events in the outbox in {source.name}"] += len(found)
+                        database.delete(row_numbers)
+                    self._erasure.counts[f"events in the outbox in {source.name}"] += len(row_numbers)
             except MissingTables:
                 return
 
-    def queue(self, queue: str, figures: Figures, any_delayed: bool, has_flows: bool) -> None:
-        found: dict[str, EventState] = {}
-        read: Counter[EventState] = Counter()
-        delayed: set[str] = set()
-        deleted: set[str] = set()
+    def erase_from_queue(self, queue: str, figures: Figures, *, any_delayed: bool, has_flows: bool) -> None:
+        states_by_id: dict[str, EventState] = {}
+        read_counts: Counter[EventState] = Counter()
+        delayed_ids: set[str] = set()
+        deleted_ids: set[str] = set()
         # Flows need more than the deletion of an event.
         in_one_pass = self._delete and not self._broker.deletes_events and not has_flows
 
         def visit(event: InspectedEvent) -> bool:
-            read[event.state] += 1
+            read_counts[event.state] += 1
             if in_one_pass and event.state is EventState.DELAYED:
-                delayed.add(event.message.id)
+                delayed_ids.add(event.message.id)
             if in_message(self._value, event.message):
-                found[event.message.id] = event.state
+                states_by_id[event.message.id] = event.state
             return False
 
         if any_delayed:
             self._broker.browse(queue, EventState.DELAYED, visit)
         if in_one_pass:
-            deleted = self._delete_waiting(queue, visit, delayed)
+            deleted_ids = self._delete_waiting(queue, visit, delayed_ids)
         else:
             self._broker.browse(queue, EventState.READY, visit)
         if figures.consumers and self._broker.delayed():  # an attempt may have failed between the two scans
             self._broker.browse(queue, EventState.DELAYED, visit)
-        if not self._broker.shows_events and (figures.consumers or figures.ready > read[EventState.READY]):
-            hidden = f"the jobs of {queue} that workers hold"
-            if (unread := figures.ready - read[EventState.READY]) > 0:
-                hidden = f"{pluralize(unread, 'ready job')} of {queue}, nor those that workers hold"
+        if not self._broker.shows_events:
+            self._report_hidden_events(queue, figures, read_counts[EventState.READY])
+        self._cancel_events(queue, states_by_id, deleted_ids)
+        if figures.dead or self._delete:
+            self._erase_dead_letters(queue)
+
+    def _report_hidden_events(self, queue: str, figures: Figures, ready_read: int) -> None:
+        unread_count = figures.ready - ready_read
+        if figures.consumers or unread_count > 0:
+            hidden_jobs = f"the jobs of {queue} that workers hold"
+            if unread_count > 0:
+                hidden_jobs = f"{pluralize(unread_count, 'ready job')} of {queue}, nor those that workers hold"
             self._erasure.left.append(
-                f"RabbitMQ does not show {hidden}: {AGAIN} when the jobs that wait now have run."
+                f"RabbitMQ does not show {hidden_jobs}: {AGAIN} when the jobs that wait now have run."
             )
+
+    def _cancel_events(self, queue: str, states_by_id: Mapping[str, EventState], deleted_ids: set[str]) -> None:
+        """Cancels and counts the matching events, and reports those that remain."""
         outcomes: Counter[CancelOutcome] = Counter()
-        for event_id, state in found.items():
+        for event_id, state in states_by_id.items():
             outcome = CancelOutcome.CANCELLED
-            if self._delete and event_id not in deleted:
+            if self._delete and event_id not in deleted_ids:
                 outcome = cancel(CancelRequest(queue, event_id, broker=self._broker, erasure=self._erasure))
             outcomes[outcome] += 1
             if outcome is CancelOutcome.CANCELLED:
-                self._erasure.counts[f"{'running' if state is EventState.IN_HAND else state} events of {queue}"] += 1
-        if started := outcomes[CancelOutcome.TOO_LATE] + outcomes[CancelOutcome.UNCONFIRMED]:
-            self._erasure.left.append(f"{pluralize(started, 'job')} of {queue} had started: {AGAIN} after their end.")
-        if marked := outcomes[CancelOutcome.MARKED]:
+                label = "running" if state is EventState.IN_HAND else state
+                self._erasure.counts[f"{label} events of {queue}"] += 1
+        started_count = outcomes[CancelOutcome.TOO_LATE] + outcomes[CancelOutcome.UNCONFIRMED]
+        if started_count:
             self._erasure.left.append(
-                f"{pluralize(marked, 'job')} of {queue} will not run, but RabbitMQ keeps them until "
+                f"{pluralize(started_count, 'job')} of {queue} had started: {AGAIN} after their end."
+            )
+        marked_count = outcomes[CancelOutcome.MARKED]
+        if marked_count:
+            self._erasure.left.append(
+                f"{pluralize(marked_count, 'job')} of {queue} will not run, but RabbitMQ keeps them until "
                 "a worker gets them."
             )
-        if figures.dead or self._delete:
-            chosen = partial(in_message, self._value)
-            self._erasure.counts[f"dead letters of {queue}"] += (
-                dead.drop_dead_letters(self._broker, [queue], chosen)
-                if self._delete
-                else dead.pin_dead_letters(self._broker, [queue], chosen, lambda _: None)[1]
-            )
+
+    def _erase_dead_letters(self, queue: str) -> None:
+        contains_value = partial(in_message, self._value)
+        if self._delete:
+            count = dead.drop_dead_letters(self._broker, [queue], contains_value)
+        else:
+            _, count = dead.pin_dead_letters(self._broker, [queue], contains_value, progress=lambda _: None)
+        self._erasure.counts[f"dead letters of {queue}"] += count
 
     def _delete_waiting(
-        self, queue: str, visit_ready: Callable[[InspectedEvent], bool], delayed: set[str]
+        self, queue: str, visit_ready: Callable[[InspectedEvent], bool], delayed_ids: set[str]
     ) -> set[str]:
         """Deletes the waiting events that contain the value, and returns their ids. On
         RabbitMQ, ``cancel`` would only mark them.
 
-        Calls ``visit_ready`` with each event whose id is not in ``delayed``. That replaces browsing the ready events,
-        because events that are read twice would run in isolation."""
+        Calls ``visit_ready`` with each event whose id is not in ``delayed_ids``. That replaces browsing the ready
+        events, because events that are read twice would run in isolation."""
         ids = set()
 
         def choose(message: Message) -> bool:
-            if message.id not in delayed:
+            if message.id not in delayed_ids:
                 visit_ready(InspectedEvent(EventState.READY, message))
             is_chosen = in_message(self._value, message)
             if is_chosen:
                 ids.add(message.id)
             return is_chosen
 
-        with DeletedEvents(self._broker, queue) as deleted:
+        with DeletedEvents(self._broker, queue) as deletions:
             # A report would store the id, which may be the value.
             self._broker.cancel_many(
                 queue,
                 choose,
-                lambda events: deleted.add([event for event in events if not self._value.in_text(event.id)]),
+                lambda events: deletions.add([event for event in events if not self._value.in_text(event.id)]),
             )
         return ids
 
-    def history(self, consumers: Mapping[str, int]) -> None:
+    def erase_from_history(self, consumers: Mapping[str, int]) -> None:
         """Counts the recorded attempts that contain the value. When deleting, or if nothing has been found yet, it
         first waits until the consumers have written their buffered attempts. It reports what cannot be erased.
         ``consumers`` maps each queue to its number of consumers, without those that are stopping."""
         store = store_of(self._broker)
-        # Consumers still buffer their latest attempts, also those of the events that were just cancelled. One that
-        # has only just started has not yet said so in the history.
-        if (self._delete or not self._erasure.counts.total()) and (
-            any(consumers.values()) or (store.keeps_details and any(gap.kind == "pending" for gap in store.gaps()))
-        ):
+        must_be_complete = self._delete or not self._erasure.counts.total()
+        if must_be_complete and self._may_have_buffered_attempts(consumers):
             self._await_recorders(consumers)
         for attempt in store.erase(partial(in_attempt, self._value), dry_run=not self._delete):
             self._erasure.counts[f"attempts in the history of {attempt.queue}"] += 1
@@ -216,37 +234,46 @@ class _CoreStores:
         if store.find(id=self._value.plain, limit=1):
             self._erasure.left.append("The value is the id of a job, which the history keeps until it expires.")
 
+    def _may_have_buffered_attempts(self, consumers: Mapping[str, int]) -> bool:
+        """Returns whether a consumer may have attempts to write, such as those that were just cancelled."""
+        if any(consumers.values()):  # One that has only just started has not yet said so in the history.
+            return True
+        store = store_of(self._broker)
+        return store.keeps_details and any(gap.kind == "pending" for gap in store.gaps())
+
     def _await_recorders(self, consumers: Mapping[str, int]) -> None:
         """Polls the consumers until each has written the attempts that it had recorded at its first answer, for at
         most ``RECORDER_TIMEOUT``. Notes in ``Erasure.left`` if one does not answer or does not catch up."""
         deadline = time.monotonic() + RECORDER_TIMEOUT
         reports = self._broker.reports(consumers, ANSWER_TIMEOUT)
-        all_answer = have_all_answered(reports, {queue: number for queue, number in consumers.items() if number})
-        if not all_answer:
+        all_answered = have_all_answered(reports, {queue: count for queue, count in consumers.items() if count})
+        if not all_answered:
             self._erasure.left.append(
                 f"A worker does not answer, or runs with --in-process, and may yet write to the history: {AGAIN}."
             )
         # Release 0.3 does not report its progress. Such a consumer, or a silent one, gets time for a write.
-        if not all_answer or any(report.history is None for report in reports):
+        if not all_answered or any(report.history is None for report in reports):
             time.sleep(2 * WRITE_INTERVAL)
-        pending = {report.consumer: report.history.recorded for report in reports if report.history}
+        target_counts = {report.consumer: report.history.recorded for report in reports if report.history}
         while True:
             for report in reports:
-                if report.history and report.history.written >= pending.get(report.consumer, 0):
-                    pending.pop(report.consumer, None)
-            if not pending:
+                if report.history and report.history.written >= target_counts.get(report.consumer, 0):
+                    target_counts.pop(report.consumer, None)
+            if not target_counts:
                 return
             if time.monotonic() >= deadline:
-                self._erasure.left.append(f"The history lacks attempts that {min(pending)} could not write: {AGAIN}.")
+                self._erasure.left.append(
+                    f"The history lacks attempts that {min(target_counts)} could not write: {AGAIN}."
+                )
                 return
             time.sleep(POLL_INTERVAL)
             reports = self._broker.reports(consumers, ANSWER_TIMEOUT)
 
-    def audit_log(self) -> None:
-        number = audit.redact(self._broker, self._value, self._delete)
+    def erase_from_audit_log(self) -> None:
+        count = audit.redact(self._broker, self._value, change=self._delete)
         if self._broker.results is not None:
-            self._erasure.counts["mentions in the audit log"] += number
-        elif number:
+            self._erasure.counts["mentions in the audit log"] += count
+        elif count:
             self._erasure.left.append(
-                f"The audit log has {pluralize(number, 'mention')}, which RabbitMQ keeps for at least 7 days."
+                f"The audit log has {pluralize(count, 'mention')}, which RabbitMQ keeps for at least 7 days."
             )

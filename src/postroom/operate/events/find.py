@@ -229,7 +229,7 @@ class _JobFinder:
         if hit.id not in self._jobs and len(self._jobs) >= self._limit:
             self._has_more = True
         else:
-            self._jobs[hit.id] = FoundJob(hit.id, hit.queue, hit.name, state, self._filter.shown(hit))
+            self._jobs[hit.id] = FoundJob(hit.id, hit.queue, hit.name, state, self._filter.stored_arguments(hit))
 
 
 def _job_state(hit: SearchHit) -> JobState | None:

@@ -13,7 +13,7 @@ from postroom.base.wire.values import ValueType
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 
 
-def fields_in(annotation: Any) -> dict[str, Any] | None:
+def field_annotations(annotation: Any) -> dict[str, Any] | None:
     """Returns the annotations of a type's fields, by their names in Python and in JSON. Returns None if it may have
     any fields."""
     cls = get_origin(annotation) or annotation
@@ -43,49 +43,61 @@ def _fields_of_model(model: Any) -> dict[str, Any] | None:
     return fields
 
 
-def annotations_at(what: str, path: str, arguments: Mapping[str, Any]) -> list[Any]:
+def annotations_at(error_prefix: str, path: str, arguments: Mapping[str, Any]) -> list[Any]:
     """Returns the annotations that a dotted path may have: one for each member of a union on its way. ``arguments``
     has the annotation of its first name. Raises PostroomError if the path leads nowhere."""
-    place, *names = path.split(".")
-    if place not in arguments:
-        raise PostroomError(f"{what}: there is no argument {place!r}{did_you_mean(place, list(arguments))}")
-    annotations = [arguments[place]]
+    parent_path, *names = path.split(".")
+    if parent_path not in arguments:
+        raise PostroomError(
+            f"{error_prefix}: there is no argument {parent_path!r}{did_you_mean(parent_path, list(arguments))}"
+        )
+    annotations = [arguments[parent_path]]
     for name in names:
-        members = [member for annotation in annotations for member in union_members(annotation)]
-        known = []
+        members: list[Any] = []
+        for annotation in annotations:
+            members.extend(union_members(annotation))
+        field_names = []
         annotations = []
         for member in members:
-            fields = fields_in(member)
+            fields = field_annotations(member)
             if fields is None:
-                is_dict = get_origin(member) is dict
-                annotations.append(get_args(member)[1] if is_dict and get_args(member) else Any)
+                annotations.append(_value_annotation(member))
             elif name in fields:
                 annotations.append(fields[name])
             else:
-                known += list(fields)
+                field_names += list(fields)
         if not annotations:
-            raise PostroomError(f"{what}: {place!r} has no field {name!r}{did_you_mean(name, known)}")
-        place += f".{name}"
+            raise PostroomError(
+                f"{error_prefix}: {parent_path!r} has no field {name!r}{did_you_mean(name, field_names)}"
+            )
+        parent_path += f".{name}"
     return annotations
 
 
-def as_annotated(what: str, path: str, value: Any, annotations: list[Any]) -> list[Any]:
+def _value_annotation(annotation: Any) -> Any:
+    """Returns ``V`` for ``dict[K, V]``, and ``Any`` for every other annotation."""
+    if get_origin(annotation) is dict and get_args(annotation):
+        return get_args(annotation)[1]
+    return Any
+
+
+def convert_value(error_prefix: str, path: str, value: Any, annotations: list[Any]) -> list[Any]:
     """Returns what a job would get for this value under each annotation that it fits. Raises PostroomError if it fits
     none. None fits all, because it may be a default."""
-    converted = []
+    conversions = []
     problem = ""
     for annotation in annotations:
         try:
-            declared = ValueType(annotation)
+            value_type = ValueType(annotation)
         except (DeclarationError, TypeError):  # Only the class around this field can decode it.
-            declared = None
-        if declared is None or declared.has_secrets or annotation is Any or value is None:
-            converted.append(value)
+            value_type = None
+        if value_type is None or value_type.has_secrets or annotation is Any or value is None:
+            conversions.append(value)
             continue
         try:
-            converted.append(declared.decode(to_json(value), ""))
+            conversions.append(value_type.decode(to_json(value), ""))
         except (BadBody, TypeError, ValueError, OverflowError, RecursionError) as error:
             problem = f"does not fit the annotation {name_of(annotation)}: {error}".replace(" - at `$.result`", "")
-    if not converted:
-        raise PostroomError(f"{what}: the value for {path!r} {problem}. Give it as you would to enqueue")
-    return converted
+    if not conversions:
+        raise PostroomError(f"{error_prefix}: the value for {path!r} {problem}. Give it as you would to enqueue")
+    return conversions

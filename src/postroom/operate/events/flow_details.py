@@ -12,7 +12,7 @@ from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
-from postroom.base.wire.states import EventState
+from postroom.base.wire.states import EventState, Phase
 from postroom.base.wire.steps import RecordedStep
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import InspectedEvent
@@ -42,29 +42,50 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
     @property
     def fraction(self) -> float | None:
         """The fraction of this step's items that are done; None unless the step is still running."""
-        return self.done / self.items if self.state == "begun" and self.items and self.done is not None else None
+        if self.state != "begun" or not self.items or self.done is None:
+            return None
+        return self.done / self.items
 
     @property
     def outcome(self) -> str:
         """Its result, progress or error, in words."""
-        said = [f"notification {safe(self.notification)}" if self.notification else "", safe(self.result)]
+        phrases = []
+        if self.notification:
+            phrases.append(f"notification {safe(self.notification)}")
+        phrases.append(safe(self.result))
         if self.done is not None:
-            said.append(f"{self.done:,} ended" if self.items is None else f"{self.done:,} of {self.items:,}")
+            if self.items is None:
+                phrases.append(f"{self.done:,} ended")
+            else:
+                phrases.append(f"{self.done:,} of {self.items:,}")
         if self.until is not None and self.state == "begun":
-            said.append(f"until {format_time(self.until, zone=True)}")
+            phrases.append(f"until {format_time(self.until, zone=True)}")
         if self.error or self.failed or self.state == "failed":
-            failed = f"{self.failed:,} failed" if self.failed else "failed"
-            said.append(f"{failed}: {first_line(self.error)}" if self.error else failed)
+            phrases.append(self._describe_failure())
         if self.state == "cancelled":
-            said.append("cancelled")
+            phrases.append("cancelled")
         if self.name.startswith("patched "):
-            said.append("takes the new code")
-        return ", ".join(filter(None, said))
+            phrases.append("takes the new code")
+        return ", ".join(filter(None, phrases))
+
+    def _describe_failure(self) -> str:
+        text = "failed"
+        if self.failed:
+            text = f"{self.failed:,} failed"
+        if self.error:
+            text += f": {first_line(self.error)}"
+        return text
 
 
 class FlowEvent(Struct, frozen=True):
-    """The event of a flow. ``due``: in how many seconds, if it is delayed. ``error`` and ``traceback``: of its last
-    attempt, or why it is dead. ``format_progress``: what its handler says, if that runs. ``step``: the failed one."""
+    """The event that runs a flow, or its dead letter.
+
+    Attributes:
+        due: In how many seconds it is due, if it is delayed.
+        error: What its last attempt failed with, or why it is dead.
+        progress: What the flow has reported, if it is running.
+        step: The step that has failed.
+    """
 
     state: EventState
     due: float = 0.0
@@ -84,19 +105,22 @@ class FlowEvent(Struct, frozen=True):
             case EventState.RUNNING:
                 return f"it runs: {format_progress(self.progress)}" if self.progress else "it runs"
             case EventState.DELAYED:
-                return (
-                    f"next attempt in {format_duration(self.due)}, after {error}"
-                    if error
-                    else f"due in {format_duration(self.due)}"
-                )
+                if error:
+                    return f"next attempt in {format_duration(self.due)}, after {error}"
+                return f"due in {format_duration(self.due)}"
             case EventState.READY:
                 return "it waits for a worker"
         return "a worker has it"
 
 
 class FlowDetails(Struct, frozen=True):
-    """A flow with its steps. ``event``: None if it is done, sleeps or waits, or if its event is not found. A flow
-    that has ended has the time when it was ``published``, or a ``gap`` that says why it has no steps."""
+    """A flow with its steps.
+
+    Attributes:
+        event: Its event. None if the flow has ended, sleeps or waits, or if the event is not found.
+        published: When it was enqueued, if it has ended.
+        gap: Why the steps of an ended flow are missing.
+    """
 
     flow: Flow
     steps: list[FlowStep]
@@ -122,34 +146,38 @@ class FlowDetails(Struct, frozen=True):
     @property
     def has_all_steps(self) -> bool:
         """Whether ``steps`` begins with the flow's first step."""
+        # After a restart, the names of steps end in "@" and the number of the turn.
         has_restarted = self.flow.turn or any(step.name.rpartition("@")[2].isdecimal() for step in self.steps)
         return not has_restarted and len(self.steps) < MAX_STEPS
 
 
-def inspect_flow(broker: Broker, queue: str, beginning: str) -> FlowDetails | None:
-    """Returns the details of a flow, even of one that has done no step. ``beginning`` is as for ``find_flow``. For a
+def inspect_flow(broker: Broker, queue: str, prefix: str) -> FlowDetails | None:
+    """Returns the details of a flow, even of one that has done no step. ``prefix`` is as for ``find_flow``. For a
     dead or running flow on RabbitMQ, this scans all delayed events and dead letters."""
-    flow = find_flow(broker, queue, beginning)
-    if flow is not None and flow.state not in UNFINISHED_FLOW_STATES:
-        return _ended(broker, queue, flow.id, flow)
-    if flow is not None and flow.state not in ("dead", "running"):
-        return FlowDetails(flow, _steps(broker, flow, None), None)
-    event = _event(broker, queue, beginning if flow is None else flow.id, flow is not None and flow.state == "dead")
-    if event is not None:  # it knows better: the flow may not have begun, or somebody has requeued it just now
-        flow = flow or Flow(queue, beginning, "running", None)
-        flow.state = "dead" if event.state is EventState.DEAD else "running"
+    flow = find_flow(broker, queue, prefix)
     if flow is None:
-        return _ended(broker, queue, beginning, None)
-    return FlowDetails(flow, _steps(broker, flow, event), event)
+        event = _find_event(broker, queue, prefix, is_dead=False)
+        if event is None:
+            return _inspect_ended_flow(broker, queue, prefix, flow=None)
+        flow = Flow(queue, prefix, state="running", since=None)
+    elif flow.state not in UNFINISHED_FLOW_STATES:
+        return _inspect_ended_flow(broker, queue, flow.id, flow)
+    elif flow.state in (Phase.DEAD, Phase.RUNNING):
+        event = _find_event(broker, queue, flow.id, is_dead=flow.state == Phase.DEAD)
+    else:
+        event = None
+    if event is not None:  # The event is more recent: the flow may not have begun, or was requeued just now.
+        flow.state = "dead" if event.state is EventState.DEAD else "running"
+    return FlowDetails(flow, _read_steps(broker, flow, event), event)
 
 
-def _steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[FlowStep]:
+def _read_steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[FlowStep]:
     """Returns the timeline of an unfinished flow. A step that will run again has no stored failure, so its error is
     taken from the flow's event."""
-    stored = require_flow_rows(broker, flow.queue)
-    own = stored.one(flow.id)
-    record = FlowRecord() if own is None else stored_in(own).record
-    steps = list(map(_shown, timeline(stored, flow.id, record, flow.state == "dead")))
+    flow_rows = require_flow_rows(broker, flow.queue)
+    row = flow_rows.one(flow.id)
+    record = FlowRecord() if row is None else stored_in(row).record
+    steps = list(map(_to_flow_step, timeline(flow_rows, flow.id, record, flow.state == Phase.DEAD)))
     if event is None or not event.step:
         return steps
     error = extract_exception(event.error, event.step)
@@ -157,66 +185,91 @@ def _steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[FlowStep
         if step.failed and not step.error:
             steps[index] = structs.replace(step, error=error)
             return steps
-    if flow.state == "dead" and event.step in FlowDetails(flow, steps, event).failed_steps:
+    if flow.state == Phase.DEAD and event.step in failed_steps(steps):
         return steps  # the flow has compensated, and then raised the failure again
-    at = max([flow.since or time.time(), *(step.at for step in steps)])
-    return [*steps, FlowStep(event.step, "failed", at, error=error, checkpoint=False)]
+    failed_at = max([flow.since or time.time(), *(step.at for step in steps)])
+    return [*steps, FlowStep(event.step, "failed", failed_at, error=error, checkpoint=False)]
 
 
-def _shown(step: RecordedStep) -> FlowStep:
-    return FlowStep(**structs.asdict(step) | {"parts": tuple(map(_shown, step.parts))})
+def _to_flow_step(step: RecordedStep) -> FlowStep:
+    fields = structs.asdict(step)
+    fields["parts"] = tuple(map(_to_flow_step, step.parts))
+    return FlowStep(**fields)
 
 
-def _ended(broker: Broker, queue: str, flow_id: str, flow: Flow | None) -> FlowDetails | None:
+def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | None) -> FlowDetails | None:
     """Returns the details of an ended flow from the history. ``flow`` is None if its own row has expired."""
-    since = (flow.since or 0.0) - CLOCK_TOLERANCE if flow else 0.0  # an earlier flow may have had this id
+    since = 0.0
+    if flow is not None:  # An earlier flow may have had this id.
+        since = (flow.since or 0.0) - CLOCK_TOLERANCE
     try:
         attempts = store_of(broker).find(id=flow_id, queues=[queue], since=since)
     except BrokerError as error:
         if flow is None:
             raise
-        return FlowDetails(flow, [], None, gap=f"Its steps could not be read from the history: {error}")
-    last = next((each for each in attempts if each.ending), None)
-    if last is None:
-        return None if flow is None else FlowDetails(flow, [], None, gap=_NOT_RECORDED)
-    flow = flow or Flow(queue, flow_id, "done" if last.ending == "done" else "cancelled", last.ended)
-    gap = "" if last.timeline else "It has run no step, or its steps were erased."
-    return FlowDetails(flow, list(map(_shown, last.timeline)), None, last.published, gap)
+        return FlowDetails(flow, steps=[], event=None, gap=f"Its steps could not be read from the history: {error}")
+    final_attempt = next((attempt for attempt in attempts if attempt.ending), None)
+    if final_attempt is None:
+        if flow is None:
+            return None
+        return FlowDetails(flow, steps=[], event=None, gap=_NOT_RECORDED)
+    if flow is None:
+        state: StateName = "done" if final_attempt.ending == "done" else "cancelled"
+        flow = Flow(queue, flow_id, state, since=final_attempt.ended)
+    gap = "" if final_attempt.timeline else "It has run no step, or its steps were erased."
+    return FlowDetails(
+        flow,
+        steps=list(map(_to_flow_step, final_attempt.timeline)),
+        event=None,
+        published=final_attempt.published,
+        gap=gap,
+    )
 
 
-def _event(broker: Broker, queue: str, event: str, is_dead: bool) -> FlowEvent | None:
-    held = broker.look_in_hand(queue, event)
-    if held is not None:
-        return FlowEvent(
-            EventState.RUNNING if held.running else EventState.IN_HAND, error=held.error, progress=held.progress
-        )
-    found = broker.find(queue, event)
-    if is_dead and found is not None and found.state is EventState.DELAYED:
+def _find_event(broker: Broker, queue: str, flow_id: str, *, is_dead: bool) -> FlowEvent | None:
+    report = broker.look_in_hand(queue, flow_id)
+    if report is not None:
+        state = EventState.RUNNING if report.running else EventState.IN_HAND
+        return FlowEvent(state, error=report.error, progress=report.progress)
+    event = broker.find(queue, flow_id)
+    if is_dead and event is not None and event.state is EventState.DELAYED:
         # This is the timer of a sleep that was cancelled or rewound.
-        letter = broker.dead_letter(queue, event)
-        found = None if letter is None else InspectedEvent(EventState.DEAD, letter)
-    if found is None:
+        letter = broker.dead_letter(queue, flow_id)
+        event = None if letter is None else InspectedEvent(EventState.DEAD, letter)
+    if event is None:
         return None
-    headers = found.message.headers
-    error = h.text(headers, h.REASON if found.state is EventState.DEAD else h.LAST_ERROR)
-    name, step = h.name_of(headers), h.step_of(headers)
-    return FlowEvent(found.state, found.due, error, h.text(headers, h.TRACEBACK), name=name, step=step)
+    headers = event.message.headers
+    error_header = h.REASON if event.state is EventState.DEAD else h.LAST_ERROR
+    return FlowEvent(
+        event.state,
+        due=event.due,
+        error=h.text(headers, error_header),
+        traceback=h.text(headers, h.TRACEBACK),
+        name=h.name_of(headers),
+        step=h.step_of(headers),
+    )
 
 
 def flow_start_event(broker: Broker, flow: Flow) -> Message | None:
     """Returns the event that has started a flow. Returns None if the flow has ended, or has done no step."""
-    row = require_flow_rows(broker, flow.queue).one(flow.id) if flow.state in UNFINISHED_FLOW_STATES else None
-    return None if row is None else _event_in(row)
+    if flow.state not in UNFINISHED_FLOW_STATES:
+        return None
+    row = require_flow_rows(broker, flow.queue).one(flow.id)
+    return None if row is None else _decode_start_event(row)
 
 
 def flow_start_events(
-    broker: Broker, queue: str, most: int, states: Sequence[StateName]
+    broker: Broker, queue: str, limit: int, states: Sequence[StateName]
 ) -> dict[str, Message | None]:
     """Returns the event that has started each of the flows that ``flows_by_state`` returns, by the flow's id."""
-    stored = require_flow_rows(broker, queue)
-    chosen = [state for state, name in STATES.items() if name in states]
-    return {flow: _event_in(row) for state in chosen for flow, row in stored.flows(state, most)}
+    flow_rows = require_flow_rows(broker, queue)
+    events = {}
+    for state, name in STATES.items():
+        if name in states:
+            for flow_id, row in flow_rows.flows(state, limit):
+                events[flow_id] = _decode_start_event(row)
+    return events
 
 
-def _event_in(row: ResultRow) -> Message | None:
+def _decode_start_event(row: ResultRow) -> Message | None:
     return stored_in(row).record.event

@@ -13,6 +13,7 @@ from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.printable import safe
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.states import Phase
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.queues import registry
@@ -23,7 +24,7 @@ from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
 from postroom.extensions.flows.machine import FollowUp, RewindInput, template
 from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
-from postroom.extensions.flows.record import NOTIFIED, begun_in, stored_in, taken_in
+from postroom.extensions.flows.record import NOTIFIED, FlowRecord, begun_in, stored_in, taken_in
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.flow_rows import FlowRows, count_by_state, require_flow_rows
 from postroom.extensions.results.results import ResultRow
@@ -31,7 +32,8 @@ from postroom.extensions.results.states import FlowState
 
 from .abbreviations import abbreviates, names_another_event
 
-MAX_CANDIDATES: Final = 100  # of the flows whose ids begin with a text, so many are examined
+MAX_CANDIDATES: Final = 100
+"""How many of the flows whose ids begin with a prefix are examined."""
 
 StateName = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
 STATES: Final[dict[FlowState, StateName]] = {
@@ -109,10 +111,9 @@ def list_flows(
         state = "done"
     if state is not None and state not in STATES.values():
         raise PostroomError(f"a flow has no state {state!r}: give one of {', '.join(STATES.values())}")
-    found = flows_by_state(
-        runtime.broker(), registry.find_queue(queue).name, limit, UNFINISHED_FLOW_STATES if state is None else [state]
-    )
-    return sorted(found, key=lambda flow: flow.since or 0.0)[:limit]
+    states = UNFINISHED_FLOW_STATES if state is None else [state]
+    flows = flows_by_state(runtime.broker(), registry.find_queue(queue).name, limit, states)
+    return sorted(flows, key=lambda flow: flow.since or 0.0)[:limit]
 
 
 def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
@@ -136,39 +137,63 @@ def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
 def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: float | None = None) -> None:
     """Does what ``rewind_flow`` does, on this broker. With ``since``, it refuses a flow whose ``Flow.since`` has
     changed, so that a repeated request does not repeat the steps once more."""
-    store, refusal = FlowStore(queue, broker), f"flow {flow_id!r} of queue {queue!r} cannot be rewound"
-    stored = store.load(flow_id)
-    if stored is None or STATES[stored.state] not in REWINDABLE:
-        state = "unknown" if stored is None else STATES[stored.state]
+    store = FlowStore(queue, broker)
+    refusal = f"flow {flow_id!r} of queue {queue!r} cannot be rewound"
+    flow = store.load(flow_id)
+    if flow is None or STATES[flow.state] not in REWINDABLE:
+        state = "unknown" if flow is None else STATES[flow.state]
         raise PostroomError(f"{refusal}: it is {state}, and must be dead, waiting or sleeping")
-    has_gone_on = PostroomError(f"{refusal}: it has moved on in the meantime, so check its current state")
-    if since is not None and since != stored.version:
-        raise has_gone_on
-    found = store.results.read_steps(flow_id)
-    begun = [each for row in found if (each := begun_in(row, stored.record.instance))]
-    rows = [*begun, *(row for row in found if not row.item and row.step[0] != ONCE)]
-    times = {row.step: row.at for row in rows if stored.record.is_current(row.step)}
-    if step not in times:
-        raise PostroomError(f"{refusal}: it has no checkpoint of a step {step!r}{did_you_mean(step, list(times))}")
-    # Release 0.2 has stored the event only while the flow waited.
-    letter = None if stored.record.event else broker.dead_letter(queue, flow_id)
-    event = stored.record.event or (letter and template(letter))
+    conflict = PostroomError(f"{refusal}: it has moved on in the meantime, so check its current state")
+    if since is not None and since != flow.version:
+        raise conflict
+    rows = _read_checkpoints(store, flow_id, flow.record)
+    step_times = {row.step: row.at for row in rows if flow.record.is_current(row.step)}
+    if step not in step_times:
+        raise PostroomError(
+            f"{refusal}: it has no checkpoint of a step {step!r}{did_you_mean(step, list(step_times))}"
+        )
+    event = flow.record.event or _event_from_dead_letter(broker, queue, flow_id)
     if event is None:
         raise PostroomError(f"{refusal} before it has woken, because an earlier version has put it to sleep")
-    steps = [name for name, at in times.items() if at >= times[step]]
-    taken = [(took.name, took.item) for row in rows if row.at >= times[step] and (took := taken_in(row))]
-    after, action = store.apply(
-        flow_id, stored, RewindInput(stored.record.lease, steps, taken, new_id(), queue, event)
-    )
-    if after is None or action is not FollowUp.ARM:
-        raise has_gone_on
+    steps = [name for name, step_time in step_times.items() if step_time >= step_times[step]]
+    notifications = []
     for row in rows:
-        if stored.record.suspension.items and row.step == stored.record.suspension.operation:
+        if row.at >= step_times[step]:
+            notification = taken_in(row)
+            if notification is not None:
+                notifications.append((notification.name, notification.item))
+    rewound_flow, action = store.apply(
+        flow_id, flow, RewindInput(flow.record.lease, steps, notifications, new_id(), queue, event)
+    )
+    if rewound_flow is None or action is not FollowUp.ARM:
+        raise conflict
+    for row in rows:
+        if flow.record.suspension.items and row.step == flow.record.suspension.operation:
             store.abandon(flow_id, row.step, row.source)
-    store.output(flow_id).rewind(stored.record.turn, steps)
-    store.arm(flow_id, after)
-    if stored.state is FlowState.DEAD:
+    store.output(flow_id).rewind(flow.record.turn, steps)
+    store.arm(flow_id, rewound_flow)
+    if flow.state is FlowState.DEAD:
         broker.sweep_dead_by_id(queue, [flow_id], lambda _: SweepAction.DROP)
+
+
+def _read_checkpoints(store: FlowStore, flow_id: str, record: FlowRecord) -> list[ResultRow]:
+    """Returns a row for each step that has begun or ended, without those for the items of parallel steps."""
+    rows = store.results.read_steps(flow_id)
+    checkpoints = []
+    for row in rows:
+        start_row = begun_in(row, record.instance)
+        if start_row is not None:
+            checkpoints.append(start_row)
+    checkpoints += [row for row in rows if not row.item and not row.step.startswith(ONCE)]
+    return checkpoints
+
+
+def _event_from_dead_letter(broker: Broker, queue: str, flow_id: str) -> Message | None:
+    """Returns the event of a dead flow of release 0.2, which stored the event only while the flow waited."""
+    letter = broker.dead_letter(queue, flow_id)
+    if letter is None:
+        return None
+    return template(letter)
 
 
 def count_flows(
@@ -176,11 +201,12 @@ def count_flows(
 ) -> dict[str, dict[StateName, int]]:
     """Returns the number of flows in these states, by queue and state, omitting queues without any. Like the
     functions below, raises Unsupported if flows cannot run on this broker."""
-    chosen = [state for state, name in STATES.items() if name in states]
-    found = count_by_state(require_flow_rows(broker, "").table, queues, chosen)
-    return {
-        queue: {name: its[state] for state, name in STATES.items() if state in its} for queue, its in found.items()
-    }
+    stored_states = [state for state, name in STATES.items() if name in states]
+    counts_by_queue = count_by_state(require_flow_rows(broker, "").table, queues, stored_states)
+    named_counts = {}
+    for queue, counts in counts_by_queue.items():
+        named_counts[queue] = {name: counts[state] for state, name in STATES.items() if state in counts}
+    return named_counts
 
 
 def flow_queue_of_signals(queue: str) -> str:
@@ -199,24 +225,32 @@ def flow_id_of_timer(queue: str, message: Message) -> str:
 
 
 def flows_by_state(
-    broker: Broker, queue: str, most: int, states: Sequence[StateName] = UNFINISHED_FLOW_STATES
+    broker: Broker, queue: str, limit: int, states: Sequence[StateName] = UNFINISHED_FLOW_STATES
 ) -> list[Flow]:
-    """Returns up to ``most`` flows for each of these states, those that entered it earliest first."""
-    stored = require_flow_rows(broker, queue)
-    return [
-        _flow_from_row(stored, queue, event, row)
-        for state, name in STATES.items()
-        if name in states
-        for event, row in stored.flows(state, most)
-    ]
+    """Returns up to ``limit`` flows for each of these states, those that entered it earliest first."""
+    flow_rows = require_flow_rows(broker, queue)
+    flows = []
+    for state, name in STATES.items():
+        if name in states:
+            for flow_id, row in flow_rows.flows(state, limit):
+                flows.append(_flow_from_row(flow_rows, queue, flow_id, row))
+    return flows
 
 
-def _flow_from_row(stored: FlowRows, queue: str, event: str, row: ResultRow) -> Flow:
+def _flow_from_row(flow_rows: FlowRows, queue: str, flow_id: str, row: ResultRow) -> Flow:
     record = stored_in(row).record
-    flow = Flow(queue, event, STATES[FlowState(row.state)], row.at)
-    flow.cancelling, flow.turn = bool(record.cancellation), record.turn
+    flow = Flow(
+        queue,
+        flow_id,
+        STATES[FlowState(row.state)],
+        since=row.at,
+        cancelling=bool(record.cancellation),
+        turn=record.turn,
+    )
     if row.state == FlowState.RUNNING:
-        flow.step = "".join(filter(record.is_current, (last.step for last in stored.latest_steps(event, 1, 0))))
+        for checkpoint in flow_rows.latest_steps(flow_id, 1, 0):
+            if record.is_current(checkpoint.step):
+                flow.step = checkpoint.step
     elif row.state == FlowState.DEAD:
         flow.error = record.reason
     elif not record.can_resume:
@@ -229,26 +263,29 @@ def _flow_from_row(stored: FlowRows, queue: str, event: str, row: ResultRow) -> 
     return flow
 
 
-def find_flow(broker: Broker, queue: str, beginning: str) -> Flow | None:
+def find_flow(broker: Broker, queue: str, prefix: str) -> Flow | None:
     """Returns the flow with this id, or the only unfinished one whose id this abbreviates. None if there is none, or
     if it has done no step. Raises PostroomError if there are several."""
-    stored = require_flow_rows(broker, queue)
-    row = stored.one(beginning)
+    flow_rows = require_flow_rows(broker, queue)
+    row = flow_rows.one(prefix)
     if row is not None:
-        return _flow_from_row(stored, queue, beginning, row)
-    candidates = stored.find_unfinished_ids(beginning, MAX_CANDIDATES)
-    ids = [flow_id for flow_id in candidates if abbreviates(beginning, flow_id)]
-    if not ids or names_another_event(broker, queue, beginning, ids[0]):
+        return _flow_from_row(flow_rows, queue, prefix, row)
+    candidates = flow_rows.find_unfinished_ids(prefix, MAX_CANDIDATES)
+    ids = [flow_id for flow_id in candidates if abbreviates(prefix, flow_id)]
+    if not ids or names_another_event(broker, queue, prefix, ids[0]):
         return None
     if len(ids) > 1:
-        those = f"{safe(ids[0])} and {safe(ids[1])} among them"
-        raise PostroomError(f"several flows of {queue!r} begin with {beginning!r}, {those}: give more of the id")
+        examples = f"{safe(ids[0])} and {safe(ids[1])} among them"
+        raise PostroomError(f"several flows of {queue!r} begin with {prefix!r}, {examples}: give more of the id")
     return find_flow(broker, queue, ids[0])
 
 
 def summarize_flow(flow: Flow) -> str:
     """Describes the situation for a list of flows, preceded by a note if the flow is being cancelled."""
-    return "; ".join(filter(None, (FLOW_IS_CANCELLING if flow.cancelling else "", describe_situation(flow))))
+    phrases = [describe_situation(flow)]
+    if flow.cancelling:
+        phrases.insert(0, FLOW_IS_CANCELLING)
+    return "; ".join(filter(None, phrases))
 
 
 def describe_situation(flow: Flow) -> str:
@@ -259,7 +296,9 @@ def describe_situation(flow: Flow) -> str:
     if flow.until is not None:
         return f"until {format_time(flow.until, zone=True)}"
     if flow.step:
-        return f"{'after ' if flow.state == 'running' else ''}step {safe(flow.step)}"
-    if flow.state in ("waiting", "sleeping"):
+        if flow.state == Phase.RUNNING:
+            return f"after step {safe(flow.step)}"
+        return f"step {safe(flow.step)}"
+    if flow.state in (Phase.WAITING, Phase.SLEEPING):
         return FLOW_IS_RESUMING
     return first_line(prefix_with_step(failed_step(flow.error), extract_exception(flow.error)))

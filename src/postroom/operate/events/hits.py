@@ -1,6 +1,7 @@
 """What a search returns for an event, a flow or a recorded attempt."""
 
 import time
+from typing import Final
 
 from msgspec import Struct
 
@@ -16,12 +17,29 @@ from postroom.extensions.results.states import FlowState
 
 from . import flows
 from .contents import event_fingerprint
+from .state_filter import HISTORY
+
+_TIME_LABELS: Final[dict[str, str]] = {
+    EventState.READY: "enqueued",
+    EventState.DELAYED: "due",
+    EventState.RUNNING: "started",
+    EventState.DEAD: "died",
+    HISTORY: "ended",
+}
 
 
 class SearchHit(Struct):
-    """An event that was found. ``state`` is one of ``SEARCH_STATES``, and ``detail`` is a finished attempt's outcome
-    or a flow's state. ``at`` is when it was published, is due, ended or was buried, in seconds since the epoch.
-    ``body`` is None if the payload is not known. ``mark`` is its fingerprint, or empty if no action applies to it."""
+    """An event, a flow or an attempt that a search has found.
+
+    Attributes:
+        state: Where it was found, as one of ``SEARCH_STATES``.
+        at: The Unix time that ``time_label`` names.
+        body: The payload, or None if that is not known.
+        detail: The outcome of an attempt, the state of a flow, or ``in hand`` for a prefetched event.
+        fields: The values of the queue's ``search_by`` fields.
+        seconds: The duration of an attempt.
+        mark: The fingerprint by which a bulk action finds it again. It is empty if no action applies.
+    """
 
     queue: str
     id: str
@@ -51,51 +69,67 @@ class SearchHit(Struct):
     @property
     def time_label(self) -> str:
         """The word that says what ``at`` is."""
-        words: dict[str, str] = {
-            EventState.READY: "enqueued",
-            EventState.DELAYED: "due",
-            "finished": "ended",
-            EventState.DEAD: "died",
-        }
-        return words.get(self.state, "started" if self.state == EventState.RUNNING else "changed")
+        return _TIME_LABELS.get(self.state, "changed")
 
 
 def event_hit(queue: str, event: InspectedEvent) -> SearchHit:
-    message, headers = event.message, event.message.headers
-    state = EventState.RUNNING if event.state is EventState.IN_HAND else event.state
+    """Returns the hit for an event in the broker. An event that a consumer holds is presumed to be running."""
+    message = event.message
+    headers = message.headers
     hit = SearchHit(
-        queue, message.id, state, message.published, h.name_of(headers), body=message.body, headers=headers
+        queue=queue,
+        id=message.id,
+        state=event.state,
+        at=message.published,
+        name=h.name_of(headers),
+        attempt=h.number(headers, h.ATTEMPTS) + 1,
+        error=h.text(headers, h.LAST_ERROR),
+        body=message.body,
+        published=message.published,
+        headers=headers,
+        timer_of=flows.flow_id_of_timer(queue, message),
+        step=h.step_of(headers),
     )
-    hit.attempt, hit.error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
-    hit.published = message.published
-    hit.step = h.step_of(headers)
-    hit.timer_of = flows.flow_id_of_timer(queue, message)
-    if not hit.timer_of:  # without its timer, a flow's wait would never time out
+    if not hit.timer_of:  # Without its timer, a flow's wait would never time out.
         hit.mark = event_fingerprint(queue, message)
-    if event.state is EventState.DELAYED:
-        hit.at, hit.failed = time.time() + event.due, awaits_retry(message)
+    if event.state is EventState.IN_HAND:
+        hit.state = EventState.RUNNING
+    elif event.state is EventState.DELAYED:
+        hit.at = time.time() + event.due
+        hit.failed = awaits_retry(message)
     elif event.state is EventState.DEAD:
-        hit.at, hit.error = h.moment(headers, h.DIED), h.text(headers, h.REASON)
-        hit.attempt, hit.host = max(1, hit.attempt - 1), h.text(headers, h.HOST)
+        hit.at = h.moment(headers, h.DIED)
+        hit.error = h.text(headers, h.REASON)
+        hit.attempt = max(1, hit.attempt - 1)
+        hit.host = h.text(headers, h.HOST)
     return hit
 
 
 def finished_hit(attempt: RecordedAttempt) -> SearchHit:
-    hit = SearchHit(
-        attempt.queue, attempt.id, "finished", attempt.ended, attempt.name, attempt.attempt, attempt.error
+    """Returns the hit for an attempt in the history."""
+    return SearchHit(
+        queue=attempt.queue,
+        id=attempt.id,
+        state=HISTORY,
+        at=attempt.ended,
+        name=attempt.name,
+        attempt=attempt.attempt,
+        error=attempt.error,
+        body=attempt.payload,
+        detail=attempt.outcome,
+        fields={path: ", ".join(values) for path, values in attempt.fields.items()},
+        seconds=attempt.seconds,
+        host=attempt.host,
+        step=attempt.step,
+        ending=attempt.ending,
+        is_cancelled=attempt.final == Outcome.CANCELLED,
     )
-    hit.body, hit.detail, hit.seconds, hit.host = attempt.payload, attempt.outcome, attempt.seconds, attempt.host
-    hit.step, hit.ending = attempt.step, attempt.ending
-    hit.is_cancelled = attempt.final == Outcome.CANCELLED
-    hit.fields = {path: ", ".join(values) for path, values in attempt.fields.items()}
-    return hit
 
 
-def flow_fingerprint(kept: SearchedRow) -> bytes:
+def flow_fingerprint(flow: SearchedRow) -> bytes:
     """Returns the fingerprint of a flow that can be cancelled, or empty bytes if it has ended or is dead."""
-    if not kept.is_unfinished_flow or kept.row.state == FlowState.DEAD:
+    if not flow.is_unfinished_flow or flow.row.state == FlowState.DEAD:
         return b""
-    started = starting_event(kept)
-    return event_fingerprint(
-        kept.queue, Message(f"flow {kept.event}", b"", {}, started.published if started else 0.0)
-    )
+    event = starting_event(flow)
+    published = 0.0 if event is None else event.published
+    return event_fingerprint(flow.queue, Message(f"flow {flow.event}", b"", {}, published))

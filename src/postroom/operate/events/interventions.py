@@ -8,7 +8,7 @@ from postroom.brokers.questions import CancelMode, CancelUnconfirmed
 
 def stop_running_event(broker: Broker, queue: str, event_id: str) -> bool:
     """Asks the consumers to stop an event and make it a dead letter. Returns whether one of them does. Raises
-    Unconfirmed if the one that holds it does not answer."""
+    CancelUnconfirmed if the one that holds it does not answer."""
     outcome = broker.cancel_in_hand(queue, event_id, CancelMode.BURY)
     if outcome is CancelOutcome.UNCONFIRMED and broker.shows_in_hand(queue, event_id):
         raise CancelUnconfirmed(queue, event_id)

@@ -37,8 +37,9 @@ class Leftovers(Struct):
 
 
 def find_leftovers(broker: Broker, queue: str) -> Leftovers:
-    """Changes nothing. Raises PostroomError if the queue does not exist, is declared, or has a worker."""
-    if any(declared.name == queue for declared in registry.queues()):
+    """Counts what a former job or flow has left. Raises PostroomError if its queue does not exist, is still
+    declared, or has a worker."""
+    if any(declaration.name == queue for declaration in registry.queues()):
         raise PostroomError(
             f"the application still declares the queue {queue!r}: delete it from the code first, or only empty it "
             f"with postroom purge_queue {queue}"
@@ -47,16 +48,18 @@ def find_leftovers(broker: Broker, queue: str) -> Leftovers:
         raise UnknownQueue(f"there is no queue {queue!r}")
     leftovers = Leftovers(with_flow_queues(broker, queue))
     for name in leftovers.queues:
-        _count(broker, name, leftovers)
+        _add_queue_counts(broker, name, leftovers)
     # The figures may lack a worker that is stopping, or whose queue is paused.
     if reports := broker.reports(dict.fromkeys(leftovers.queues, 0), ANSWER_TIMEOUT):
         raise PostroomError(_IN_USE.format(reports[0].queue))
-    if (stored := find_flow_rows(broker, queue)) is not None:
-        leftovers.flows = sum(count_by_state(stored.table, [queue], list(NOT_ENDED)).get(queue, {}).values())
+    flow_rows = find_flow_rows(broker, queue)
+    if flow_rows is not None:
+        counts = count_by_state(flow_rows.table, [queue], list(NOT_ENDED))
+        leftovers.flows = sum(counts.get(queue, {}).values())
     return leftovers
 
 
-def _count(broker: Broker, queue: str, leftovers: Leftovers) -> None:
+def _add_queue_counts(broker: Broker, queue: str, leftovers: Leftovers) -> None:
     if not broker.counts_exactly:
         leftovers.events += len(broker.peek_delayed(queue, sys.maxsize))
     try:
@@ -72,11 +75,10 @@ def _count(broker: Broker, queue: str, leftovers: Leftovers) -> None:
 def remove_leftovers(broker: Broker, leftovers: Leftovers) -> None:
     """Deletes the queues with all that they hold. The history and the results stay until they expire. It can be
     repeated after an interruption. Raises PostroomError if a queue is used meanwhile."""
-    broker.delete_stream(
-        schedule_stream_name(leftovers.queues[0])
-    )  # An account that may not delete fails before any job goes.
+    # This comes first, so that an account without the right to delete fails before any job is removed.
+    broker.delete_stream(schedule_stream_name(leftovers.queues[0]))
     for queue in leftovers.queues:
-        _empty(broker, queue)
+        _empty_queue(broker, queue)
     for queue in reversed(leftovers.queues):
         if not broker.delete_queue(queue):
             raise PostroomError(
@@ -85,12 +87,13 @@ def remove_leftovers(broker: Broker, leftovers: Leftovers) -> None:
             )
 
 
-def _empty(broker: Broker, queue: str) -> None:
+def _empty_queue(broker: Broker, queue: str) -> None:
     broker.declare(queue)  # Only its delayed events or its dead letters may be left.
     if not broker.deletes_events:  # A purge would leave the delayed events.
-        with DeletedEvents(broker, queue, "its queue was purged") as deleted:
-            broker.cancel_many(queue, lambda event: True, deleted.add)
+        with DeletedEvents(broker, queue, "its queue was purged") as deletions:
+            broker.cancel_many(queue, lambda event: True, deletions.add)
     purge_queue(broker, queue)
     purge_dead_letters(broker, queue)
-    if (stored := find_flow_rows(broker, queue)) is not None:
-        stored.forget_flows(*NOT_ENDED)
+    flow_rows = find_flow_rows(broker, queue)
+    if flow_rows is not None:
+        flow_rows.forget_flows(*NOT_ENDED)

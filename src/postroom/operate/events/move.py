@@ -20,12 +20,21 @@ from postroom.extensions.results.results import find_results, require_results
 from postroom.operate.limits import PAGE_SIZE, paused_keys
 from postroom.operate.queue_names import known_queues
 
-JUST_ENDED: Final = 2.0
+DISCONNECT_TIMEOUT: Final = 2.0
 """Seconds in which a broker may still count a consumer that has just ended."""
+POLL_INTERVAL: Final = 0.1
 
 
 class MovedEvents(Struct):
-    """How many events and dead letters of a queue were moved, and of how many events the steps and results."""
+    """What was moved of one queue.
+
+    Attributes:
+        events: The number of ready and delayed events.
+        letters: The number of dead letters.
+        results: The number of events whose results or checkpoints were moved.
+        controls: The number of limits and pauses that were set at run time.
+        left_behind: A sentence for each thing that could not be moved.
+    """
 
     queue: str
     events: int = 0
@@ -36,105 +45,107 @@ class MovedEvents(Struct):
 
 
 def move_events(
-    old: Broker, new: Broker, queues: list[str], timeout: float, progress: Callable[[int], None]
+    source: Broker, target: Broker, queues: list[str], timeout: float, progress: Callable[[int], None]
 ) -> Iterator[MovedEvents]:
-    """Moves waiting events, delayed events and dead letters of ``queues``, or of all known queues, with what flows
-    remember and what events have returned. Yields the result for each queue. Ids, headers and attempts stay.
+    """Moves waiting events, delayed events and dead letters of ``queues``, or of all known queues, with their
+    checkpoints and results. Yields the result for each queue. Ids, headers and attempts stay.
 
-    An event is deleted from ``old`` after ``new`` has confirmed it. You can interrupt this and run it again: then up
-    to 500 events may be in ``new`` twice, with the same id. ``timeout``: seconds for each publish. ``progress`` gets
-    the number of events moved so far. Raises PostroomError if a queue of ``old`` still has consumers.
+    An event is deleted from ``source`` after ``target`` has confirmed it. You can interrupt this and run it again:
+    then up to 500 events may be in ``target`` twice, with the same id. ``timeout`` limits each publish. ``progress``
+    gets the number of events moved so far. Raises PostroomError if a queue of ``source`` still has consumers.
     """
-    names = queues or known_queues(old)
+    names = queues or known_queues(source)
     if not names:
-        raise PostroomError(f"{old.url} cannot list its queues: name them, or the application with --app")
-    with_keys = {queue.name for queue in registry.queues() if queue.has_keys}
-    _refuse_lost_pauses(old, new, names)
+        raise PostroomError(f"{source.url} cannot list its queues: name them, or the application with --app")
+    keyed_queues = {queue.name for queue in registry.queues() if queue.has_keys}
+    _refuse_lost_pauses(source, target, names)
     total = 0
     for name in names:
         try:
-            figures = old.figures(name)
+            figures = source.figures(name)
         except MissingQueue:
             continue
-        _wait_for_consumers(old, name, figures)
-        moved = MovedEvents(name, results=_move_results(old, new, name))
+        _wait_for_consumers(source, name, figures)
+        summary = MovedEvents(name, results=_move_results(source, target, name))
 
-        def receive(messages: list[Message], delay: float, dead: bool, moved: MovedEvents = moved) -> None:
+        def receive(messages: list[Message], delay: float, dead: bool, summary: MovedEvents = summary) -> None:
             nonlocal total
-            for each in messages:
-                if REPLY_TO in each.headers:  # a reply cannot pass through another broker
-                    each.headers = without_request(each.headers)
+            for message in messages:
+                if REPLY_TO in message.headers:  # a reply cannot pass through another broker
+                    message.headers = without_request(message.headers)
             if dead:
-                new.add_dead(moved.queue, messages)
-                moved.letters += len(messages)
+                target.add_dead(summary.queue, messages)
+                summary.letters += len(messages)
             else:
-                new.publish(moved.queue, messages, delay, timeout)
-                moved.events += len(messages)
+                target.publish(summary.queue, messages, delay, timeout)
+                summary.events += len(messages)
             total += len(messages)
             progress(total)
 
-        new.declare(name, name in with_keys)
+        target.declare(name, name in keyed_queues)
         if figures.paused:
-            new.pause(name)
-        _copy_controls(old, new, moved)
-        old.move_out(name, receive)
-        if _wait_for_consumers(old, name, old.figures(name)).ready:  # a reader may have hidden them
-            old.move_out(name, receive)
-        yield moved
+            target.pause(name)
+        _copy_controls(source, target, summary)
+        source.move_out(name, receive)
+        if _wait_for_consumers(source, name, source.figures(name)).ready:  # a reader may have hidden them
+            source.move_out(name, receive)
+        yield summary
 
 
-def _refuse_lost_pauses(old: Broker, new: Broker, queues: list[str]) -> None:
-    if old.controls is None or new.controls is not None:
+def _refuse_lost_pauses(source: Broker, target: Broker, queues: list[str]) -> None:
+    if source.controls is None or target.controls is not None:
         return
-    for queue in old.controls.queues():
-        if queue in queues and paused_keys(old.controls, queue):
+    for queue in source.controls.queues():
+        if queue in queues and paused_keys(source.controls, queue):
             raise PostroomError(
                 f"queue {queue!r} has paused keys, whose jobs would start on RabbitMQ: resume these keys first; "
                 f"postroom limits {queue} --broker URL lists them"
             )
 
 
-def _copy_controls(old: Broker, new: Broker, moved: MovedEvents) -> None:
-    """Copies the limits and pauses that were set at run time. Later changes in ``new`` stay."""
-    if old.controls is None:
+def _copy_controls(source: Broker, target: Broker, summary: MovedEvents) -> None:
+    """Copies the limits and pauses that were set at run time. Later changes in ``target`` stay."""
+    if source.controls is None:
         return
-    queue, now = moved.queue, old.controls.now()
-    if held_keys(old.controls, queue, now) or now < old.controls.queue_closed_until(queue) < math.inf:
-        moved.left_behind.append("its holds are not moved, so the held jobs may start now")
-    after = ("", "")
-    while controls := old.controls.of_queue(queue, PAGE_SIZE, after):
-        if new.controls is None:
-            moved.left_behind.append("RabbitMQ cannot keep its changed limits, so the declared ones apply")
+    queue = summary.queue
+    now = source.controls.now()
+    is_queue_held = now < source.controls.queue_closed_until(queue) < math.inf  # A pause has no end.
+    if held_keys(source.controls, queue, now) or is_queue_held:
+        summary.left_behind.append("its holds are not moved, so the held jobs may start now")
+    cursor = ("", "")
+    while controls := source.controls.of_queue(queue, PAGE_SIZE, cursor):
+        if target.controls is None:
+            summary.left_behind.append("RabbitMQ cannot keep its changed limits, so the declared ones apply")
             return
-        new.controls.change(controls)
-        moved.controls += len(controls)
-        after = controls[-1].key, controls[-1].setting
+        target.controls.change(controls)
+        summary.controls += len(controls)
+        cursor = controls[-1].key, controls[-1].setting
 
 
-def _wait_for_consumers(old: Broker, queue: str, figures: Figures) -> Figures:
-    """Waits up to ``JUST_ENDED`` seconds until the queue has no consumers, and returns its figures. ``figures`` are
-    the latest known ones. Raises PostroomError if consumers remain."""
-    until = time.monotonic() + JUST_ENDED
-    while figures.consumers and time.monotonic() < until:
-        time.sleep(0.1)
-        figures = old.figures(queue)
+def _wait_for_consumers(source: Broker, queue: str, figures: Figures) -> Figures:
+    """Waits up to ``DISCONNECT_TIMEOUT`` seconds until the queue has no consumers, and returns its figures.
+    ``figures`` are the latest known ones. Raises PostroomError if consumers remain."""
+    deadline = time.monotonic() + DISCONNECT_TIMEOUT
+    while figures.consumers and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL)
+        figures = source.figures(queue)
     if figures.consumers:
-        raise PostroomError(f"workers still serve {queue!r} from {old.url}: stop them, then run this again")
+        raise PostroomError(f"workers still serve {queue!r} from {source.url}: stop them, then run this again")
     return figures
 
 
-def _move_results(old: Broker, new: Broker, queue: str) -> int:
-    """Copies a queue's results and checkpoints to ``new``, and returns for how many events. Deletes the originals
+def _move_results(source: Broker, target: Broker, queue: str) -> int:
+    """Copies a queue's results and checkpoints to ``target``, and returns for how many events. Deletes the originals
     unless they are in the application's database. Call it before moving the events, or a flow would start over."""
     has_rows = stores_outcomes(queue) or queue == SCHEDULES
-    if old.results is None and (new.results is None or not has_rows):
+    if source.results is None and (target.results is None or not has_rows):
         return 0  # they stay in the application's database, or it may have no table for them
-    stored = find_results(old, queue)
-    if stored is None or not stored.has_any():
+    results = find_results(source, queue)
+    if results is None or not results.has_any():
         return 0
-    number = 0
-    for event in stored.copy_to(require_results(new, queue)):
-        number += 1
-        if old.results is not None:  # the application's database also says what run.once has done
-            stored.forget(event)
-    return number
+    count = 0
+    for event_id in results.copy_to(require_results(target, queue)):
+        count += 1
+        if source.results is not None:  # the application's database also says what run.once has done
+            results.forget(event_id)
+    return count

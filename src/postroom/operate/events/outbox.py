@@ -20,9 +20,15 @@ DATABASE_TIMEOUT = 5.0
 
 
 class OutboxState(Struct, frozen=True):
-    """The outbox of one database. ``waiting``: by queue. ``relays``: how many run; None if it needs none, because the
-    consumers publish what is there. ``error``: why these are unknown, or empty. ``make``: the command that makes
-    its tables, if they are missing. ``risk``: why its events can get lost, or empty."""
+    """The state of the outbox in one database.
+
+    Attributes:
+        waiting: The backlog of each queue.
+        relays: How many relays run. None if it needs none, because the consumers publish its events.
+        error: Why the outbox could not be read, if so.
+        make: The command that creates its tables, if they are missing.
+        risk: Why its events can get lost, if so.
+    """
 
     name: str
     waiting: dict[str, OutboxBacklog] = {}
@@ -33,7 +39,7 @@ class OutboxState(Struct, frozen=True):
 
     def age(self) -> float | None:
         """Seconds that the oldest event has waited; None if none waits."""
-        return max((each.age for each in self.waiting.values()), default=None)
+        return max((backlog.age for backlog in self.waiting.values()), default=None)
 
 
 NOTHING_WAITING: Final = OutboxBacklog("", 0, math.inf)
@@ -43,29 +49,30 @@ def waiting_by_queue(outboxes: list[OutboxState]) -> dict[str, OutboxBacklog]:
     """Sums up the waiting events of all outboxes by queue, leaving out databases that did not answer."""
     totals: dict[str, OutboxBacklog] = {}
     for outbox in outboxes:
-        for queue, waiting in outbox.waiting.items():
+        for queue, backlog in outbox.waiting.items():
             total = totals.get(queue, NOTHING_WAITING)
-            totals[queue] = OutboxBacklog(queue, total.depth + waiting.depth, min(total.since, waiting.since))
+            totals[queue] = OutboxBacklog(queue, total.depth + backlog.depth, min(total.since, backlog.since))
     totals.pop(CONTROLS, None)  # Changes of limits are not jobs.
     return totals
 
 
-def read_outboxes(places: list[OutboxSource] | None = None) -> list[OutboxState]:
+def read_outboxes(outbox_sources: list[OutboxSource] | None = None) -> list[OutboxState]:
     """Reads these outboxes, by default those of the application, all at the same time, so that a database that hangs
     does not delay the others. Left out are read-only replicas, and an outbox that is neither used nor has events."""
-    from concurrent.futures import wait  # --help does without
+    from concurrent.futures import wait  # Importing it earlier would slow down --help.
 
-    places = sources() if places is None else places
-    answers = [(source, in_background(partial(read_outbox, source))) for source in places]
-    wait([answer for _, answer in answers], DATABASE_TIMEOUT)
-    outboxes = [answer.result() if answer.done() else _silent(source) for source, answer in answers]
+    if outbox_sources is None:
+        outbox_sources = sources()
+    futures = [in_background(partial(read_outbox, source)) for source in outbox_sources]
+    wait(futures, DATABASE_TIMEOUT)
+    outboxes = []
+    for source, future in zip(outbox_sources, futures, strict=True):
+        if future.done():
+            outboxes.append(future.result())
+        else:
+            error = f"the outbox in database {source.name!r}: no answer within {DATABASE_TIMEOUT:g} s"
+            outboxes.append(OutboxState(source.name, error=error))
     return [outbox for outbox in outboxes if outbox is not None]
-
-
-def _silent(source: OutboxSource) -> OutboxState:
-    return OutboxState(
-        source.name, error=f"the outbox in database {source.name!r}: no answer within {DATABASE_TIMEOUT:g} s"
-    )
 
 
 def read_outbox(source: OutboxSource) -> OutboxState | None:
@@ -75,16 +82,16 @@ def read_outbox(source: OutboxSource) -> OutboxState | None:
         with closing(source.open()) as database:
             if not database.writable():
                 return None
-            waiting = {each.queue: each for each in database.waiting()}
-            if not waiting and not source.used:
+            backlogs = {backlog.queue: backlog for backlog in database.waiting()}
+            if not backlogs and not source.used:
                 return None
             risk = mounts.find_location_problem(database.file())
             error = risk if database.in_lost_log() else ""
             relays = database.relays() if source.used else None
-            return OutboxState(database.name, waiting, relays, error, risk=risk)
-    except OutboxError as error:
-        if isinstance(error, MissingTables) and not source.used:
+            return OutboxState(database.name, waiting=backlogs, relays=relays, error=error, risk=risk)
+    except MissingTables as error:
+        if not source.used:
             return None
-        return OutboxState(
-            source.name, error=str(error), make=source.make if isinstance(error, MissingTables) else ""
-        )
+        return OutboxState(source.name, error=str(error), make=source.make)
+    except OutboxError as error:
+        return OutboxState(source.name, error=str(error))

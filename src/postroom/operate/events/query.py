@@ -10,12 +10,19 @@ from .state_filter import SEARCH_STATES
 
 
 class SearchQuery(Struct, frozen=True):
-    """What to find. An empty field allows everything.
+    """What to search for. An empty field allows everything.
 
-    ``text`` is an id or its beginning, or a value as ``matching.Value`` finds it with ``words``. ``event`` is a whole
-    id, and ``parent`` that of the publishing event. ``name`` may contain ``*``. ``outcome`` and ``release`` select
-    among finished attempts, and ``before`` is the ``cursor`` of their previous page. In a queue that is not
-    ``readable``, the text is only compared with ids and names, so that a search reveals nothing about its payloads.
+    Attributes:
+        text: An id or its beginning, a whole word, or ``FIELD=VALUE``.
+        states: Some of ``STATE_CHOICES``.
+        name: The name of the events, which may contain ``*``.
+        outcome: The outcome of finished attempts, as it is stored or displayed.
+        event: A whole id.
+        parent: The id of the event whose handler has published the events.
+        release: The release of finished attempts.
+        before: The ``cursor`` of the previous page of attempts.
+        readable: Says whether the user may see a queue's payloads. If not, the text is only compared with ids and
+            names, so that the search reveals nothing about them.
     """
 
     text: str = ""
@@ -33,9 +40,16 @@ class SearchQuery(Struct, frozen=True):
 
 
 class SearchResult(Struct):
-    """``hits`` has the first hits of each state, and ``counts`` how many were found. ``more`` has the states with
-    more hits than were counted. ``gaps`` has a sentence for each part that was not searched: while there is one, the
-    absence of a hit proves nothing. ``timed_out``: more time would close a gap."""
+    """What a search has found, and what it could not search.
+
+    Attributes:
+        hits: The first hits of each state.
+        counts: How many hits were found in each state.
+        more: The states that have more hits than were counted.
+        gaps: A sentence for each part that was not searched. While there is one, a missing hit proves nothing.
+        timed_out: Whether more time would close a gap.
+        cursor: Where the next page of attempts begins.
+    """
 
     hits: list[SearchHit] = []
     counts: Counter[str] = field(default_factory=Counter)
