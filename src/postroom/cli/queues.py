@@ -26,18 +26,19 @@ from postroom.brokers.base import Broker
 from postroom.core.outbox.database import OutboxBacklog
 from postroom.errors import BrokerError
 from postroom.operate.events.outbox import read_outboxes
-from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
+from postroom.operate.health.delayed import DelayedCounter
 from postroom.operate.health.figures import figures_of_listed_queue
-from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues, running_count
+from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues
 from postroom.operate.health.queue_state import declared_thresholds, judge_queue
+from postroom.operate.health.queue_summary import QueueSummary, summarize_queues
 from postroom.operate.queue_names import describe_overdue, queues_named
 
 from .app_and_broker import broker_for
 from .output import table
 
 WATCH_INTERVAL = 2.0  # seconds
-CLEAR = "\x1b[H\x1b[J"  # clears a terminal
-HEADS = (
+CLEAR_TERMINAL = "\x1b[H\x1b[J"
+HEADINGS = (
     "QUEUE",
     "READY",
     "RUNNING",
@@ -73,109 +74,129 @@ def run(args: Any) -> int:
     broker = broker_for(args)
     while args.watch:
         try:
-            _show(broker, args)
+            _print_queues(broker, args)
         except BrokerError as error:
-            print(f"{CLEAR if sys.stdout.isatty() else ''}{first_line(str(error))}", flush=True)
+            _clear_terminal()
+            print(first_line(str(error)), flush=True)
         time.sleep(WATCH_INTERVAL)
-    return _show(broker, args)
+    return _print_queues(broker, args)
 
 
-def _show(broker: Broker, args: Any) -> int:
+def _clear_terminal() -> None:
+    if sys.stdout.isatty():
+        print(CLEAR_TERMINAL, end="")
+
+
+def _print_queues(broker: Broker, args: Any) -> int:
+    """Prints the state of the queues once, and returns the exit status."""
     outboxes = read_outboxes()
-    listed = list_queues(broker, queues_named(args.names), outboxes, flows=True)
-    without_queue = {} if listed.delayed is None else broker.without_queue()
-    if args.watch and sys.stdout.isatty():
-        print(CLEAR, end="")
+    listing = list_queues(broker, queues_named(args.names), outboxes, flows=True)
+    overdue_counts = {} if listing.delayed is None else broker.without_queue()
+    if args.watch:
+        _clear_terminal()
     if args.json:
-        queues = [_fields(state) for state in listed.queues]
-        show(json_line({"queues": queues, "delayed": listed.delayed, "without_queue": without_queue}))
+        queues = [_build_json_fields(state) for state in listing.queues]
+        show(json_line({"queues": queues, "delayed": listing.delayed, "without_queue": overdue_counts}))
+    elif listing.queues:
+        _print_table(broker, listing, with_outbox=bool(outboxes))
+        for queue, count in overdue_counts.items():
+            show(f"{safe(queue)}: {describe_overdue(count)}")
     else:
-        _print(listed, DelayedCounter(broker).count(listed.queues), without_queue, bool(outboxes))
-    for error in (listed.report_error, *(outbox.error for outbox in outboxes)):
+        show("no queues: none is declared and the broker has none")
+    for error in (listing.report_error, *(outbox.error for outbox in outboxes)):
         if error:
             show(f"postroom: {first_line(error)}", file=sys.stderr)
     sys.stdout.flush()
-    return int(any(state.error for state in listed.queues))
+    return 1 if any(state.error for state in listing.queues) else 0
 
 
-def _fields(state: ListedQueue) -> dict[str, Any]:
-    fields = structs.asdict(figures_of_listed_queue(state))
+def _build_json_fields(state: ListedQueue) -> dict[str, Any]:
+    """Returns the fields of the public ``QueueFigures``, or only those of the outbox if the broker has none."""
+    figures = figures_of_listed_queue(state)
     if state.figures is not None:
-        return fields
+        return structs.asdict(figures)
     return {
         "queue": state.queue,
         "error": state.error,
-        **{name: fields[name] for name in ("outbox", "outbox_oldest")},
+        "outbox": figures.outbox,
+        "outbox_oldest": figures.outbox_oldest,
     }
 
 
-def _print(
-    listed: QueueListing, delayed: dict[str, DelayedCounts], without_queue: dict[str, int], with_outbox: bool
-) -> None:
-    if not listed.queues:
-        show("no queues: none is declared and the broker has none")
-        return
-    bounds_of = declared_thresholds()
-    rows = [_row(state, delayed.get(state.queue), bounds_of(state.queue)) for state in listed.queues]
-    heads = list(HEADS)
+def _print_table(broker: Broker, listing: QueueListing, *, with_outbox: bool) -> None:
+    summaries = summarize_queues(listing.queues, DelayedCounter(broker).count(listing.queues))
+    get_thresholds = declared_thresholds()
+    rows = [_format_row(state, summaries[state.queue], get_thresholds(state.queue)) for state in listing.queues]
+    headings = list(HEADINGS)
     if with_outbox:
-        heads.insert(1, "OUTBOX")
-        for row, state in zip(rows, listed.queues, strict=True):
-            row.insert(1, _waiting(state.outbox))
-    show(table(heads, rows, right=range(1, len(heads) - 1)))
-    if listed.delayed_together is not None:
-        show(f"retrying and scheduled jobs of all queues together: {format_count(listed.delayed)}")
-    for queue, number in without_queue.items():
-        show(f"{safe(queue)}: {describe_overdue(number)}")
+        headings.insert(1, "OUTBOX")
+        for row, state in zip(rows, listing.queues, strict=True):
+            row.insert(1, _format_outbox(state.outbox))
+    show(table(headings, rows, right=range(1, len(headings) - 1)))
+    if listing.delayed_together is not None:
+        show(f"retrying and scheduled jobs of all queues together: {format_count(listing.delayed)}")
 
 
-def _row(state: ListedQueue, delayed: DelayedCounts | None, bounds: CheckThresholds) -> list[str]:
-    figures = state.figures
-    if figures is None:
-        why = state.error or ("a stream" if is_stream(state.queue) else "not created yet")
-        return [safe(state.queue), *[UNKNOWN] * (len(HEADS) - 2), first_line(why)]
+def _format_row(state: ListedQueue, summary: QueueSummary, thresholds: CheckThresholds) -> list[str]:
+    if state.figures is None:
+        unknown_numbers = [UNKNOWN] * len(HEADINGS[1:-1])
+        return [safe(state.queue), *unknown_numbers, _explain_missing_figures(state)]
+    retrying = format_count(summary.retrying)
+    scheduled = format_count(summary.scheduled)
+    if summary.is_sample:
+        retrying = f"≥{retrying}"
+        scheduled = f"≤{scheduled}"
     return [
-        safe(state.queue),
-        format_count(figures.ready),
-        format_count(running_count(state)),
-        format_duration(state.running.seconds) if state.running else UNKNOWN,
-        format_count(figures.consumers),
-        *_retrying_and_scheduled(delayed),
-        format_count(figures.dead),
-        format_duration(figures.oldest),
-        format_rate(figures.rate),
-        format_duration(state.time_to_clear),
-        _remark(state, bounds),
+        safe(summary.queue),
+        format_count(summary.ready),
+        format_count(summary.running),
+        format_duration(summary.longest_run_time),
+        format_count(summary.workers),
+        retrying,
+        scheduled,
+        format_count(summary.dead),
+        format_duration(summary.oldest_age),
+        format_rate(summary.rate),
+        format_duration(summary.time_to_clear),
+        _format_remarks(summary, _describe_problem(state, thresholds)),
     ]
 
 
-def _retrying_and_scheduled(delayed: DelayedCounts | None) -> tuple[str, str]:
-    if delayed is None:
-        return UNKNOWN, UNKNOWN
-    if delayed.unread:
-        return f"≥{format_count(delayed.retrying)}", f"≤{format_count(delayed.scheduled + delayed.unread)}"
-    return format_count(delayed.retrying), format_count(delayed.scheduled)
+def _explain_missing_figures(state: ListedQueue) -> str:
+    if state.error:
+        return first_line(state.error)
+    return "a stream" if is_stream(state.queue) else "not created yet"
 
 
-def _remark(state: ListedQueue, bounds: CheckThresholds) -> str:
-    """Returns the last column: a problem that no other column shows or else the postponed events, then the prefetched
-    events and the waiting flows."""
-    states = [problem.state for problem in judge_queue(state, bounds) if problem.state in REMARKS]
-    remark = (REMARKS[states[0]] if states else "") or (
-        f"{format_count(state.put_off)} POSTPONED" if state.put_off else ""
-    )
-    if not states and endless_retries([report.failures for report in state.reports]):
-        remark = "ONLY RETRIES"
-    if states[:1] == [CheckState.LONG_RUNNING] and state.running:
-        remark = f"{safe(state.running.event)} RUNS TOO LONG"
-    flows = pluralize(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""
-    prefetched = (state.figures_or_empty.in_hand or 0) - (running_count(state) or 0)
-    held = f"{format_count(prefetched)} PREFETCHED" if prefetched > 0 and state.reports else ""
-    hold = f"HELD BY A RETRY FOR {format_duration(state.held_for)}" if state.held_for else ""
-    return ", ".join(filter(None, (hold, remark, held, flows)))
+def _describe_problem(state: ListedQueue, thresholds: CheckThresholds) -> str:
+    """Names the queue's worst problem that no column shows, or returns an empty string."""
+    for problem in judge_queue(state, thresholds):
+        if problem.state is CheckState.LONG_RUNNING and state.running:
+            return f"{safe(state.running.event)} RUNS TOO LONG"
+        if problem.state in REMARKS:
+            return REMARKS[problem.state]
+    if endless_retries([report.failures for report in state.reports]):
+        return "ONLY RETRIES"
+    return ""
 
 
-def _waiting(outbox: OutboxBacklog | None) -> str:
+def _format_remarks(summary: QueueSummary, problem: str) -> str:
+    """Returns the text of the last column."""
+    remarks = []
+    if summary.held_for:
+        remarks.append(f"HELD BY A RETRY FOR {format_duration(summary.held_for)}")
+    if problem:
+        remarks.append(problem)
+    elif summary.postponed:
+        remarks.append(f"{format_count(summary.postponed)} POSTPONED")
+    if summary.prefetched:
+        remarks.append(f"{format_count(summary.prefetched)} PREFETCHED")
+    if summary.waiting_flows:
+        remarks.append(pluralize(summary.waiting_flows, "waiting flow").upper())
+    return ", ".join(remarks)
+
+
+def _format_outbox(outbox: OutboxBacklog | None) -> str:
     if outbox is None:
         return UNKNOWN
     if not outbox.depth:

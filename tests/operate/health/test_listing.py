@@ -10,13 +10,14 @@ from postroom.base.policy.checks import CheckThresholds, Level
 from postroom.base.policy.report import ConsumerReport
 from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.memory import MemoryBroker
-from postroom.cli.queues import _row
+from postroom.cli.queues import _format_row
 from postroom.core.outbox.database import OutboxBacklog
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.operate.events.outbox import OutboxState
 from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.queue_state import ALL_CONSUMERS
+from postroom.operate.health.queue_summary import summarize_queue
 from tests.operate.health.patchy_broker import PatchyBroker
 
 
@@ -24,9 +25,9 @@ def test_one_silent_queue_does_not_hide_the_others() -> None:
     found = {state.queue: state for state in list_queues(PatchyBroker("memory://patchy"), [], []).queues}
     missing, silent, there = found["missing"], found["silent"], found["there"]
     assert there.figures is not None
-    assert _row(missing, None, CheckThresholds())[-1] == "not created yet"
+    assert _format_row(missing, summarize_queue(missing), CheckThresholds())[-1] == "not created yet"
     assert missing.error is None
-    assert _row(silent, None, CheckThresholds())[-1] == "no answer within 10 seconds"
+    assert _format_row(silent, summarize_queue(silent), CheckThresholds())[-1] == "no answer within 10 seconds"
 
 
 def test_a_wrong_name_is_an_error() -> None:
@@ -49,7 +50,7 @@ def test_events_for_a_stream_wait_in_the_outbox() -> None:
         (stream,) = [state for state in listed.queues if state.queue == "live.stream"]
         assert stream.outbox is not None
         assert stream.outbox.depth == 2
-        assert _row(stream, None, CheckThresholds())[-1] == "a stream"
+        assert _format_row(stream, summarize_queue(stream), CheckThresholds())[-1] == "a stream"
         assert "live.stream" not in [problem.queue for problem in ProblemFinder(broker).find_in_queues(listed)]
 
 

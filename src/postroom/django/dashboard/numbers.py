@@ -1,6 +1,6 @@
 """The numbers of queues, each with a link to what it counts."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import quote
 
@@ -10,7 +10,7 @@ from msgspec import Struct
 from postroom.base.formatting import UNKNOWN, format_count
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.operate.health.delayed import DELAYED_SAMPLE_SIZE
-from postroom.operate.health.listing import ListedQueue, running_count
+from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import AttemptCounts
 
 from .chart import short_span
@@ -18,6 +18,8 @@ from .groups import Activity, QueueGroup
 from .watch import Snapshot
 
 LINKED_VIEWS: Final = ("search", "finished", "dead", "consumers", "all_flows")
+
+CountsByQueue = Mapping[str, int | None]
 
 
 class Number(Struct, frozen=True):
@@ -45,46 +47,60 @@ def number(name: str, text: str, address: str, level: str = "") -> Number:
     return Number(name, text, address, "none" if text in ("0", UNKNOWN) else level)
 
 
-def event_numbers(group: QueueGroup | None, snapshot: Snapshot, links: Links, sleeping: bool) -> list[Number]:
-    """Returns how many events a group, or all queues, have in each state. A sum is unknown if one of its parts is.
-    ``sleeping``: whether to include the number of sleeping flows."""
-    states = group.parts if group else snapshot.listing.queues
-    delayed = snapshot.delayed
-    is_sample = any(delayed[each.queue].unread for each in states if each.queue in delayed)
+def event_numbers(group: QueueGroup | None, snapshot: Snapshot, links: Links, *, with_sleeping: bool) -> list[Number]:
+    """Returns how many jobs are in each state, in a group or else in all queues. ``with_sleeping`` adds the number of
+    sleeping flows."""
+    summaries = snapshot.summaries
+    if group is not None:
+        summaries = {queue: summaries[queue] for queue in group.queues}
+    ready = {queue: summary.ready for queue, summary in summaries.items()}
+    running = {queue: summary.running for queue, summary in summaries.items()}
+    retrying = {queue: summary.retrying for queue, summary in summaries.items()}
+    scheduled = {queue: summary.scheduled for queue, summary in summaries.items()}
+    sleeping = {queue: summary.sleeping_flows for queue, summary in summaries.items()}
+    dead = {queue: summary.dead for queue, summary in summaries.items()}
 
-    def total(
-        name: str, of: Callable[[ListedQueue], int | None], state: str, level: str = "", sign: str = ""
-    ) -> Number:
-        parts = {each.queue: None if each.error else of(each) for each in states}
-        text = UNKNOWN if None in parts.values() else sign + format_count(sum(filter(None, parts.values())))
-        # The lists of a flow include its steps, but not its signals.
-        largest = max(parts, key=lambda each: parts[each] or 0) if group else ""
-        queue = group.name if group and largest == steps_queue(group.name) else largest
-        address = links.to("dead", queue=queue) if state == "dead" else links.to("search", queue=queue, state=state)
-        return number(name, text, address, level)
+    def link_to_search(state: str, counts: CountsByQueue, *, prefix: str = "", level: str = "") -> Number:
+        address = links.to("search", queue=_choose_linked_queue(group, counts), state=state)
+        return number(state.capitalize(), _format_total(counts, prefix), address, level)
 
-    def retrying(state: ListedQueue) -> int | None:
-        return its.retrying if (its := delayed.get(state.queue)) else None
-
-    def scheduled(state: ListedQueue) -> int | None:
-        if (its := delayed.get(state.queue)) is None:
-            return None
-        # The unread events of a flow's queue include the timers of its sleeping flows.
-        most = (state.figures_or_empty.delayed or 0) - its.retrying - (state.sleeping_flows or 0)
-        return max(its.scheduled, min(its.scheduled + its.unread, most))
-
-    has_retries = any(map(retrying, states))
+    at_least = at_most = ""
+    if any(summary.is_sample for summary in summaries.values()):
+        at_least = "≥ "
+        at_most = "≤ "
+    retry_level = "warning" if any(retrying.values()) else ""
     numbers = [
-        total("Ready", lambda each: each.figures_or_empty.ready, "ready"),
-        total("Running", running_count, "running"),
-        total("Retrying", retrying, "retrying", "warning" if has_retries else "", "≥ " if is_sample else ""),
-        total("Scheduled", scheduled, "scheduled", sign="≤ " if is_sample else ""),
+        link_to_search("ready", ready),
+        link_to_search("running", running),
+        link_to_search("retrying", retrying, prefix=at_least, level=retry_level),
+        link_to_search("scheduled", scheduled, prefix=at_most),
     ]
-    if sleeping:
-        flows = reverse("postroom:flows", args=[group.name]) if group and group.is_flow else links.to("all_flows")
-        asleep = total("Sleeping", lambda each: each.sleeping_flows, "")
-        numbers.append(number(asleep.name, asleep.text, f"{flows}?state=sleeping"))
-    return [*numbers, total("Dead", lambda each: each.figures_or_empty.dead, "dead", "critical")]
+    if with_sleeping:
+        flows_url = links.to("all_flows")
+        if group is not None and group.is_flow:
+            flows_url = reverse("postroom:flows", args=[group.name])
+        numbers.append(number("Sleeping", _format_total(sleeping), f"{flows_url}?state=sleeping"))
+    dead_url = links.to("dead", queue=_choose_linked_queue(group, dead))
+    numbers.append(number("Dead", _format_total(dead), dead_url, "critical"))
+    return numbers
+
+
+def _format_total(counts: CountsByQueue, prefix: str = "") -> str:
+    """Formats the sum of the counts, which is unknown if one of them is."""
+    if None in counts.values():
+        return UNKNOWN
+    return prefix + format_count(sum(filter(None, counts.values())))
+
+
+def _choose_linked_queue(group: QueueGroup | None, counts: CountsByQueue) -> str:
+    """Returns the group's queue whose list has most of the counted jobs, or an empty string without a group."""
+    if group is None:
+        return ""
+    fullest_queue = max(counts, key=lambda queue: counts[queue] or 0)
+    # The lists of a flow include its steps, but not its signals.
+    if fullest_queue == steps_queue(group.name):
+        return group.name
+    return fullest_queue
 
 
 def hour_numbers(hour: Activity | None, queue: str, links: Links) -> list[Number]:
@@ -107,7 +123,9 @@ def delayed_note(states: Sequence[ListedQueue], snapshot: Snapshot) -> str:
             "RabbitMQ does not count retrying and scheduled jobs by queue or by kind. "
             f"All queues together have {together:,}, including the timers of flows."
         )
-    counts = [snapshot.delayed.get(state.queue) for state in states]
-    if any(its and its.unread for its in counts):
+    summaries = [snapshot.summaries[state.queue] for state in states]
+    if any(summary.is_sample for summary in summaries):
         return f"Numbers with ≥ or ≤ come from a sample: the {DELAYED_SAMPLE_SIZE} jobs of a queue that are due next."
-    return "Some retrying and scheduled jobs have not been counted yet." if None in counts else ""
+    if any(summary.retrying is None for summary in summaries):
+        return "Some retrying and scheduled jobs have not been counted yet."
+    return ""

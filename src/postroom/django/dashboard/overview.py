@@ -37,7 +37,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         members = set(queues_named([job_group]))
         matching = [group for group in matching if group.name in members]
     has_flows = any(group.is_flow for group in groups)
-    totals = event_numbers(None, snapshot, links, has_flows)
+    totals = event_numbers(None, snapshot, links, with_sleeping=has_flows)
     consumers = len({report.consumer for state in states for report in state.reports})
     known = None if snapshot.listing.report_error else consumers
     context = {

@@ -84,9 +84,9 @@ def _of_queue(state: CheckState, queue: str, snapshot: Snapshot) -> list[Remedy]
 
 def _has_nothing_to_retry(queue: str, snapshot: Snapshot) -> bool:
     """Returns whether a queue is known to have no retrying or dead events, as when a flow catches its failures."""
-    for state in snapshot.listing.queues:
-        if state.queue.startswith(queue) and queue in (state.queue, owning_queue(state.queue)):
-            delayed = snapshot.delayed.get(state.queue)
-            if delayed is None or delayed.retrying or delayed.unread or state.figures_or_empty.dead:
-                return False
+    for name, summary in snapshot.summaries.items():
+        if not name.startswith(queue) or queue not in (name, owning_queue(name)):
+            continue
+        if summary.retrying != 0 or summary.is_sample or summary.dead:
+            return False
     return True

@@ -16,8 +16,8 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
 from postroom.extend import settings as current_settings
-from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.queue_summary import QueueSummary
 
 from .chart import sparkline
 from .groups import QueueGroup, activity_of
@@ -85,17 +85,22 @@ def queue_row(
 ) -> dict[str, Any]:
     """Returns the row of a queue or a flow. ``problem`` is its worst one. ``sleeping``: whether the row has the
     number of sleeping flows."""
-    queue, parts, main = group.name, group.parts, group.parts[0]
+    queue = group.name
+    summaries = [snapshot.summaries[name] for name in group.queues]
+    own_summary = snapshot.summaries[queue]
     level, status = _status(group) if problem is None else (problem.level.name.lower(), _label(problem))
     activity = activity_of(group, history.last_hour)
-    behind = [part for part in parts if part.figures_or_empty.ready or part.put_off]
-    oldest = max(filter(None, (part.figures_or_empty.oldest for part in behind)), default=None)
-    consumers = None if main.error else main.figures_or_empty.consumers
-    now = event_numbers(group, snapshot, links, sleeping)
-    now.append(number("Workers", format_count(consumers), links.to("consumers", queue=queue)))
-    now.append(number("Oldest", format_duration(oldest), now[0].address))
+    oldest_age = max((summary.oldest_age for summary in summaries if summary.oldest_age is not None), default=None)
+    backlog_reports = []
+    for part, summary in zip(group.parts, summaries, strict=True):
+        if summary.has_backlog:
+            backlog_reports.extend(part.reports)
+    now = event_numbers(group, snapshot, links, with_sleeping=sleeping)
+    ready_url = now[0].address
+    now.append(number("Workers", format_count(own_summary.workers), links.to("consumers", queue=queue)))
+    now.append(number("Oldest", format_duration(oldest_age), ready_url))
     hour = hour_numbers(activity if history.has_last_hour else None, queue, links)
-    postponed = sum(part.put_off for part in parts)
+    postponed = sum(summary.postponed for summary in summaries)
     return {
         "name": queue,
         "is_flow": group.is_flow,
@@ -107,21 +112,25 @@ def queue_row(
         "cells": format_html_join("", _CELL, map(structs.astuple, now + hour)),
         "chart": sparkline(activity),
         "slower": slower_since(history, queue),
-        "clear": _time_to_clear(behind),
-        "held_back": describe_bottleneck(report for part in behind for report in part.reports),
+        "clear": _format_time_to_clear(summaries),
+        "held_back": describe_bottleneck(backlog_reports),
         "dropped": sum(each.dropped for each in activity.intervals),
-        "prefetched": sum(report.prefetched for part in parts for report in part.reports),
+        "prefetched": sum(summary.prefetched for summary in summaries),
         "postponed": pluralize(postponed, "postponed job") if postponed else "",
-        "waiting_flows": pluralize(main.waiting_flows, "waiting flow") if main.waiting_flows else "",
+        "waiting_flows": pluralize(own_summary.waiting_flows, "waiting flow") if own_summary.waiting_flows else "",
     }
 
 
-def _time_to_clear(queues: Sequence[ListedQueue]) -> str:
-    """Returns the rounded estimate of when all these queues are empty. There is none while one is paused."""
-    seconds = max((each.time_to_clear or 0.0 for each in queues), default=0.0)
-    if seconds < 1 or any(each.figures_or_empty.paused for each in queues):
+def _format_time_to_clear(summaries: Sequence[QueueSummary]) -> str:
+    """Returns the rounded estimate of when all these queues are empty. There is none while a backlog is paused."""
+    backlogs = [summary for summary in summaries if summary.has_backlog]
+    seconds = max((backlog.time_to_clear or 0.0 for backlog in backlogs), default=0.0)
+    if seconds < 1 or any(backlog.is_paused for backlog in backlogs):
         return ""
-    return format_duration(seconds if seconds < 120 else round(seconds / 60, 0) * 60)
+    minutes = seconds / 60
+    if minutes >= 2:
+        seconds = round(minutes, 0) * 60
+    return format_duration(seconds)
 
 
 def _status(group: QueueGroup) -> tuple[str, str]:

@@ -14,10 +14,11 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.errors import PostroomError
 from postroom.extend import Broker
-from postroom.operate.health.delayed import DelayedCounter, DelayedCounts
+from postroom.operate.health.delayed import DelayedCounter
 from postroom.operate.health.listing import REPORT_TIMEOUT, QueueListing, list_queues
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import ProblemFinder, combine_by_cause
+from postroom.operate.health.queue_summary import QueueSummary, summarize_queues
 from postroom.operate.queue_names import known_queues, with_flow_queues
 
 from .background import Refreshed
@@ -37,7 +38,7 @@ class Snapshot(Struct, frozen=True):
     """The state of all queues. ``away``: why the broker is unavailable; then ``listing`` is empty. ``problems``:
     one for each cause, the worst first. ``problems_by_queue``: the same, with those of each queue apart.
     ``attempts``: how many each queue had in the last hour. ``at``: the local time of day.
-    ``not_checked``: what the problems cannot cover. ``delayed``: the delayed events by queue, where known."""
+    ``not_checked``: what the problems cannot cover."""
 
     away: str
     listing: QueueListing
@@ -45,7 +46,7 @@ class Snapshot(Struct, frozen=True):
     attempts: dict[str, int]
     at: str
     not_checked: str = ""
-    delayed: dict[str, DelayedCounts] = {}
+    summaries: dict[str, QueueSummary] = {}
     problems_by_queue: list[Problem] = []
     error_examples: dict[str, dict[str, str]] = {}
     """See ``ProblemFinder.error_examples``."""
@@ -124,7 +125,7 @@ class BrokerMonitor:
             attempts=self.history.attempts_of_hour(),
             at=time.strftime("%H:%M:%S %Z"),
             not_checked="" if first or problems else self._finder.not_checked(),
-            delayed=delayed,
+            summaries=summarize_queues(listed.queues, delayed),
             problems_by_queue=[*first, *problems],
             error_examples=error_examples,
         )

@@ -9,6 +9,7 @@ import pytest
 from checks.check_dashboard import _site, root, staff, text
 from checks.check_dashboard_operations import found, measured
 from checks.check_flow_pages import offered
+from django.core.management import call_command
 from django.test import Client
 
 from postroom import Run, flow, queue_json_publish
@@ -84,6 +85,27 @@ def test_a_sleeping_flow_is_not_scheduled(staff: Client, postroom: Any) -> None:
     with pytest.raises(ValueError, match="no time"):
         postroom.drain()
     assert row(staff, "naps").items() >= {"Sleeping": "1", "Scheduled": "0"}.items()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("scheduled", "expected"), [(5, "5"), (600, "≤600")], ids=["exact", "sample"])
+def test_the_command_and_the_dashboard_show_the_same_numbers(staff, postroom, capsys, scheduled, expected):
+    queue_json_publish("naps", 3600)  # Its timer is due last, so a sample does not have it.
+    queue_json_publish("naps", 0, delay=60)
+    with pytest.raises(ValueError, match="no time"):
+        postroom.drain()
+    delay("naps", 2, 600, {h.ATTEMPTS: 1})
+    delay("naps", scheduled, 900, {})
+    delay("naps", 4, 0, {})
+
+    call_command("postroom", "queues", "naps")
+    headings, cells = (re.split(r"\s{2,}", line) for line in capsys.readouterr().out.splitlines()[:2])
+    printed_row = dict(zip(headings, cells, strict=False))
+    dashboard_row = row(staff, "naps")
+    for column in ("Ready", "Running", "Retrying", "Scheduled", "Dead", "Workers"):
+        assert printed_row[column.upper()] == dashboard_row[column].replace(" ", ""), column
+    assert printed_row["READY"] == "4"
+    assert printed_row["SCHEDULED"] == expected
 
 
 @pytest.mark.medium
