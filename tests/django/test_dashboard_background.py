@@ -21,7 +21,7 @@ def test_only_a_recent_value_stands_in_for_a_slow_read(
         answers.wait(PATIENCE)
         return values.pop()
 
-    cached = background.Refreshed(read, 2, timeout=0)
+    cached = background.BackgroundCache(read, 2, timeout=0)
     answers.set()
     assert cached.get() == "no problems"
     answers.clear()

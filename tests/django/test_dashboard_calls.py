@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.django.dashboard.calls import MAX_LENGTH, call_of
+from postroom.django.dashboard.calls import MAX_LENGTH, describe_call
 
 DJANGO_TASK = b'{"task":"a.add","args":[1],"kwargs":{},"priority":0,"run_after":null}'
 
@@ -24,14 +24,15 @@ DJANGO_TASK = b'{"task":"a.add","args":[1],"kwargs":{},"priority":0,"run_after":
     ],
 )
 def test_an_event_reads_like_its_call(queue, name, body, expected):
-    call, hidden = (call_of(queue, name, body, payloads) for payloads in (True, False))
+    call = describe_call(queue, name, body, with_payload=True)
+    hidden = describe_call(queue, name, body, with_payload=False)
     assert f"{call.name}({call.arguments})" == expected
     assert (hidden.name, hidden.arguments) == (call.name, None)
 
 
 @pytest.mark.parametrize("body", [b"{" * 9999, b"\xff\x1b" * 9999, b'{"', b"{]]", b'{"a":"' + b"\\" * 9999], ids=len)
 def test_any_body_gives_one_short_line(body):
-    arguments = call_of("raw", "", body, True).arguments
+    arguments = describe_call("raw", "", body, with_payload=True).arguments
     assert arguments is not None
     assert arguments.isprintable()
     assert len(arguments) <= MAX_LENGTH

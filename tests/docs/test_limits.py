@@ -80,7 +80,7 @@ def expected() -> dict[str, list[float]]:
         "attempts searched": of("operate.events.search_history", "RECENT"),
         "jobs searched": of("brokers.interface.inspection", "MAX_PEEKED")
         + of("operate.events.search_queues", "MAX_DELAYED"),
-        "one bulk action": of("cli.search", "MAX_SELECTED") + of("django.dashboard.search", "MAX_SELECTED"),
+        "one bulk action": of("cli.search", "MAX_SELECTED") + of("django.dashboard.search_actions", "MAX_SELECTED"),
         "attempts, children": of("operate.events.story", "MAX_ATTEMPTS", "MAX_CHILDREN"),
         "the audit log": of("extensions.results.results", "MAX_RETENTION", unit=DAY)
         + of("base.wire.stream", "STREAM_RETENTION", unit=DAY),

@@ -7,26 +7,37 @@ from django.http import HttpRequest, HttpResponse
 
 from postroom.operate.events.audit import audit_entries, audit_retention
 
-from .page import answer, may_see_payloads, page
-from .watch import watch
+from .monitor import get_monitor
+from .page import may_see_payloads, page, render_page
 
 PAGE_SIZE: Final = 100
+FAR_FUTURE: Final = 1e18
+"""A Unix time that is later than every entry."""
 
 
 @page()
-def changes(request: HttpRequest) -> HttpResponse:
+def audit_log(request: HttpRequest) -> HttpResponse:
     """Lists the latest changes of all queues or of ``?queue``. ``?before`` is where the previous page ended."""
-    broker, queue = watch().broker, request.GET.get("queue", "")
-    try:
-        before = float(request.GET.get("before", "inf"))
-    except ValueError:
-        before = math.inf
-    entries = audit_entries(broker, PAGE_SIZE + 1, queue, before if math.isfinite(before) else 1e18)
-    with_keys = {entry.queue for entry in entries if entry.key}
+    broker = get_monitor().broker
+    queue = request.GET.get("queue", "")
+    entries = audit_entries(broker, PAGE_SIZE + 1, queue, _parse_cursor(request.GET.get("before", "")))
+    queues_with_keys = {entry.queue for entry in entries if entry.key}
+    next_cursor = ""
+    if len(entries) > PAGE_SIZE:
+        next_cursor = repr(entries[PAGE_SIZE - 1].at)
     context = {
         "entries": entries[:PAGE_SIZE],
-        "readable": {name for name in with_keys if may_see_payloads(request.user, name)},
-        "older": repr(entries[PAGE_SIZE - 1].at) if len(entries) > PAGE_SIZE else "",
-        "kept": audit_retention(broker),
+        "readable_queues": {name for name in queues_with_keys if may_see_payloads(request.user, name)},
+        "next_cursor": next_cursor,
+        "retention": audit_retention(broker),
     }
-    return answer(request, "audit", "Audit log", context, queue)
+    return render_page(request, "audit", "Audit log", context, queue)
+
+
+def _parse_cursor(text: str) -> float:
+    """Returns the time before which entries are listed. An invalid cursor selects the first page."""
+    try:
+        timestamp = float(text)
+    except ValueError:
+        return FAR_FUTURE
+    return timestamp if math.isfinite(timestamp) else FAR_FUTURE

@@ -15,7 +15,7 @@ MAX_AGE: Final = 10.0
 T = TypeVar("T")
 
 
-class Refreshed(Generic[T]):
+class BackgroundCache(Generic[T]):
     """Caches the result of ``read`` for ``seconds``, and then refreshes it on one background thread. Callers wait up
     to ``timeout`` seconds for the new value, and then get the old one, unless ``MAX_AGE`` has passed too."""
 
@@ -24,30 +24,32 @@ class Refreshed(Generic[T]):
         self._seconds = seconds
         self._timeout = timeout
         self._lock = threading.Lock()
-        self._latest: Future[T] | None = None
-        self._before: Future[T] | None = None
-        self._until = 0.0
+        self._latest_read: Future[T] | None = None
+        self._previous_read: Future[T] | None = None
+        self._expires_at = 0.0
 
     def get(self) -> T:
         """Returns the cached value, and starts a refresh if it has expired. Waits up to ``timeout`` for the refresh,
         or without a limit if there is no previous value or that is too old. Raises what ``read`` raises."""
         with self._lock:
-            if self._latest is None or (self._latest.done() and time.monotonic() >= self._until):
-                self._before, self._latest = self._latest, in_background(self._refresh)
-            latest, before = self._latest, self._before
-        if before is None or time.monotonic() > self._until + MAX_AGE:
-            return latest.result()
+            if self._latest_read is None or (self._latest_read.done() and time.monotonic() >= self._expires_at):
+                self._previous_read = self._latest_read
+                self._latest_read = in_background(self._refresh)
+            latest_read = self._latest_read
+            previous_read = self._previous_read
+        if previous_read is None or time.monotonic() > self._expires_at + MAX_AGE:
+            return latest_read.result()
         with suppress(TimeoutError):
-            return latest.result(self._timeout)
-        return before.result()
+            return latest_read.result(self._timeout)
+        return previous_read.result()
 
     def forget(self) -> None:
         """Discards the cached value and any read in progress, so that the next ``get`` waits for a new value."""
         with self._lock:
-            self._latest = None
+            self._latest_read = None
 
     def _refresh(self) -> T:
         try:
             return self._read()
         finally:
-            self._until = time.monotonic() + self._seconds
+            self._expires_at = time.monotonic() + self._seconds

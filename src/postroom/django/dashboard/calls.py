@@ -17,14 +17,22 @@ from postroom.extend import owning_queue, role_of
 MAX_LENGTH: Final = 300
 """Characters of the arguments in a list."""
 
-_SIGNALS: Final = {"notification": "notify", "cancellation": "cancel", "timer": "timeout", "timeout": "timeout"}
-_OF_DJANGO_TASK: Final = ["task", "args", "kwargs", "priority", "run_after"]
+_SIGNAL_NAMES: Final = {"notification": "notify", "cancellation": "cancel", "timer": "timeout", "timeout": "timeout"}
+_DJANGO_TASK_FIELDS: Final = ["task", "args", "kwargs", "priority", "run_after"]
+_MAX_BYTES_PER_CHARACTER: Final = 4
+# A token is a string, which may lack its closing quote, a punctuation mark, or any other value.
 _TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*"?|[\[\]{},:]|[^\s"\[\]{},:]+')
 _FIELD: Final = re.compile(r'"((?:[^"\\]|\\.)*)": (.*)', re.DOTALL)
 
 
 class DisplayedCall(Struct, frozen=True):
-    """``arguments`` is None if they are unknown or hidden. For a step or a signal, ``queue`` is that of its flow."""
+    """An event, written as a function call.
+
+    Attributes:
+        name: The name of the job, task, step or signal.
+        arguments: The text between the parentheses, or None if the arguments are unknown or hidden.
+        queue: The event's queue. For a step or a signal, this is the queue of its flow.
+    """
 
     name: str
     arguments: str | None
@@ -33,58 +41,97 @@ class DisplayedCall(Struct, frozen=True):
     @property
     def keywords(self) -> list[str]:
         """The names of the keyword arguments."""
-        return [found[1] for each in _members(f"[{self.arguments or ''}]") if (found := re.match(r"(\w+)=", each))]
+        names = []
+        for argument in _split_members(f"[{self.arguments or ''}]"):
+            if match := re.match(r"(\w+)=", argument):
+                names.append(match[1])
+        return names
 
 
-def call_of(queue: str, name: str, body: bytes | None, payloads: bool) -> DisplayedCall:
-    """Describes the event with this name and body, which may be truncated or missing. Without the permission
-    ``payloads``, it takes nothing from the body but the name of a task or a step, or the kind of a signal."""
-    text = masked_json(body or b"")[: 4 * MAX_LENGTH].decode(errors="replace").strip()
-    fields, owner = _fields(text), owning_queue(queue)
-    kind = fields.get("type", "").strip('"') if owner != queue else ""
-    task = fields.get("task", "").strip('"')
-    if kind == "call":
-        name, arguments = name or fields.get("function", "").strip('"').rpartition(":")[2], _arguments(fields)
-    elif kind in _SIGNALS:
-        name, arguments = _SIGNALS[kind], [fields[each] for each in ("flow", "name", "value") if each in fields]
-    elif task and (task == name or list(fields) == _OF_DJANGO_TASK):  # Django's have no name up to release 0.3
-        name, arguments = task, ["…"] if "encoded" in fields else _arguments(fields)
-    elif fields or text == "{}":
-        arguments = _keywords(fields)
-    else:
-        arguments = [text]
-    if owner != queue:
-        unnamed = "step" if role_of(queue) is QueueRole.STEPS else "signal"
-        name = f"{owner}: {name or unnamed}"
-    written = truncate(safe(", ".join(arguments)), MAX_LENGTH) if payloads and text else None
-    return DisplayedCall(safe(name or queue.removeprefix(BEAT_PREFIX)), written, owner)
+def describe_call(queue: str, name: str, body: bytes | None, *, with_payload: bool) -> DisplayedCall:
+    """Describes the event with this name and body, which may be truncated or missing. Unless ``with_payload`` is
+    true, it takes nothing from the body but the name of a task or a step, or the kind of a signal."""
+    beginning = masked_json(body or b"")[: _MAX_BYTES_PER_CHARACTER * MAX_LENGTH]
+    text = beginning.decode(errors="replace").strip()
+    owner = owning_queue(queue)
+    is_part_of_flow = owner != queue
+    name, arguments = _parse_call(name, text, is_part_of_flow=is_part_of_flow)
+    if is_part_of_flow:
+        default_name = "step" if role_of(queue) is QueueRole.STEPS else "signal"
+        name = f"{owner}: {name or default_name}"
+    elif not name:
+        name = queue.removeprefix(BEAT_PREFIX)
+    argument_text = None
+    if with_payload and text:
+        argument_text = truncate(safe(", ".join(arguments)), MAX_LENGTH)
+    return DisplayedCall(name=safe(name), arguments=argument_text, queue=owner)
 
 
-def _arguments(fields: dict[str, str]) -> list[str]:
-    return _members(fields.get("args", "")) + _keywords(_fields(fields.get("kwargs", "")))
+def _parse_call(name: str, text: str, *, is_part_of_flow: bool) -> tuple[str, list[str]]:
+    """Returns the name and the arguments of the call whose payload is ``text``. ``name`` is the event's own name."""
+    fields = _split_fields(text)
+    if is_part_of_flow:
+        kind = fields.get("type", "").strip('"')
+        if kind == "call":
+            function_name = fields.get("function", "").strip('"').rpartition(":")[2]
+            return name or function_name, _format_arguments(fields)
+        if kind in _SIGNAL_NAMES:
+            return _SIGNAL_NAMES[kind], [fields[key] for key in ("flow", "name", "value") if key in fields]
+
+    task_name = fields.get("task", "").strip('"')
+    is_django_task = list(fields) == _DJANGO_TASK_FIELDS  # Their events have no name up to release 0.3.
+    if task_name and (task_name == name or is_django_task):
+        if "encoded" in fields:
+            return task_name, ["…"]
+        return task_name, _format_arguments(fields)
+
+    if fields or text == "{}":
+        return name, _format_keywords(fields)
+    return name, [text]
 
 
-def _keywords(fields: dict[str, str]) -> list[str]:
+def _format_arguments(fields: dict[str, str]) -> list[str]:
+    """Returns the arguments of a payload that has the fields ``args`` and ``kwargs``."""
+    positional_arguments = _split_members(fields.get("args", ""))
+    return positional_arguments + _format_keywords(_split_fields(fields.get("kwargs", "")))
+
+
+def _format_keywords(fields: dict[str, str]) -> list[str]:
     return [f"{name}={value}" if name else value for name, value in fields.items()]
 
 
-def _fields(text: str) -> dict[str, str]:
+def _split_fields(text: str) -> dict[str, str]:
     """Returns the JSON of each field of an object. A member that is cut off before its value has an empty name."""
-    members = _members(text) if text.startswith("{") else []
-    return dict((found[1], found[2]) if (found := _FIELD.match(each)) else ("", each) for each in members)
-
-
-def _members(text: str) -> list[str]:
-    """Splits an array or an object at its own commas. If it is truncated, the last member ends with an ellipsis."""
-    members, depth = [""], 1
-    for part in _TOKEN.findall(text)[1:]:
-        depth += (part in ("[", "{")) - (part in ("]", "}"))
-        if not depth:
-            break
-        if part == "," and depth == 1:
-            members.append("")
+    if not text.startswith("{"):
+        return {}
+    fields = {}
+    for member in _split_members(text):
+        if match := _FIELD.match(member):
+            name, value = match.groups()
+            fields[name] = value
         else:
-            members[-1] += f"{part} " if part in (",", ":") else part
-    if text and depth and not members[-1].endswith("…"):
+            fields[""] = member
+    return fields
+
+
+def _split_members(text: str) -> list[str]:
+    """Splits an array or an object at its own commas. If it is truncated, the last member ends with an ellipsis."""
+    members = [""]
+    depth = 1
+    for symbol in _TOKEN.findall(text)[1:]:
+        if symbol in ("[", "{"):
+            depth += 1
+        elif symbol in ("]", "}"):
+            depth -= 1
+        if depth == 0:
+            break
+        if symbol == "," and depth == 1:
+            members.append("")
+        elif symbol in (",", ":"):
+            members[-1] += f"{symbol} "
+        else:
+            members[-1] += symbol
+    is_truncated = bool(text) and depth > 0
+    if is_truncated and not members[-1].endswith("…"):
         members[-1] += "…"
-    return list(filter(None, members))
+    return [member for member in members if member]

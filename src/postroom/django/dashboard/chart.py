@@ -1,6 +1,5 @@
 """Calculates charts from the consumers' metrics. The templates draw them as SVG, so they need no JavaScript."""
 
-import math
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -11,16 +10,20 @@ from msgspec import Struct
 from postroom.base.formatting import format_count, format_duration
 from postroom.operate.health.metrics import Interval, MetricsReader, percentile
 
-from .groups import Activity, IntervalsOf
+from .chart_geometry import ChartLabel, draw_gaps, draw_line, draw_stacked_bars, fit_marks, round_up_axis
+from .groups import Activity, IntervalReader
 
-HEIGHT: Final = 100
-"""The height of a chart's coordinate system, in which each interval is 1 wide."""
 MAX_MARKS: Final = 12
 """How many releases are marked."""
 ROUND_TIMES: Final = (10, 20, 30, 60, 120, 240, 600, 1200, 1800, 3600)
-"""The seconds at which an axis may end, if it does not end below 10."""
+"""The seconds at which an axis may end, if it goes beyond ``MAX_DECIMAL_TIME``."""
+MAX_DECIMAL_TIME: Final = 8
+MIN_TIME_AXIS: Final = 0.002
+MIN_COUNT_AXIS: Final = 2
+TICK_MARGIN: Final = 4
+"""The part at each end of the time axis that has no labels, in percent."""
 PERCENTILES: Final = (50, 95, 99)
-LONGEST: Final = 3600
+MAX_DURATION: Final = 3600
 """The seconds above which the histograms do not tell times apart."""
 
 
@@ -33,84 +36,126 @@ class ChartPeriod(Struct, frozen=True):
     interval: int
     tick: int
 
-    def intervals_of(self, history: MetricsReader) -> IntervalsOf:
-        read = history.last_day if self.name == "day" else history.last_hour
+    def get_reader(self, metrics: MetricsReader) -> IntervalReader:
+        """Returns a function that reads a queue's intervals of this period."""
+        read = metrics.last_day if self.name == "day" else metrics.last_hour
         return lambda queue: read(queue)[-self.length :]
+
+    def is_loaded(self, metrics: MetricsReader) -> bool:
+        """Returns whether the metrics of the whole period have been read."""
+        if self.name == "day":
+            return metrics.wait(0)
+        return metrics.has_last_hour
 
 
 PERIODS: Final = {
-    "15min": ChartPeriod("15min", "15 minutes", 15, 60, 180),
-    "hour": ChartPeriod("hour", "hour", 60, 60, 900),
-    "day": ChartPeriod("day", "day", 96, 900, 6 * 3600),
+    "15min": ChartPeriod(name="15min", label="15 minutes", length=15, interval=60, tick=180),
+    "hour": ChartPeriod(name="hour", label="hour", length=60, interval=60, tick=900),
+    "day": ChartPeriod(name="day", label="day", length=96, interval=900, tick=6 * 3600),
 }
 
 
-def period_of(request: HttpRequest) -> ChartPeriod:
+class MetricsChart(Struct, kw_only=True):
+    """One chart, as the template ``chart.html`` draws it.
+
+    Attributes:
+        title: The heading.
+        kind: The chart's CSS class.
+        legend: The texts of the legend, by their CSS classes.
+        paths: The SVG paths, by their CSS classes.
+        axis: The labels of the vertical axis, from top to bottom.
+        values: The values of each interval, in words.
+        is_empty: Whether there is nothing to draw.
+        tooltips: The time and the values of each interval.
+    """
+
+    title: str
+    kind: str
+    legend: dict[str, str]
+    paths: dict[str, str]
+    axis: list[str]
+    values: list[str]
+    is_empty: bool
+    tooltips: list[ChartLabel] = []
+
+
+class _IntervalTimes(Struct, frozen=True):
+    """The durations or the waiting times of the jobs of one interval."""
+
+    job_count: int
+    total_seconds: float
+    histogram: dict[int, int]
+
+
+def get_period(request: HttpRequest) -> ChartPeriod:
     return PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])
 
 
-def charts(
-    history: MetricsReader, queue: str, period: ChartPeriod, activity: Activity, backlog: Sequence[int | None] = ()
+def build_charts(
+    metrics: MetricsReader, queue: str, period: ChartPeriod, activity: Activity, backlog: Sequence[int | None] = ()
 ) -> dict[str, Any]:
-    """Returns the charts of the backlog, if it is given, and of throughput, failures, duration and waiting time, with
-    their common time axis, the marks of the releases, and their values as the rows of a table. ``queue`` may be
-    ``ALL_QUEUES``."""
-    steps = activity.intervals
-    start = (time.time() // period.interval - len(steps) + 1) * period.interval
-    starts = [start + place * period.interval for place in range(len(steps))]
-    deployed = [its for its in history.releases(queue) if its.name and its.deployed]
-    releases = [(its.first, its.name) for its in deployed if its.first >= start]
-    labels = [
-        " ".join([_clock(each), *(f"(release {name})" for at, name in releases if 0 <= at - each < period.interval)])
-        for each in starts
-    ]
-    failed, dead = [step.failed for step in steps], [step.buried for step in steps]
-    dropped, whole = [step.dropped for step in steps], Interval.combined(steps)
-    throughput = {"succeeded": activity.succeeded, "failed": [step.failed_or_buried for step in steps]}
-    drawn = [
-        *([_backlog(backlog)] if backlog else []),
-        _bars("Throughput", throughput | ({"dropped or expired": dropped} if any(dropped) else {})),
-        _failures(failed, dead),
-        _times("Duration", [(step.consumed, step.seconds, step.durations) for step in steps], whole.durations),
-        _times("Waiting time", [(step.starts, step.waited, step.waits) for step in steps], whole.waits),
-    ]
-    width = 100 / len(steps)
-    for chart in drawn:
-        chart["points"] = [
-            (f"{place * width:.2f}", f"{label}: {value}")
-            for place, (label, value) in enumerate(zip(labels, chart["values"], strict=True))
-        ]
-    rows = zip(steps, backlog or [0] * len(steps), labels, *(chart["values"] for chart in drawn), strict=True)
+    """Returns the template context for the charts of a queue, or of ``ALL_QUEUES``.
+
+    The charts show throughput, failures, duration, waiting time, and the backlog if that is given. They share a time
+    axis, on which releases are marked. Their values are also returned as the rows of a table.
+    """
+    interval_count = len(activity.intervals)
+    interval_width = 100 / interval_count
+    period_start = (time.time() // period.interval - interval_count + 1) * period.interval
+    start_times = [period_start + index * period.interval for index in range(interval_count)]
+    time_labels = [_format_time_of_day(start_time) for start_time in start_times]
+
+    marks = []
+    for release in metrics.releases(queue):
+        if not release.name or not release.deployed or release.first < period_start:
+            continue
+        offset = (release.first - period_start) / period.interval
+        marks.append(ChartLabel(offset * interval_width, release.name))
+        if offset < interval_count:
+            time_labels[int(offset)] += f" (release {release.name})"
+
+    charts = _build_activity_charts(activity)
+    if backlog:
+        charts.insert(0, _build_backlog_chart(backlog))
+    for chart in charts:
+        for index, value in enumerate(chart.values):
+            chart.tooltips.append(ChartLabel(index * interval_width, f"{time_labels[index]}: {value}"))
+
+    table_rows = []
+    for index, interval in enumerate(activity.intervals):
+        had_backlog = bool(backlog and backlog[index])
+        if had_backlog or interval.finished or interval.failed_or_buried:
+            table_rows.append([time_labels[index], *(chart.values[index] for chart in charts)])
+    table_rows.reverse()
+
     return {
         "period": period.name,
         "label": period.label,
         "zone": time.strftime("%Z"),
-        "all": drawn,
-        "steps": len(steps),
-        "width": f"{width:.3f}",
-        "ticks": [
-            (f"{place * width:.2f}", _clock(each))
-            for place, each in enumerate(starts)
-            if (each + time.localtime(each).tm_gmtoff) % period.tick == 0 and 4 < place * width < 96
-        ],
-        "marks": _marks([((at - start) / period.interval * width, name) for at, name in releases[-MAX_MARKS:]]),
-        "rows": [row for step, waiting, *row in rows if waiting or step.finished or step.failed_or_buried][::-1],
-        "problem": history.problem,
-        "reading": not (history.wait(0) if period.name == "day" else history.has_last_hour),
+        "all": charts,
+        "steps": interval_count,
+        "width": f"{interval_width:.3f}",
+        "ticks": _build_ticks(period, start_times, interval_width),
+        "marks": fit_marks(marks[-MAX_MARKS:]),
+        "rows": table_rows,
+        "problem": metrics.problem,
+        "is_loading": not period.is_loaded(metrics),
     }
 
 
-def sparkline(activity: Activity) -> dict[str, Any]:
+def build_sparkline(activity: Activity) -> dict[str, Any]:
     """Returns the SVG paths of the small chart in a queue's row: stacked successes and failures. It is narrow, so one
     bar stands for two intervals."""
-    series = activity.succeeded, [step.failed_or_buried for step in activity.intervals]
-    pairs = [[sum(pair) for pair in zip(each[::2], each[1::2], strict=True)] for each in series]
-    succeeded, failed = _stacked(pairs, max(map(sum, zip(*pairs, strict=True))))
-    return {"steps": len(pairs[0]), "succeeded": succeeded, "failed": failed}
+    successes = _sum_pairs(activity.succeeded)
+    failures = _sum_pairs([interval.failed_or_buried for interval in activity.intervals])
+    peak = max(sum(column) for column in zip(successes, failures, strict=True))
+    success_path, failure_path = draw_stacked_bars([successes, failures], peak)
+    return {"steps": len(successes), "succeeded": success_path, "failed": failure_path}
 
 
-def short_span(seconds: float | None) -> str:
+def format_precise_duration(seconds: float | None) -> str:
     """Formats a duration as ``format_duration`` does, but keeps a decimal below 10 ms and below 10 s."""
+    # The bounds are the values that round to 10 ms, 1 s and 10 s.
     if seconds is not None and 0 < seconds < 0.00995:
         return f"{seconds * 1000:.1f} ms".replace(".0 ", " ")
     if seconds is not None and 0.9995 <= seconds < 9.95:
@@ -118,127 +163,144 @@ def short_span(seconds: float | None) -> str:
     return format_duration(seconds)
 
 
-def _bars(title: str, series: dict[str, list[int]]) -> dict[str, Any]:
+def _sum_pairs(counts: list[int]) -> list[int]:
+    return [sum(pair) for pair in zip(counts[::2], counts[1::2], strict=True)]
+
+
+def _build_ticks(period: ChartPeriod, start_times: list[float], interval_width: float) -> list[ChartLabel]:
+    """Labels the intervals that start at a round local time."""
+    ticks = []
+    for index, start_time in enumerate(start_times):
+        position = index * interval_width
+        local_time = start_time + time.localtime(start_time).tm_gmtoff
+        if local_time % period.tick == 0 and TICK_MARGIN < position < 100 - TICK_MARGIN:
+            ticks.append(ChartLabel(position, _format_time_of_day(start_time)))
+    return ticks
+
+
+def _build_activity_charts(activity: Activity) -> list[MetricsChart]:
+    intervals = activity.intervals
+    throughput = {"succeeded": activity.succeeded, "failed": [interval.failed_or_buried for interval in intervals]}
+    drop_counts = [interval.dropped for interval in intervals]
+    if any(drop_counts):
+        throughput["dropped or expired"] = drop_counts
+    durations = [_IntervalTimes(interval.consumed, interval.seconds, interval.durations) for interval in intervals]
+    waits = [_IntervalTimes(interval.starts, interval.waited, interval.waits) for interval in intervals]
+    total = Interval.combined(intervals)
+    return [
+        _build_bar_chart("Throughput", throughput),
+        _build_failure_chart(intervals),
+        _build_percentile_chart("Duration", durations, total.durations),
+        _build_percentile_chart("Waiting time", waits, total.waits),
+    ]
+
+
+def _build_bar_chart(title: str, series: dict[str, list[int]]) -> MetricsChart:
     """Returns a chart of stacked bars. ``series`` has the counts by label, whose first word selects the colour."""
     columns = list(zip(*series.values(), strict=True))
-    most = max(map(sum, columns))
-    top = _round_up(max(most, 2))
-    styles = [f"bars of-{label.split()[0]}" for label in series]
-    return {
-        "title": title,
-        "kind": title.lower(),
-        "legend": [(style, f"{sum(series[label]):,} {label}") for style, label in zip(styles, series, strict=True)],
-        "axis": [_short_count(top), _short_count(top / 2), "0"],
-        "values": [", ".join(map("{:,} {}".format, column, series)) for column in columns],
-        "empty": not most,
-        "paths": list(zip(styles, _stacked(list(series.values()), top), strict=True)),
+    peak = max(sum(column) for column in columns)
+    axis_maximum = round_up_axis(max(peak, MIN_COUNT_AXIS))
+    legend = {}
+    paths = {}
+    for label, path in zip(series, draw_stacked_bars(list(series.values()), axis_maximum), strict=True):
+        css_classes = f"bars of-{label.split()[0]}"
+        legend[css_classes] = f"{sum(series[label]):,} {label}"
+        paths[css_classes] = path
+    values = []
+    for column in columns:
+        texts = [f"{count:,} {label}" for count, label in zip(column, series, strict=True)]
+        values.append(", ".join(texts))
+    return MetricsChart(
+        title=title,
+        kind=title.lower(),
+        legend=legend,
+        paths=paths,
+        axis=[_abbreviate_count(axis_maximum), _abbreviate_count(axis_maximum / 2), "0"],
+        values=values,
+        is_empty=peak == 0,
+    )
+
+
+def _build_failure_chart(intervals: list[Interval]) -> MetricsChart:
+    """Returns the chart of failed attempts. Its texts count dead jobs as failed too, as other numbers do."""
+    failure_counts = [interval.failed for interval in intervals]
+    dead_counts = [interval.buried for interval in intervals]
+    chart = _build_bar_chart("Failures", {"failed": failure_counts, "dead": dead_counts})
+    chart.legend = {
+        "of-failed": f"{sum(failure_counts) + sum(dead_counts):,} failed",
+        "of-dead": f"{sum(dead_counts):,} of them dead",
     }
+    chart.values = [
+        f"{interval.failed_or_buried:,} failed, {interval.buried:,} of them dead" for interval in intervals
+    ]
+    return chart
 
 
-def _failures(failed: list[int], dead: list[int]) -> dict[str, Any]:
-    """Returns the chart of failed attempts. Its texts include the ``dead`` ones among them, as other numbers do."""
-    return _bars("Failures", {"failed": failed, "dead": dead}) | {
-        "legend": [("of-failed", f"{sum(failed) + sum(dead):,} failed"), ("of-dead", f"{sum(dead):,} of them dead")],
-        "values": [
-            f"{one + other:,} failed, {other:,} of them dead" for one, other in zip(failed, dead, strict=True)
-        ],
-    }
-
-
-def _backlog(backlog: Sequence[int | None]) -> dict[str, Any]:
+def _build_backlog_chart(backlog: Sequence[int | None]) -> MetricsChart:
     """Returns the chart of the waiting events, in which the intervals without a measurement are shaded."""
-    known = [each or 0 for each in backlog]
-    chart = _bars("Backlog", {"ready": known})
-    gaps = "".join(f"M{place} 0h1V{HEIGHT}h-1Z" for place, each in enumerate(backlog) if each is None)
-    legend = [("of-ready", f"ready or prefetched: {format_count(backlog[-1])} now, peak {max(known):,}")]
-    return chart | {
-        "legend": [*legend, ("gap", "not known")] if gaps else legend,
-        "values": ["not known" if each is None else f"{each:,} ready or prefetched" for each in backlog],
-        "empty": False,
-        "paths": [("gap", gaps), *chart["paths"]],
-    }
+    counts = [count or 0 for count in backlog]
+    chart = _build_bar_chart("Backlog", {"ready": counts})
+    chart.legend = {"of-ready": f"ready or prefetched: {format_count(backlog[-1])} now, peak {max(counts):,}"}
+    if None in backlog:
+        chart.legend["gap"] = "not known"
+    chart.paths = {"gap": draw_gaps(backlog), **chart.paths}
+    chart.values = ["not known" if count is None else f"{count:,} ready or prefetched" for count in backlog]
+    chart.is_empty = False
+    return chart
 
 
-def _stacked(series: Sequence[Sequence[int]], top: float) -> list[str]:
-    """Returns the SVG paths of stacked series, with a vertical line for each interval. ``top`` is the count at the
-    chart's full height. Even a single event is visible."""
-    paths, bases = [], [float(HEIGHT)] * len(series[0])
-    for counts in series:
-        bars = []
-        for place, events in enumerate(counts):
-            if events:
-                height = max(2.0, events / top * HEIGHT)
-                bars.append(f"M{place}.5 {bases[place]:.1f}v-{height:.1f}")
-                bases[place] -= height
-        paths.append("".join(bars))
-    return paths
+def _build_percentile_chart(
+    title: str, intervals: Sequence[_IntervalTimes], total_histogram: dict[int, int]
+) -> MetricsChart:
+    """Returns a chart with a line for each percentile. ``total_histogram`` covers the whole period."""
+    lines = {}
+    for percent in PERCENTILES:
+        lines[percent] = [percentile(interval.histogram, percent) for interval in intervals]
+    peak = max(filter(None, lines[max(PERCENTILES)]), default=0.0)
+    axis_maximum = _round_up_time(min(peak, MAX_DURATION))
+    return MetricsChart(
+        title=title,
+        kind="times",
+        legend=_format_percentiles(total_histogram),
+        paths={f"line p{percent}": draw_line(lines[percent], axis_maximum) for percent in reversed(PERCENTILES)},
+        axis=[format_precise_duration(axis_maximum), format_precise_duration(axis_maximum / 2), "0"],
+        values=[_describe_times(interval) for interval in intervals],
+        is_empty=not total_histogram,
+    )
 
 
-def _times(title: str, times: Sequence[tuple[int, float, dict[int, int]]], whole: dict[int, int]) -> dict[str, Any]:
-    """Returns a chart of percentiles. ``times`` has each interval's number of events, their total seconds and their
-    histogram. ``whole`` is the histogram of the period."""
-    lines = {percent: [percentile(histogram, percent) for *_, histogram in times] for percent in PERCENTILES}
-    most = min(max(filter(None, lines[PERCENTILES[-1]]), default=0.0), LONGEST)
-    top = next(each for each in ROUND_TIMES if each >= most) if most > 8 else _round_up(max(most, 0.002))
-    return {
-        "title": title,
-        "kind": "times",
-        "legend": list(_percentiles(whole).items()),
-        "axis": [short_span(top), short_span(top / 2), "0"],
-        "values": [
-            ", ".join([*_percentiles(histogram).values(), f"mean {short_span(seconds / events)}"])
-            if events
-            else "no jobs"
-            for events, seconds, histogram in times
-        ],
-        "empty": not whole,
-        "paths": [(f"line p{percent}", _line(lines[percent], top)) for percent in reversed(PERCENTILES)],
-    }
+def _round_up_time(seconds: float) -> float:
+    if seconds > MAX_DECIMAL_TIME:
+        return next(round_time for round_time in ROUND_TIMES if round_time >= seconds)
+    return round_up_axis(max(seconds, MIN_TIME_AXIS))
 
 
-def _percentiles(histogram: dict[int, int]) -> dict[str, str]:
+def _describe_times(times: _IntervalTimes) -> str:
+    if not times.job_count:
+        return "no jobs"
+    mean = format_precise_duration(times.total_seconds / times.job_count)
+    return ", ".join([*_format_percentiles(times.histogram).values(), f"mean {mean}"])
+
+
+def _format_percentiles(histogram: dict[int, int]) -> dict[str, str]:
     """Returns texts such as ``p95 ≤ 2 s``, by the percentile's name. A histogram gives bounds, not exact values."""
-    return {
-        f"p{percent}": f"p{percent} {'>' if bound > LONGEST else '≤'} {short_span(min(bound, LONGEST))}"
-        for percent in PERCENTILES
-        if (bound := percentile(histogram, percent)) is not None
-    }
+    texts = {}
+    for percent in PERCENTILES:
+        bound = percentile(histogram, percent)
+        if bound is None:
+            continue
+        sign = ">" if bound > MAX_DURATION else "≤"
+        texts[f"p{percent}"] = f"p{percent} {sign} {format_precise_duration(min(bound, MAX_DURATION))}"
+    return texts
 
 
-def _line(values: Sequence[float | None], top: float) -> str:
-    """Returns the SVG path of a line, which has a gap where a value is None."""
-    runs: list[list[str]] = [[]]
-    for place, value in enumerate(values):
-        if value is None:
-            runs.append([])
-        else:
-            runs[-1].append(f"{place}.3 {HEIGHT - min(value / top, 1) * HEIGHT:.1f}h.4")
-    return "".join(f"M{'L'.join(run)}" for run in runs if run)
+def _abbreviate_count(count: float) -> str:
+    if count >= 1_000_000:
+        return f"{count / 1_000_000:g}M"
+    if count >= 10_000:
+        return f"{count / 1000:g}k"
+    return format_count(round(count))
 
 
-def _marks(releases: Sequence[tuple[float, str]]) -> list[dict[str, str]]:
-    """Places the marks of releases, which are given with their position in percent. A mark has no label if a later
-    one would overlap it."""
-    marks, free = [], 200.0
-    for position, name in reversed(releases):
-        label = (name if len(name) <= 12 else name[:11] + "…") if position < free else ""
-        free = position - 28 if label else free
-        anchor = "end" if position > 85 else "start" if position < 10 else "middle"
-        marks.append({"x": f"{position:.2f}", "label": label, "anchor": anchor})
-    return marks
-
-
-def _round_up(value: float) -> float:
-    """Rounds up to 1, 2, 4, 6 or 8 times a power of ten, so that the middle of an axis is a round number too."""
-    unit = 10.0 ** math.floor(math.log10(value))
-    return next(each * unit for each in (1, 2, 4, 6, 8, 10) if each * unit >= value)
-
-
-def _short_count(number: float) -> str:
-    if number >= 10_000:
-        return f"{number / 1e6:g}M" if number >= 1e6 else f"{number / 1e3:g}k"
-    return format_count(round(number))
-
-
-def _clock(seconds: float) -> str:
-    return time.strftime("%H:%M", time.localtime(seconds))
+def _format_time_of_day(timestamp: float) -> str:
+    return time.strftime("%H:%M", time.localtime(timestamp))

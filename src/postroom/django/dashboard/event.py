@@ -2,7 +2,6 @@
 
 from functools import cache, partial
 from typing import Any, Final
-from urllib.parse import urlencode
 
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
@@ -13,62 +12,93 @@ from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
 from postroom.operate.events.dead import error_group_id
+from postroom.operate.events.hits import SearchHit
 from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.story import EventStory, event_story
 from postroom.operate.events.words import describe_closure, hit_phase
 
-from .events import error_text, hit_rows, whole_payload
-from .page import answer, may_see_payloads, page
-from .watch import watch
+from .event_display import build_hit_rows, format_error, format_full_payload
+from .monitor import get_monitor
+from .page import may_see_payloads, page, render_page
 
 TIMEOUT: Final = 0.35
 """Seconds for which the page reads large queues."""
 
 
 @page()
-def event(request: HttpRequest, queue: str) -> HttpResponse:
-    its = event_story(watch().broker, queue, request.GET.get("id", "").strip(), TIMEOUT)
-    readable = cache(partial(may_see_payloads, request.user))
-    now, payloads = its.now, readable(queue)
+def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
+    """Shows the state, the payload and the attempts of the event ``?id``, and the events that it has enqueued."""
+    story = event_story(get_monitor().broker, queue, request.GET.get("id", "").strip(), TIMEOUT)
+    is_readable = cache(partial(may_see_payloads, request.user))
+    with_payload = is_readable(queue)
+    hit = story.now
     context: dict[str, Any] = {
-        **dict.fromkeys(("group", "actions", "payload", "result", "headers", "traceback")),
-        "story": its,
-        "now": now,
-        "blocked": describe_closure(its.closure),
-        "attempts": _attempt_rows(its, payloads),
-        "children": hit_rows(its.children.hits, readable) if its.children else [],
-        "more_children": its.children and (its.children.more or its.children.counts.total() > len(its.children.hits)),
+        "story": story,
+        "hit": hit,
+        "obstacle": describe_closure(story.closure),
+        "attempts": _build_attempt_rows(story, with_payload=with_payload),
+        "children": [],
+        "actions": [],
+        "error": "",
+        "error_group": "",
+        "details": None,
     }
-    if now is not None:
-        which = urlencode({"queue": queue, "id": its.id})
-        context["error"] = now.error and prefix_with_step(now.step, error_text(now.error, payloads))
-        context["state"] = hit_phase(now)
-        context["group"] = now.state == "dead" and error_group_id(now.error, now.name, now.step)
-        context["actions"] = [
-            (name, f"{reverse('postroom:action', args=[name])}?{which}")
-            for name in SEARCH_ACTIONS
-            if action_applies(name, now, SearchQuery(event=its.id))
-        ]
-        if payloads:
-            context["payload"] = its.body and whole_payload(its.body)
-            context["result"] = its.result and whole_payload(its.result)
-            context["fields"] = list(its.fields.items())
-            context["headers"] = [each for each in sorted(now.headers.items()) if not each[0].startswith(h.PREFIX)]
-            if not any(each.traceback for each in its.attempts):
-                context["traceback"] = safe_lines(h.text(now.headers, h.TRACEBACK).rstrip())
-    return answer(request, "event", its.id or "Job", context, queue)
+    if children := story.children:
+        context["children"] = build_hit_rows(children.hits, is_readable)
+        context["more_children"] = bool(children.more) or children.counts.total() > len(children.hits)
+    if hit is not None:
+        context["state"] = hit_phase(hit)
+        context["actions"] = _build_action_links(queue, story.id, hit)
+        if hit.error:
+            context["error"] = prefix_with_step(hit.step, format_error(hit.error, with_payload=with_payload))
+        if hit.state == "dead":
+            context["error_group"] = error_group_id(hit.error, hit.name, hit.step)
+        if with_payload:
+            context["details"] = _build_private_details(story, hit)
+    return render_page(request, "event", story.id or "Job", context, queue)
 
 
-def _attempt_rows(its: EventStory, payloads: bool) -> list[dict[str, Any]]:
+def _build_action_links(queue: str, event_id: str, hit: SearchHit) -> list[tuple[str, str]]:
+    """Returns the name and the address of each action that applies to the event."""
+    links = []
+    for name in SEARCH_ACTIONS:
+        if action_applies(name, hit, SearchQuery(event=event_id)):
+            links.append((name, reverse("postroom:action", args=[name], query={"queue": queue, "id": event_id})))
+    return links
+
+
+def _build_private_details(story: EventStory, hit: SearchHit) -> dict[str, Any]:
+    """Returns the parts of the page that need the permission to see payloads."""
+    traceback = ""
+    if not any(attempt.traceback for attempt in story.attempts):
+        traceback = safe_lines(h.text(hit.headers, h.TRACEBACK).rstrip())
+    return {
+        "payload": format_full_payload(story.body) if story.body else "",
+        "result": format_full_payload(story.result) if story.result else "",
+        "fields": list(story.fields.items()),
+        "headers": [(name, value) for name, value in sorted(hit.headers.items()) if not name.startswith(h.PREFIX)],
+        "traceback": traceback,
+    }
+
+
+def _build_attempt_rows(story: EventStory, *, with_payload: bool) -> list[dict[str, Any]]:
     rows = []
-    for each in its.attempts:
-        row = {name: getattr(each, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}
-        row["traceback"] = row["log"] = ""
-        row["step"], row["error"] = each.step, error_text(extract_exception(each.error, each.step), payloads)
-        if payloads:
-            row["traceback"] = safe_lines(each.traceback.rstrip())
-            row["log"] = safe_lines(
-                "\n".join(f"{format_time(line.at, zone=True)} {line.level} {line.text}" for line in each.log)
-            )
+    for attempt in story.attempts:
+        row = {
+            "attempt": attempt.attempt,
+            "outcome": attempt.outcome,
+            "started": attempt.started,
+            "seconds": attempt.seconds,
+            "host": attempt.host,
+            "release": attempt.release,
+            "step": attempt.step,
+            "error": format_error(extract_exception(attempt.error, attempt.step), with_payload=with_payload),
+            "traceback": "",
+            "log": "",
+        }
+        if with_payload:
+            log_lines = [f"{format_time(line.at, zone=True)} {line.level} {line.text}" for line in attempt.log]
+            row["log"] = safe_lines("\n".join(log_lines))
+            row["traceback"] = safe_lines(attempt.traceback.rstrip())
         rows.append(row)
     return rows

@@ -9,7 +9,7 @@ from postroom.operate.events.flows import flow_queue_of_signals
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import ALL_QUEUES, Interval
 
-IntervalsOf = Callable[[str], list[Interval]]
+IntervalReader = Callable[[str], list[Interval]]
 """Returns a queue's metrics for some period, as ``MetricsReader.last_hour`` does."""
 
 
@@ -44,27 +44,36 @@ def group_queues(queues: Sequence[ListedQueue]) -> dict[str, QueueGroup]:
     for state in queues:
         flow = flow_queue_of_signals(state.queue)
         if flow in groups and steps_queue(flow) in groups:
-            groups[flow].parts.extend(groups.pop(steps_queue(flow)).parts + groups.pop(state.queue).parts)
+            for internal_queue in (steps_queue(flow), state.queue):
+                groups[flow].parts.extend(groups.pop(internal_queue).parts)
     return groups
 
 
-def activity_of(group: QueueGroup, intervals_of: IntervalsOf) -> Activity:
-    own = intervals_of(group.name)
+def read_group_activity(group: QueueGroup, read_intervals: IntervalReader) -> Activity:
+    """Returns the activity of a single queue, or that of a flow together with its steps."""
+    own_intervals = read_intervals(group.name)
     if not group.is_flow:
-        return Activity(own, [each.consumed for each in own])
-    combined = []
-    for flow, steps, signals in zip(own, *map(intervals_of, group.queues[1:3]), strict=True):
+        return Activity(own_intervals, succeeded=[interval.consumed for interval in own_intervals])
+    _, step_queue, signal_queue, *_ = group.queues
+    step_intervals = read_intervals(step_queue)
+    signal_intervals = read_intervals(signal_queue)
+    intervals = []
+    for flow, steps, signals in zip(own_intervals, step_intervals, signal_intervals, strict=True):
         # Signals run none of the application's code, so only their failures are of interest.
-        combined.append(Interval.combined([flow, steps, Interval(failed=signals.failed, buried=signals.buried)]))
-    return Activity(combined, [each.flows_ended for each in own])
+        signal_failures = Interval(failed=signals.failed, buried=signals.buried)
+        intervals.append(Interval.combined([flow, steps, signal_failures]))
+    return Activity(intervals, succeeded=[interval.flows_ended for interval in own_intervals])
 
 
-def total_activity(groups: Sequence[QueueGroup], intervals_of: IntervalsOf) -> Activity:
+def read_total_activity(groups: Sequence[QueueGroup], read_intervals: IntervalReader) -> Activity:
     """Returns the activity of all queues together."""
-    intervals = intervals_of(ALL_QUEUES)
-    of_flows = [intervals_of(queue) for group in groups if group.is_flow for queue in group.queues]
-    succeeded = [
-        max(0, total.consumed + sum(part.flows_ended - part.consumed for part in parts))
-        for total, *parts in zip(intervals, *of_flows, strict=True)
-    ]
-    return Activity(intervals, succeeded)
+    intervals = read_intervals(ALL_QUEUES)
+    success_counts = [interval.consumed for interval in intervals]
+    for group in groups:
+        if not group.is_flow:
+            continue
+        # A flow counts once, at its end, instead of once for each of its events.
+        for queue in group.queues:
+            for index, interval in enumerate(read_intervals(queue)):
+                success_counts[index] += interval.flows_ended - interval.consumed
+    return Activity(intervals, succeeded=[max(0, count) for count in success_counts])

@@ -24,22 +24,32 @@ _REASONS: Final[dict[str, str]] = {
 }
 
 
-def key_rows(parts: Sequence[ListedQueue], user: Any) -> list[dict[str, Any]]:
+def build_key_rows(parts: Sequence[ListedQueue], user: Any) -> list[dict[str, Any]]:
     """Returns the template's rows for a queue, or for the queues of a flow. A key is part of the payload, so it is
     shown only to those who may see payloads."""
     rows = []
     for part in parts:
-        backlog = next((report.keys for report in part.reports if report.keys and not report.stopping), None)
-        is_paused = part.figures is not None and part.figures.paused
-        for key in [] if backlog is None else backlog.busiest:
+        for key in _get_busiest_keys(part):
             name = safe(key.key) if may_see_payloads(user, part.queue) else None
-            reason = "the end of the pause" if is_paused else _reason(key)
-            if part.held_for and not is_paused:
-                reason = f"the queue's hold, for {format_duration(part.held_for)}"
-            rows.append({"key": name, "waiting": key.waiting, "held": key.held, "reason": reason})
+            rows.append({"key": name, "waiting": key.waiting, "held": key.held, "reason": _describe_wait(part, key)})
     return sorted(rows, key=lambda row: -row["waiting"])
 
 
-def _reason(key: BusyKey) -> str:
+def _get_busiest_keys(queue: ListedQueue) -> Sequence[BusyKey]:
+    """Returns the busiest keys according to the first consumer that knows them and is not stopping."""
+    for report in queue.reports:
+        if report.keys and not report.stopping:
+            return report.keys.busiest
+    return []
+
+
+def _describe_wait(queue: ListedQueue, key: BusyKey) -> str:
+    """Says what the next job of a key waits for."""
+    if queue.figures_or_empty.paused:
+        return "the end of the pause"
+    if queue.held_for:
+        return f"the queue's hold, for {format_duration(queue.held_for)}"
     reason = _REASONS.get(key.reason, key.reason)
-    return reason if key.seconds is None or key.seconds < 1 else f"{reason}, for {format_duration(key.seconds)}"
+    if key.seconds is None or key.seconds < 1:
+        return reason
+    return f"{reason}, for {format_duration(key.seconds)}"

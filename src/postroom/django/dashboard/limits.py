@@ -13,7 +13,7 @@ from postroom.extend import Broker
 from postroom.operate import limits
 from postroom.operate.limits import LimitValues, describe_limit
 
-from .page import may_see_payloads, record
+from .page import may_see_payloads, record_action
 
 MAX_KEYS: Final = 20
 
@@ -23,35 +23,44 @@ _ACTIONS: Final[dict[str, dict[Setting, object]]] = {
 }
 
 
-def limits_context(request: HttpRequest, broker: Broker, queue: str) -> dict[str, Any] | None:
-    """Returns what the templates show, or None if the queue has no limits that can be changed."""
+def build_limits_context(request: HttpRequest, broker: Broker, queue: str) -> dict[str, Any] | None:
+    """Returns the template context of a queue's limits, or None if the queue has no limits that can be changed."""
     if broker.controls is None:
         return None
-    found = limits.read_limits(broker.controls, queue, MAX_KEYS)
-    if found.declared_total is None and not found.keys and not found.has_unused:
+    queue_limits = limits.read_limits(broker.controls, queue, MAX_KEYS)
+    if queue_limits.declared_total is None and not queue_limits.keys and not queue_limits.has_unused:
         return None
     shows_keys = may_see_payloads(request.user, queue)
-    keys = []
-    for key in found.keys:
-        row = _cells(found.declared_per_key, key)
+    key_rows = []
+    for key in queue_limits.keys:
+        row = _format_cells(queue_limits.declared_per_key, key)
         row |= {"paused_at": key.paused_at, "held_for": key.held_for, "unused": ", ".join(key.unused)}
         if shows_keys:
             row |= {"key": safe(key.key), "listed_key": key.key.encode().hex()}  # A browser changes line breaks.
-        keys.append(row)
+        key_rows.append(row)
+    total_cells = per_key_cells = None
+    if queue_limits.declared_total:
+        total_cells = _format_cells(queue_limits.declared_total, queue_limits.changed_total)
+    if queue_limits.declared_per_key:
+        per_key_cells = _format_cells(queue_limits.declared_per_key, LimitValues())
     return {
-        "total": found.declared_total and _cells(found.declared_total, found.changed_total),
-        "per_key": found.declared_per_key and _cells(found.declared_per_key, LimitValues()),
-        "key_name": found.key_fields or "key",
-        "key_rows": keys,
-        "has_closed_keys": any(key.paused_at or key.held_for for key in found.keys),
-        "has_more_keys": found.has_more_keys,
-        "has_unused": found.has_unused,
+        "total": total_cells,
+        "per_key": per_key_cells,
+        "key_name": queue_limits.key_fields or "key",
+        "key_rows": key_rows,
+        "has_closed_keys": any(key.paused_at or key.held_for for key in queue_limits.keys),
+        "has_more_keys": queue_limits.has_more_keys,
+        "has_unused": queue_limits.has_unused,
     }
 
 
 def change_limits(request: HttpRequest, broker: Broker, queue: str) -> None:
-    """Does what the button ``limits`` of a form says. Raises PostroomError and PermissionDenied."""
-    form, store = request.POST, limits.require_controls(broker, queue)
+    """Applies a posted form that changes limits, pauses or resumes a key, or removes unused settings.
+
+    Raises PostroomError if a value is invalid, and PermissionDenied if the user may not see keys.
+    """
+    form = request.POST
+    store = limits.require_controls(broker, queue)
     if ("key" in form or "listed_key" in form) and not may_see_payloads(request.user, queue):
         raise PermissionDenied
     key = None
@@ -69,12 +78,12 @@ def change_limits(request: HttpRequest, broker: Broker, queue: str) -> None:
         values = limits.parse_values({name: form.get(name, "").strip() or None for name in form})
         changes = limits.change_limits(store, queue, key, values | _ACTIONS.get(action, {}))
     for change in changes:
-        record(request, change.action, queue, change.what, key=key or "")
+        record_action(request, change.action, queue, change.what, key=key or "")
 
 
-def _cells(declared: LimitValues | None, changed: LimitValues) -> dict[str, Any]:
-    declared = declared or LimitValues()
+def _format_cells(declared_values: LimitValues | None, changed_values: LimitValues) -> dict[str, Any]:
+    declared_values = declared_values or LimitValues()
     return {
-        "limit": describe_limit(declared.limit, changed.limit),
-        "rate": describe_limit(declared.rate, changed.rate),
+        "limit": describe_limit(declared_values.limit, changed_values.limit),
+        "rate": describe_limit(declared_values.rate, changed_values.rate),
     }

@@ -13,9 +13,9 @@ from postroom.operate.health.delayed import DELAYED_SAMPLE_SIZE
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import AttemptCounts
 
-from .chart import short_span
+from .chart import format_precise_duration
 from .groups import Activity, QueueGroup
-from .watch import Snapshot
+from .monitor import Snapshot
 
 LINKED_VIEWS: Final = ("search", "finished", "dead", "consumers", "all_flows")
 
@@ -38,16 +38,23 @@ class Links:
         self._views = {name: reverse(f"postroom:{name}") for name in LINKED_VIEWS}
 
     def to(self, view: str, **query: str) -> str:
-        given = "&".join(f"{name}={quote(value, safe='')}" for name, value in query.items() if value)
-        return f"{self._views[view]}?{given}" if given else self._views[view]
+        """Returns the address of a view, with those query parameters that are not empty."""
+        parameters = [f"{name}={quote(value, safe='')}" for name, value in query.items() if value]
+        if not parameters:
+            return self._views[view]
+        return f"{self._views[view]}?{'&'.join(parameters)}"
 
 
-def number(name: str, text: str, address: str, level: str = "") -> Number:
+def make_number(name: str, text: str, address: str, level: str = "") -> Number:
     """Returns a ``Number`` that is dimmed if it is zero or unknown."""
-    return Number(name, text, address, "none" if text in ("0", UNKNOWN) else level)
+    if text in ("0", UNKNOWN):
+        level = "none"
+    return Number(name, text, address, level)
 
 
-def event_numbers(group: QueueGroup | None, snapshot: Snapshot, links: Links, *, with_sleeping: bool) -> list[Number]:
+def build_state_numbers(
+    group: QueueGroup | None, snapshot: Snapshot, links: Links, *, with_sleeping: bool
+) -> list[Number]:
     """Returns how many jobs are in each state, in a group or else in all queues. ``with_sleeping`` adds the number of
     sleeping flows."""
     summaries = snapshot.summaries
@@ -62,7 +69,7 @@ def event_numbers(group: QueueGroup | None, snapshot: Snapshot, links: Links, *,
 
     def link_to_search(state: str, counts: CountsByQueue, *, prefix: str = "", level: str = "") -> Number:
         address = links.to("search", queue=_choose_linked_queue(group, counts), state=state)
-        return number(state.capitalize(), _format_total(counts, prefix), address, level)
+        return make_number(state.capitalize(), _format_total(counts, prefix), address, level)
 
     at_least = at_most = ""
     if any(summary.is_sample for summary in summaries.values()):
@@ -79,9 +86,9 @@ def event_numbers(group: QueueGroup | None, snapshot: Snapshot, links: Links, *,
         flows_url = links.to("all_flows")
         if group is not None and group.is_flow:
             flows_url = reverse("postroom:flows", args=[group.name])
-        numbers.append(number("Sleeping", _format_total(sleeping), f"{flows_url}?state=sleeping"))
+        numbers.append(make_number("Sleeping", _format_total(sleeping), f"{flows_url}?state=sleeping"))
     dead_url = links.to("dead", queue=_choose_linked_queue(group, dead))
-    numbers.append(number("Dead", _format_total(dead), dead_url, "critical"))
+    numbers.append(make_number("Dead", _format_total(dead), dead_url, "critical"))
     return numbers
 
 
@@ -103,25 +110,30 @@ def _choose_linked_queue(group: QueueGroup | None, counts: CountsByQueue) -> str
     return fullest_queue
 
 
-def hour_numbers(hour: Activity | None, queue: str, links: Links) -> list[Number]:
+def build_hour_numbers(hour: Activity | None, queue: str, links: Links) -> list[Number]:
     """Returns the numbers of the last hour. ``hour`` is None while the metrics are not read."""
-    succeeded = failed = mean = None
+    success_count = failure_count = mean_duration = None
     if hour is not None:
         attempts = AttemptCounts.total(hour.intervals)
-        succeeded, failed, mean = sum(hour.succeeded), attempts.failed_or_buried, attempts.mean_duration
+        success_count = sum(hour.succeeded)
+        failure_count = attempts.failed_or_buried
+        mean_duration = attempts.mean_duration
     return [
-        number("Succeeded", format_count(succeeded), links.to("finished", queue=queue, outcome="consumed")),
-        number("Failed", format_count(failed), links.to("finished", queue=queue, outcome="failed"), "critical"),
-        number("Duration", short_span(mean), links.to("finished", queue=queue)),
+        make_number("Succeeded", format_count(success_count), links.to("finished", queue=queue, outcome="consumed")),
+        make_number(
+            "Failed", format_count(failure_count), links.to("finished", queue=queue, outcome="failed"), "critical"
+        ),
+        make_number("Duration", format_precise_duration(mean_duration), links.to("finished", queue=queue)),
     ]
 
 
-def delayed_note(states: Sequence[ListedQueue], snapshot: Snapshot) -> str:
+def explain_delayed_counts(states: Sequence[ListedQueue], snapshot: Snapshot) -> str:
     """Explains why the numbers of retrying and scheduled events are unknown or inexact. Empty if they are exact."""
-    if (together := snapshot.listing.delayed_together) is not None:
+    delayed_total = snapshot.listing.delayed_together
+    if delayed_total is not None:
         return (
             "RabbitMQ does not count retrying and scheduled jobs by queue or by kind. "
-            f"All queues together have {together:,}, including the timers of flows."
+            f"All queues together have {delayed_total:,}, including the timers of flows."
         )
     summaries = [snapshot.summaries[state.queue] for state in states]
     if any(summary.is_sample for summary in summaries):

@@ -10,68 +10,87 @@ from postroom.base.problem import Problem
 from postroom.operate.health.metrics import ALL_QUEUES
 from postroom.operate.queue_names import group_names, queues_named
 
-from .chart import charts, period_of
-from .consumers import running_events
-from .groups import QueueGroup, group_queues, total_activity
-from .numbers import Links, Number, delayed_note, event_numbers, hour_numbers
-from .page import answer, page
-from .rows import problem_list, queue_row, verdict, worst_by_group
-from .watch import Snapshot, watch
+from .chart import build_charts, get_period
+from .consumers import build_running_context, get_consumer_names
+from .groups import QueueGroup, group_queues, read_total_activity
+from .monitor import Snapshot, get_monitor
+from .numbers import Links, Number, build_hour_numbers, build_state_numbers, explain_delayed_counts
+from .page import page, render_page
+from .problem_rows import build_problems_context, find_worst_problems, format_verdict
+from .queue_rows import build_queue_row
 
 MAX_QUEUES: Final = 100
 MAX_RUNNING: Final = 5
-BACKLOG: Final = 100
+MIN_BACKLOG: Final = 100
 """From this many ready events on, a queue comes before busier ones."""
 
 
 @page()
 def overview(request: HttpRequest) -> HttpResponse:
-    snapshot, history, links = watch().snapshot.get(), watch().history, Links()
-    wanted = request.GET.get("find", "").strip()
+    """Shows the problems, the totals and the queues. ``?find`` and ``?group`` filter the queues."""
+    monitor = get_monitor()
+    snapshot = monitor.snapshot.get()
+    metrics = monitor.metrics
+    links = Links()
+    period = get_period(request)
     states = snapshot.listing.queues
     groups = list(group_queues(states).values())
-    worst, period = worst_by_group(snapshot.problems_by_queue, groups), period_of(request)
-    matching = [group for group in _ranked(groups, worst, snapshot) if wanted.casefold() in group.name.casefold()]
-    job_group = request.GET.get("group", "")
-    if job_group:
-        members = set(queues_named([job_group]))
-        matching = [group for group in matching if group.name in members]
     has_flows = any(group.is_flow for group in groups)
-    totals = event_numbers(None, snapshot, links, with_sleeping=has_flows)
-    consumers = len({report.consumer for state in states for report in state.reports})
-    known = None if snapshot.listing.report_error else consumers
+    worst_problems = find_worst_problems(snapshot.problems_by_queue, groups)
+
+    search_text = request.GET.get("find", "").strip()
+    job_group = request.GET.get("group", "")
+    matches = _sort_groups(_filter_groups(groups, search_text, job_group), worst_problems, snapshot)
+    rows = [
+        build_queue_row(group, worst_problems.get(group.name), snapshot, metrics, links, with_sleeping=has_flows)
+        for group in matches[:MAX_QUEUES]
+    ]
+
+    totals = build_state_numbers(None, snapshot, links, with_sleeping=has_flows)
+    worker_count = None if snapshot.listing.report_error else len(get_consumer_names(states))
+    totals.append(Number("Workers", format_count(worker_count), links.to("consumers")))
+    last_hour = read_total_activity(groups, metrics.last_hour) if metrics.has_last_hour else None
     context = {
         "live": True,
-        "verdict": verdict(snapshot),
-        **problem_list(snapshot.problems, snapshot, request.user),
-        "away": snapshot.away,
-        "any": bool(states),
-        "find": wanted,
+        "verdict": format_verdict(snapshot),
+        **build_problems_context(snapshot.problems, snapshot, request.user),
+        "broker_error": snapshot.broker_error,
+        "has_queues": bool(states),
+        "find": search_text,
         "job_group": job_group,
         "job_groups": group_names(),
-        "found": len(matching),
-        "now": [*totals, Number("Workers", format_count(known), links.to("consumers"))],
-        "hour": hour_numbers(total_activity(groups, history.last_hour) if history.has_last_hour else None, "", links),
-        "delayed_note": delayed_note(states, snapshot),
-        "queues": [
-            queue_row(each, worst.get(each.name), snapshot, history, links, has_flows)
-            for each in matching[:MAX_QUEUES]
-        ],
-        "charts": charts(history, ALL_QUEUES, period, total_activity(groups, period.intervals_of(history))),
-        **running_events(states, request.user, MAX_RUNNING),
-        "at": snapshot.at,
+        "match_count": len(matches),
+        "now": totals,
+        "hour": build_hour_numbers(last_hour, "", links),
+        "delayed_note": explain_delayed_counts(states, snapshot),
+        "queues": rows,
+        "charts": build_charts(metrics, ALL_QUEUES, period, read_total_activity(groups, period.get_reader(metrics))),
+        **build_running_context(states, request.user, MAX_RUNNING),
+        "time_of_day": snapshot.time_of_day,
     }
-    return answer(request, "overview", "Overview", context)
+    return render_page(request, "overview", "Overview", context)
 
 
-def _ranked(groups: list[QueueGroup], worst: dict[str, Problem], snapshot: Snapshot) -> list[QueueGroup]:
+def _filter_groups(groups: list[QueueGroup], search_text: str, job_group: str) -> list[QueueGroup]:
+    """Keeps the queues whose name contains the text, and which are declared with ``job_group`` if that is given."""
+    matches = [group for group in groups if search_text.casefold() in group.name.casefold()]
+    if not job_group:
+        return matches
+    members = set(queues_named([job_group]))
+    return [group for group in matches if group.name in members]
+
+
+def _sort_groups(
+    groups: list[QueueGroup], worst_problems: dict[str, Problem], snapshot: Snapshot
+) -> list[QueueGroup]:
     """Sorts the queues: those with problems first, then those with a backlog, then the busiest of the last hour. The
     order does not depend on numbers that change each second, so that rows do not jump."""
-    severity = {name: SEVERITY.index(its.level) for name, its in worst.items()}
+    severities = {name: SEVERITY.index(problem.level) for name, problem in worst_problems.items()}
 
     def rank(group: QueueGroup) -> tuple[int, bool, int, bool, str]:
-        ready = sum(part.figures_or_empty.ready for part in group.parts)
-        attempts = sum(snapshot.attempts.get(queue, 0) for queue in group.queues)
-        return -severity.get(group.name, 0), ready < BACKLOG, -attempts, not ready, group.name
+        severity = severities.get(group.name, 0)
+        ready_count = sum(snapshot.summaries[queue].ready or 0 for queue in group.queues)
+        attempt_count = sum(snapshot.attempts.get(queue, 0) for queue in group.queues)
+        return -severity, ready_count < MIN_BACKLOG, -attempt_count, ready_count == 0, group.name
 
     return sorted(groups, key=rank)

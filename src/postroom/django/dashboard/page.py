@@ -25,7 +25,7 @@ from .without_project import Visitor, render
 
 log = logging.getLogger("postroom")
 
-MAILS: Final = ("email", "email_bulk", "inbound_mail", "inbound_mail_parsed")
+EMAIL_QUEUES: Final = ("email", "email_bulk", "inbound_mail", "inbound_mail_parsed")
 """The email queues. By default nobody sees their payloads, which contain links that reset a password."""
 
 SECTIONS: Final = {
@@ -38,8 +38,8 @@ SECTIONS: Final = {
 }
 """The entry of the navigation that a page belongs to, unless it has one of its own."""
 
-DEFAULT_CONTEXT: Final = {"section": "", "queue": "", "live": False, "every": 3}
-"""The variables that every page has. A ``live`` page updates a part of itself, at intervals of ``every`` seconds."""
+DEFAULT_CONTEXT: Final = {"section": "", "queue": "", "live": False, "refresh_interval": 3}
+"""The variables that every page has. A ``live`` page updates a part of itself every ``refresh_interval`` seconds."""
 
 
 def page(*methods: str) -> Callable[[View], View]:
@@ -49,7 +49,7 @@ def page(*methods: str) -> Callable[[View], View]:
 
     def decorate(view: View) -> View:
         @wraps(view)
-        def answered(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
+        def run_view(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
             if request.method == "POST" and "queue" in arguments and not may_change(request.user, arguments["queue"]):
                 raise PermissionDenied
             try:
@@ -58,43 +58,57 @@ def page(*methods: str) -> Callable[[View], View]:
                 context = {"heading": "Not available", "error": str(error)}
                 return HttpResponse(_render(request, "no_answer", context), status=503)
 
-        for_staff = visible_to("DASHBOARD_VISIBLE_TO")(csrf_protect(answered))
+        run_view_for_staff = visible_to("DASHBOARD_VISIBLE_TO")(csrf_protect(run_view))
 
         @wraps(view)
-        def guarded(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
-            # For a visitor, the mount has checked the CSRF token.
-            return (answered if isinstance(request.user, Visitor) else for_staff)(request, **arguments)
+        def dispatch(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
+            if isinstance(request.user, Visitor):  # The mount has checked the login and the CSRF token.
+                return run_view(request, **arguments)
+            return run_view_for_staff(request, **arguments)
 
-        return require_http_methods(["GET", "HEAD", *methods])(never_cache(guarded))
+        return require_http_methods(["GET", "HEAD", *methods])(never_cache(dispatch))
 
     return decorate
 
 
-def answer(request: HttpRequest, name: str, heading: str, context: dict[str, Any], queue: str = "") -> HttpResponse:
-    """Renders the template ``name``. With ``?live``, returns only the part that changes, as JSON: see dashboard.js.
-    Pages with such a part have ``live`` in their context. ``queue`` adds that queue and the user's permissions for it
-    to the context. The heading is not called ``title``, because layouts such as the admin's show that too."""
-    part = "live" in request.GET
-    frame = f"postroom/dashboard/{'live' if part else 'frame'}.html"
-    its = {"name": name, "heading": heading, "frame": frame, "section": SECTIONS.get(name, name), **context}
+def render_page(
+    request: HttpRequest, name: str, heading: str, context: dict[str, Any], queue: str = ""
+) -> HttpResponse:
+    """Renders a page of the dashboard from the template ``name``.
+
+    A page with ``live`` in its context has a part that dashboard.js updates. A request with ``?live`` gets only that
+    part, as JSON. If ``queue`` is given, the context also has its name and the user's permissions for it.
+    """
+    is_update = "live" in request.GET
+    frame = "live" if is_update else "frame"
+    context = {
+        "name": name,
+        "heading": heading,  # Layouts such as the admin's would repeat a variable called "title".
+        "frame": f"postroom/dashboard/{frame}.html",
+        "section": SECTIONS.get(name, name),
+        **context,
+    }
     if queue:
-        its |= {"queue": queue, "payloads": may_see_payloads(request.user, queue)}
-        its["may_change"] = may_change(request.user, queue)
-    html = _render(request, name, its)
-    return JsonResponse({"html": html}) if part else HttpResponse(html)
+        context["queue"] = queue
+        context["may_see_payloads"] = may_see_payloads(request.user, queue)
+        context["may_change"] = may_change(request.user, queue)
+    html = _render(request, name, context)
+    if is_update:
+        return JsonResponse({"html": html})
+    return HttpResponse(html)
 
 
 def _render(request: HttpRequest, name: str, context: dict[str, Any]) -> str:
-    template, user = f"postroom/dashboard/{name}.html", request.user
+    template = f"postroom/dashboard/{name}.html"
     context = {**DEFAULT_CONTEXT, **context, "postroom_version": VERSION}
-    return (
-        render(template, context, user) if isinstance(user, Visitor) else render_to_string(template, context, request)
-    )
+    if isinstance(request.user, Visitor):
+        return render(template, context, request.user)
+    return render_to_string(template, context, request)
 
 
 def may_see_payloads(user: Any, queue: str) -> bool:
     """Returns whether the user may see this queue's payloads. By default superusers may, except for email."""
-    default = getattr(user, "is_superuser", False) and queue not in MAILS
+    default = getattr(user, "is_superuser", False) and queue not in EMAIL_QUEUES
     if isinstance(user, Visitor):
         return bool(user.sees_payloads(queue)) if user.sees_payloads else default
     return allowed("DASHBOARD_PAYLOADS_VISIBLE_TO", default, user, queue)
@@ -107,17 +121,19 @@ def may_change(user: Any, queue: str) -> bool:
     return allowed("DASHBOARD_CHANGED_BY", getattr(user, "is_superuser", False), user, queue)
 
 
-def shown(reason: str, payloads: bool) -> str:
-    """Returns the first line of the reason why an event failed or was buried. Without the permission ``payloads``,
-    only the exception's type or the text before the colon, because the rest may quote a payload."""
-    if payloads:
+def format_reason(reason: str, *, with_payload: bool) -> str:
+    """Returns the first line of the reason why an event failed or was buried. Unless ``with_payload`` is true,
+    it returns only the exception's type or the text before the colon, because the rest may quote a payload."""
+    if with_payload:
         return first_line(reason) or "no reason is given"
     return first_line(without_details(reason))
 
 
-def record(request: HttpRequest, action: str, queue: str, what: str, *, key: str = "") -> None:
+def record_action(request: HttpRequest, action: str, queue: str, description: str, *, key: str = "") -> None:
     """Writes what the user has done to the log and to the audit log, with the form's ``reason``."""
     name = str(request.user.get_username())
     # A warning, because Django logs nothing less by default.
-    log.warning("dashboard: %s has %s", safe(name), what)
-    record_change(broker(), Actor(name, "dashboard"), action, queue, what, request.POST.get("reason", ""), key=key)
+    log.warning("dashboard: %s has %s", safe(name), description)
+    record_change(
+        broker(), Actor(name, "dashboard"), action, queue, description, request.POST.get("reason", ""), key=key
+    )

@@ -9,6 +9,7 @@ from django.urls import reverse
 
 from postroom.base.formatting import format_duration, pluralize
 from postroom.base.policy.checks import Level
+from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.errors import BrokerError, PostroomError
 from postroom.extend import Broker, has_flows
@@ -18,110 +19,133 @@ from postroom.operate.events.interventions import stop_running_event
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.queue_names import require_queue
 
-from .chart import ChartPeriod, charts, period_of
-from .consumers import consumer_rows, failures_by_consumer, running_events
-from .groups import QueueGroup, activity_of, group_queues
-from .keys import key_rows
-from .limits import change_limits, limits_context
-from .numbers import Links, delayed_note
-from .page import answer, page, record
-from .releases import outcome_numbers, release_rows
-from .rows import problem_list, queue_row, worst_by_group
-from .watch import watch
+from .chart import ChartPeriod, build_charts, get_period
+from .consumers import build_consumers_context, build_failure_rows, build_running_context
+from .groups import QueueGroup, group_queues, read_group_activity
+from .keys import build_key_rows
+from .limits import build_limits_context, change_limits
+from .monitor import Snapshot, get_monitor
+from .numbers import Links, explain_delayed_counts
+from .page import page, record_action, render_page
+from .problem_rows import build_problems_context, find_worst_problems
+from .queue_rows import build_queue_row
+from .releases import build_release_rows, summarize_outcomes
 
 MAX_RUNNING: Final = 20
 RESUME_TIMEOUT: Final = 2.5
 """Seconds that a request waits for the consumers of a queue after its pause."""
+POLL_INTERVAL: Final = 0.1
 
 
 @page("POST")
-def queue(request: HttpRequest, queue: str) -> HttpResponse:
+def queue_detail(request: HttpRequest, queue: str) -> HttpResponse:
     """Shows one queue. A POST pauses, resumes or purges it, changes its limits, or stops a running event."""
     if request.method == "POST":
-        return _change(request, queue)
-    return _show(request, queue)
+        return _change_queue(request, queue)
+    return _render_queue(request, queue)
 
 
-def _show(request: HttpRequest, queue: str, refusal: str = "") -> HttpResponse:
-    """``refusal`` says why the limits in the posted form were not changed."""
-    snapshot, history, links = watch().snapshot_with(queue), watch().history, Links()
-    if snapshot.away:
-        raise PostroomError(snapshot.away)
-    states = {each.queue: each for each in snapshot.listing.queues}
-    if (state := states.get(queue)) is None:
+def _render_queue(request: HttpRequest, queue: str, refusal: str = "") -> HttpResponse:
+    """Renders the page of a queue. ``refusal`` says why the limits in a posted form were not changed."""
+    monitor = get_monitor()
+    snapshot = monitor.get_snapshot_with(queue)
+    snapshot.require_broker()
+    states = {state.queue: state for state in snapshot.listing.queues}
+    if queue not in states:
         raise Http404(f"there is no queue {queue!r}")
-    groups, period = group_queues(snapshot.listing.queues), period_of(request)
-    group = groups.get(queue, QueueGroup([state]))
-    activity = activity_of(group, period.intervals_of(history))
-    problems = [problem for problem in snapshot.problems_by_queue if problem.queue in group.queues]
-    # What could not be read for any queue may hide a problem of this one.
-    problems += [each for each in snapshot.problems_by_queue if not each.queue and each.level is Level.UNKNOWN]
-    by_name = history.today_by_name().get(queue, {})
-    row = queue_row(group, worst_by_group(problems, [group]).get(queue), snapshot, history, links, group.is_flow)
+    state = states[queue]
+    summary = snapshot.summaries[queue]
+    group = group_queues(snapshot.listing.queues).get(queue, QueueGroup([state]))
+    metrics = monitor.metrics
+    period = get_period(request)
+    activity = read_group_activity(group, period.get_reader(metrics))
+    problems = _select_problems(snapshot, group)
+    worst_problem = find_worst_problems(problems, [group]).get(queue)
+    row = build_queue_row(group, worst_problem, snapshot, metrics, Links(), with_sleeping=group.is_flow)
+    counts_by_name = metrics.today_by_name().get(queue, {})
+    flow_queue = flow_queue_of_signals(queue)
     context = {
         "live": True,
         "row": row,
-        "delayed_note": delayed_note(group.parts, snapshot),
+        "delayed_note": explain_delayed_counts(group.parts, snapshot),
         "flow_parts": group.queues[1:],
-        "by_consumer": failures_by_consumer(history, group.queues),
-        "paused": state.figures and state.figures.paused,
-        "held_for": format_duration(state.held_for) if state.held_for else "",
+        "by_consumer": build_failure_rows(metrics, group.queues),
+        "paused": summary.is_paused,
+        "held_for": format_duration(summary.held_for) if summary.held_for else "",
         "can_end_hold": state.figures_or_empty.held_for > 0,
         "verdict": pluralize(len(problems), "problem") if problems else "No problems",
-        **problem_list(problems, snapshot, request.user),
-        "charts": charts(history, queue, period, activity, _backlog(group, history, period)),
-        "keys": key_rows(group.parts, request.user),
-        "limits": None if state.error else limits_context(request, watch().broker, queue),
+        **build_problems_context(problems, snapshot, request.user),
+        "charts": build_charts(metrics, queue, period, activity, _read_backlog(group, snapshot, metrics, period)),
+        "keys": build_key_rows(group.parts, request.user),
+        "limits": None if state.error else build_limits_context(request, monitor.broker, queue),
         "refusal": safe(refusal),
         "form": request.POST,
-        "releases": release_rows(history, queue),
-        "by_name": [{"name": name, **outcome_numbers(its)} for name, its in by_name.items()],
-        "silenced": snapshot.listing.report_error,
-        **consumer_rows(group.parts, history, group.queues),
-        **running_events(group.parts, request.user, MAX_RUNNING),
+        "releases": build_release_rows(metrics, queue),
+        "by_name": [{"name": name, **summarize_outcomes(counts)} for name, counts in counts_by_name.items()],
+        "report_error": snapshot.listing.report_error,
+        **build_consumers_context(group.parts, metrics, group.queues),
+        **build_running_context(group.parts, request.user, MAX_RUNNING),
         "has_flow": has_flows(queue, states),
-        "flow_queue": flow_queue_of_signals(queue) if flow_queue_of_signals(queue) in states else "",
-        "at": snapshot.at,
+        "flow_queue": flow_queue if flow_queue in states else "",
+        "time_of_day": snapshot.time_of_day,
     }
-    if row["status"] == "no workers" and not problems:
+    if row["badge"].label == "no workers" and not problems:
         context |= {
             "verdict": "This queue has no workers. Its jobs wait until one starts.",
-            "level": row["level"],
+            "level": row["badge"].level,
         }
-    return answer(request, "queue", queue, context, queue)
+    return render_page(request, "queue", queue, context, queue)
 
 
-def _backlog(group: QueueGroup, history: MetricsReader, period: ChartPeriod) -> list[int | None]:
+def _select_problems(snapshot: Snapshot, group: QueueGroup) -> list[Problem]:
+    """Returns the group's own problems, and then the general checks that could not run, which may hide others."""
+    own_problems = []
+    failed_checks = []
+    for problem in snapshot.problems_by_queue:
+        if problem.queue in group.queues:
+            own_problems.append(problem)
+        elif not problem.queue and problem.level is Level.UNKNOWN:
+            failed_checks.append(problem)
+    return own_problems + failed_checks
+
+
+def _read_backlog(
+    group: QueueGroup, snapshot: Snapshot, metrics: MetricsReader, period: ChartPeriod
+) -> list[int | None]:
     """Returns the backlog in each interval, or None where it is unknown. The last value is the current one."""
-    measured = zip(*(history.backlog(queue, day=period.name == "day") for queue in group.queues), strict=True)
-    backlog = [None if set(parts) == {None} else sum(filter(None, parts)) for parts in measured]
+    queue_backlogs = [metrics.backlog(queue, day=period.name == "day") for queue in group.queues]
+    backlog: list[int | None] = []
+    for counts in zip(*queue_backlogs, strict=True):
+        known_counts = [count for count in counts if count is not None]
+        backlog.append(sum(known_counts) if known_counts else None)
     if not any(part.error for part in group.parts):
-        prefetched = sum(report.prefetched for part in group.parts for report in part.reports)
-        backlog[-1] = prefetched + sum(part.figures_or_empty.ready for part in group.parts)
+        summaries = [snapshot.summaries[queue] for queue in group.queues]
+        backlog[-1] = sum((summary.ready or 0) + summary.prefetched for summary in summaries)
     return backlog[-period.length :]
 
 
-def _change(request: HttpRequest, queue: str) -> HttpResponse:
-    broker = watch().broker
+def _change_queue(request: HttpRequest, queue: str) -> HttpResponse:
+    broker = get_monitor().broker
     require_queue(broker, queue)
     if "limits" in request.POST:
         return _change_limits(request, broker, queue)
     try:
         if "pause" in request.POST:
             broker.pause(queue)
-            record(request, "pause", queue, f"paused {queue}")
+            record_action(request, "pause", queue, f"paused {queue}")
         elif "resume" in request.POST:
             broker.resume(queue)
-            record(request, "resume", queue, f"resumed {queue}")
+            record_action(request, "resume", queue, f"resumed {queue}")
             _await_consumers(broker, queue)
         elif event := request.POST.get("stop"):
             if not stop_running_event(broker, queue, event):
                 raise PostroomError(f"{event} cannot be stopped: it has ended, or runs in a batch")
-            record(request, "stop", queue, f"stopped {safe(event)} of {queue}")
+            record_action(request, "stop", queue, f"stopped {safe(event)} of {queue}")
         elif "purge" in request.POST:
-            record(request, "purge", queue, f"deleted {pluralize(purge_queue(broker, queue))} of {queue}")
+            deleted_count = purge_queue(broker, queue)
+            record_action(request, "purge", queue, f"deleted {pluralize(deleted_count)} of {queue}")
     finally:
-        watch().forget(queue)
+        get_monitor().forget(queue)
     return redirect("postroom:queue", queue)
 
 
@@ -131,16 +155,16 @@ def _change_limits(request: HttpRequest, broker: Broker, queue: str) -> HttpResp
     except PostroomError as error:
         if isinstance(error, BrokerError) or broker.controls is None:
             raise
-        response = _show(request, queue, refusal=str(error))
+        response = _render_queue(request, queue, refusal=str(error))
         response.status_code = 400
         return response
-    watch().forget(queue)
+    get_monitor().forget(queue)
     return redirect(reverse("postroom:queue", args=[queue], fragment="limits"))
 
 
 def _await_consumers(broker: Broker, queue: str) -> None:
     """Waits up to ``RESUME_TIMEOUT`` until a resumed queue has consumers, so that the page does not say that there
     are none. They come within 2 seconds."""
-    until = time.monotonic() + RESUME_TIMEOUT
-    while not broker.figures(queue).consumers and time.monotonic() < until:
-        time.sleep(0.1)
+    deadline = time.monotonic() + RESUME_TIMEOUT
+    while not broker.figures(queue).consumers and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL)

@@ -9,11 +9,11 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.extend import owning_queue
 
+from .monitor import Snapshot
 from .page import may_change
-from .watch import Snapshot
 
-_OF_RUNNING: Final = (CheckState.STUCK, CheckState.STARTING, CheckState.LONG_RUNNING, CheckState.SLOW)
-_OF_CONSUMERS: Final = (
+_RUNNING_JOB_STATES: Final = (CheckState.STUCK, CheckState.STARTING, CheckState.LONG_RUNNING, CheckState.SLOW)
+_WORKER_STATES: Final = (
     CheckState.MEMORY_GROWS,
     CheckState.NO_ANSWER,
     CheckState.NO_CONSUMERS,
@@ -35,25 +35,29 @@ class Remedy(Struct, frozen=True):
     post: str = ""
 
 
-def remedies(problem: Problem, snapshot: Snapshot, user: Any) -> list[Remedy]:
+def find_remedies(problem: Problem, snapshot: Snapshot, user: Any) -> list[Remedy]:
     """Returns what the dashboard offers this user for a problem. That is nothing if only the server can solve it."""
     state = problem.state
     if state in (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN):
         return [Remedy("Show schedules", reverse("postroom:schedules", fragment="schedules"))]
-    if state in _OF_RUNNING:  # of all queues, because another queue's events may occupy the pool
+    if state in _RUNNING_JOB_STATES:  # The link shows all queues, because another queue may occupy the pool
         return [Remedy("Show what is running", reverse("postroom:consumers", fragment="running"))]
-    if state in _OF_CONSUMERS:
+    if state in _WORKER_STATES:
         return [Remedy("Show workers", reverse("postroom:consumers"))]
-    offered = _of_queue(state, problem.queue, snapshot) if problem.queue else []
-    return offered if offered[1:] and may_change(user, problem.queue) else offered[:1]
+    if not problem.queue:
+        return []
+    remedies = _find_queue_remedies(state, problem.queue, snapshot)
+    if len(remedies) > 1 and not may_change(user, problem.queue):
+        return remedies[:1]  # Only the first remedy changes nothing.
+    return remedies
 
 
-def needs_command(problem: Problem, offered: list[Remedy]) -> bool:
+def needs_command(problem: Problem, remedies: list[Remedy]) -> bool:
     """Returns whether the problem's command does more than the offered remedies, such as to start a consumer."""
-    return not offered or problem.state in _OF_CONSUMERS
+    return not remedies or problem.state in _WORKER_STATES
 
 
-def _of_queue(state: CheckState, queue: str, snapshot: Snapshot) -> list[Remedy]:
+def _find_queue_remedies(state: CheckState, queue: str, snapshot: Snapshot) -> list[Remedy]:
     """Returns the link to the events that a queue's problem is about, followed by the remedies that change them."""
 
     def link(label: str, view: str, *arguments: str, **query: str) -> Remedy:
@@ -62,8 +66,10 @@ def _of_queue(state: CheckState, queue: str, snapshot: Snapshot) -> list[Remedy]
     if state is CheckState.DEAD_LETTERS:
         return [link("Show them", "dead"), link("Retry all …", "action", "retry", state="dead")]
     if state in (CheckState.FAILING, CheckState.OFTEN_FAILING):
-        retry = [] if _has_nothing_to_retry(queue, snapshot) else [link("Retry all …", "action", "retry")]
-        return [link("Show failures", "search", outcome="failed"), *retry]
+        remedies = [link("Show failures", "search", outcome="failed")]
+        if not _has_nothing_to_retry(queue, snapshot):
+            remedies.append(link("Retry all …", "action", "retry"))
+        return remedies
     if state is CheckState.RETRYING:
         return [link("Show them", "search", state="delayed")]
     if state in (CheckState.PAUSED, CheckState.OLD_PAUSE):

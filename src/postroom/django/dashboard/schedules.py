@@ -14,72 +14,87 @@ from postroom.extend import Broker, PlannedSchedule
 from postroom.operate.health.schedule_attempts import latest_attempt_of_schedule
 from postroom.operate.health.schedule_list import has_schedule, run_schedule_now, schedule_name, search_schedules
 
-from .events import error_text
-from .page import answer, may_change, may_see_payloads, page, record, shown
-from .rows import problem_list
-from .watch import watch
+from .event_display import format_error
+from .monitor import get_monitor
+from .page import format_reason, may_change, may_see_payloads, page, record_action, render_page
+from .problem_rows import build_problems_context
 
 MAX_SCHEDULES: Final = 200
 REFRESH_INTERVAL: Final = 10
 """Seconds between two updates of the page, each of which asks the broker about every schedule."""
+OVERDUE_AFTER: Final = 60
+"""Seconds after its time from which a run is shown as overdue."""
 
 
 @page()
-def listed(request: HttpRequest) -> HttpResponse:
-    return _list(request)
+def schedule_list(request: HttpRequest) -> HttpResponse:
+    return _render_list(request)
 
 
 @page("POST")
 def run_now(request: HttpRequest, queue: str) -> HttpResponse:
-    """Publishes, on a POST, an extra event of the queue's own schedule or of its stored one with the posted ``name``,
-    and redirects to the list. Raises Http404 if the queue has no such schedule. A GET shows the list."""
+    """Enqueues an extra job for a schedule on a POST, and redirects to the list. A GET shows the list.
+
+    The posted ``name`` selects a stored schedule. Without it, the queue's declared schedule runs. Raises Http404 if
+    the queue has no such schedule.
+    """
     if request.method != "POST":
-        return _list(request)
+        return _render_list(request)
     name = request.POST.get("name") or None
     # The permission was checked for this queue, so the schedule must be one of its own.
     if not has_schedule(queue, name):
         raise Http404(f"queue {queue!r} has no such schedule")
     event = run_schedule_now(name or queue, stored_only=name is not None)
-    record(request, "run", queue, f"run the schedule {safe(name or queue)}, as {event}")
+    record_action(request, "run", queue, f"run the schedule {safe(name or queue)}, as {event}")
     return redirect(reverse("postroom:schedules", query={"ran": event, "queue": queue}))
 
 
-def _list(request: HttpRequest) -> HttpResponse:
+def _render_list(request: HttpRequest) -> HttpResponse:
     """Lists the schedules whose name contains ``?find``: broken ones first, then by their next run."""
-    broker, snapshot = watch().broker, watch().snapshot.get()
-    wanted = request.GET.get("find", "").strip()
-    plans, total = search_schedules(broker, wanted, MAX_SCHEDULES)
-    ran_in = request.GET.get("queue", "")
+    broker = get_monitor().broker
+    snapshot = get_monitor().snapshot.get()
+    search_text = request.GET.get("find", "").strip()
+    plans, total = search_schedules(broker, search_text, MAX_SCHEDULES)
+    extra_job_queue = request.GET.get("queue", "")
     known_queues = {plan.queue for plan in plans} | {state.queue for state in snapshot.listing.queues}
-    paused = {state.queue for state in snapshot.listing.queues if state.figures and state.figures.paused}
-    states = (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN)
+    paused_queues = {queue for queue, summary in snapshot.summaries.items() if summary.is_paused}
+    problem_states = (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN)
+    problems = [problem for problem in snapshot.problems if problem.state in problem_states]
+    rows = [_build_row(plan, broker, request.user, queue_paused=plan.queue in paused_queues) for plan in plans]
     context = {
         "live": True,
-        "every": REFRESH_INTERVAL,
-        "find": wanted,
-        "found": total,
+        "refresh_interval": REFRESH_INTERVAL,
+        "find": search_text,
+        "match_count": total,
         "verdict": "Schedules that need attention",
-        **problem_list([each for each in snapshot.problems if each.state in states], snapshot, request.user),
-        "schedules": [_row(each, broker, each.queue in paused, request.user) for each in plans],
-        "ran": request.GET.get("ran", ""),
-        "ran_in": ran_in if ran_in in known_queues else "",
+        **build_problems_context(problems, snapshot, request.user),
+        "schedules": rows,
+        "extra_job_id": request.GET.get("ran", ""),
+        "extra_job_queue": extra_job_queue if extra_job_queue in known_queues else "",
     }
-    return answer(request, "schedules", "Schedules", context)
+    return render_page(request, "schedules", "Schedules", context)
 
 
-def _row(plan: PlannedSchedule, broker: Broker, queue_paused: bool, user: Any) -> dict[str, Any]:
-    attempt = latest_attempt_of_schedule(broker, plan, only_publishes=plan.queue.startswith(BEAT_PREFIX))
-    following = plan.next.timestamp() if plan.next else None
+def _build_row(plan: PlannedSchedule, broker: Broker, user: Any, *, queue_paused: bool) -> dict[str, Any]:
+    is_from_beat = plan.queue.startswith(BEAT_PREFIX)
+    default_origin = "Celery beat" if is_from_beat else "code"
+    attempt = latest_attempt_of_schedule(broker, plan, only_publishes=is_from_beat)
+    next_run = plan.next.timestamp() if plan.next else None
+    problem = error = ""
+    if plan.problem:
+        problem = format_reason(plan.problem, with_payload=may_see_payloads(user, plan.queue))
+    if attempt and attempt.error:
+        error = format_error(attempt.error, with_payload=may_see_payloads(user, attempt.queue))
     return {
         "plan": plan,
         "name": schedule_name(plan),
-        "origin": plan.origin or ("Celery beat" if plan.queue.startswith(BEAT_PREFIX) else "code"),
-        "problem": plan.problem and shown(plan.problem, may_see_payloads(user, plan.queue)),
+        "origin": plan.origin or default_origin,
+        "problem": problem,
         "latest": plan.latest.timestamp() if plan.latest else None,
-        "next": following,
-        "overdue": following is not None and following < time.time() - 60,
+        "next": next_run,
+        "overdue": next_run is not None and next_run < time.time() - OVERDUE_AFTER,
         "queue_paused": queue_paused,
         "attempt": attempt,
-        "error": attempt and attempt.error and error_text(attempt.error, may_see_payloads(user, attempt.queue)),
+        "error": error,
         "may_run": may_change(user, plan.queue),
     }

@@ -1,46 +1,37 @@
-"""The search page, which also lists the events of a state, and the preview of an action on what it has found."""
+"""The search page, which also lists the events of a state."""
 
-import base64
-import binascii
-from collections import Counter
 from collections.abc import Mapping
 from functools import cache, partial
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlencode
 
-from django.core.exceptions import PermissionDenied
-from django.db import connections
-from django.http import Http404, HttpRequest, HttpResponse
-from django.shortcuts import redirect
+from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 
 from postroom.base.formatting import pluralize
-from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
-from postroom.errors import PostroomError
 from postroom.extend import current, owning_queue
-from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies, apply_action, select_events
-from postroom.operate.events.contents import FINGERPRINT_SIZE
-from postroom.operate.events.hits import SearchHit
+from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
 from postroom.operate.events.query import SearchQuery, SearchResult
 from postroom.operate.events.search import search_events
 from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES, SEARCH_STATES, STATE_CHOICES, history_states
 from postroom.operate.events.words import hit_phase
-from postroom.operate.queue_names import known_queues, require_queue
+from postroom.operate.queue_names import known_queues
 
-from .calls import call_of
-from .events import hit_rows
-from .page import answer, may_change, may_see_payloads, page, record
-from .watch import watch
+from .calls import describe_call
+from .event_display import build_hit_rows
+from .monitor import get_monitor
+from .page import may_change, may_see_payloads, page, render_page
 
 TIMEOUT: Final = 0.35
 """Seconds for which a search reads large queues."""
 LONG_TIMEOUT: Final = 10.0
 """The same if the user asks for more, and for a preview. Web servers kill much longer requests."""
 MAX_HITS: Final = 100
-"""How many hits are listed of one state. If all states are listed, each has a fifth of that."""
-MAX_SELECTED: Final = 25_000
-"""How many events an action takes. Their fingerprints must fit into a form."""
+"""How many hits are listed if one state is selected."""
+MAX_HITS_PER_STATE: Final = 20
+"""How many hits of each state are listed otherwise."""
+MAX_COUNT_DIGITS: Final = 9
 MAX_TEXT_LENGTH: Final = 500
 PARAMETERS: Final = ("q", "queue", "state", "name", "outcome", "release", "id")
 MAX_SUGGESTIONS: Final = 200
@@ -48,226 +39,214 @@ DELAYS: Final = ("scheduled", "retrying")
 """The values of ``?state`` that select a part of the delayed events."""
 TABS: Final = {
     "": "All",
-    **{state: state.capitalize() for state in ("ready", "running", *DELAYS, "dead")},
+    "ready": "Ready",
+    "running": "Running",
+    "scheduled": "Scheduled",
+    "retrying": "Retrying",
+    "dead": "Dead",
     "flow": "Flows",
     "finished": "History",
 }
 
 
 @page()
-def results(request: HttpRequest) -> HttpResponse:
-    return _results(request, _parameters(request))
+def search_results(request: HttpRequest) -> HttpResponse:
+    """Lists the events that match the filters in the query string."""
+    return _render_results(request, get_filters(request))
 
 
 @page()
-def finished(request: HttpRequest) -> HttpResponse:
+def attempt_list(request: HttpRequest) -> HttpResponse:
     """Lists finished attempts. ``?id`` is an event's id, or its beginning."""
-    given = _parameters(request)
-    event = given.pop("id", "")
-    return _results(request, given | {"state": "finished"} | ({"q": event} if event else {}), by_prefix=bool(event))
+    filters = get_filters(request)
+    filters["state"] = "finished"
+    id_prefix = filters.pop("id", "")
+    if id_prefix:
+        filters["q"] = id_prefix
+    return _render_results(request, filters, by_prefix=bool(id_prefix))
 
 
 def search_url(**parameters: str) -> str:
-    return f"{reverse('postroom:search')}?{urlencode({name: text for name, text in parameters.items() if text})}"
+    """Returns the address of the search, with those parameters that are not empty."""
+    query_string = urlencode({name: text for name, text in parameters.items() if text})
+    return f"{reverse('postroom:search')}?{query_string}"
 
 
-def anywhere(text: str) -> str:
+def add_wildcards(text: str) -> str:
     """Returns the text between asterisks, so that a search also matches a part of a word. An empty text and
     ``FIELD=VALUE`` are returned unchanged."""
-    return text if not text or "=" in text else f"*{text}*"
+    if not text or "=" in text:
+        return text
+    return f"*{text}*"
 
 
-def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = False) -> HttpResponse:
-    broker, query = watch().broker, _query(request, given, by_prefix)
-    state = given["state"] if len(query.states) == 1 else ""
-    if not state:  # all states are listed for an unknown one, which the actions would refuse
-        given.pop("state", None)
-    longer = "longer" in request.GET
-    limit, seconds = MAX_HITS if state else MAX_HITS // 5, LONG_TIMEOUT if longer else TIMEOUT
-    found = search_events(broker, query, limit, seconds)
-    changeable = cache(partial(may_change, request.user))
-    rows = hit_rows(found.hits, query.readable)
-    for row, hit in zip(rows, found.hits, strict=True):
-        row["pick"] = hit.mark.hex()
-        row["actions"] = [
-            name for name in SEARCH_ACTIONS if action_applies(name, hit, query) and changeable(hit.queue)
-        ]
-    offered = [name for name in SEARCH_ACTIONS if any(name in row["actions"] for row in rows)]
-    tabs = [
-        (
-            label,
-            search_url(**given | {"state": each, "outcome": "", "release": ""}),
-            each == state,
-            _number(found, "") if each == state else "" if state else _number(found, each),
-        )
-        for each, label in TABS.items()
-    ]
-    has_older = state and found.cursor
-    context = {
-        "given": dict.fromkeys(PARAMETERS, "") | given,
-        "state": state,
-        "queues": sorted({*map(owning_queue, known_queues(broker)), query.queue} - {""}),
-        **_suggestions(query, found),
-        "is_narrowed": bool(query.text or query.queue or query.name or state),
-        "outcomes": ATTEMPT_OUTCOMES,
-        "tabs": tabs,
-        "rows": rows,
-        "total": _number(found, ""),
-        "is_cut": bool(found.more) or found.counts.total() > len(found.hits),
-        "gaps": found.gaps,
-        "longer": found.timed_out and not longer and search_url(**given, longer="1"),
-        "older": has_older and search_url(**given, before=found.cursor),
-        "actions": [(name, f"{reverse('postroom:action', args=[name])}?{urlencode(given)}") for name in offered],
-        "done": _done(request),
-    }
-    return answer(request, "search", "Search", context)
+def get_filters(request: HttpRequest) -> dict[str, str]:
+    """Returns the request's cleaned search parameters, without the empty ones."""
+    filters = {}
+    for name in PARAMETERS:
+        text = request.GET.get(name, "").replace("\0", "").strip()
+        filters[name] = text[:MAX_TEXT_LENGTH]
+    needs_history = bool(filters["outcome"] or filters["release"])
+    if needs_history and not history_states([filters["state"]]):
+        filters["state"] = "finished"
+    return {name: text for name, text in filters.items() if text}
 
 
-def _parameters(request: HttpRequest) -> dict[str, str]:
-    given = {name: request.GET.get(name, "").replace("\0", "").strip()[:MAX_TEXT_LENGTH] for name in PARAMETERS}
-    if (given["outcome"] or given["release"]) and not history_states([given["state"]]):
-        given["state"] = "finished"
-    return {name: text for name, text in given.items() if text}
-
-
-def _query(request: HttpRequest, given: Mapping[str, str], by_prefix: bool = False) -> SearchQuery:
-    state, before = given.get("state", ""), request.GET.get("before", "")
+def build_query(request: HttpRequest, filters: Mapping[str, str], *, by_prefix: bool = False) -> SearchQuery:
+    """Returns the query for these filters. It searches only the payloads that the user may see."""
+    state = filters.get("state", "")
     return SearchQuery(
-        given.get("q", ""),
-        given.get("queue", ""),
-        (state,) if state in STATE_CHOICES else SEARCH_STATES,
-        given.get("name", ""),
-        given.get("outcome", ""),
-        given.get("id", ""),
-        release=given.get("release", ""),
-        before=before,
+        text=filters.get("q", ""),
+        queue=filters.get("queue", ""),
+        states=(state,) if state in STATE_CHOICES else SEARCH_STATES,
+        name=filters.get("name", ""),
+        outcome=filters.get("outcome", ""),
+        event=filters.get("id", ""),
+        release=filters.get("release", ""),
+        before=request.GET.get("before", ""),
         readable=cache(partial(may_see_payloads, request.user)),
         any_prefix=by_prefix,
     )
 
 
-def _suggestions(query: SearchQuery, found: SearchResult) -> dict[str, list[str]]:
-    """Returns what the form suggests: the ``names`` of jobs and tasks, and the ``fields`` that can be searched.
-    Fields come only from queues whose payloads the user may see."""
-    registry = current().registry
-    names, fields = {hit.name for hit in found.hits}, set[str]()
-    jobs = {queue: its.jobs for queue, its in registry.assignments.items()}
-    for queue, named in (*jobs.items(), *watch().history.today_by_name().items()):
+def _render_results(request: HttpRequest, filters: dict[str, str], *, by_prefix: bool = False) -> HttpResponse:
+    broker = get_monitor().broker
+    query = build_query(request, filters, by_prefix=by_prefix)
+    if len(query.states) == 1:
+        state = filters["state"]
+        limit = MAX_HITS
+    else:
+        state = ""
+        limit = MAX_HITS_PER_STATE
+        filters.pop("state", None)  # The state is missing or unknown, and the actions would refuse an unknown one.
+    is_long_search = "longer" in request.GET
+    timeout = LONG_TIMEOUT if is_long_search else TIMEOUT
+    result = search_events(broker, query, limit, timeout)
+    rows = _build_selectable_rows(query, result, request.user)
+
+    queues = {owning_queue(queue) for queue in known_queues(broker)}
+    if query.queue:
+        queues.add(query.queue)
+    long_search_url = next_page_url = ""
+    if result.timed_out and not is_long_search:
+        long_search_url = search_url(**filters, longer="1")
+    if state and result.cursor:
+        next_page_url = search_url(**filters, before=result.cursor)
+    context = {
+        "filters": dict.fromkeys(PARAMETERS, "") | filters,
+        "state": state,
+        "queues": sorted(queues),
+        "names": _suggest_names(query, result),
+        "fields": _suggest_fields(query, result),
+        "is_narrowed": bool(query.text or query.queue or query.name or state),
+        "outcomes": ATTEMPT_OUTCOMES,
+        "tabs": _build_tabs(filters, state, result),
+        "rows": rows,
+        "total": _format_hit_count(result),
+        "is_cut": bool(result.more) or result.counts.total() > len(result.hits),
+        "gaps": result.gaps,
+        "long_search_url": long_search_url,
+        "next_page_url": next_page_url,
+        "actions": _build_action_links(filters, rows),
+        "notice": _describe_last_action(request),
+    }
+    return render_page(request, "search", "Search", context)
+
+
+def _build_selectable_rows(query: SearchQuery, result: SearchResult, user: Any) -> list[dict[str, Any]]:
+    """Returns the rows of the hits, each with its fingerprint and the actions that the user may apply to it."""
+    is_changeable = cache(partial(may_change, user))
+    rows = build_hit_rows(result.hits, query.readable)
+    for row, hit in zip(rows, result.hits, strict=True):
+        actions = [name for name in SEARCH_ACTIONS if action_applies(name, hit, query)]
+        if actions and not is_changeable(hit.queue):
+            actions = []
+        row["actions"] = actions
+        row["fingerprint"] = hit.mark.hex()
+    return rows
+
+
+def _build_action_links(filters: Mapping[str, str], rows: list[dict[str, Any]]) -> list[tuple[str, str]]:
+    """Returns the name and the address of each action that applies to some row."""
+    links = []
+    for name in SEARCH_ACTIONS:
+        if any(name in row["actions"] for row in rows):
+            links.append((name, f"{reverse('postroom:action', args=[name])}?{urlencode(filters)}"))
+    return links
+
+
+def _build_tabs(filters: dict[str, str], selected_state: str, result: SearchResult) -> list[dict[str, Any]]:
+    tabs = []
+    for state, label in TABS.items():
+        is_current = state == selected_state
+        if is_current:
+            count = _format_hit_count(result)
+        elif selected_state:
+            count = ""  # The other states were not searched.
+        else:
+            count = _format_hit_count(result, state)
+        tab_filters = filters | {"state": state, "outcome": "", "release": ""}
+        tabs.append({"label": label, "address": search_url(**tab_filters), "is_current": is_current, "count": count})
+    return tabs
+
+
+def _suggest_names(query: SearchQuery, result: SearchResult) -> list[str]:
+    """Returns the names of the jobs and tasks that were found, are declared, or have run today."""
+    names = {hit.name for hit in result.hits}
+    for queue, assignment in current().registry.assignments.items():
         if query.queue in ("", queue):
-            names.update(named)
-    for queue, declared in registry.queues.items():
-        if declared.search_by and query.queue in ("", queue) and query.readable(queue):
-            fields.update(declared.search_by)
-    for hit in found.hits:
+            names.update(assignment.jobs)
+    for queue, counts_by_name in get_monitor().metrics.today_by_name().items():
+        if query.queue in ("", queue):
+            names.update(counts_by_name)
+    return sorted(safe(name) for name in names if name)[:MAX_SUGGESTIONS]
+
+
+def _suggest_fields(query: SearchQuery, result: SearchResult) -> list[str]:
+    """Returns the fields that can be searched, but only of queues whose payloads the user may see."""
+    fields: set[str] = set()
+    for name, queue in current().registry.queues.items():
+        if queue.search_by and query.queue in ("", name) and query.readable(name):
+            fields.update(queue.search_by)
+    for hit in result.hits:
         if query.readable(hit.queue):
-            fields.update(hit.fields, call_of(hit.queue, hit.name, hit.body, True).keywords)
-    return {"names": sorted(map(safe, names - {""}))[:MAX_SUGGESTIONS], "fields": sorted(fields)[:MAX_SUGGESTIONS]}
+            call = describe_call(hit.queue, hit.name, hit.body, with_payload=True)
+            fields.update(hit.fields, call.keywords)
+    return sorted(fields)[:MAX_SUGGESTIONS]
 
 
-def _number(found: SearchResult, state: str) -> str:
+def _format_hit_count(result: SearchResult, state: str = "") -> str:
     """Returns the number of hits in a state or in all, with a plus if there may be more."""
-    if state in DELAYS:  # the search counts them together, so only the listed ones can be told apart
-        listed = [hit_phase(hit) for hit in found.hits if hit.state == "delayed"]
-        number, more = listed.count(state), "delayed" in found.more or found.counts["delayed"] > len(listed)
-        if more and not number:
+    if state in DELAYS:  # The search counts these together, so only the listed hits can be told apart.
+        phases = [hit_phase(hit) for hit in result.hits if hit.state == "delayed"]
+        count = phases.count(state)
+        has_more = "delayed" in result.more or result.counts["delayed"] > len(phases)
+        if has_more and not count:
             return "?"
     elif state:
-        number, more = found.counts[state], state in found.more
+        count = result.counts[state]
+        has_more = state in result.more
     else:
-        number, more = found.counts.total(), bool(found.more)
-    return f"{number:,}{'+' if more else ''}" if number else ""
-
-
-@page("POST")
-def action(request: HttpRequest, name: str) -> HttpResponse:
-    """Previews which of a search's events the action ``name`` would change. The form has their fingerprints, and a
-    POST applies the action to exactly those events. Both cover only queues that the user may change. A POST with
-    ``selected`` is a preview too, of the events whose checkboxes are in ``pick``."""
-    if name not in SEARCH_ACTIONS:
-        raise Http404(f"there is no action {name!r}")
-    given, broker = _parameters(request), watch().broker
-    if (state := given.get("state", "")) not in ("", *STATE_CHOICES):
-        raise Http404(f"there is no state {state!r}")
-    if request.method == "POST" and "selected" not in request.POST:
-        return _apply(request, name, given)
-    query = _query(request, given)
-    allowed = {queue for queue in known_queues(broker) if may_change(request.user, queue)}
-    if not allowed:
-        raise PermissionDenied
-    picked = set(request.POST.getlist("pick"))
-
-    def only(hit: SearchHit) -> bool:
-        is_picked = request.method != "POST" or hit.mark.hex() in picked
-        return is_picked and hit.queue in allowed
-
-    selection = select_events(broker, name, query, len(picked) or MAX_HITS // 5, LONG_TIMEOUT, MAX_SELECTED, only)
-    by_queue = Counter(owning_queue(queue) for queue, marks in selection.marks.items() for _ in marks)
-    context = {
-        "section": "search",
-        "verb": name.capitalize(),
-        "action": SEARCH_ACTIONS[name],
-        "total": selection.total,
-        "queues": sorted(by_queue.items()),
-        "marks": " ".join(f"{queue}:{_packed(marks)}" for queue, marks in selection.marks.items()),
-        "rows": hit_rows(selection.result.hits, query.readable),
-        "gaps": selection.result.gaps,
-        "back": search_url(**given),
-    }
-    return answer(request, "action", f"{name.capitalize()} {pluralize(selection.total, 'job')}?", context)
-
-
-def _apply(request: HttpRequest, name: str, given: dict[str, str]) -> HttpResponse:
-    watched, done = watch(), SEARCH_ACTIONS[name].done
-    parts = (part.rpartition(":") for part in request.POST.get("marks", "").split())
-    selected = {queue: _unpacked(packed) for queue, _, packed in parts}
-    if not all(may_change(request.user, queue) for queue in selected):
-        raise PermissionDenied
-    for queue in selected:
-        require_queue(watched.broker, queue)
-
-    def apply() -> int:
-        total = 0
-        for queue, marks in selected.items():
-            try:
-                number = apply_action(watched.broker, name, queue, marks)
-            except PostroomError as error:  # perhaps nobody waits for the answer any more
-                record(request, name, queue, f"{done} jobs of {queue}, but not all: {error}")
-                raise
-            finally:
-                watched.forget(queue)
-                connections.close_all()  # this thread's, which may have changed flows
-            record(request, name, queue, f"{done} {pluralize(number, 'job')} of {queue}")
-            total += number
-        return total
-
-    try:
-        number = str(in_background(apply).result(LONG_TIMEOUT))
-    except TimeoutError:
-        number = "more"
-    return redirect(search_url(**given, did=name, changed=number, of=str(sum(map(len, selected.values())))))
-
-
-def _packed(marks: set[bytes]) -> str:
-    return base64.urlsafe_b64encode(b"".join(marks)).decode()
-
-
-def _unpacked(text: str) -> set[bytes]:
-    try:
-        data = base64.urlsafe_b64decode(text)
-    except (binascii.Error, ValueError) as error:
-        raise PostroomError("the form is damaged, so nothing was changed: open the preview again") from error
-    return {data[start : start + FINGERPRINT_SIZE] for start in range(0, len(data), FINGERPRINT_SIZE)}
-
-
-def _done(request: HttpRequest) -> str:
-    """Returns the message about the action that has redirected here."""
-    its = SEARCH_ACTIONS.get(request.GET.get("did", ""))
-    changed, selected = request.GET.get("changed", "")[:9], request.GET.get("of", "")[:9]
-    if its is None or not selected.isdecimal():
+        count = result.counts.total()
+        has_more = bool(result.more)
+    if not count:
         return ""
-    if not changed.isdecimal():
-        return f"{pluralize(int(selected), 'job')} are being {its.done}. Reload this page to see how many are left."
-    rest = int(selected) - int(changed)
-    return f"{pluralize(int(changed), 'job')} {its.done}." + (
-        f" {rest:,} had started or changed meanwhile." if rest > 0 else ""
-    )
+    return f"{count:,}+" if has_more else f"{count:,}"
+
+
+def _describe_last_action(request: HttpRequest) -> str:
+    """Returns the message about the action that has redirected here."""
+    action = SEARCH_ACTIONS.get(request.GET.get("did", ""))
+    changed_text = request.GET.get("changed", "")[:MAX_COUNT_DIGITS]
+    selected_text = request.GET.get("of", "")[:MAX_COUNT_DIGITS]
+    if action is None or not selected_text.isdecimal():
+        return ""
+    selected_count = int(selected_text)
+    if not changed_text.isdecimal():
+        jobs = pluralize(selected_count, "job")
+        return f"{jobs} are being {action.done}. Reload this page to see how many are left."
+    changed_count = int(changed_text)
+    message = f"{pluralize(changed_count, 'job')} {action.done}."
+    if changed_count < selected_count:
+        message += f" {selected_count - changed_count:,} had started or changed meanwhile."
+    return message

@@ -1,4 +1,4 @@
-"""``path("queues/", include("postroom.django.dashboard.urls"))``"""
+"""The dashboard's URLs. Include them with ``path("queues/", include("postroom.django.dashboard.urls"))``."""
 
 from typing import Any
 
@@ -28,20 +28,20 @@ def _lazy_view(name: str) -> View:
 app_name = "postroom"
 urlpatterns = [
     path("", _lazy_view("overview.overview"), name="queues"),
-    path("consumers/", _lazy_view("consumers.consumers"), name="consumers"),
-    path("flows/", _lazy_view("flows.of_all_queues"), name="all_flows"),
-    path("schedules/", _lazy_view("schedules.listed"), name="schedules"),
+    path("consumers/", _lazy_view("consumers.consumer_list"), name="consumers"),
+    path("flows/", _lazy_view("flows.flow_list"), name="all_flows"),
+    path("schedules/", _lazy_view("schedules.schedule_list"), name="schedules"),
     path("schedules/<path:queue>/", _lazy_view("schedules.run_now"), name="run_schedule"),
-    path("queue/<path:queue>/waiting/", _lazy_view("waiting.waiting"), name="waiting"),
-    path("queue/<path:queue>/flows/", _lazy_view("flows.listed"), name="flows"),
-    path("queue/<path:queue>/flow/", _lazy_view("flows.one"), name="flow"),
-    path("queue/<path:queue>/", _lazy_view("queues.queue"), name="queue"),
-    path("finished/", _lazy_view("search.finished"), name="finished"),
-    path("search/", _lazy_view("search.results"), name="search"),
-    path("search/<slug:name>/", _lazy_view("search.action"), name="action"),
-    path("event/<path:queue>/", _lazy_view("event.event"), name="event"),
-    path("audit/", _lazy_view("audit.changes"), name="audit"),
-    path("dead/", _lazy_view("dead_pages.dead_letters"), name="dead"),
-    path("dead/<path:queue>/<slug:error>/", _lazy_view("dead_pages.error"), name="error"),
+    path("queue/<path:queue>/waiting/", _lazy_view("waiting.waiting_list"), name="waiting"),
+    path("queue/<path:queue>/flows/", _lazy_view("flows.queue_flow_list"), name="flows"),
+    path("queue/<path:queue>/flow/", _lazy_view("flow.flow_detail"), name="flow"),
+    path("queue/<path:queue>/", _lazy_view("queues.queue_detail"), name="queue"),
+    path("finished/", _lazy_view("search.attempt_list"), name="finished"),
+    path("search/", _lazy_view("search.search_results"), name="search"),
+    path("search/<slug:name>/", _lazy_view("search_actions.bulk_action"), name="action"),
+    path("event/<path:queue>/", _lazy_view("event.event_detail"), name="event"),
+    path("audit/", _lazy_view("audit.audit_log"), name="audit"),
+    path("dead/", _lazy_view("dead_letter_pages.error_list"), name="dead"),
+    path("dead/<path:queue>/<slug:error>/", _lazy_view("dead_letter_pages.error_detail"), name="error"),
     path("scripts/<str:name>", scripts.serve, name="script"),
 ]

@@ -9,46 +9,73 @@ from django.shortcuts import redirect
 from postroom.base.formatting import pluralize
 from postroom.base.text.printable import safe
 from postroom.base.wire.states import CancelOutcome
+from postroom.extend import Broker
 from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
 from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from postroom.operate.queue_names import require_queue
 
-from .events import hit_rows
-from .page import answer, may_see_payloads, page, record
-from .search import TIMEOUT, anywhere
-from .watch import watch
+from .event_display import build_hit_rows
+from .monitor import get_monitor
+from .page import may_see_payloads, page, record_action, render_page
+from .search import TIMEOUT, add_wildcards
 
-WAITING: Final = 50
-"""How many ready events, and how many delayed ones, the page ``waiting`` shows."""
+MAX_EVENTS: Final = 50
+"""How many ready events, and how many delayed ones, the page shows."""
 
 
 @page("POST")
-def waiting(request: HttpRequest, queue: str) -> HttpResponse:
+def waiting_list(request: HttpRequest, queue: str) -> HttpResponse:
     """Lists a queue's ready and delayed events. A POST cancels an event, or retries one or all failed events now."""
-    broker = watch().broker
+    monitor = get_monitor()
+    broker = monitor.broker
     require_queue(broker, queue)
-    if request.method == "POST":
-        event = request.POST.get("cancel", "")
-        if "retry_all" in request.POST:
-            number = retry_failed_events(broker, queue)
-            record(request, "retry", queue, f"made {pluralize(number, 'job')} of {queue} due")
-        elif retried := request.POST.get("retry"):
-            if retry_delayed_event(broker, queue, retried):
-                record(request, "retry", queue, f"made {safe(retried)} of {queue} due")
-        elif cancel_waiting_event(broker, queue, event) is not CancelOutcome.TOO_LATE:
-            record(request, "cancel", queue, f"cancelled {safe(event)} of {queue}")
-        watch().forget(queue)
-        return redirect("postroom:waiting", queue)
-    readable = cache(partial(may_see_payloads, request.user))
-    query = SearchQuery(anywhere(request.GET.get("find", "").strip()), queue, ("ready", "delayed"), readable=readable)
-    found = search_events(broker, query, WAITING, TIMEOUT)
+    if request.method != "POST":
+        return _render_list(request, broker, queue)
+    if "retry_all" in request.POST:
+        response = _retry_all(request, broker, queue)
+    elif request.POST.get("retry"):
+        response = _retry_one(request, broker, queue)
+    else:
+        response = _cancel(request, broker, queue)
+    monitor.forget(queue)
+    return response
+
+
+def _render_list(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
+    is_readable = cache(partial(may_see_payloads, request.user))
+    search_text = add_wildcards(request.GET.get("find", "").strip())
+    query = SearchQuery(search_text, queue, states=("ready", "delayed"), readable=is_readable)
+    result = search_events(broker, query, MAX_EVENTS, TIMEOUT)
+    ready_hits = [hit for hit in result.hits if hit.state == "ready"]
+    delayed_hits = [hit for hit in result.hits if hit.state == "delayed"]
     context = {
-        "ready": hit_rows((hit for hit in found.hits if hit.state == "ready"), query.readable),
-        "delayed": hit_rows((hit for hit in found.hits if hit.state == "delayed"), query.readable),
-        "may_retry": any(hit.failed for hit in found.hits if hit.state == "delayed" and hit.queue == queue),
-        "most": WAITING,
-        "gaps": found.gaps,
+        "ready": build_hit_rows(ready_hits, is_readable),
+        "delayed": build_hit_rows(delayed_hits, is_readable),
+        "may_retry": any(hit.failed for hit in delayed_hits if hit.queue == queue),
+        "limit": MAX_EVENTS,
+        "gaps": result.gaps,
     }
-    return answer(request, "waiting", "Waiting jobs", context, queue)
+    return render_page(request, "waiting", "Waiting jobs", context, queue)
+
+
+def _retry_all(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
+    count = retry_failed_events(broker, queue)
+    record_action(request, "retry", queue, f"made {pluralize(count, 'job')} of {queue} due")
+    return redirect("postroom:waiting", queue)
+
+
+def _retry_one(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
+    event_id = request.POST.get("retry", "")
+    if retry_delayed_event(broker, queue, event_id):
+        record_action(request, "retry", queue, f"made {safe(event_id)} of {queue} due")
+    return redirect("postroom:waiting", queue)
+
+
+def _cancel(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
+    event_id = request.POST.get("cancel", "")
+    if cancel_waiting_event(broker, queue, event_id) is CancelOutcome.TOO_LATE:
+        return redirect("postroom:waiting", queue)
+    record_action(request, "cancel", queue, f"cancelled {safe(event_id)} of {queue}")
+    return redirect("postroom:waiting", queue)

@@ -31,8 +31,15 @@ _lock = threading.Lock()
 
 
 class Visitor(Struct, frozen=True):
-    """A user of the application, who may see the pages. The two functions get a queue's name; None stands for the
-    default permission."""
+    """A user of the application, who may see the pages.
+
+    Attributes:
+        name: The name for the audit log.
+        is_superuser: Whether the user has a superuser's default permissions.
+        sees_payloads: Says whether the user may see the payloads of the named queue. None selects the default.
+        changes: Says whether the user may change the named queue. None selects the default.
+        csrf_token: The token for the user's forms.
+    """
 
     name: str
     is_superuser: bool
@@ -44,20 +51,23 @@ class Visitor(Struct, frozen=True):
         return self.name
 
 
-def respond(visitor: Visitor, method: str, base: str, below: str, query: str, form: bytes) -> HttpResponse:
-    """Returns the page at the path ``base + below``. The caller has checked the CSRF token, and gives each request a
-    context of its own. Raises SettingsError."""
+def respond(visitor: Visitor, method: str, base: str, subpath: str, query: str, form: bytes) -> HttpResponse:
+    """Returns the page at the path ``base + subpath``. The caller has checked the CSRF token, and gives each request
+    a context of its own. Raises SettingsError."""
     with _lock:
         _configure()
-    urls = _urls()
+    urls = _get_urlconf()
     set_script_prefix(base)
     set_urlconf(urls)
     try:
         request: Any = HttpRequest()
-        request.method, request.path, request.user = method, base + below, visitor
-        request.GET, request.POST = QueryDict(query), QueryDict(form)
-        found = resolve(below, urls)
-        return found.func(request, **found.kwargs)  # type: ignore[no-any-return]
+        request.method = method
+        request.path = base + subpath
+        request.user = visitor
+        request.GET = QueryDict(query)
+        request.POST = QueryDict(form)
+        match = resolve(subpath, urls)
+        return match.func(request, **match.kwargs)  # type: ignore[no-any-return]
     except Http404:
         return HttpResponse("There is no such page.\n", "text/plain", 404)
     except PermissionDenied:
@@ -67,7 +77,7 @@ def respond(visitor: Visitor, method: str, base: str, below: str, query: str, fo
 
 
 def render(name: str, context: dict[str, Any], visitor: Visitor) -> str:
-    return _engine().render_to_string(name, {**context, "csrf_token": visitor.csrf_token})
+    return _get_engine().render_to_string(name, {**context, "csrf_token": visitor.csrf_token})
 
 
 @register.simple_tag
@@ -92,12 +102,12 @@ def _configure() -> None:
 
 
 @cache
-def _urls() -> Any:
+def _get_urlconf() -> Any:
     return (path("", include("postroom.django.dashboard.urls")),)
 
 
 @cache
-def _engine() -> template.Engine:
+def _get_engine() -> template.Engine:
     libraries = {
         "l10n": "django.templatetags.l10n",
         "static": __name__,

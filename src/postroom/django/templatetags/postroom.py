@@ -21,28 +21,28 @@ def live_events(context: dict[str, Any], **scope: object) -> SafeString:
     """Renders the scripts that connect the page to live events and issues its token, or renders nothing if the user
     has no audience. The function LIVE_AUDIENCES gets ``scope``, with strings as values. Put the tag into the
     ``body``, which htmx and Turbo replace."""
-    audiences()  # says what is missing
-    request = _request(context, "live_events")
-    page = page_options(request, {name: str(value) for name, value in scope.items()})
-    if page is None:
+    audiences()  # This raises an error if the setting is missing.
+    request = _require_request(context, "live_events")
+    options = page_options(request, {name: str(value) for name, value in scope.items()})
+    if options is None:
         return SafeString("")
     script = format_html('<script type="module" src="{}"></script>', scripts.address("live.js"))
-    return SafeString(json_script(page, "postroom-live") + script)
+    return SafeString(json_script(options, "postroom-live") + script)
 
 
 @register.simple_tag(takes_context=True)
 def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: str) -> SafeString:
     """Renders an event's progress for this user, which the browser keeps up to date. Renders nothing without an
     id."""
-    request = _request(context, "event_progress")
+    request = _require_request(context, "event_progress")
     if not event_id:
         return SafeString("")
-    declared = find_route(queue)
-    event_id = id_for_job(declared.job, event_id)
+    route = find_route(queue)
+    event_id = id_for_job(route.job, event_id)
     return format_html(
         '<postroom-progress data-url="{}">{}</postroom-progress><script type="module" src="{}"></script>',
-        address(declared.name, event_id, user_of(request)),
-        render_ready(declared.name, event_id),
+        address(route.name, event_id, user_of(request)),
+        render_ready(route.name, event_id),
         scripts.address("progress.js"),
     )
 
@@ -50,11 +50,11 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
 @register.simple_tag(takes_context=True)
 def job_progress(context: dict[str, Any], job: Queue[Any] | str, job_id: str) -> SafeString:
     """Renders a job's progress like ``event_progress``."""
-    _request(context, "job_progress")
+    _require_request(context, "job_progress")
     return event_progress(context, job, job_id)
 
 
-def _request(context: dict[str, Any], tag: str) -> Any:
+def _require_request(context: dict[str, Any], tag: str) -> Any:
     request = context.get("request")
     if not hasattr(request, "live_since"):
         raise PostroomError(

@@ -24,32 +24,42 @@ register.filter("word", word)
 
 
 @register.filter
-def call(its: "DisplayedCall") -> str:
+def call(displayed_call: "DisplayedCall") -> str:
     """Writes a job's name in bold, and its arguments if they may be shown."""
-    return format_html("<b>{}</b>{}", its.name, "" if its.arguments is None else f"({its.arguments})")
+    if displayed_call.arguments is None:
+        return format_html("<b>{}</b>", displayed_call.name)
+    return format_html("<b>{}</b>({})", displayed_call.name, displayed_call.arguments)
 
 
 @register.filter
 def subject(name: str) -> str:
     """Writes the subject of a problem. A flow's internal queue reads like ``orders (steps)``."""
     flow = owning_queue(name)
-    return name if flow == name else f"{flow} ({name.rpartition('.')[2]})"
+    if flow == name:
+        return name
+    role = name.rpartition(".")[2]
+    return f"{flow} ({role})"
 
 
 @register.filter
-def moment(seconds: float | None) -> str:
+def moment(timestamp: float | None) -> str:
     """Writes a Unix time as the server's local time, with its zone."""
-    return formatting.format_time(seconds, zone=True)
+    return formatting.format_time(timestamp, zone=True)
 
 
 @register.filter
-def relative(seconds: float | None) -> str:
+def relative(timestamp: float | None) -> str:
     """Writes a Unix time as ``3 min ago`` or ``in 2 h 5 min``, with the exact time as its title."""
-    if seconds is None:
+    if timestamp is None:
         return formatting.UNKNOWN
-    ahead = seconds - time.time()
-    distance = abs(ahead) if abs(ahead) < 60 else abs(ahead) // 60 * 60
-    words = (
-        "now" if distance < 1 else ("in {}" if ahead > 0 else "{} ago").format(formatting.format_duration(distance))
-    )
-    return format_html('<time title="{}">{}</time>', moment(seconds), words)
+    now = time.time()
+    distance = abs(timestamp - now)
+    if distance >= 60:
+        distance = distance // 60 * 60  # Only whole minutes are shown.
+    if distance < 1:
+        words = "now"
+    elif timestamp > now:
+        words = f"in {formatting.format_duration(distance)}"
+    else:
+        words = f"{formatting.format_duration(distance)} ago"
+    return format_html('<time title="{}">{}</time>', moment(timestamp), words)

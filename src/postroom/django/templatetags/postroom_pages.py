@@ -26,21 +26,22 @@ def postroom_pages(context: RequestContext) -> dict[str, Any]:
     user = getattr(request, "user", None)
     pages = []
     for title, view, setting in PAGES:
-        address = _address(view)
+        address = _find_address(view)
         if address and allowed(setting, getattr(user, "is_staff", False), user):
-            pages.append((title, address, request.path.startswith(address)))
+            is_current = request.path.startswith(address)
+            pages.append((title, address, is_current))
     return {"pages": pages}
 
 
-def _address(view: str) -> str:
+def _find_address(view: str) -> str:
     """Returns the URL of one of our pages; empty if the project lacks it. If the project uses the same namespace
     itself, it can include ours with a prefix: ``include(…, namespace="postroom_activity")``."""
     for name in (f"postroom_{view}", view):
         try:
             address = reverse(name)
-            found = resolve("/" + address.removeprefix(get_script_prefix()))
+            match = resolve("/" + address.removeprefix(get_script_prefix()))
         except (NoReverseMatch, Resolver404):
             continue
-        if found.func.__module__.startswith("postroom."):
+        if match.func.__module__.startswith("postroom."):
             return address
     return ""

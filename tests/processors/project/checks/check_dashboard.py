@@ -25,7 +25,7 @@ from postroom.core.consumer.recording.metrics_records import (
     Outcomes,
 )
 from postroom.core.runtime.runtime import broker, current
-from postroom.django.dashboard.watch import watch
+from postroom.django.dashboard.monitor import get_monitor
 from postroom.operate.events.dead import apply_to_dead_letters
 from testbed.waiting import PATIENCE, eventually
 
@@ -44,7 +44,7 @@ def order(text: str) -> None:
 def _site(postroom: Any, settings: Any, db: None, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.EMAIL_BACKEND = "postroom.processors.email.EmailBackend"
     # These pages show what they have found after a fraction of a second, which on a busy machine may be nothing.
-    for limit in ("search.TIMEOUT", "waiting.TIMEOUT", "event.TIMEOUT", "dead_letters.PAGE_TIMEOUT"):
+    for limit in ("search.TIMEOUT", "waiting.TIMEOUT", "event.TIMEOUT", "dead_letter_cache.PAGE_TIMEOUT"):
         monkeypatch.setattr(f"postroom.django.dashboard.{limit}", PATIENCE)
 
 
@@ -184,7 +184,7 @@ def test_many_letters_are_moved_after_the_answer(
         "postroom.operate.events.dead.apply_to_dead_letters",
         lambda *which: answered.wait(PATIENCE) and apply_to_dead_letters(*which),
     )
-    monkeypatch.setattr("postroom.django.dashboard.dead_pages.MOVE_TIMEOUT", 0)
+    monkeypatch.setattr("postroom.django.dashboard.dead_letter_pages.MOVE_TIMEOUT", 0)
     assert "The rest are still being processed" in root.post(error, {"requeue": "all"}, follow=True).content.decode()
     answered.set()
     eventually(lambda: broker().figures("orders").ready == 500)
@@ -283,7 +283,7 @@ def test_a_key_is_limited_paused_and_resumed(root, staff, postroom):
 @pytest.mark.medium
 def test_a_held_queue_says_why_it_waits_and_can_be_resumed(root, postroom):
     broker().queue("orders").held_until = broker().clock() + 600
-    watch().forget("orders")
+    get_monitor().forget("orders")
     page = text(root, "/queues/queue/orders/")
     assert "This queue is held for another" in page
     assert 'name="resume"' in page

@@ -28,7 +28,7 @@ from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore
 from postroom.core.runtime.extension import PlannedSchedule
 from postroom.core.runtime.runtime import broker, current, swap
-from postroom.django.dashboard.watch import watch
+from postroom.django.dashboard.monitor import get_monitor
 from postroom.django.schedules.models import Schedule
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
@@ -176,7 +176,7 @@ def test_a_worker_that_has_died_is_remembered(staff: Client, monkeypatch: pytest
     alive = ConsumerReport("consumer all (pid 4004) on web-1", "orders", 99, 1, None, 0, 0, 0, None, None)
     # It is stopping, so only a question that waits for everyone finds it.
     monkeypatch.setattr(type(broker()), "reports", lambda *_, everyone=False: [alive] if everyone else [])
-    assert watch().history.wait(PATIENCE)
+    assert get_monitor().metrics.wait(PATIENCE)
     former = text(staff, "/queues/consumers/").partition("Former workers")[2]
     rows = re.findall(r"web-1 <span[^>]*>(\w+)</span><small>pid (\d+)", former)
     assert rows == [("lost", "4002"), ("lost", "4001"), ("stopped", "4003")]
@@ -189,7 +189,7 @@ def test_the_overview_shows_a_whole_error_to_those_who_may_see_payloads(root: Cl
     assert "KeyError: 'postcode'" in unescape(text(root, "/queues/"))
     assert "KeyError" in text(staff, "/queues/")
     assert "postcode" not in text(staff, "/queues/")
-    assert "postcode" not in str(watch().snapshot.get().problems)
+    assert "postcode" not in str(get_monitor().snapshot.get().problems)
 
 
 def test_a_queue_that_the_broker_cannot_list_has_a_page(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -300,7 +300,7 @@ def test_the_flows_of_all_queues_are_listed_with_their_payloads(
 ) -> None:
     queue_json_publish("offers", "bob", event_id="offer-2")
     postroom.drain(timeouts=False)
-    watch().forget("offers")
+    get_monitor().forget("offers")
     assert re.findall(r"&quot;(\w+)&quot;\)</a>", text(root, "/queues/flows/")) == ["ada", "bob"]
     assert "No flow is dead." in text(root, "/queues/flows/?state=dead")
     assert "offer-2" in text(staff, "/queues/flows/")

@@ -1,0 +1,130 @@
+"""Groups the dead letters of all queues, in the background: there may be hundreds of thousands."""
+
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from concurrent.futures import wait
+from functools import partial
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.system.threads import in_background
+from postroom.errors import PostroomError
+from postroom.extend import Broker
+from postroom.operate.events.dead import LetterGroup, choose_dead_letters, group_dead_letters
+
+PAGE_TIMEOUT: Final = 0.2
+"""Seconds that a page waits until the dead letters are read."""
+COOLDOWN_FACTOR: Final = 10
+"""A queue's dead letters are not read again for this multiple of the time that reading them took."""
+
+ProgressCallback = Callable[[int], None]
+"""Is called with the number of dead letters that are read so far."""
+
+
+class DeadLetterScan:
+    """Calls ``read`` in the background, and follows how many of the ``total_count`` dead letters it has read.
+
+    Attributes:
+        has_ended: Whether ``read`` has returned or failed.
+        error: Why the scan has ended early, or an empty string.
+    """
+
+    def __init__(self, total_count: int, read: Callable[[ProgressCallback], object]) -> None:
+        self.has_ended = False
+        self.error = ""
+        self._total_count = total_count
+        self._read_count = 0
+        self._read = read
+        self._future = in_background(self._run)
+
+    @property
+    def progress(self) -> str:
+        """A sentence that says how many dead letters are read so far. It is empty when the scan has ended."""
+        if self.has_ended:
+            return ""
+        return f"{self._read_count:,} of {self._total_count:,} dead letters are read so far."
+
+    def wait(self) -> None:
+        """Waits up to ``PAGE_TIMEOUT`` for the scan to end."""
+        wait([self._future], PAGE_TIMEOUT)
+
+    def _run(self) -> None:
+        try:
+            self._read(self._set_read_count)
+        except PostroomError as error:
+            self.error = str(error)
+        finally:
+            self.has_ended = True
+
+    def _set_read_count(self, count: int) -> None:
+        self._read_count = count
+
+
+class _CachedGroups(Struct, frozen=True):
+    """The grouped dead letters of a queue. They are not read again before the monotonic time ``cooldown_end``."""
+
+    letter_count: int = 0
+    groups: list[LetterGroup] = []
+    cooldown_end: float = 0.0
+
+
+class DeadLetterCache:
+    """Caches the dead letters of each queue, grouped by their errors."""
+
+    def __init__(self, broker: Broker) -> None:
+        self.latest_scan: DeadLetterScan | None = None
+        self._broker = broker
+        self._lock = threading.Lock()
+        self._entries: defaultdict[str, _CachedGroups] = defaultdict(_CachedGroups)
+
+    def get_groups(self, letter_counts: Mapping[str, int]) -> list[LetterGroup]:
+        """Returns the groups of dead letters in some queues, the latest first.
+
+        ``letter_counts`` says how many dead letters each of the queues has now. A queue whose count has changed is
+        read again in the background. This waits at most ``PAGE_TIMEOUT`` for that, so the groups may be out of date.
+        """
+        with self._lock:
+            changed_counts = {
+                queue: count for queue, count in letter_counts.items() if self._needs_scan(queue, count)
+            }
+            is_idle = self.latest_scan is None or self.latest_scan.has_ended
+            if changed_counts and is_idle:
+                self.latest_scan = DeadLetterScan(sum(changed_counts.values()), partial(self._read, changed_counts))
+        if self.latest_scan is not None:
+            self.latest_scan.wait()
+        groups = []
+        for queue, count in letter_counts.items():
+            if count:
+                groups.extend(self._entries[queue].groups)
+        groups.sort(key=lambda group: group.latest.died or 0.0)
+        groups.reverse()
+        return groups
+
+    def forget(self, queue: str) -> None:
+        """Drops the cached groups of a queue whose dead letters have changed."""
+        with self._lock:
+            self._entries.pop(queue, None)
+
+    def _needs_scan(self, queue: str, letter_count: int) -> bool:
+        entry = self._entries[queue]
+        return letter_count != entry.letter_count and time.monotonic() >= entry.cooldown_end
+
+    def _read(self, letter_counts: Mapping[str, int], report_progress: ProgressCallback) -> None:
+        count_in_earlier_queues = 0
+
+        def report_total_progress(count: int) -> None:
+            report_progress(count_in_earlier_queues + count)
+
+        for queue, letter_count in letter_counts.items():
+            started_at = time.monotonic()
+            old_entry = self._entries[queue]
+            groups = group_dead_letters(self._broker, [queue], choose_dead_letters(), report_total_progress)
+            ended_at = time.monotonic()
+            cooldown = COOLDOWN_FACTOR * (ended_at - started_at)
+            with self._lock:
+                if self._entries[queue] is old_entry:  # Otherwise somebody has changed the dead letters meanwhile.
+                    self._entries[queue] = _CachedGroups(letter_count, groups, cooldown_end=ended_at + cooldown)
+            count_in_earlier_queues += letter_count

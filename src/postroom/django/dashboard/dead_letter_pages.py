@@ -1,0 +1,210 @@
+"""The pages that list dead letters by error, and requeue or drop them."""
+
+import logging
+from typing import Any, Final
+
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.urls import reverse
+
+from postroom.base.formatting import pluralize
+from postroom.base.policy.error_groups import extract_exception, prefix_with_step
+from postroom.base.system.threads import in_background
+from postroom.base.text.printable import safe
+from postroom.errors import PostroomError
+from postroom.extend import owning_queue
+from postroom.operate.events.dead import (
+    LetterGroup,
+    choose_dead_letters,
+    drop_dead_letters,
+    replace_dead_letter,
+    requeue_dead_letters,
+)
+
+from .calls import describe_call
+from .event_display import build_letter_context, format_error
+from .monitor import get_monitor
+from .page import format_reason, may_see_payloads, page, record_action, render_page
+from .search import add_wildcards, search_url
+
+log = logging.getLogger("postroom")
+
+MOVE_TIMEOUT: Final = 10.0
+"""Seconds that a request waits until dead letters are moved. Web servers kill much longer requests."""
+GONE_MESSAGE: Final = "This dead letter is gone: somebody has requeued or dropped it."
+MAX_ERRORS: Final = 200
+MAX_COUNT_DIGITS: Final = 9
+
+
+@page()
+def error_list(request: HttpRequest) -> HttpResponse:
+    """Lists the dead letters of all queues or of ``?queue``, grouped by queue, name and error. ``?find`` redirects to
+    the search."""
+    if search_text := request.GET.get("find", "").strip():
+        return redirect(search_url(q=add_wildcards(search_text), state="dead"))
+    queue = request.GET.get("queue", "")
+    cache = get_monitor().dead_letters
+    groups = cache.get_groups(_count_dead_letters(queue))
+    context = {
+        "live": True,
+        "rows": [_build_group_row(group, request.user) for group in groups[:MAX_ERRORS]],
+        "selected_queue": queue,
+        "error_count": len(groups),
+        "scan_progress": cache.latest_scan.progress if cache.latest_scan else "",
+        "scan_error": cache.latest_scan.error if cache.latest_scan else "",
+        "notice": _describe_last_action(request),
+    }
+    return render_page(request, "dead", "Dead letters", context)
+
+
+def _build_group_row(group: LetterGroup, user: Any) -> dict[str, Any]:
+    with_payload = may_see_payloads(user, group.queue)
+    _, _, latest_body = group.died[-1]
+    return {
+        "group": group,
+        "reason": _format_group_reason(group, with_payload=with_payload),
+        "call": describe_call(group.queue, group.latest.name, latest_body, with_payload=with_payload),
+    }
+
+
+def _format_group_reason(group: LetterGroup, *, with_payload: bool) -> str:
+    """Says why the latest job of a group has become a dead letter."""
+    reason = group.latest.reason
+    step = group.latest.step
+    if step:
+        error = format_error(extract_exception(reason, step), with_payload=with_payload)
+        return prefix_with_step(safe(step), error)
+    if with_payload and group.latest.attempts <= 1:
+        reason = extract_exception(reason)
+    return format_reason(reason, with_payload=with_payload)
+
+
+def _count_dead_letters(queue: str) -> dict[str, int]:
+    """Counts the dead letters of ``queue`` and its flow's steps, or of each queue if the name is empty.
+    Raises PostroomError if the broker is unavailable."""
+    snapshot = get_monitor().get_snapshot_with(queue)
+    snapshot.require_broker()
+    states = snapshot.listing.queues
+    if queue:
+        states = [state for state in states if queue in (state.queue, owning_queue(state.queue))]
+    return {state.queue: state.figures.dead for state in states if state.figures}
+
+
+@page("POST")
+def error_detail(request: HttpRequest, queue: str, error: str) -> HttpResponse:
+    """Lists a queue's dead letters of one group, whose id is ``error``, and shows ``?letter`` or the latest in
+    full. A POST requeues or drops them, or requeues one with an edited payload."""
+    if request.method != "POST":
+        return _render_group(request, queue, error)
+    if "edit" not in request.POST:
+        return _requeue_or_drop(request, queue, error)
+    payload = request.POST.get("payload", "")
+    try:
+        _replace_payload(request, queue, request.POST["edit"], payload)
+    except PostroomError as refusal:
+        return _render_group(request, queue, error, edited_payload=payload, problem=str(refusal))
+    return redirect(f"{reverse('postroom:dead')}?requeued=1")
+
+
+def _render_group(
+    request: HttpRequest, queue: str, group_id: str, *, edited_payload: str | None = None, problem: str = ""
+) -> HttpResponse:
+    """Renders the page of a group of dead letters. ``problem`` says why ``edited_payload`` was refused."""
+    monitor = get_monitor()
+    groups = monitor.dead_letters.get_groups(_count_dead_letters(queue))
+    groups_by_id = {group.error: group for group in groups if group.queue == queue}
+    group = groups_by_id.get(group_id)
+    if group is None:
+        return redirect("postroom:dead")
+    letter_id = request.POST.get("edit") or request.GET.get("letter") or group.latest.id
+    letter = monitor.broker.dead_letter(queue, letter_id)
+    if letter is None:
+        monitor.forget(queue)
+        return redirect(f"{reverse('postroom:dead')}?gone=1")
+    with_payload = may_see_payloads(request.user, queue)
+    call = describe_call(queue, group.latest.name, letter.body, with_payload=with_payload)
+    rows: list[dict[str, Any]] = []
+    for event_id, died_at, body in reversed(group.died):
+        row_call = describe_call(queue, group.latest.name, body, with_payload=with_payload)
+        rows.append({"id": event_id, "died_at": died_at, "call": row_call})
+    context = {
+        "call": call,
+        "reason": _format_group_reason(group, with_payload=with_payload),
+        "letters": rows,
+        "until": repr(max(row["died_at"] or 0.0 for row in rows)),
+        "count": group.count,
+        **build_letter_context(queue, letter, with_payload=with_payload),
+        "edited_payload": edited_payload,
+        "problem": problem,
+    }
+    return render_page(request, "dead_letter", f"Dead letters of {call.name}", context, queue)
+
+
+def _replace_payload(request: HttpRequest, queue: str, event: str, payload: str) -> None:
+    """Requeues a dead letter with another payload, and records that in the audit log. Raises PermissionDenied if the
+    user may not see payloads, and PostroomError if the letter is gone or the payload cannot be published."""
+    if not may_see_payloads(request.user, queue):
+        raise PermissionDenied
+    broker = get_monitor().broker
+    letter = broker.dead_letter(queue, event)
+    if letter is None:
+        raise PostroomError(GONE_MESSAGE)
+    new_id = replace_dead_letter(broker, queue, letter, payload)
+    get_monitor().forget(queue)
+    record_action(
+        request, "requeue", queue, f"requeued dead letter {safe(event)} of {queue} with another payload, as {new_id}"
+    )
+
+
+def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str) -> HttpResponse:
+    """Requeues or drops the selected letters, or all with this error that the page has counted, and redirects to the
+    list. After ``MOVE_TIMEOUT`` it redirects anyway, and the work continues in the background."""
+    if "drop" in request.POST:
+        action = "drop"
+        past_tense = "dropped"
+        move = drop_dead_letters
+    else:
+        action = "requeue"
+        past_tense = "requeued"
+        move = requeue_dead_letters
+    try:
+        until = float(request.POST.get("until", "inf"))
+    except ValueError:
+        raise PostroomError("the form is damaged, so nothing was changed: open the page again") from None
+    if request.POST.get(action) == "all":
+        chooser = choose_dead_letters(group=group_id, until=until)
+    else:
+        chooser = choose_dead_letters(group=group_id, ids=request.POST.getlist("id"))
+    monitor = get_monitor()
+
+    def move_and_record() -> int:
+        try:
+            moved_count = move(monitor.broker, [queue], chooser)
+        except PostroomError as error:  # perhaps nobody waits for the answer any more
+            log.warning("dashboard: not all dead letters of %s are %s: %s", queue, past_tense, error)
+            raise
+        finally:
+            monitor.forget(queue)
+        record_action(request, action, queue, f"{past_tense} {pluralize(moved_count, 'dead letter')} of {queue}")
+        return moved_count
+
+    try:
+        moved_count = in_background(move_and_record).result(MOVE_TIMEOUT)
+    except TimeoutError:
+        return redirect(f"{reverse('postroom:dead')}?continues=1")
+    return redirect(f"{reverse('postroom:dead')}?{past_tense}={moved_count}")
+
+
+def _describe_last_action(request: HttpRequest) -> str:
+    """Returns the message about the preceding POST, which has redirected here."""
+    for past_tense in ("requeued", "dropped"):
+        number = request.GET.get(past_tense, "")
+        if number.isdecimal() and len(number) <= MAX_COUNT_DIGITS:
+            return f"{pluralize(int(number), 'dead letter')} {past_tense}."
+    if "continues" in request.GET:
+        return (
+            "There are many dead letters. The rest are still being processed: reload this page to see how many are"
+            " left."
+        )
+    return GONE_MESSAGE if "gone" in request.GET else ""

@@ -1,0 +1,245 @@
+"""The page that shows one flow as a timeline of its steps, and the actions on that flow."""
+
+import time
+from typing import Any, Final
+
+from django.http import HttpRequest, HttpResponse, QueryDict
+from django.shortcuts import redirect
+from django.urls import reverse
+from msgspec import Struct, structs
+
+from postroom.base.policy.error_groups import extract_exception, failed_step, prefix_with_step
+from postroom.base.text.printable import safe, safe_lines
+from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.states import CancelOutcome
+from postroom.errors import BrokerError, PostroomError
+from postroom.extend import Broker
+from postroom.extensions.flows.signals import has_flow, notify_flow
+from postroom.operate.events.cancel import cancel_waiting_event
+from postroom.operate.events.dead import choose_dead_letters, error_group_id, requeue_dead_letters
+from postroom.operate.events.flow_details import (
+    FlowDetails,
+    FlowStep,
+    flow_start_event,
+    inspect_flow,
+)
+from postroom.operate.events.flows import (
+    Flow,
+    find_flow,
+    rewind_to_step,
+)
+from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
+from postroom.operate.queue_names import require_queue
+
+from .chart import format_precise_duration
+from .event_display import format_error, format_full_payload
+from .monitor import get_monitor
+from .page import format_reason, may_see_payloads, page, record_action, render_page
+
+HISTORY_DELAY: Final = 30.0
+"""Seconds after a flow's end for which its page waits for the history to have its steps."""
+MIN_BAR_WIDTH: Final = 0.5
+"""The width of the shortest step in the timeline, in percent."""
+NOT_FOUND_MESSAGE: Final = (
+    "There is no flow whose id begins with this: it ended long ago, was deleted, or has not begun."
+)
+
+
+class FlowAction(Struct, frozen=True):
+    """How an action is reported: with ``past_tense`` in the audit log, and with ``notice`` to the user."""
+
+    past_tense: str
+    notice: str
+
+
+ACTIONS: Final = {
+    "requeue": FlowAction("requeued", "It continues from the failed step."),
+    "retry": FlowAction("retried", "It is tried again now."),
+    "notify": FlowAction("notified", "The notification is on its way."),
+    "stop": FlowAction("stopped", "Its step is being stopped, and it will be a dead letter."),
+    "cancel": FlowAction("cancelled", "It is cancelled."),
+    "rewind": FlowAction("rewound", "It runs again from that step."),
+}
+
+
+@page("POST")
+def flow_detail(request: HttpRequest, queue: str) -> HttpResponse:
+    """Shows the flow whose id begins with ``?id``. A POST runs one of ``ACTIONS``."""
+    broker = get_monitor().broker
+    require_queue(broker, queue)
+    if request.method != "POST":
+        return _render_flow(request, broker, queue)
+    flow_id = request.POST.get("flow", "")
+    action = request.POST.get("do", "")
+    try:
+        was_applied = _apply_action(broker, queue, flow_id, action, request.POST)
+    except BadBody as error:
+        return _render_flow(request, broker, queue, problem=f"this is not JSON: {error}")
+    if not was_applied:
+        raise PostroomError(f"flow {flow_id} has moved on in the meantime: check its current state")
+    get_monitor().forget(queue)
+    description = f"{ACTIONS[action].past_tense} flow {safe(flow_id)} of {queue}"
+    if action == "rewind":
+        description += f" to step {safe(request.POST.get('step', ''))}"
+    record_action(request, action, queue, description)
+    return redirect(reverse("postroom:flow", args=[queue], query={"id": flow_id, "done": action}))
+
+
+def _apply_action(broker: Broker, queue: str, flow_id: str, action: str, form: QueryDict) -> bool:
+    """Applies one of ``ACTIONS`` to a flow, or returns False if it no longer applies. Raises BadBody if the value of
+    a notification is not JSON."""
+    match action:
+        case "requeue":
+            return requeue_dead_letters(broker, [queue], choose_dead_letters(ids=[flow_id])) > 0
+        case "retry":
+            return retry_delayed_event(broker, queue, flow_id)
+        case "notify":
+            value = parse(form.get("value", "").encode() or b"null")
+            notify_flow(queue, flow_id, form.get("notification", ""), value)
+            return True
+        case "stop":
+            return bool(stop_running_event(broker, queue, flow_id))
+        case "cancel":
+            return cancel_waiting_event(broker, queue, flow_id) is not CancelOutcome.TOO_LATE
+        case "rewind":
+            flow = find_flow(broker, queue, flow_id)
+            if flow is None or repr(flow.since) != form.get("version"):
+                return False
+            rewind_to_step(broker, queue, flow_id, form.get("step", ""), flow.since)
+            return True
+        case _:
+            return False
+
+
+def _render_flow(request: HttpRequest, broker: Broker, queue: str, problem: str = "") -> HttpResponse:
+    """Renders the page. ``problem`` says why the value of a posted notification was refused."""
+    id_prefix = request.GET.get("id", "").strip()
+    last_action = ACTIONS.get(request.GET.get("done", ""))
+    context = {
+        "problem": problem,
+        "value": request.POST.get("value", ""),
+        "chosen_notification": request.POST.get("notification", ""),
+        "notice": last_action.notice if last_action else "",
+        "lookup_error": NOT_FOUND_MESSAGE,
+        "error_group": "",
+        "payload": "",
+    }
+    try:
+        details = inspect_flow(broker, queue, id_prefix)
+    except BrokerError:
+        raise
+    except PostroomError as error:  # Several ids have this prefix.
+        details = None
+        context["lookup_error"] = str(error)
+    if details is None:
+        return render_page(request, "flow", id_prefix, context, queue)
+
+    event = details.event
+    if event is not None and event.state == "dead":
+        context["error_group"] = error_group_id(event.error, event.name, event.step)
+    start_event = flow_start_event(broker, details.flow)
+    if not may_see_payloads(request.user, queue):
+        details = _redact_details(details)
+    elif start_event:
+        context["payload"] = format_full_payload(start_event.body)
+    published_at = start_event.published if start_event else details.published
+    context |= _build_flow_context(details, published_at)
+    return render_page(request, "flow", id_prefix, context, queue)
+
+
+def redact_flow(flow: Flow) -> Flow:
+    """Returns a copy of a flow without the message of its error, which may quote a payload."""
+    if step := failed_step(flow.error):
+        error_type = format_error(extract_exception(flow.error, step), with_payload=False)
+        return structs.replace(flow, error=prefix_with_step(step, error_type))
+    return structs.replace(flow, error=format_reason(flow.error, with_payload=False))
+
+
+def _redact_details(details: FlowDetails) -> FlowDetails:
+    """Returns a copy without results, tracebacks, progress and the messages of errors, which may quote payloads."""
+    steps = [_redact_step(step) for step in details.steps]
+    event = details.event
+    if event is not None:
+        error = format_reason(event.error, with_payload=False)
+        event = structs.replace(event, error=error, traceback="", progress=None)
+    return structs.replace(details, flow=redact_flow(details.flow), steps=steps, event=event)
+
+
+def _redact_step(step: FlowStep) -> FlowStep:
+    parts = tuple(_redact_step(part) for part in step.parts)
+    error = format_reason(step.error, with_payload=False)
+    return structs.replace(step, result="", error=error, traceback="", parts=parts)
+
+
+def _build_flow_context(details: FlowDetails, published_at: float | None) -> dict[str, Any]:
+    flow = details.flow
+    event = details.event
+    failed_steps = details.failed_steps if flow.state == "done" else []
+    if flow.state == "dead":
+        level = "critical"
+    elif failed_steps or (event and event.error):
+        level = "warning"
+    else:
+        level = "ok"
+    is_suspended = flow.state in ("waiting", "sleeping")
+    is_delayed = event is not None and event.state == "delayed"
+    is_active = event is not None and event.state not in ("dead", "delayed")
+    awaits_history = bool(details.gap) and (flow.age or 0.0) < HISTORY_DELAY
+    return {
+        "live": True,
+        "flow": flow,
+        "level": level,
+        "situation": details.situation,
+        "failed_steps": failed_steps,
+        "gap": details.gap,
+        "published": published_at,
+        "steps": _build_timeline(details, published_at),
+        "version": repr(flow.since),
+        "checkpoints": details.checkpoints,
+        "event": event,
+        "traceback": safe_lines(event.traceback.rstrip()) if event else "",
+        "may_notify": bool(flow.notification) and has_flow(flow.queue),
+        "may_cancel": (is_suspended or is_delayed) and not flow.cancelling,
+        # Looking for an event that no consumer has can take long, so the page does not repeat that without need.
+        "needs_updates": is_suspended or is_active or awaits_history,
+    }
+
+
+def _build_timeline(details: FlowDetails, published_at: float | None) -> list[dict[str, Any]]:
+    """Places each step on the time since the flow began, in percent. A checkpoint has only the time at which its
+    step ended, so a finished step's bar begins where the one before ends, and includes the wait for a worker."""
+    if not details.steps:
+        return []
+    flow_start = min(step.at for step in details.steps)
+    if published_at is not None and details.has_all_steps:
+        flow_start = min(flow_start, published_at)
+    flow_end = time.time()
+    if details.flow.state == "dead" and details.flow.since:
+        flow_end = details.flow.since
+
+    spans = []
+    previous_time = flow_start
+    for step in details.steps:
+        if step.state == "begun":
+            spans.append((step.at, max(flow_end, step.at)))
+        else:
+            spans.append((previous_time, step.at))
+        previous_time = step.at
+    total_duration = max(end for _, end in spans) - flow_start
+    if total_duration == 0:
+        total_duration = 1.0
+
+    rows = []
+    for step, (start, end) in zip(details.steps, spans, strict=True):
+        position = (start - flow_start) / total_duration * 100
+        width = (end - start) / total_duration * 100
+        row = {
+            "step": step,
+            "duration": format_precise_duration(end - start) if end > start else "",
+            "x": f"{min(100 - MIN_BAR_WIDTH, position):.2f}",
+            "width": f"{max(MIN_BAR_WIDTH, width):.2f}",
+            "outcome": step.outcome,
+            "traceback": safe_lines(step.traceback.rstrip()),
+        }
+        rows.append(row)
+    return rows

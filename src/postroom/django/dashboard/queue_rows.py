@@ -1,0 +1,108 @@
+"""Builds the row that shows a queue's status and numbers."""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from django.urls import reverse
+from django.utils.html import format_html_join
+from msgspec import structs
+
+from postroom.base.bottlenecks import describe_bottleneck
+from postroom.base.formatting import format_count, format_duration, pluralize
+from postroom.base.problem import Problem
+from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.queue_summary import QueueSummary
+
+from .badges import ACTIVE, BUSY_RATE, IDLE, StatusBadge
+from .chart import build_sparkline
+from .groups import QueueGroup, read_group_activity
+from .monitor import Snapshot
+from .numbers import Links, build_hour_numbers, build_state_numbers, make_number
+from .problem_rows import get_problem_label
+from .releases import find_slowdown
+
+_CELL: Final = '<td class="number {level}" data-name="{name}"><a href="{address}">{text}</a></td>'
+"""A ``Number`` in a queue's row. A template would take several times as long for a page's 1,100 cells."""
+
+
+def build_queue_row(
+    group: QueueGroup,
+    problem: Problem | None,
+    snapshot: Snapshot,
+    metrics: MetricsReader,
+    links: Links,
+    *,
+    with_sleeping: bool,
+) -> dict[str, Any]:
+    """Returns the row of a queue or a flow. ``problem`` is its worst one. ``with_sleeping`` adds the
+    number of sleeping flows."""
+    queue = group.name
+    summaries = [snapshot.summaries[name] for name in group.queues]
+    own_summary = snapshot.summaries[queue]
+    activity = read_group_activity(group, metrics.last_hour)
+    oldest_age = max((summary.oldest_age for summary in summaries if summary.oldest_age is not None), default=None)
+    backlog_reports = []
+    for part, summary in zip(group.parts, summaries, strict=True):
+        if summary.has_backlog:
+            backlog_reports.extend(part.reports)
+    current_numbers = build_state_numbers(group, snapshot, links, with_sleeping=with_sleeping)
+    ready_url = current_numbers[0].address
+    current_numbers.append(
+        make_number("Workers", format_count(own_summary.workers), links.to("consumers", queue=queue))
+    )
+    current_numbers.append(make_number("Oldest", format_duration(oldest_age), ready_url))
+    hour_numbers = build_hour_numbers(activity if metrics.has_last_hour else None, queue, links)
+    postponed_count = sum(summary.postponed for summary in summaries)
+    return {
+        "name": queue,
+        "is_flow": group.is_flow,
+        "address": reverse("postroom:queue", args=[queue]),
+        "badge": _choose_badge(group, problem),
+        "now": current_numbers,
+        "hour": hour_numbers,
+        "cells": format_html_join("", _CELL, map(structs.asdict, current_numbers + hour_numbers)),
+        "chart": build_sparkline(activity),
+        "slower": find_slowdown(metrics, queue),
+        "time_to_clear": _format_time_to_clear(summaries),
+        "held_back": describe_bottleneck(backlog_reports),
+        "dropped": sum(interval.dropped for interval in activity.intervals),
+        "prefetched": sum(summary.prefetched for summary in summaries),
+        "postponed": pluralize(postponed_count, "postponed job") if postponed_count else "",
+        "waiting_flows": pluralize(own_summary.waiting_flows, "waiting flow") if own_summary.waiting_flows else "",
+    }
+
+
+def _format_time_to_clear(summaries: Sequence[QueueSummary]) -> str:
+    """Returns the rounded estimate of when all these queues are empty. There is none while a backlog is paused."""
+    backlogs = [summary for summary in summaries if summary.has_backlog]
+    seconds = max((backlog.time_to_clear or 0.0 for backlog in backlogs), default=0.0)
+    if seconds < 1 or any(backlog.is_paused for backlog in backlogs):
+        return ""
+    minutes = seconds / 60
+    if minutes >= 2:
+        seconds = round(minutes, 0) * 60
+    return format_duration(seconds)
+
+
+def _choose_badge(group: QueueGroup, problem: Problem | None) -> StatusBadge:
+    """Returns the badge that names a group's worst problem, or else says what the group is doing."""
+    if problem is not None:
+        return StatusBadge(problem.level.name.lower(), get_problem_label(problem))
+    if any(part.error is not None for part in group.parts):
+        return StatusBadge("unknown", "not known")
+    all_figures = [part.figures for part in group.parts if part.figures]
+    if not all_figures:
+        return StatusBadge("neutral", "not used yet")
+    if any(figures.paused for figures in all_figures):
+        return StatusBadge("warning", "paused")
+    if held_for := max(part.held_for for part in group.parts):
+        return StatusBadge("warning", f"held for {format_duration(held_for)}")
+    if any(figures.ready and not figures.consumers for figures in all_figures):
+        return StatusBadge("warning", "no workers")
+    if not any(figures.consumers for figures in all_figures):
+        return StatusBadge("neutral", "no workers")
+    has_jobs = any(figures.ready or figures.in_hand for figures in all_figures)
+    highest_rate = max(figures.rate or 0.0 for figures in all_figures)
+    if has_jobs or highest_rate >= BUSY_RATE or any(part.put_off for part in group.parts):
+        return ACTIVE
+    return IDLE

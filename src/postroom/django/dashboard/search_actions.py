@@ -1,0 +1,126 @@
+"""Previews an action on the events that a search has found, and applies it."""
+
+import base64
+import binascii
+from collections import Counter
+from typing import Final
+
+from django.core.exceptions import PermissionDenied
+from django.db import connections
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
+
+from postroom.base.formatting import pluralize
+from postroom.base.system.threads import in_background
+from postroom.errors import PostroomError
+from postroom.extend import owning_queue
+from postroom.operate.events.actions import SEARCH_ACTIONS, apply_action, select_events
+from postroom.operate.events.contents import FINGERPRINT_SIZE
+from postroom.operate.events.hits import SearchHit
+from postroom.operate.events.state_filter import STATE_CHOICES
+from postroom.operate.queue_names import known_queues, require_queue
+
+from .event_display import build_hit_rows
+from .monitor import get_monitor
+from .page import may_change, page, record_action, render_page
+from .search import LONG_TIMEOUT, MAX_HITS_PER_STATE, build_query, get_filters, search_url
+
+MAX_SELECTED: Final = 25_000
+"""How many events an action takes. Their fingerprints must fit into a form."""
+
+
+@page("POST")
+def bulk_action(request: HttpRequest, name: str) -> HttpResponse:
+    """Previews which of a search's events the action ``name`` would change. The form has their fingerprints, and a
+    POST applies the action to exactly those events. Both cover only queues that the user may change. A POST with
+    ``selected`` is a preview too, of the events whose checkboxes are in ``pick``."""
+    if name not in SEARCH_ACTIONS:
+        raise Http404(f"there is no action {name!r}")
+    filters = get_filters(request)
+    state = filters.get("state", "")
+    if state not in ("", *STATE_CHOICES):
+        raise Http404(f"there is no state {state!r}")
+    if request.method == "POST" and "selected" not in request.POST:
+        return _apply(request, name, filters)
+    return _preview(request, name, filters)
+
+
+def _preview(request: HttpRequest, name: str, filters: dict[str, str]) -> HttpResponse:
+    broker = get_monitor().broker
+    query = build_query(request, filters)
+    changeable_queues = {queue for queue in known_queues(broker) if may_change(request.user, queue)}
+    if not changeable_queues:
+        raise PermissionDenied
+    picked_marks = set(request.POST.getlist("pick"))
+
+    def is_selected(hit: SearchHit) -> bool:
+        is_picked = request.method != "POST" or hit.mark.hex() in picked_marks
+        return is_picked and hit.queue in changeable_queues
+
+    row_limit = len(picked_marks) or MAX_HITS_PER_STATE
+    selection = select_events(broker, name, query, row_limit, LONG_TIMEOUT, MAX_SELECTED, is_selected)
+    counts_by_queue: Counter[str] = Counter()
+    for queue, marks in selection.marks.items():
+        if marks:
+            counts_by_queue[owning_queue(queue)] += len(marks)
+    context = {
+        "section": "search",
+        "verb": name.capitalize(),
+        "action": SEARCH_ACTIONS[name],
+        "total": selection.total,
+        "queues": sorted(counts_by_queue.items()),
+        "marks": " ".join(f"{queue}:{_encode_marks(marks)}" for queue, marks in selection.marks.items()),
+        "rows": build_hit_rows(selection.result.hits, query.readable),
+        "gaps": selection.result.gaps,
+        "back": search_url(**filters),
+    }
+    return render_page(request, "action", f"{name.capitalize()} {pluralize(selection.total, 'job')}?", context)
+
+
+def _apply(request: HttpRequest, name: str, filters: dict[str, str]) -> HttpResponse:
+    """Applies an action to the events whose fingerprints were posted, and redirects to the search. After
+    ``LONG_TIMEOUT`` it redirects anyway, and the work continues in the background."""
+    monitor = get_monitor()
+    past_tense = SEARCH_ACTIONS[name].done
+    marks_by_queue = {}
+    for entry in request.POST.get("marks", "").split():
+        queue, _, encoded_marks = entry.rpartition(":")
+        marks_by_queue[queue] = _decode_marks(encoded_marks)
+    if not all(may_change(request.user, queue) for queue in marks_by_queue):
+        raise PermissionDenied
+    for queue in marks_by_queue:
+        require_queue(monitor.broker, queue)
+
+    def apply() -> int:
+        total = 0
+        for queue, marks in marks_by_queue.items():
+            try:
+                changed_count = apply_action(monitor.broker, name, queue, marks)
+            except PostroomError as error:  # perhaps nobody waits for the answer any more
+                record_action(request, name, queue, f"{past_tense} jobs of {queue}, but not all: {error}")
+                raise
+            finally:
+                monitor.forget(queue)
+                connections.close_all()  # This thread may have opened one to change flows.
+            record_action(request, name, queue, f"{past_tense} {pluralize(changed_count, 'job')} of {queue}")
+            total += changed_count
+        return total
+
+    try:
+        changed_count = str(in_background(apply).result(LONG_TIMEOUT))
+    except TimeoutError:
+        changed_count = "more"
+    selected_count = sum(len(marks) for marks in marks_by_queue.values())
+    return redirect(search_url(**filters, did=name, changed=changed_count, of=str(selected_count)))
+
+
+def _encode_marks(marks: set[bytes]) -> str:
+    return base64.urlsafe_b64encode(b"".join(marks)).decode()
+
+
+def _decode_marks(text: str) -> set[bytes]:
+    try:
+        data = base64.urlsafe_b64decode(text)
+    except (binascii.Error, ValueError) as error:
+        raise PostroomError("the form is damaged, so nothing was changed: open the preview again") from error
+    return {data[start : start + FINGERPRINT_SIZE] for start in range(0, len(data), FINGERPRINT_SIZE)}
