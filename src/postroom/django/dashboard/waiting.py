@@ -5,6 +5,7 @@ from typing import Final
 
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
+from django.urls import reverse
 
 from postroom.base.formatting import pluralize
 from postroom.base.text.printable import safe
@@ -56,6 +57,7 @@ def _render_list(request: HttpRequest, broker: Broker, queue: str) -> HttpRespon
         "may_retry": any(hit.failed for hit in delayed_hits if hit.queue == queue),
         "limit": MAX_EVENTS,
         "gaps": result.gaps,
+        "was_too_late": "too_late" in request.GET,
     }
     return render_page(request, "waiting", "Waiting jobs", context, queue)
 
@@ -76,6 +78,6 @@ def _retry_one(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse
 def _cancel(request: HttpRequest, broker: Broker, queue: str) -> HttpResponse:
     event_id = request.POST.get("cancel", "")
     if cancel_waiting_event(broker, queue, event_id) is CancelOutcome.TOO_LATE:
-        return redirect("postroom:waiting", queue)
+        return redirect(reverse("postroom:waiting", args=[queue], query={"too_late": "1"}))
     record_action(request, "cancel", queue, f"cancelled {safe(event_id)} of {queue}")
     return redirect("postroom:waiting", queue)

@@ -320,6 +320,16 @@ def test_a_cancellation_that_the_broker_only_notes_is_recorded(root, postroom, m
     assert (f"has cancelled {event}" in caplog.text) == known
 
 
+def test_a_cancellation_that_comes_too_late_is_reported(root: Client, postroom: Any) -> None:
+    finished_id = queue_json_publish("orders", "for ada")
+    postroom.drain()
+    waiting_id = queue_json_publish("orders", "for bob", delay=3600)
+    assert postroom.published("orders")
+    address = "/queues/queue/orders/waiting/"
+    assert "too late" in root.post(address, {"cancel": finished_id}, follow=True).text
+    assert "too late" not in root.post(address, {"cancel": waiting_id}, follow=True).text
+
+
 def test_failed_events_run_now(root: Client, staff: Client, postroom: Any) -> None:
     failed = Message(new_id(), b'"for ada"', {h.ATTEMPTS: 1, h.LAST_ERROR: "ValueError: no ada"}, time.time())
     broker().publish("orders", [failed], 3600, 30)
