@@ -1,31 +1,17 @@
-"""``postroom dashboard``, and its pages in a browser: with the keyboard, on a phone, with a screen reader."""
+"""The command ``postroom dashboard``. Its pages are tested in ``tests/django/dashboard``."""
 
-import re
 import socket
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
-from pathlib import Path
 
-import msgspec
 import pytest
-from playwright.sync_api import Browser, BrowserContext, Page, Route
+from playwright.sync_api import Page
 
-from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message, new_id
-from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord
-from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage
-from tests.operate.events.sample_flows import write_flows
+from tests.django.dashboard.server import APP, Dashboard, dashboard, page, stage
 
-Axe = pytest.importorskip(
-    "axe_playwright_python.sync_playwright", reason="ACCESSIBILITY IS NOT TESTED: axe-playwright-python is missing"
-).Axe
-
-
-APP = ("--app", "tests.apps.shapes")
+__all__ = ["dashboard", "page", "stage"]
 
 
 def _ipv6() -> str:
@@ -37,52 +23,8 @@ def _ipv6() -> str:
         return "127.0.0.1"
 
 
-class Dashboard:
-    """``url``: its address, without the token."""
-
-    def __init__(self, stage: Stage, *flags: str, host: str = "127.0.0.1") -> None:
-        (port,) = free_ports(1)
-        self.url = f"http://{host}:{port}/"
-        self.process = stage.fork("-m", "postroom", "dashboard", *flags, "--listen", f"{host}:{port}")
-        stage.until(lambda: "token=" in stage.log(self.process))
-        self.way_in = stage.log(self.process).strip()
-
-
-@pytest.fixture(scope="module")
-def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
-    """With something on each page: two errors, an event that hangs, one that says how far it is, and one that
-    waits."""
-    folder: Path = tmp_path_factory.mktemp("stage")
-    its = Stage(folder, f"sqlite:///{folder}/postroom.db")
-    its.publish("other", {"do": "bury", "n": 1}, {"do": "bury", "n": 2})
-    its.publish("unhurried", {"do": "swallow"})
-    its.publish("threads", {"do": "report"})
-    its.publish("plain", {"n": "waits"})
-    write_flows(its.broker)
-    queues = ["--queue", "other", "--queue", "unhurried", "--queue", "threads"]
-    its.consumer(*queues, "--kill-after", "3600")  # the event hangs as long as these tests run
-    its.until(lambda: len(its.dead("other")) == 2)
-    yield its
-    its.end()
-
-
-@pytest.fixture(scope="module")
-def dashboard(stage: Stage) -> Dashboard:
-    return Dashboard(stage, *APP)
-
-
-@pytest.fixture
-def page(browser: Browser, dashboard: Dashboard) -> Iterator[Page]:
-    context: BrowserContext = browser.new_context()
-    context.set_default_timeout(PATIENCE * 1000)
-    page = context.new_page()
-    page.goto(dashboard.way_in)
-    yield page
-    context.close()
-
-
 @pytest.mark.slow
-def test_only_the_token_opens_it(dashboard: Dashboard) -> None:
+def test_only_the_token_opens_the_dashboard(dashboard: Dashboard) -> None:
     for address in ("", "dead/", "?token=", "?token=wrong", "?token=%C3%A9"):
         with pytest.raises(urllib.error.HTTPError, match="403"):
             urllib.request.urlopen(dashboard.url + address, timeout=PATIENCE)
@@ -92,173 +34,18 @@ def test_only_the_token_opens_it(dashboard: Dashboard) -> None:
 
 @pytest.mark.medium
 @pytest.mark.parametrize("flags", [APP, ()], ids=["of an application", "of a broker"])
-def test_its_commands_can_be_pasted(stage: Stage, flags: tuple[str, ...]) -> None:
+def test_the_suggested_commands_can_be_pasted(stage: Stage, flags: tuple[str, ...]) -> None:
     opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
     shown = Dashboard(stage, *flags, host=_ipv6())
-    assert shown.way_in.startswith(shown.url)
-    opener.open(shown.way_in, timeout=PATIENCE).close()
+    assert shown.login_url.startswith(shown.url)
+    opener.open(shown.login_url, timeout=PATIENCE).close()
     with opener.open(f"{shown.url}queue/plain/", timeout=PATIENCE) as answer:
         command = " ".join(["postroom worker plain", *flags])
         assert f"<code>{command}</code>" in answer.read().decode()
     assert stage.stop(shown.process) == 0
 
 
-def test_nothing_hinders_anybody(dashboard: Dashboard, page: Page) -> None:
-    """Every page fits a phone, which is also as wide as a small window at 200 %. Axe sees half of the pages in light
-    colours, and half in dark ones."""
-    assert "token" not in page.url
-    page.get_by_text("Where its code is").first.wait_for()  # the event runs for too long
-    page.goto(f"{dashboard.url}dead/")
-    error = page.get_by_role("link", name="nobody can mend this").get_attribute("href")
-    assert error is not None
-    pages = ["", "dead/", "dead/?find=nobody", error[1:], "queue/threads/", "queue/plain/waiting/", "finished/?id=0"]
-    pages += ["queue/shop/flows/", "queue/shop/flow/?id=order-1", "flows/", "schedules/", "consumers/"]
-    pages += ["search/", "search/drop/?queue=other", "event/other/?id=0", "audit/"]
-    for number, address in enumerate(pages):
-        page.emulate_media(color_scheme="dark" if number % 2 else "light")
-        page.set_viewport_size({"width": 320, "height": 700})
-        page.goto(dashboard.url + address)
-        page.evaluate("for (const details of document.querySelectorAll('details')) details.open = true")
-        assert page.evaluate("document.documentElement.scrollWidth") <= 320, address
-        found = Axe().run(page)
-        assert not found.response["violations"], f"{address}: {found.generate_report()}"
-        if address == "queue/threads/":
-            assert page.get_by_label("3 of 10: page 3").get_attribute("value") == "0.300"
-
-
-def test_results_are_selected_with_the_keyboard(dashboard: Dashboard, page: Page) -> None:
-    page.goto(f"{dashboard.url}search/?state=dead&queue=other")
-    everything = page.get_by_label("Select all that are listed")
-    everything.press("Space")
-    assert not page.locator("[name=pick]:not(:checked)").count()
-    everything.press("Space")
-    page.keyboard.press("Tab")
-    page.keyboard.press("Space")
-    assert page.get_by_text("Drop all").is_hidden()
-    page.get_by_role("button", name="Drop 1 selected").press("Enter")
-    page.get_by_role("heading", name="Drop 1 job?").wait_for()
-
-
-def test_a_queue_is_found_by_typing(dashboard, page):
-    page.goto(f"{dashboard.url}?period=day")
-    assert page.locator("#charts").bounding_box()["y"] < page.locator("#queues").bounding_box()["y"]
-    field = page.get_by_label("Part of a queue's name")
-    field.press_sequentially("unhurr")
-    names = page.locator(".queues tbody th > a")
-    names.filter(has_not_text="unhurr").first.wait_for(state="detached")
-    assert "unhurried" in names.all_text_contents()
-    assert page.evaluate("document.activeElement.value") == "unhurr"
-    field.press("Enter")  # The form needs no JavaScript.
-    page.wait_for_url(f"{dashboard.url}?period=day&find=unhurr#queues")
-
-
-def test_the_frame_has_an_icon_and_on_a_phone_one_row_for_its_menu(dashboard: Dashboard, page: Page) -> None:
-    page.set_viewport_size({"width": 320, "height": 700})
-    page.goto(f"{dashboard.url}audit/")
-    boxes = page.locator(".bar nav a").evaluate_all("all => all.map(each => each.getBoundingClientRect().toJSON())")
-    assert len({box["top"] for box in boxes}) == 1
-    assert boxes[-1]["right"] <= 320
-    for icon in (page.evaluate("document.querySelector('[rel=icon]').href"), f"{dashboard.url}favicon.ico"):
-        assert page.request.get(icon).headers["content-type"] == "image/svg+xml"
-
-
-def test_an_update_keeps_the_focus_and_says_nothing_without_need(page: Page) -> None:
-    page.get_by_text("Where its code is").first.focus()
-    page.keyboard.press("Enter")
-    page.evaluate("""() => {
-      window.said = [];
-      for (const region of document.querySelectorAll("[aria-live], [role=status]"))
-        new MutationObserver(() => said.push(region.textContent)).observe(region, {
-          childList: true, characterData: true, subtree: true });
-    }""")
-    at = page.get_by_text(re.compile("As of"))
-    before = at.text_content()
-    page.wait_for_function(
-        "before => ![...document.querySelectorAll('p')].some(p => p.textContent === before)", arg=before
-    )
-    assert page.evaluate("document.activeElement.textContent") == "Where its code is"
-    assert page.evaluate("document.activeElement.parentElement.open")
-    assert page.evaluate("said") == []
-
-
-def test_a_chart_is_read_with_the_keyboard_and_the_pointer(stage: Stage, dashboard: Dashboard, page: Page) -> None:
-    """Under a strict Content-Security-Policy."""
-    record = MetricsRecord("host-1", 1, time.time() - 600, {"plain": Counts(7, 2)})
-    stage.broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, PATIENCE)
-
-    def add_policy(route: Route) -> None:
-        answer = route.fetch()
-        route.fulfill(response=answer, headers={**answer.headers, "Content-Security-Policy": "default-src 'self'"})
-
-    errors: list[str] = []
-    page.on("console", lambda message: errors.append(message.text))
-    page.route("**/queue/plain/", add_policy)
-    page.goto(f"{dashboard.url}queue/plain/")
-    page.get_by_text("7 succeeded", exact=True).wait_for()
-    chart, tip = page.get_by_role("img", name="Throughput"), page.locator(".tip")
-    said = set()
-    for _ in range(30):
-        chart.press("ArrowLeft")
-        said.add(tip.inner_text().partition(": ")[2])
-    assert said == {"0 succeeded, 0 failed", "7 succeeded, 2 failed"}
-    page.keyboard.press("Escape")
-    assert not tip.inner_text()
-    chart.hover()
-    tip.get_by_text("0 succeeded").wait_for()
-    assert not [each for each in errors if "Content Security Policy" in each]
-
-
-def test_a_letter_is_edited_with_the_keyboard(stage: Stage, dashboard: Dashboard, page: Page) -> None:
-    page.goto(f"{dashboard.url}dead/")
-    page.get_by_role("link", name="nobody can mend this").press("Enter")
-    page.get_by_text("Edit and requeue …").press("Enter")
-    text = page.get_by_label("Payload, as JSON")
-    text.fill("[1]")
-    page.get_by_role("button", name="Requeue with this payload").press("Enter")
-    page.get_by_role("alert").get_by_text("does not match").wait_for()
-    assert page.evaluate("document.activeElement.value") == "[1]"
-    text.fill('{"n": "edited"}')
-    page.get_by_role("button", name="Requeue with this payload").press("Enter")
-    page.get_by_text("1 dead letter requeued.").wait_for()
-    stage.until(lambda: "edited" in stage.ns())
-    assert len(stage.dead("other")) == 1
-    assert "somebody with the token has requeued dead letter" in stage.log(dashboard.process)
-
-
-def test_an_event_that_hangs_is_stopped(stage: Stage, dashboard: Dashboard, page: Page) -> None:
-    page.goto(f"{dashboard.url}queue/unhurried/")
-    page.get_by_text("Stop …").press("Enter")
-    page.get_by_role("button", name="Stop").press("Enter")
-    stage.until(lambda: stage.dead("unhurried"))
-    (letter,) = stage.dead("unhurried")
-    assert "it was cancelled after" in h.text(letter.headers, h.REASON)
-    assert "in swallow" in h.text(letter.headers, h.TRACEBACK)
-    page.get_by_text("No worker reports a running job.").wait_for()
-    stage.broker.purge_dead("unhurried")
-    stage.publish("unhurried", {"do": "swallow"})  # for the other tests
-
-
-def test_it_stops_while_a_page_is_open(stage: Stage, page: Page) -> None:
+def test_the_server_stops_while_a_page_is_open(stage: Stage, page: Page) -> None:
     own = Dashboard(stage, *APP)
-    page.goto(own.way_in)
+    page.goto(own.login_url)
     assert stage.stop(own.process) == 0
-
-
-@pytest.mark.slow
-def test_a_queues_page_says_what_holds_its_backlog_back(tmp_path: Path) -> None:
-    stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
-    try:
-        stage.publish("plain", *[{"do": "gate"}] * 5)
-        stage.consumer("--queue", "plain")
-        stage.until(lambda: stage.ns("begin"))
-        opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
-        shown = Dashboard(stage)
-        opener.open(shown.way_in, timeout=PATIENCE).close()
-
-        def page() -> str:
-            with opener.open(shown.url + "queue/plain/", timeout=PATIENCE) as answer:
-                return answer.read().decode()
-
-        stage.until(lambda: 'id="held-back">It has 1 slot, as declared' in page())
-    finally:
-        stage.end()

@@ -36,10 +36,11 @@ class DjangoProject(Struct, frozen=True):
 
 GUESTS = DjangoProject(ROOT / "tests/django/project", "conf.settings", "checks")
 LEDGER = DjangoProject(ROOT / "tests/django/project", "conf.settings", "ledger", apps="ledger")
+DASHBOARD = DjangoProject(ROOT / "tests/django/dashboard/project", "site_.settings", "checks")
 PROCESSORS = DjangoProject(ROOT / "tests/processors/project", "site_.settings", "checks")
 TASKS = DjangoProject(ROOT / "tests/processors/task_project", "shop.settings", "checks")
 CHAT = DjangoProject(ROOT / "examples/chat", "chat.settings", "tests", files="test_*.py")
-PROJECTS = [GUESTS, LEDGER, PROCESSORS, TASKS, CHAT]
+PROJECTS = [GUESTS, LEDGER, DASHBOARD, PROCESSORS, TASKS, CHAT]
 
 
 class ChildDied(Exception):

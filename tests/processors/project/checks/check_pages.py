@@ -156,3 +156,11 @@ def test_navigation_leaves_out_the_projects_own_addresses(site: Client, settings
     html = site.get("/activity/people/a/b/").content.decode()
     assert "/own/" not in html
     assert "/errors/" in html
+
+
+def test_the_csrf_token_is_checked_without_the_middleware(postroom: Any, db: None, settings: Any) -> None:
+    settings.MIDDLEWARE = [name for name in settings.MIDDLEWARE if "Csrf" not in name]
+    browser = Client(enforce_csrf_checks=True)
+    browser.force_login(User.objects.create_superuser("grace"))
+    for address in ("/errors/", "/errors/1/", "/slow-queries/1/", "/push/"):
+        assert browser.post(address).status_code == 403, address

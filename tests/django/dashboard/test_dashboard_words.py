@@ -15,7 +15,7 @@ from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES
 from testbed.waiting import PATIENCE
-from tests.cli.test_dashboard import APP, Dashboard, stage
+from tests.django.dashboard.server import APP, Dashboard, stage
 
 __all__ = ["stage"]
 
@@ -40,7 +40,7 @@ def pages(stage):
     attempts.append(RecordedAttempt("shop", "order-caught", now, 1, "failed", ending="done"))
     store.append(store.pack(attempts), [GapRow("consumer", now, now, "pending", "plain")])
     dashboard, opener = Dashboard(stage, *APP), urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
-    opener.open(dashboard.way_in, timeout=PATIENCE).close()
+    opener.open(dashboard.login_url, timeout=PATIENCE).close()
     texts, addresses, kinds = {}, ["/", "/search/", "/search/?state=finished"], set()
     for address in addresses:
         with opener.open(urljoin(dashboard.url, address), timeout=PATIENCE) as answer:

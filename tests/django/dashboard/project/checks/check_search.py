@@ -1,4 +1,4 @@
-"""The dashboard's search, its actions and its audit log, and the processors' part in erasing."""
+"""The dashboard's search, its actions and its audit log."""
 
 import re
 import time
@@ -6,26 +6,21 @@ from html import unescape
 from typing import Any
 
 import pytest
-from checks.check_dashboard import _site
+from checks.clients import dashboard_site, get_html
 from django.contrib.auth.models import User
 from django.test import Client
 from site_ import tasks  # type: ignore[import-not-found]
 
 from postroom import Queue, assign_queue, queue_json_publish
-from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.segments import GapRow
 from postroom.core.history.attempt import LogLine, RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker
-from postroom.operate.events.erase import erase_value
-from postroom.processors.email.models import Unsubscribed
-from postroom.processors.push.models import SwitchedOff
-from postroom.processors.tasks.models import StoredResult
 from tests.operate.events.every_phase import ATTEMPTS, STORED_PHASES, store_every_phase
 
-__all__ = ["_site"]
+__all__ = ["dashboard_site"]
 
 payments = Queue("payments", dict, max_attempts=1, search_by=["order"])
 
@@ -41,10 +36,8 @@ def client_of(name: str, **rights: bool) -> Client:
     return client
 
 
-def text(client: Client, path: str) -> str:
-    answer = client.get(path)
-    assert answer.status_code == 200, answer.content.decode()
-    return unescape(answer.content.decode())
+def get_unescaped_html(client: Client, path: str) -> str:
+    return unescape(get_html(client, path))
 
 
 def field(page: str, name: str) -> str:
@@ -63,8 +56,8 @@ def test_an_action_changes_what_its_preview_has_shown_and_is_recorded(postroom: 
     bury(postroom, 503, 1, 2)
     bury(postroom, 402, 3)
     address = "/queues/search/drop/?q=503"
-    assert f'href="{address}"' in text(root, "/queues/search/?q=503")
-    preview = text(root, address)
+    assert f'href="{address}"' in get_unescaped_html(root, "/queues/search/?q=503")
+    preview = get_unescaped_html(root, address)
     assert "Drop 2 jobs?" in preview
     bury(postroom, 503, 4)
     form = {"marks": field(preview, "marks"), "reason": "<b>refunded"}
@@ -80,9 +73,11 @@ def test_an_action_changes_what_its_preview_has_shown_and_is_recorded(postroom: 
 def test_an_action_takes_only_the_selected_results(postroom: Any) -> None:
     root, staff = client_of("grace", is_superuser=True), client_of("bob")
     bury(postroom, 503, 1, 2, 3)
-    pick, event = re.findall(r'name="pick" value="(\w+)".*Select payments (\w+)', text(root, "/queues/search/"))[1]
+    pick, event = re.findall(
+        r'name="pick" value="(\w+)".*Select payments (\w+)', get_unescaped_html(root, "/queues/search/")
+    )[1]
     form = {"selected": "", "pick": pick}
-    assert 'name="pick"' not in text(staff, "/queues/search/")
+    assert 'name="pick"' not in get_unescaped_html(staff, "/queues/search/")
     assert staff.post("/queues/search/retry/", form).status_code == 403
     assert b'name="marks"' not in root.post("/queues/search/retry/", {"selected": ""}).content
     preview = root.post("/queues/search/retry/", form).content.decode()
@@ -113,7 +108,9 @@ def test_retries_are_listed_and_cancelled_apart_from_scheduled_events(postroom: 
     broker().publish("payments", [Message("again", b'{"order":2}', {h.ATTEMPTS: 1}, time.time())], 3600, 10)
     for state, order in (("scheduled", "1"), ("retrying", "2")):
         for path in ("search", "search/cancel"):
-            assert re.findall(r"\(order=(\d)\)", text(root, f"/queues/{path}/?state={state}")) == [order]
+            assert re.findall(r"\(order=(\d)\)", get_unescaped_html(root, f"/queues/{path}/?state={state}")) == [
+                order
+            ]
 
 
 def test_rows_and_suggestions_name_the_job_and_their_arguments_need_the_permission(postroom: Any) -> None:
@@ -125,7 +122,7 @@ def test_rows_and_suggestions_name_the_job_and_their_arguments_need_the_permissi
     assert "<b>payments</b>(order=7, voucher=&quot;&lt;i&gt;&quot;)" in page
     assert "<b>site_.tasks.add</b>(40, 2)" in page
     assert {"voucher=", "site_.tasks.add"} <= set(re.findall('<option value="([^"]*)"', page))
-    page = text(staff, "/queues/search/")
+    page = get_unescaped_html(staff, "/queues/search/")
     assert "<b>site_.tasks.add</b></a>" in page
     assert "voucher" not in page
 
@@ -135,9 +132,9 @@ def test_a_problem_offers_its_remedy_to_those_who_may_apply_it(postroom: Any) ->
     root, staff = client_of("grace", is_superuser=True), client_of("bob")
     bury(postroom, 503, 1, 2)
     root.post("/queues/queue/payments/", {"pause": ""})
-    page = text(root, "/queues/")
-    assert "Retry 2 jobs?" in text(root, re.findall(r'href="([^"]*)">Retry all', page)[0])
-    for_staff = text(staff, "/queues/")
+    page = get_unescaped_html(root, "/queues/")
+    assert "Retry 2 jobs?" in get_unescaped_html(root, re.findall(r'href="([^"]*)">Retry all', page)[0])
+    for_staff = get_unescaped_html(staff, "/queues/")
     assert "Show them" in for_staff
     assert not re.search('Retry all|name="resume"', for_staff)
     root.post(re.findall(r'action="([^"]*)">.*name="resume"', page)[0], {"resume": ""})
@@ -147,8 +144,10 @@ def test_a_problem_offers_its_remedy_to_those_who_may_apply_it(postroom: Any) ->
 def test_requeue_all_takes_the_letters_that_the_page_has_counted(postroom: Any) -> None:
     root = client_of("grace", is_superuser=True)
     (event,) = bury(postroom, 503, 1)
-    (group,) = re.findall(r'href="(/queues/dead/payments/\w+/)', text(root, f"/queues/event/payments/?id={event}"))
-    until = field(text(root, group), "until")
+    (group,) = re.findall(
+        r'href="(/queues/dead/payments/\w+/)', get_unescaped_html(root, f"/queues/event/payments/?id={event}")
+    )
+    until = field(get_unescaped_html(root, group), "until")
     bury(postroom, 503, 2)
     root.post(group, {"requeue": "all", "until": until})
     assert [each.id for each in broker().peek("payments", 9)] == [event]
@@ -168,40 +167,26 @@ def test_finished_events_are_found_and_their_details_need_the_permission(
     secret = RecordedAttempt("payments", "first", now, 0.5, "failed", error="KeyError: 'secret'", release="v2")
     secret.fields, secret.payload, secret.log = {"order": ["secret"]}, b'"secret"', [LogLine(now, "INFO", "secret")]
     store.append(store.pack([*attempts, secret]), [GapRow("consumer", now, now, "pending", "payments")])
-    page = text(staff, "/queues/finished/?id=01K002")
+    page = get_unescaped_html(staff, "/queues/finished/?id=01K002")
     assert "500 ms" in page
     assert "01K001" not in page
-    assert "Not known" in text(staff, "/queues/finished/?queue=other")
-    (older,) = re.findall(r'href="([^"]*)">Older', page := text(staff, "/queues/finished/"))
-    assert len(re.findall('class="payload"', page + text(staff, older))) == 150
-    assert len(re.findall('class="payload"', text(staff, "/queues/finished/?release=v2"))) == 1
-    assert "id=first" in text(root, "/queues/search/?q=order%3Dsecret")
-    assert "id=first" not in text(staff, "/queues/search/?q=secret")
-    assert text(root, "/queues/event/payments/?id=first").count("secret") >= 3
+    assert "Not known" in get_unescaped_html(staff, "/queues/finished/?queue=other")
+    (older,) = re.findall(r'href="([^"]*)">Older', page := get_unescaped_html(staff, "/queues/finished/"))
+    assert len(re.findall('class="payload"', page + get_unescaped_html(staff, older))) == 150
+    assert len(re.findall('class="payload"', get_unescaped_html(staff, "/queues/finished/?release=v2"))) == 1
+    assert "id=first" in get_unescaped_html(root, "/queues/search/?q=order%3Dsecret")
+    assert "id=first" not in get_unescaped_html(staff, "/queues/search/?q=secret")
+    assert get_unescaped_html(root, "/queues/event/payments/?id=first").count("secret") >= 3
     for path in ("event/payments/?id=first", "search/?q=first", "finished/?outcome=failed"):
-        page = text(staff, f"/queues/{path}")
+        page = get_unescaped_html(staff, f"/queues/{path}")
         assert "KeyError" in page
         assert "secret" not in page
-
-
-def test_erasing_reaches_the_tables_of_the_processors(postroom: Any) -> None:
-    for name in ("ada", "nada"):
-        user = User.objects.create_user(name, f"{name}@example.com")
-        SwitchedOff.objects.create(user=str(user.pk))
-        Unsubscribed.objects.create(address=user.email, kind="news")
-        tasks.add.enqueue(user.email, "")
-    postroom.drain()
-    expected = {f"rows of postroom.processors.{app}": 1 for app in ("email", "push", "tasks")}
-    assert erase_value(broker(), Value("ada@example.com"), delete=False).counts == expected
-    assert erase_value(broker(), Value("ada@example.com"), delete=True).counts == expected
-    assert not erase_value(broker(), Value("ada@example.com"), delete=False).counts
-    assert [model.objects.count() for model in (SwitchedOff, Unsubscribed, StoredResult)] == [1, 1, 1]
 
 
 def test_an_action_refuses_an_unknown_state(postroom: Any) -> None:
     root = client_of("grace", is_superuser=True)
     bury(postroom, 503, 1)
-    address = re.findall(r'href="([^"]*)">Retry all', text(root, "/queues/"))[0]
+    address = re.findall(r'href="([^"]*)">Retry all', get_unescaped_html(root, "/queues/"))[0]
     assert root.get(address.replace("state=dead", "state=daed")).status_code == 404
 
 
@@ -209,6 +194,8 @@ def test_a_dead_letter_cannot_reverse_the_text_of_its_page(postroom: Any) -> Non
     root = client_of("grace", is_superuser=True)
     queue_json_publish(payments, {"status": 503, "order": "a\u202eb"})
     postroom.drain(raises=False)
-    page = text(root, re.findall(r'href="([^"?]*/dead/[^"?]+)"', text(root, "/queues/dead/"))[0])
+    page = get_unescaped_html(
+        root, re.findall(r'href="([^"?]*/dead/[^"?]+)"', get_unescaped_html(root, "/queues/dead/"))[0]
+    )
     assert "\u202e" not in page
     assert '"a\\u202eb"' in page.partition("<textarea")[2].partition("</textarea>")[0]

@@ -10,8 +10,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from checks.check_dashboard import _site, root, staff, text
-from checks.check_flow_pages import parcel
+from checks.clients import dashboard_site, get_html, root, staff
+from checks.sample_health import publish_metrics, set_problems
+from checks.sample_jobs import parcel
 from django.test import Client
 
 from postroom import assign_queue, job, queue_json_publish
@@ -34,7 +35,7 @@ from postroom.errors import BrokerError
 from postroom.operate.events import audit
 from testbed.waiting import PATIENCE, eventually
 
-__all__ = ["_site", "parcel", "root", "staff"]
+__all__ = ["dashboard_site", "parcel", "root", "staff"]
 
 
 @pytest.fixture(autouse=True)
@@ -50,15 +51,6 @@ def _stocktaking(postroom: Any) -> Iterator[None]:
     swap(previous)
 
 
-def measured(ago: float, release: str = "", **queues: Counts) -> None:
-    """Appends what a consumer has counted in one minute."""
-    at = time.time() - ago
-    for queue in queues:
-        broker().declare(queue)
-    record = MetricsRecord("host-1", int(ago), at, queues, release=release)
-    broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, PATIENCE)
-
-
 @pytest.fixture
 def recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[RecordedAttempt], None]:
     """Adds an attempt to the history that the schedules' page reads."""
@@ -67,10 +59,6 @@ def recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[Recor
     return lambda attempt: store.append(
         store.pack([attempt]), [GapRow(new_id(), attempt.ended, attempt.ended, "", "")]
     )
-
-
-def found(monkeypatch: pytest.MonkeyPatch, *problems: Problem) -> None:
-    monkeypatch.setattr("postroom.operate.health.problems.ProblemFinder.find_by_queue", lambda *_: list(problems))
 
 
 @pytest.mark.medium
@@ -87,37 +75,41 @@ def test_values_from_payloads_in_a_problem_need_the_permission(
         "E: <b>",
         private="most are ada's",
     )
-    found(monkeypatch, msgspec.structs.replace(flood, errors=("E: <b>", "NewError: no")))
-    assert '<a href="/queues/queue/orders/">orders</a>: 900 wait; most are ada' in text(root, "/queues/")
-    page = text(staff, "/queues/")
+    set_problems(monkeypatch, msgspec.structs.replace(flood, errors=("E: <b>", "NewError: no")))
+    assert '<a href="/queues/queue/orders/">orders</a>: 900 wait; most are ada' in get_html(root, "/queues/")
+    page = get_html(staff, "/queues/")
     assert '<code class="error">E</code>' in page
-    assert "E: &lt;b&gt;" in text(root, "/queues/")
+    assert "E: &lt;b&gt;" in get_html(root, "/queues/")
     assert "NewError" in page
     assert "most are" not in page
 
 
 @pytest.mark.medium
 def test_what_cannot_be_checked_is_not_called_fine(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    found(monkeypatch, Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "outbox", "this cannot be checked"))
+    set_problems(monkeypatch, Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "outbox", "this cannot be checked"))
     for path in ("/queues/", "/queues/queue/orders/"):
-        assert "this cannot be checked" in text(staff, path)
-        assert "No problems" not in text(staff, path)
+        assert "this cannot be checked" in get_html(staff, path)
+        assert "No problems" not in get_html(staff, path)
 
 
 @pytest.mark.medium
 def test_problems_and_busy_queues_come_first(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    found(monkeypatch, Problem(Level.WARNING, CheckState.PAUSED, "zone3", "it is paused", queue="zone3"))
-    measured(90, zone1=Counts(5), zone2=Counts(500), zone3=Counts())
-    eventually(lambda: re.findall(r'id="queue-(\w+)"', text(staff, "/queues/"))[:3] == ["zone3", "zone2", "zone1"])
-    assert "505 succeeded" in text(staff, "/queues/")
+    set_problems(monkeypatch, Problem(Level.WARNING, CheckState.PAUSED, "zone3", "it is paused", queue="zone3"))
+    publish_metrics(90, zone1=Counts(5), zone2=Counts(500), zone3=Counts())
+    eventually(
+        lambda: re.findall(r'id="queue-(\w+)"', get_html(staff, "/queues/"))[:3] == ["zone3", "zone2", "zone1"]
+    )
+    assert "505 succeeded" in get_html(staff, "/queues/")
 
 
 @pytest.mark.slow
 def test_every_number_leads_to_a_page(root: Client, postroom: Any, parcel: str) -> None:
-    measured(90, "v1", orders=Counts(5, 1))
-    eventually(lambda: "By release" in text(root, "/queues/queue/orders/"))
+    publish_metrics(90, "v1", orders=Counts(5, 1))
+    eventually(lambda: "By release" in get_html(root, "/queues/queue/orders/"))
     pages = ("?find=orders", "queue/orders/", "flows/", "queue/parcels/flow/?id=parcel", "schedules/", "consumers/")
-    links = {link for page in pages for link in re.findall(r'href="(/queues/[^"]*)"', text(root, f"/queues/{page}"))}
+    links = {
+        link for page in pages for link in re.findall(r'href="(/queues/[^"]*)"', get_html(root, f"/queues/{page}"))
+    }
     assert "/queues/search/?queue=orders&amp;state=retrying" in links
     for link in links:
         assert root.get(unescape(link), follow=True).status_code == 200, link
@@ -125,20 +117,22 @@ def test_every_number_leads_to_a_page(root: Client, postroom: Any, parcel: str) 
 
 @pytest.mark.medium
 def test_charts_have_values_and_name_the_release_that_is_slower(staff: Client) -> None:
-    measured(1800, "v1", orders=Counts(100, seconds=10.0))
-    measured(1200, "v2 <b>", orders=Counts(100, 3, buried=1, seconds=250.0, durations=[0] * 7 + [100] + [0] * 7))
-    measured(600, "v3", orders=Counts(100, seconds=240.0))
-    eventually(lambda: "v3" in text(staff, "/queues/queue/orders/"))
-    page = text(staff, "/queues/queue/orders/")
+    publish_metrics(1800, "v1", orders=Counts(100, seconds=10.0))
+    publish_metrics(
+        1200, "v2 <b>", orders=Counts(100, 3, buried=1, seconds=250.0, durations=[0] * 7 + [100] + [0] * 7)
+    )
+    publish_metrics(600, "v3", orders=Counts(100, seconds=240.0))
+    eventually(lambda: "v3" in get_html(staff, "/queues/queue/orders/"))
+    page = get_html(staff, "/queues/queue/orders/")
     assert "Slower since release v2 &lt;b&gt;.</strong> A job takes 2.4 s on average, and took 100 ms" in page
     for value in ("100 succeeded, 4 failed", "4 failed, 1 of them dead", "p50 ≤ 3 s, .* mean 2.5 s"):
         assert re.search(rf"<title>\d\d:\d\d \(release v2 &lt;b&gt;\): {value}", page)
-    assert "slower since release v2" in text(staff, "/queues/")
-    assert "300 succeeded" in text(staff, "/queues/queue/orders/?period=day")
-    measured(120, "v4", orders=Counts(100, seconds=11.0))
-    eventually(lambda: "Slower since" not in text(staff, "/queues/queue/orders/"))
-    measured(60, "v2 <b>", orders=Counts(100, seconds=300.0))  # a rollback
-    eventually(lambda: "takes 3 s on average, and took 110 ms" in text(staff, "/queues/queue/orders/"))
+    assert "slower since release v2" in get_html(staff, "/queues/")
+    assert "300 succeeded" in get_html(staff, "/queues/queue/orders/?period=day")
+    publish_metrics(120, "v4", orders=Counts(100, seconds=11.0))
+    eventually(lambda: "Slower since" not in get_html(staff, "/queues/queue/orders/"))
+    publish_metrics(60, "v2 <b>", orders=Counts(100, seconds=300.0))  # a rollback
+    eventually(lambda: "takes 3 s on average, and took 110 ms" in get_html(staff, "/queues/queue/orders/"))
 
 
 def test_consumers_show_their_memory_release_and_events(
@@ -154,14 +148,14 @@ def test_consumers_show_their_memory_release_and_events(
 
     reports = [report("orders", 40, "in order\x1b"), report("email", 50, "in send"), report("parcels", 5, "")]
     monkeypatch.setattr(type(broker()), "reports", lambda *_: reports)
-    page = text(root, "/queues/consumers/")
+    page = get_html(root, "/queues/consumers/")
     for shown in ("web-1", ">v7<", "<summary>120 MB", "+3 MB a minute", "in order\\x1b", "1 of 4: ada@example.com"):
         assert shown in page
     assert re.findall(r'name="stop" value="of-(\w+)"', page) == ["email", "orders", "parcels"]
     assert page.count("too long") == 2
     assert re.findall(r"payload of (\w+)", page) == ["orders", "parcels"]
     assert "in send" not in page  # nobody sees the payloads of mails
-    page = text(staff, "/queues/consumers/")
+    page = get_html(staff, "/queues/consumers/")
     assert "1 of 4" in page
     for hidden in ("ada@", "payload of", "in order", 'name="stop"'):
         assert hidden not in page
@@ -177,7 +171,7 @@ def test_a_worker_that_has_died_is_remembered(staff: Client, monkeypatch: pytest
     # It is stopping, so only a question that waits for everyone finds it.
     monkeypatch.setattr(type(broker()), "reports", lambda *_, everyone=False: [alive] if everyone else [])
     assert get_monitor().metrics.wait(PATIENCE)
-    former = text(staff, "/queues/consumers/").partition("Former workers")[2]
+    former = get_html(staff, "/queues/consumers/").partition("Former workers")[2]
     rows = re.findall(r"web-1 <span[^>]*>(\w+)</span><small>pid (\d+)", former)
     assert rows == [("lost", "4002"), ("lost", "4001"), ("stopped", "4003")]
     assert "2 h" in former
@@ -186,9 +180,9 @@ def test_a_worker_that_has_died_is_remembered(staff: Client, monkeypatch: pytest
 def test_the_overview_shows_a_whole_error_to_those_who_may_see_payloads(root: Client, staff: Client) -> None:
     letter = Message(new_id(), b"{}", {h.REASON: "it failed: KeyError: 'postcode'"}, time.time())
     broker().queue("stocktaking").dead.append(letter)
-    assert "KeyError: 'postcode'" in unescape(text(root, "/queues/"))
-    assert "KeyError" in text(staff, "/queues/")
-    assert "postcode" not in text(staff, "/queues/")
+    assert "KeyError: 'postcode'" in unescape(get_html(root, "/queues/"))
+    assert "KeyError" in get_html(staff, "/queues/")
+    assert "postcode" not in get_html(staff, "/queues/")
     assert "postcode" not in str(get_monitor().snapshot.get().problems)
 
 
@@ -205,7 +199,7 @@ def test_consumers_that_cannot_be_asked_are_not_called_absent(staff: Client, mon
         raise BrokerError("no permission")
 
     monkeypatch.setattr(type(broker()), "reports", refuse)
-    page = text(staff, "/queues/consumers/")
+    page = get_html(staff, "/queues/consumers/")
     assert "The workers cannot be asked: no permission" in page
     assert "No worker answers" not in page
 
@@ -216,10 +210,10 @@ def test_a_schedule_is_shown_with_its_last_attempt_and_run_now(
 ) -> None:
     failed = RecordedAttempt("stocktaking", "tick-1", time.time(), 2.0, "failed", error="KeyError: secret")
     recorded(failed)
-    page = text(root, "/queues/schedules/?find=stocktaking")
+    page = get_html(root, "/queues/schedules/?find=stocktaking")
     assert "KeyError: secret" in page
     assert re.search(r'data-name="Next run"><time title="[^"]+">(in \d|now)', page)
-    page = text(staff, "/queues/schedules/")
+    page = get_html(staff, "/queues/schedules/")
     assert "KeyError" in page
     assert "secret" not in page
     assert "Run now" not in page
@@ -239,9 +233,9 @@ def test_a_stored_schedule_shows_only_its_own_attempt(root: Client, postroom: An
     due = datetime(2026, 1, 1, tzinfo=UTC)
     Schedule.objects.update(latest=due)
     recorded(RecordedAttempt("orders", "another", time.time(), 2.0, "consumed"))
-    assert 'data-name="Last attempt">not known' in text(root, "/queues/schedules/")
+    assert 'data-name="Last attempt">not known' in get_html(root, "/queues/schedules/")
     recorded(RecordedAttempt("orders", stored.event_id(due), time.time(), 2.0, "buried"))
-    assert ">dead<" in text(root, "/queues/schedules/")
+    assert ">dead<" in get_html(root, "/queues/schedules/")
     root.post("/queues/schedules/orders/", {"name": "stocktaking"})
     assert postroom.published("orders") == ["for ada"]
     assert not postroom.published("stocktaking")
@@ -252,8 +246,8 @@ def test_the_last_error_of_a_schedule_needs_the_payload_permission(
     root: Client, staff: Client, recorded: Any, error: str
 ) -> None:
     recorded(RecordedAttempt("stocktaking", "tick", time.time(), 2.0, "buried", error=error))
-    assert error in text(root, "/queues/schedules/")
-    page = text(staff, "/queues/schedules/")
+    assert error in get_html(root, "/queues/schedules/")
+    page = get_html(staff, "/queues/schedules/")
     assert ">dead<" in page
     assert "Lovelace" not in page
     assert ("KeyError" in page) == ("KeyError" in error)
@@ -265,7 +259,7 @@ def test_a_stored_schedule_may_name_a_job_on_a_shared_queue(root: Client, postro
     due = datetime(2026, 1, 1, tzinfo=UTC)
     Schedule.objects.update(latest=due)
     recorded(RecordedAttempt("warehouse", f"{stored.event_id(due)}@count", time.time(), 2.0, "buried"))
-    assert ">dead<" in text(root, "/queues/schedules/")
+    assert ">dead<" in get_html(root, "/queues/schedules/")
     root.post("/queues/schedules/warehouse/", {"name": "hourly"})
     assert postroom.published(count) == [{}]
 
@@ -276,13 +270,13 @@ def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(
     plan = PlannedSchedule("celery-beat.clean", "every 1h", datetime.now(UTC), datetime.now(UTC) + timedelta(hours=1))
     monkeypatch.setattr("postroom.django.dashboard.schedules.search_schedules", lambda *_: ([plan], 1))
     recorded(RecordedAttempt(plan.queue, "tick", time.time(), 0.1, "consumed"))
-    assert "not known" in text(staff, "/queues/schedules/")
+    assert "not known" in get_html(staff, "/queues/schedules/")
     recorded(
         RecordedAttempt(
             "celery.celery", "task", time.time(), 2.0, "buried", parent_queue=plan.queue, parent_id="tick"
         )
     )
-    page = text(staff, "/queues/schedules/")
+    page = get_html(staff, "/queues/schedules/")
     assert "From Celery beat" in page
     assert ">dead<" in page
 
@@ -301,8 +295,8 @@ def test_the_flows_of_all_queues_are_listed_with_their_payloads(
     queue_json_publish("offers", "bob", event_id="offer-2")
     postroom.drain(timeouts=False)
     get_monitor().forget("offers")
-    assert re.findall(r"&quot;(\w+)&quot;\)</a>", text(root, "/queues/flows/")) == ["ada", "bob"]
-    assert "No flow is dead." in text(root, "/queues/flows/?state=dead")
-    assert "offer-2" in text(staff, "/queues/flows/")
+    assert re.findall(r"&quot;(\w+)&quot;\)</a>", get_html(root, "/queues/flows/")) == ["ada", "bob"]
+    assert "No flow is dead." in get_html(root, "/queues/flows/?state=dead")
+    assert "offer-2" in get_html(staff, "/queues/flows/")
     for path in ("/queues/flows/", "/queues/queue/offers/flow/?id=offer-2"):
-        assert "bob" not in text(staff, path)
+        assert "bob" not in get_html(staff, path)

@@ -2,76 +2,28 @@
 
 import re
 import time
-from functools import partial
 from typing import Any
 
-import pytest
-from checks.check_dashboard import _site, root, staff, text
+from checks.clients import dashboard_site, get_html, root, staff
+from checks.sample_jobs import failing, offered, parcel, sent
 from django.test import Client
 
-from postroom import Bury, Run, flow, queue_json_publish
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.core.runtime.runtime import broker
 
-__all__ = ["_site", "root", "staff"]
+__all__ = ["dashboard_site", "offered", "parcel", "root", "staff"]
 
 PAGE = "/queues/queue/parcels/flow/?id="
-failing: list[str] = []
-sent: list[object] = []
-
-
-def charge(order: str) -> str:
-    return f"{order} has paid"
-
-
-def pack(order: str) -> None:
-    if failing:
-        raise Bury("sold out") from LookupError(failing[0])
-
-
-@flow("parcels")
-def send(run: Run, order: str) -> None:
-    run.step(charge, order)
-    sent.append(run.wait_for("<i>address"))
-    run.step(pack, order)
-
-
-def quote(order: str) -> None:
-    sent.append(f"a quote for {order}")
-
-
-@flow("offers")
-def offer(run: Run, order: str) -> None:
-    run.step(partial(quote, order))
-    sent.append(run.wait_for_any("accepted", "<declined>", timeout=3600))
-
-
-@pytest.fixture
-def offered(postroom: Any) -> str:
-    """The address of a flow that waits for one of two notifications."""
-    sent.clear()
-    queue_json_publish("offers", "ada", event_id="offer-1")
-    postroom.drain(timeouts=False)
-    return "/queues/queue/offers/flow/?id=offer-1"
-
-
-@pytest.fixture
-def parcel(postroom: Any) -> str:
-    """A flow that waits, and whose last step will fail."""
-    failing[:] = ["no parcel <b> for ada"]
-    event = queue_json_publish("parcels", "ada", event_id="parcel/7&8")
-    postroom.drain()
-    return event
 
 
 def test_a_flow_is_notified_and_run_on_from_its_failed_step(
     root: Client, postroom: Any, parcel: str, caplog: Any
 ) -> None:
-    page = text(root, "/queues/queue/parcels/flows/")
+    page = get_html(root, "/queues/queue/parcels/flows/")
     assert "waiting</span> notification &lt;i&gt;address" in page
     (address,) = re.findall(r'href="([^"]+\?id=[^"]+)"', page)
-    assert "&quot;ada has paid&quot;" in text(root, address)
+    assert "&quot;ada has paid&quot;" in get_html(root, address)
     wrong = root.post(address, {"flow": parcel, "do": "notify", "notification": "<i>address", "value": "[<b>"})
     assert "this is not JSON" in wrong.content.decode()
     assert "\n[&lt;b&gt;</textarea>" in wrong.content.decode()
@@ -80,22 +32,24 @@ def test_a_flow_is_notified_and_run_on_from_its_failed_step(
     postroom.drain(raises=False)
     assert sent[-1] == {"street": 5}
 
-    page = text(root, address)
+    page = get_html(root, address)
     assert "LookupError: no parcel &lt;b&gt; for ada" in page
     assert "in pack" in page
     assert "<strong>pack</strong>" in page
     assert "Dead: step pack: LookupError" in page
-    assert "dead</span> step pack: LookupError: no parcel" in text(root, "/queues/queue/parcels/flows/")
+    assert "dead</span> step pack: LookupError: no parcel" in get_html(root, "/queues/queue/parcels/flows/")
     failing.clear()
     assert "waits for a worker" in root.post(address, {"flow": parcel, "do": "requeue"}, follow=True).content.decode()
     assert "has requeued flow parcel/7&8 of parcels" in caplog.text
     postroom.drain()
-    assert ">Succeeded<" in text(root, address)
+    assert ">Succeeded<" in get_html(root, address)
 
 
-def test_who_may_not_change_or_see_payloads(staff: Client, root: Client, postroom: Any, parcel: str) -> None:
+def test_the_actions_and_the_payloads_of_a_flow_need_their_permissions(
+    staff: Client, root: Client, postroom: Any, parcel: str
+) -> None:
     address = f"{PAGE}parcel"  # its beginning
-    page = text(staff, address)
+    page = get_html(staff, address)
     assert "Waiting: notification" in page
     assert "has paid" not in page
     assert "<button" not in page.partition("data-live")[2]
@@ -105,35 +59,35 @@ def test_who_may_not_change_or_see_payloads(staff: Client, root: Client, postroo
     postroom.drain(raises=False)
     assert sent[-1] is None
     for path in (address, "/queues/queue/parcels/flows/"):
-        assert "LookupError" in text(staff, path)
-        assert "secret" not in text(staff, path)
+        assert "LookupError" in get_html(staff, path)
+        assert "secret" not in get_html(staff, path)
 
 
 def test_a_flow_that_waits_is_seen_and_cancelled(root: Client, postroom: Any, parcel: str) -> None:
-    assert "1 waiting flow<" in text(root, "/queues/")
-    assert "1 waiting flow<" in text(root, "/queues/queue/parcels/")
+    assert "1 waiting flow<" in get_html(root, "/queues/")
+    assert "1 waiting flow<" in get_html(root, "/queues/queue/parcels/")
     answer = root.post(PAGE, {"flow": parcel, "do": "cancel"}, follow=True).content.decode()
     assert "It is cancelled." in answer
     assert "has yet to compensate" in answer
     assert "Notify" not in answer
     assert 'value="cancel"' not in answer
     postroom.drain()
-    assert "Cancelled<" in text(root, f"{PAGE}parcel/7%268")
+    assert "Cancelled<" in get_html(root, f"{PAGE}parcel/7%268")
     assert "has moved on in the meantime" in root.post(PAGE, {"flow": parcel, "do": "cancel"}).content.decode()
-    assert "No flow is in progress" in text(root, "/queues/queue/parcels/flows/")
-    assert "There is no flow" in text(root, f"{PAGE}nobody")
+    assert "No flow is in progress" in get_html(root, "/queues/queue/parcels/flows/")
+    assert "There is no flow" in get_html(root, f"{PAGE}nobody")
 
 
 def test_a_flow_whose_step_has_failed_is_tried_again_now(root: Client, postroom: Any, parcel: str) -> None:
     failed = Message("parcel-9", b'"eve"', {h.ATTEMPTS: 1, h.LAST_ERROR: "ValueError: no eve"}, time.time())
     broker().publish("parcels", [failed], 3600, 30)
-    assert "after ValueError: no eve" in text(root, f"{PAGE}parcel-9")
+    assert "after ValueError: no eve" in get_html(root, f"{PAGE}parcel-9")
     assert "waits for a worker" in root.post(PAGE, {"flow": "parcel-9", "do": "retry"}, follow=True).content.decode()
     assert [each.id for each in broker().peek("parcels", 9)] == ["parcel-9"]
 
 
 def test_any_awaited_name_is_notified(root: Client, postroom: Any, offered: str) -> None:
-    assert '<option value="accepted">accepted</option><option value="&lt;declined&gt;">' in text(root, offered)
+    assert '<option value="accepted">accepted</option><option value="&lt;declined&gt;">' in get_html(root, offered)
     given = {"flow": "offer-1", "do": "notify", "notification": "<declined>"}
     assert '"&lt;declined&gt;" selected' in root.post(offered, {**given, "value": "["}).content.decode()
     root.post(offered, {**given, "value": "7"})
@@ -142,11 +96,11 @@ def test_any_awaited_name_is_notified(root: Client, postroom: Any, offered: str)
 
 
 def test_a_flow_runs_again_from_a_step(staff: Client, root: Client, postroom: Any, offered: str, caplog: Any) -> None:
-    page = text(root, offered)
+    page = get_html(root, offered)
     assert f'<option value="partial">partial ({__name__}:quote)</option>' in page
     (version,) = re.findall(r'name="version" value="([^"]+)"', page)
     given = {"flow": "offer-1", "do": "rewind", "step": "partial", "version": version}
-    assert "Run again" not in text(staff, offered)
+    assert "Run again" not in get_html(staff, offered)
     assert staff.post(offered, given).status_code == 403
     assert "no checkpoint of a step" in root.post(offered, {**given, "step": ""}).content.decode()
     assert "It runs again from that step." in root.post(offered, given, follow=True).content.decode()
@@ -158,8 +112,8 @@ def test_a_flow_runs_again_from_a_step(staff: Client, root: Client, postroom: An
 
 
 def test_a_timer_is_shown_with_its_flow(root: Client, offered: str) -> None:
-    assert "timers of their waits" in text(root, "/queues/queue/offers.signals/")
-    page = text(root, "/queues/queue/offers.signals/waiting/")
+    assert "timers of their waits" in get_html(root, "/queues/queue/offers.signals/")
+    page = get_html(root, "/queues/queue/offers.signals/waiting/")
     assert f'href="{offered}"><b>offers: timeout</b>' in page
     assert "due <time" in page
     assert "Run now" not in page

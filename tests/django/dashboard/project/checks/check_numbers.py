@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from checks.check_dashboard import _site, root, staff, text
-from checks.check_dashboard_operations import found, measured
-from checks.check_flow_pages import offered
+from checks.clients import dashboard_site, get_html, root, staff
+from checks.sample_health import publish_metrics, set_problems
+from checks.sample_jobs import offered
 from django.core.management import call_command
 from django.test import Client
 
@@ -23,7 +23,7 @@ from postroom.core.consumer.recording.metrics_records import METRICS, BacklogSam
 from postroom.core.runtime.runtime import broker
 from testbed.waiting import PATIENCE, eventually
 
-__all__ = ["_site", "offered", "root", "staff"]
+__all__ = ["dashboard_site", "offered", "root", "staff"]
 
 
 @flow("naps")
@@ -33,9 +33,9 @@ def nap(run: Run, seconds: int) -> None:
     run.sleep(seconds)
 
 
-def row(client: Client, queue: str) -> dict[str, str]:
+def read_row(client: Client, queue: str) -> dict[str, str]:
     """Returns the numbers of a queue in the overview, by column."""
-    cells = text(client, "/queues/").partition(f'id="queue-{queue}"')[2].partition("</tr>")[0]
+    cells = get_html(client, "/queues/").partition(f'id="queue-{queue}"')[2].partition("</tr>")[0]
     return dict(re.findall(r'data-name="(\w+)"><a [^>]+>([^<]+)', cells))
 
 
@@ -48,35 +48,35 @@ def test_retries_are_counted_apart_from_scheduled_events(staff: Client) -> None:
     delay("orders", 2, 600, {h.ATTEMPTS: 1})
     delay("orders", 1, 600, {h.NAME: "add"}, b'{"task": "add", "headers": {"retries": 1}}')
     delay("orders", 5, 900, {h.NAME: "add"})
-    assert row(staff, "orders").items() >= {"Retrying": "3", "Scheduled": "5"}.items()
-    assert "sample" not in text(staff, "/queues/")
+    assert read_row(staff, "orders").items() >= {"Retrying": "3", "Scheduled": "5"}.items()
+    assert "sample" not in get_html(staff, "/queues/")
 
 
 @pytest.mark.medium
 def test_a_count_from_a_sample_says_so(staff: Client) -> None:
     delay("orders", 2, 600, {h.ATTEMPTS: 1})
     delay("orders", 600, 900, {})
-    assert row(staff, "orders").items() >= {"Retrying": "≥ 2", "Scheduled": "≤ 600"}.items()
-    assert "come from a sample" in text(staff, "/queues/queue/orders/")
+    assert read_row(staff, "orders").items() >= {"Retrying": "≥ 2", "Scheduled": "≤ 600"}.items()
+    assert "come from a sample" in get_html(staff, "/queues/queue/orders/")
 
 
 def test_what_the_broker_does_not_count_is_unknown(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     delay("orders", 2, 600, {h.ATTEMPTS: 1})
     of_rabbitmq = Figures(0, None, None, 0, 0, None, paused=False)
     monkeypatch.setattr(type(broker()), "all_figures", lambda _, queues, age=0: dict.fromkeys(queues, of_rabbitmq))
-    assert row(staff, "orders").items() >= {"Retrying": UNKNOWN, "Scheduled": UNKNOWN}.items()
-    assert "All queues together have 2," in text(staff, "/queues/queue/orders/")
+    assert read_row(staff, "orders").items() >= {"Retrying": UNKNOWN, "Scheduled": UNKNOWN}.items()
+    assert "All queues together have 2," in get_html(staff, "/queues/queue/orders/")
 
 
 @pytest.mark.medium
 def test_a_flow_is_one_row_that_counts_flows(staff: Client, offered: str) -> None:
     delay("offers.steps", 1, 600, {h.ATTEMPTS: 1})
-    measured(90, "", **{"offers": Counts(9, flows_ended=3), "offers.steps": Counts(6, 2), "orders": Counts(1)})
+    publish_metrics(90, "", **{"offers": Counts(9, flows_ended=3), "offers.steps": Counts(6, 2), "orders": Counts(1)})
     expected = {"Retrying": "1", "Scheduled": "0", "Succeeded": "3", "Failed": "2"}
-    eventually(lambda: row(staff, "offers").items() >= expected.items())
-    assert not row(staff, "offers.steps")
-    assert not row(staff, "offers.signals")
-    assert ">4 succeeded" in text(staff, "/queues/")
+    eventually(lambda: read_row(staff, "offers").items() >= expected.items())
+    assert not read_row(staff, "offers.steps")
+    assert not read_row(staff, "offers.signals")
+    assert ">4 succeeded" in get_html(staff, "/queues/")
 
 
 def test_a_sleeping_flow_is_not_scheduled(staff: Client, postroom: Any) -> None:
@@ -84,7 +84,7 @@ def test_a_sleeping_flow_is_not_scheduled(staff: Client, postroom: Any) -> None:
     queue_json_publish("naps", 0, delay=60)  # its failure ends the drain before the first flow wakes up
     with pytest.raises(ValueError, match="no time"):
         postroom.drain()
-    assert row(staff, "naps").items() >= {"Sleeping": "1", "Scheduled": "0"}.items()
+    assert read_row(staff, "naps").items() >= {"Sleeping": "1", "Scheduled": "0"}.items()
 
 
 @pytest.mark.medium
@@ -101,7 +101,7 @@ def test_the_command_and_the_dashboard_show_the_same_numbers(staff, postroom, ca
     call_command("postroom", "queues", "naps")
     headings, cells = (re.split(r"\s{2,}", line) for line in capsys.readouterr().out.splitlines()[:2])
     printed_row = dict(zip(headings, cells, strict=False))
-    dashboard_row = row(staff, "naps")
+    dashboard_row = read_row(staff, "naps")
     for column in ("Ready", "Running", "Retrying", "Scheduled", "Dead", "Workers"):
         assert printed_row[column.upper()] == dashboard_row[column].replace(" ", ""), column
     assert printed_row["READY"] == "4"
@@ -110,41 +110,41 @@ def test_the_command_and_the_dashboard_show_the_same_numbers(staff, postroom, ca
 
 @pytest.mark.medium
 def test_a_queue_without_consumers_says_so(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    found(monkeypatch)
+    set_problems(monkeypatch)
     delay("unserved", 1, 0, {})
-    assert row(staff, "unserved")["Workers"] == "0"
-    assert ">no workers<" in text(staff, "/queues/?find=unserved")
-    assert "This queue has no workers." in text(staff, "/queues/queue/unserved/")
+    assert read_row(staff, "unserved")["Workers"] == "0"
+    assert ">no workers<" in get_html(staff, "/queues/?find=unserved")
+    assert "This queue has no workers." in get_html(staff, "/queues/queue/unserved/")
 
 
-def test_the_backlog_and_the_failures_of_two_consumers(staff: Client) -> None:
+def test_the_metrics_of_two_workers_give_one_backlog_and_separate_failures(staff: Client) -> None:
     at = time.time() - 300
     for host, counts in (("good", Counts(9)), ("bad", Counts(1, 3))):
         record = MetricsRecord(host, 1, at, {"orders": counts}, backlog={"orders": BacklogSample(100, 10)})
         broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, PATIENCE)
-    eventually(lambda: "Failures by worker" in text(staff, "/queues/queue/orders/"))
-    page = text(staff, "/queues/queue/orders/?period=15min")
+    eventually(lambda: "Failures by worker" in get_html(staff, "/queues/queue/orders/"))
+    page = get_html(staff, "/queues/queue/orders/?period=15min")
     assert re.findall(r"(\d+) ready or prefetched</title>", page) == ["120", "0"]
     assert page.count("not known</title>") == 13
     assert page.index(">bad <") < page.index("(75.0 %)") < page.index(">good <")
 
 
 def test_a_paused_queue_has_no_time_to_clear(root: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    found(monkeypatch)
+    set_problems(monkeypatch)
     monkeypatch.setattr("postroom.operate.health.listing.ListedQueue.time_to_clear", 667.0)
     delay("orders", 1, 0, {})
-    assert "about 11 min to clear" in text(root, "/queues/")
+    assert "about 11 min to clear" in get_html(root, "/queues/")
     root.post("/queues/queue/orders/", {"pause": ""})
-    assert "to clear" not in text(root, "/queues/")
+    assert "to clear" not in get_html(root, "/queues/")
 
 
 @pytest.mark.parametrize("attempts", [0, 1])
 def test_only_failed_events_are_offered_a_retry(root: Client, monkeypatch: pytest.MonkeyPatch, attempts: int) -> None:
-    found(monkeypatch, Problem(Level.WARNING, CheckState.OFTEN_FAILING, "orders", "half fail", queue="orders"))
+    set_problems(monkeypatch, Problem(Level.WARNING, CheckState.OFTEN_FAILING, "orders", "half fail", queue="orders"))
     delay("orders", 1, 600, {h.ATTEMPTS: attempts})
-    assert ("Retry all" in text(root, "/queues/")) == bool(attempts)
+    assert ("Retry all" in get_html(root, "/queues/")) == bool(attempts)
 
 
 def test_a_row_counts_its_dropped_events(staff: Client) -> None:
-    measured(90, "", orders=Counts(1, dropped=43))
-    eventually(lambda: 'outcome=dropped">43 dropped or expired' in text(staff, "/queues/"))
+    publish_metrics(90, "", orders=Counts(1, dropped=43))
+    eventually(lambda: 'outcome=dropped">43 dropped or expired' in get_html(staff, "/queues/"))
