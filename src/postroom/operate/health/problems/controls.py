@@ -43,7 +43,7 @@ def find_control_problems(broker: Broker, states: Mapping[str, ListedQueue]) -> 
 def _old_pause(broker: Broker, pauses: Sequence[Control], waiting: int) -> Iterator[Problem]:
     oldest = pauses[0]
     queue, age = oldest.queue, time.time() - oldest.changed_at
-    if not is_old_pause(age, waiting, oldest=None):
+    if not is_old_pause(age, waiting, oldest_age=None):
         return
     what = f"it has {_count(pauses, 'paused key')} with {pluralize(waiting, 'job')} waiting"
     yield Problem(
