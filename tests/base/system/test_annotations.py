@@ -42,10 +42,10 @@ Load = Callable[[str], ModuleType]
 
 @pytest.fixture
 def room() -> Iterator[Room]:
-    before = runtime.swap(runtime.current().copy())
-    with open_room() as opened:
-        yield opened
-    runtime.swap(before)
+    previous_runtime = runtime.swap(runtime.current().copy())
+    with open_room() as room:
+        yield room
+    runtime.swap(previous_runtime)
 
 
 @pytest.fixture(params=["strings", pytest.param("deferred", marks=DEFERRED)])
@@ -108,7 +108,7 @@ def create_app(settings: Unknown = None) -> Unknown:
     ):
         publish()
         room.drain(raises=False)
-    assert [each for each in app.seen if each != "lifespan"] == ["factory", *[app.Order(1)] * 3, "buried"]
+    assert [entry for entry in app.seen if entry != "lifespan"] == ["factory", *[app.Order(1)] * 3, "buried"]
     assert "lifespan" in app.seen
 
 
@@ -164,18 +164,19 @@ def test_a_local_type_is_read_beside_an_unknown_name(room: Room) -> None:
 @pytest.mark.slow
 def test_only_one_module_reads_annotations() -> None:
     readers = {"get_type_hints", "get_annotations", "getfullargspec", "getcallargs", "from_callable"}
-    source, found = Path(postroom.__file__).parent, []
+    source, violations = Path(postroom.__file__).parent, []
     for file in sorted(set(source.rglob("*.py")) - {source / "base/system/annotations.py"}):
         for node in ast.walk(ast.parse(file.read_bytes())):
             if isinstance(node, ast.ImportFrom):
-                names = {each.name for each in node.names}
+                names = {entry.name for entry in node.names}
                 reads = bool(names & readers) or (node.module == "inspect" and "signature" in names)
             elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load):
                 owner = ast.unparse(node.value) if node.attr in ("signature", "__annotations__") else ""
-                of_user = node.attr == "__annotations__" and not owner.endswith("Options")  # those are Postroom's
-                reads = node.attr in readers or owner == "inspect" or of_user
+                # The classes of options are Postroom's own.
+                is_users_annotation = node.attr == "__annotations__" and not owner.endswith("Options")
+                reads = node.attr in readers or owner == "inspect" or is_users_annotation
             else:
                 reads = isinstance(node, ast.Constant) and node.value == "__annotations__"
             if reads:
-                found.append(f"{file.relative_to(source)}:{node.lineno}")
-    assert found == [], "use postroom.base.system.annotations, which works with deferred annotations"
+                violations.append(f"{file.relative_to(source)}:{node.lineno}")
+    assert violations == [], "use postroom.base.system.annotations, which works with deferred annotations"

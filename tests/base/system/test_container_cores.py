@@ -23,8 +23,10 @@ V1 = {"cpu/cpu.cfs_period_us": "100000\n"}
 )
 def test_the_quota_of_the_control_group_limits_the_cores(tmp_path, monkeypatch, membership, files, expected):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)), raising=False)
-    everything = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
-    for name, text in (everything | ({"proc/self/cgroup": membership} if membership else {})).items():
+    contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    if membership:
+        contents["proc/self/cgroup"] = membership
+    for name, text in contents.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert cores(tmp_path) == expected

@@ -41,21 +41,23 @@ Start = Callable[..., subprocess.Popen]
 @pytest.fixture
 def start() -> Iterator[Start]:
     """Starts a program, which ends with the test together with its descendants."""
-    started = []
+    processes = []
 
     def start(*command: str) -> subprocess.Popen:
-        started.append(subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True))
-        return started[-1]
+        processes.append(subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True))
+        return processes[-1]
 
     yield start
-    for process in started:
+    for process in processes:
         os.killpg(process.pid, signal.SIGKILL)
         process.communicate()
 
 
 def mean_cores(pid: int, samples: int) -> float:
     """Returns the cores that the children of a process's main thread want on average."""
-    meter, cores, measured_at = ChildrenMeter(pid), [], time.monotonic()
+    meter = ChildrenMeter(pid)
+    cores = []
+    measured_at = time.monotonic()
     for _ in range(samples):
         time.sleep(INTERVAL)
         previous, measured_at = measured_at, time.monotonic()
@@ -111,7 +113,7 @@ def test_the_children_of_a_thread_that_is_no_longer_measured_are_forgotten(start
 @pytest.mark.slow
 @pytest.mark.parametrize("rivals", [0, 3])
 @pytest.mark.parametrize(
-    ("script", "least", "most"),
+    ("script", "min_cores", "max_cores"),
     [
         ("while :; do sleep 0.3; done", 0.0, 0.15),
         ("(while :; do :; done) & (while :; do :; done) & wait", 1.7, 2.0),
@@ -119,9 +121,9 @@ def test_the_children_of_a_thread_that_is_no_longer_measured_are_forgotten(start
     ],
     ids=["waiting", "two computing", "short computing"],
 )
-def test_children_count_with_the_cores_that_they_want(start: Start, script, least, most, rivals):
+def test_children_count_with_the_cores_that_they_want(start: Start, script, min_cores, max_cores, rivals):
     core = str(min(os.sched_getaffinity(0)))
     for _ in range(rivals):
         start("taskset", "-c", core, *SPIN)
     parent = start("taskset", "-c", core, "sh", "-c", script)
-    assert least <= mean_cores(parent.pid, samples=40) <= most
+    assert min_cores <= mean_cores(parent.pid, samples=40) <= max_cores
