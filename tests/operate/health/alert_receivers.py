@@ -18,7 +18,7 @@ HASTY = """
 import os, sys
 from postroom.cli.main import main
 from postroom.operate.health import alerts
-alerts.EVERY, alerts.ELECTION = 0.2, 1.0
+alerts.CHECK_INTERVAL, alerts.ELECTION_DELAY = 0.2, 1.0
 alerts.LEASE = float(os.environ.get("LEASE", 60))
 sys.exit(main())
 """
@@ -28,7 +28,7 @@ class Webhook:
     """Keeps the problems that it is told. ``away``: it answers with an error, and only when ``answers`` is set."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[str, str]] = []
+        self.problems: list[tuple[str, str]] = []
         self.bodies: list[dict[str, Any]] = []
         self.refused = 0
         self.away = False
@@ -44,7 +44,7 @@ class Webhook:
                     its.answers.wait(PATIENCE)
                 else:
                     its.bodies.append(said)
-                    its.told += [(each["queue"], each["state"]) for each in said["problems"]]
+                    its.problems += [(each["queue"], each["state"]) for each in said["problems"]]
                 self.send_response(500 if away else 200)
                 self.end_headers()
 

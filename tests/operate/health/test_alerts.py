@@ -89,14 +89,14 @@ def test_one_consumer_tells_it_once_and_then_its_end(
     stage.until(lambda: webhook.refused > 4)
     stage.until(lambda: "the webhook answered 500" in undelivered())
     webhook.away = False
-    stage.until(lambda: webhook.told)
+    stage.until(lambda: webhook.problems)
     (problem,) = webhook.bodies[0]["problems"]
     assert "no address" in problem["what"]
     assert problem["url"] == "https://example.com/queues/dead/?queue=mails"
     stage.broker.purge_dead("mails")
     stage.until(webhook.resolved)
     assert not undelivered()
-    assert webhook.told == webhook.resolved() == [("mails", "dead-letters")]
+    assert webhook.problems == webhook.resolved() == [("mails", "dead-letters")]
     assert [stage.stop(each) for each in consumers] == [0, 0]
     assert "an alert was not delivered" in stage.log()
     assert "secret" not in stage.log()
@@ -108,17 +108,17 @@ def test_a_broker_that_refuses_writes(stage: Stage, webhook: Webhook) -> None:
     stage.publish("mails", "no address")
     for _ in range(3):
         consumer(stage, webhook)
-    stage.until(lambda: webhook.told)
+    stage.until(lambda: webhook.problems)
     with closing(sqlite3.connect(stage.folder / "postroom.db", timeout=PATIENCE, isolation_level=None)) as database:
         for table in ("events", "streams"):
             database.execute(
                 f"CREATE TRIGGER no_{table} BEFORE INSERT ON {table} BEGIN SELECT RAISE(ABORT, 'no room'); END"
             )
-        stage.until(lambda: ("broker", "no-writes") in webhook.told)
+        stage.until(lambda: ("broker", "no-writes") in webhook.problems)
         database.executescript("DROP TRIGGER no_events; DROP TRIGGER no_streams")
     stage.until(lambda: ("broker", "no-writes") in webhook.resolved())
     assert "no room" in webhook.bodies[1]["text"]
-    assert webhook.told.count(("broker", "no-writes")) == 1, "the consumers share a host"
+    assert webhook.problems.count(("broker", "no-writes")) == 1, "the consumers share a host"
 
 
 @pytest.mark.slow
@@ -127,8 +127,8 @@ def test_an_application_that_cannot_be_imported_any_more(stage: Stage, webhook: 
     failure = "assert 'alert_checker' not in sys.argv[0], 'broken password=sesame'"
     (stage.folder / "shop.py").write_text(f"import sys\n{failure}\n{SHOP}")
     consumer(stage, webhook)
-    stage.until(lambda: webhook.told)
-    assert webhook.told == [("alerts", "cannot-check")]
+    stage.until(lambda: webhook.problems)
+    assert webhook.problems == [("alerts", "cannot-check")]
     assert "shop cannot be imported: AssertionError: broken" in webhook.bodies[0]["text"]
     assert "sesame" not in str(webhook.bodies)
 
@@ -139,8 +139,8 @@ def test_a_broker_that_is_down_from_the_start(stage: Stage, webhook: Webhook) ->
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         consumer(stage, webhook, POSTROOM_BROKER=f"postgresql://shop@127.0.0.1:{refusing.getsockname()[1]}/shop")
-        stage.until(lambda: webhook.told)
-    assert webhook.told == [("broker", "no-broker")]
+        stage.until(lambda: webhook.problems)
+    assert webhook.problems == [("broker", "no-broker")]
     assert "cannot connect" in webhook.bodies[0]["text"]
 
 
@@ -157,7 +157,7 @@ def test_what_a_consumer_was_telling_when_it_was_killed(stage: Stage, webhook: W
     webhook.away = False
     webhook.answers.set()
     consumer(stage, webhook, LEASE="1")
-    stage.until(lambda: webhook.told)
+    stage.until(lambda: webhook.problems)
 
 
 @contextmanager
@@ -198,9 +198,9 @@ def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.
     monkeypatch.setattr(broker, "newest", unless_down)
     monkeypatch.setattr(AlertChecker, "check", check)
     monkeypatch.setattr(alerts.HostLock, "acquire", lambda _: True)
-    monkeypatch.setattr(alerts, "EVERY", 0.2)
-    monkeypatch.setattr(alerts, "ELECTION", 0.2)
-    monkeypatch.setattr(alerts, "DRAW_AGAIN", 10_000)
+    monkeypatch.setattr(alerts, "CHECK_INTERVAL", 0.2)
+    monkeypatch.setattr(alerts, "ELECTION_DELAY", 0.2)
+    monkeypatch.setattr(alerts, "CHECKS_PER_DRAW", 10_000)
 
     def wait_for_checks(number: int) -> None:
         last = newest(alerts.ALERTS_STREAM).offset + number
@@ -208,13 +208,15 @@ def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.
 
     with watching(broker, webhook) as start:
         watchers = [start() for _ in range(50)]
-        eventually(lambda: all(each._consumers == 50 for each in watchers), "all know their number")
+        eventually(lambda: all(each._consumer_count == 50 for each in watchers), "all know their number")
         down.set()
-        eventually(lambda: webhook.told and all(each._failures > 5 for each in watchers), "all have noticed")
+        eventually(
+            lambda: webhook.problems and all(each._stream_failures > 5 for each in watchers), "all have noticed"
+        )
         down.clear()
         eventually(webhook.resolved, "the end is told")
         wait_for_checks(CHECKS_TO_RESOLVE)
-    assert len(webhook.resolved()) <= len(webhook.told) <= 15, "the lot chooses three on average"
+    assert len(webhook.resolved()) <= len(webhook.problems) <= 15, "the lot chooses three on average"
 
 
 @pytest.mark.medium
@@ -231,7 +233,7 @@ def test_a_leader_that_is_replaced_during_its_check_sends_nothing(
         return Findings([DEAD])
 
     monkeypatch.setattr(AlertChecker, "check", check)
-    for name in ("EVERY", "ELECTION", "LEASE"):
+    for name in ("CHECK_INTERVAL", "ELECTION_DELAY", "LEASE"):
         monkeypatch.setattr(alerts, name, 0.05)
     with watching(broker, webhook) as start:
         start()
@@ -241,7 +243,7 @@ def test_a_leader_that_is_replaced_during_its_check_sends_nothing(
         second.stop()
         slow_check_may_end.set()
         eventually(lambda: checkers.count(checkers[0]) > 2, "the first one leads again")
-    assert webhook.told == [("q", "dead-letters")]
+    assert webhook.problems == [("q", "dead-letters")]
 
 
 BACKLOG = """
@@ -265,8 +267,8 @@ def test_the_bounds_of_each_queue_count(stage: Stage, webhook: Webhook) -> None:
     for queue in ("patient", "urgent"):
         stage.publish(queue, *range(1000))
     consumer(stage, webhook, "backlog")
-    stage.until(lambda: webhook.told)
-    assert webhook.told == [("urgent", "backlog-burst")]
+    stage.until(lambda: webhook.problems)
+    assert webhook.problems == [("urgent", "backlog-burst")]
 
 
 def told(*checks: list[Problem]) -> list[str]:
@@ -276,7 +278,7 @@ def told(*checks: list[Problem]) -> list[str]:
     for problems in checks:
         result = update_incidents(incidents, problems, 0.0)
         said += [each.reason.value for each in result.alerts] + ["resolved"] * len(result.resolved)
-        incidents = result.delivered()
+        incidents = result.incidents_after_delivery()
     return said
 
 

@@ -118,7 +118,7 @@ def test_percentiles_of_new_and_released_records() -> None:
     released = msgspec.json.encode(msgspec.json.decode(new, type=ReleasedRecord))
     for body, bounds in ((new, [0.05, 1.5]), (released, [0.1, 3.0])):
         record = msgspec.json.decode(body, type=metrics_records.MetricsRecord)
-        durations = Interval.of(record.queues["q"], record.timings.get("q")).durations
+        durations = Interval.from_counts(record.queues["q"], record.timings.get("q")).durations
         assert [percentile(durations, each) for each in (50, 99, 100)] == [*bounds, float("inf")]
 
 

@@ -29,7 +29,8 @@ TIMEOUT: Final = 90.0
 MAX_AGE: Final = 600.0
 """Seconds after which the process is replaced, so that it follows a reload of the code."""
 COUNT_TIMEOUT: Final = 0.5
-CHECKER: Final = "alerts"
+"""Seconds in which a consumer must answer to be counted."""
+CHECKER_SUBJECT: Final = "alerts"
 """The subject of the problem that says that the list cannot be read."""
 
 
@@ -59,19 +60,32 @@ class AlertChecker:
         if isinstance(answer, Findings):
             return answer
         self.close()
-        what = f"the check for problems fails, so no other alerts are sent: {answer}"
-        return Findings([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, CHECKER, what, "postroom doctor")])
+        description = f"the check for problems fails, so no other alerts are sent: {answer}"
+        return Findings(
+            [
+                Problem(
+                    level=Level.UNKNOWN,
+                    state=CheckState.CANNOT_CHECK,
+                    subject=CHECKER_SUBJECT,
+                    what=description,
+                    remedy="postroom doctor",
+                )
+            ]
+        )
 
     def close(self) -> None:
         self._process.close()
 
 
-def _answer(start: Start) -> Findings | str:
+def _run_check(start: Start) -> Findings | str:
     """Returns the problems, or why they cannot be read. Runs in the child process."""
     try:
-        problems = _finder(start.app, **start.flags).find()
-        is_away = any(problem.state is CheckState.NO_BROKER for problem in problems)
-        return Findings(problems, runtime.settings().dashboard_url, 0 if is_away else _count_consumers())
+        problems = _load_finder(start.app, **start.flags).find()
+        is_broker_down = any(problem.state is CheckState.NO_BROKER for problem in problems)
+        findings = Findings(problems, runtime.settings().dashboard_url)
+        if not is_broker_down:
+            findings.consumers = _count_consumers()
+        return findings
     except PostroomError as error:
         return str(error)
     except Exception as error:  # noqa: BLE001 - the consumer reports it
@@ -79,7 +93,8 @@ def _answer(start: Start) -> Findings | str:
 
 
 @cache
-def _finder(app: str, /, **flags: str) -> ProblemFinder:
+def _load_finder(app: str, /, **flags: str) -> ProblemFinder:
+    """Imports the application, and returns the finder that all checks of this process use."""
     runtime.override(**flags)
     try:
         load_application(app)
@@ -96,14 +111,14 @@ def _finder(app: str, /, **flags: str) -> ProblemFinder:
 def _count_consumers() -> int:
     names = set()
 
-    def take(name: str, _: object) -> bool:
+    def record_answer(name: str, _: object) -> bool:
         names.add(name)
-        return False
+        return False  # Keep waiting for further answers.
 
     with suppress(BrokerError):  # the list of problems says why they cannot be asked
-        runtime.broker().ask(list(registry.assignments()), COUNT_TIMEOUT, take)
+        runtime.broker().ask(list(registry.assignments()), COUNT_TIMEOUT, record_answer)
     return len(names)
 
 
 if __name__ == "__main__":
-    serve(_answer)
+    serve(_run_check)

@@ -45,47 +45,60 @@ class Receipt(Struct):
 
 def send(url: str, message: AlertMessage) -> Receipt:
     """Sends a mail, or calls the webhook with JSON. A failure is returned, not raised."""
-    parts = urlsplit(url)
-    is_webhook = parts.scheme in ("http", "https")
+    url_parts = urlsplit(url)
+    is_webhook = url_parts.scheme in ("http", "https")
     try:
-        receipt = _call_webhook(parts, message) if is_webhook else _send_mail(parts, message)
+        receipt = _call_webhook(url_parts, message) if is_webhook else _send_mail(url_parts, message)
     except SMTPRecipientsRefused as error:
-        receipt = Receipt(False, _describe_refused(error.recipients))
+        receipt = Receipt(accepted=False, answer=_describe_refused(error.recipients))
     except SMTPResponseException as error:
-        receipt = Receipt(False, f"answered {_describe_reply(error.smtp_code, error.smtp_error)}")
+        receipt = Receipt(accepted=False, answer=f"answered {_describe_reply(error.smtp_code, error.smtp_error)}")
     except (OSError, HTTPException, ValueError) as error:
-        receipt = Receipt(False, f"could not be used: {error}")
-    # Error pages often quote the request's path, which is a webhook's secret.
-    secrets = re.findall(r"[^/&=]{6,}", f"{parts.path}/{parts.query}") if is_webhook else []
-    answer = receipt.answer
-    for secret in filter(None, [*secrets, parts.password]):
-        answer = answer.replace(secret, "***").replace(unquote(secret), "***")
+        receipt = Receipt(accepted=False, answer=f"could not be used: {error}")
+    answer = _mask_secrets(receipt.answer, url_parts, is_webhook=is_webhook)
     answer = truncate(safe(" ".join(answer.split())), MAX_ANSWER_LENGTH)
-    receipt.answer = f"the {'webhook' if is_webhook else 'mail server'} {answer}"
+    receiver = "webhook" if is_webhook else "mail server"
+    receipt.answer = f"the {receiver} {answer}"
     return receipt
 
 
-def _call_webhook(parts: SplitResult, message: AlertMessage) -> Receipt:
-    login, _, host = parts.netloc.rpartition("@")
-    target = parts._replace(netloc=host)
-    if discord := _DISCORD_PATH.fullmatch(parts.path):
+def _mask_secrets(answer: str, url_parts: SplitResult, *, is_webhook: bool) -> str:
+    """Replaces the secret parts of the URL in a receiver's answer with asterisks."""
+    secrets = []
+    if is_webhook:
+        # Error pages often quote the request's path, which is a webhook's secret.
+        secrets = re.findall(r"[^/&=]{6,}", f"{url_parts.path}/{url_parts.query}")
+    if url_parts.password:
+        secrets.append(url_parts.password)
+    for secret in secrets:
+        answer = answer.replace(secret, "***").replace(unquote(secret), "***")
+    return answer
+
+
+def _call_webhook(url_parts: SplitResult, message: AlertMessage) -> Receipt:
+    login, _, host = url_parts.netloc.rpartition("@")
+    target = url_parts._replace(netloc=host)
+    if discord := _DISCORD_PATH.fullmatch(url_parts.path):
         # Without wait, Discord reports success before it has stored the message.
-        target = target._replace(path=discord[1], query=urlencode(dict(parse_qsl(parts.query), wait="true")))
-    payload = message.json_for_discord() if discord else message.json()
+        target = target._replace(path=discord[1], query=urlencode(dict(parse_qsl(url_parts.query), wait="true")))
+        payload = message.json_for_discord()
+    else:
+        payload = message.json()
     # Cloudflare, which Discord uses, refuses urllib's own User-Agent.
     headers = {"Content-Type": "application/json", "User-Agent": f"Postroom/{VERSION}"}
     if login:
-        credentials = f"{unquote(parts.username or '')}:{unquote(parts.password or '')}"
+        credentials = f"{unquote(url_parts.username or '')}:{unquote(url_parts.password or '')}"
         headers["Authorization"] = f"Basic {base64.b64encode(credentials.encode()).decode()}"
     request = Request(target.geturl(), json.dumps(payload).encode(), headers)  # noqa: S310 - it is HTTP
-    with build_opener(_AnyStatus).open(request, timeout=TIMEOUT) as response:
-        answer, body = f"answered {response.status} {response.reason}", ""
+    with build_opener(_ResponsePassthrough).open(request, timeout=TIMEOUT) as response:
+        answer = f"answered {response.status} {response.reason}"
+        body = ""
         if 300 <= response.status < 400:
-            return Receipt(False, f"{answer}, a redirect, so its address is wrong or has changed")
+            return Receipt(accepted=False, answer=f"{answer}, a redirect, so its address is wrong or has changed")
         with suppress(OSError, HTTPException):  # the status is enough
             body = response.read(MAX_RESPONSE_SIZE).decode(errors="replace").strip()
     accepted = 200 <= response.status < 300 and not _reports_failure(body)
-    return Receipt(accepted, f"{answer}: {body}" if body else answer)
+    return Receipt(accepted=accepted, answer=f"{answer}: {body}" if body else answer)
 
 
 def _reports_failure(body: str) -> bool:
@@ -97,7 +110,7 @@ def _reports_failure(body: str) -> bool:
     return isinstance(answer, dict) and answer.get("ok") is False
 
 
-class _AnyStatus(HTTPErrorProcessor):
+class _ResponsePassthrough(HTTPErrorProcessor):
     """Returns every response as it is. By default, urllib follows a redirect with a GET that lacks the alert."""
 
     def http_response(self, request: Request, response: Any) -> Any:
@@ -106,50 +119,60 @@ class _AnyStatus(HTTPErrorProcessor):
     https_response = http_response
 
 
-def _send_mail(parts: SplitResult, message: AlertMessage) -> Receipt:
-    host, port = parts.hostname or "", parts.port or 0
-    verified = ssl.create_default_context()
-    with closing(
-        _TlsMailClient(host, port, timeout=TIMEOUT, context=verified)
-        if parts.scheme == "smtps"
-        else _MailClient(host, port, timeout=TIMEOUT)
-    ) as client:
+def _send_mail(url_parts: SplitResult, message: AlertMessage) -> Receipt:
+    verifying_context = ssl.create_default_context()
+    with closing(_connect_to_mail_server(url_parts, verifying_context)) as client:
         client.ehlo()
-        if parts.scheme == "smtp" and client.has_extn("starttls"):
+        if url_parts.scheme == "smtp" and client.has_extn("starttls"):
             # A local mail server often has a certificate that nobody has signed. That matters only for a password.
-            client.starttls(context=verified if parts.username else None)
-        if parts.username:
-            client.login(unquote(parts.username), unquote(parts.password or ""))
-        recipients = parts.path[1:]
-        sender, fallback = _senders(parts)
+            client.starttls(context=verifying_context if url_parts.username else None)
+        if url_parts.username:
+            client.login(unquote(url_parts.username), unquote(url_parts.password or ""))
+        recipients = url_parts.path[1:]
+        sender, fallback = _choose_senders(url_parts)
         try:
-            refused = client.send_message(_mail(message, sender, recipients))
+            refused_recipients = client.send_message(_build_mail(message, sender, recipients))
         except (SMTPSenderRefused, SMTPRecipientsRefused, SMTPDataError):
             if fallback is None or client.sock is None:
                 raise
-            refused = client.send_message(_mail(message, fallback, recipients))
+            refused_recipients = client.send_message(_build_mail(message, fallback, recipients))
         with suppress(OSError):  # the mail has been accepted
             client.quit()
-    if refused:
-        return Receipt(True, _describe_refused(refused), partial=True)
-    return Receipt(True, f"answered {client.reply_to_data}")
+    if refused_recipients:
+        return Receipt(accepted=True, answer=_describe_refused(refused_recipients), partial=True)
+    return Receipt(accepted=True, answer=f"answered {client.reply_to_data}")
 
 
-def _senders(parts: SplitResult) -> tuple[str, str | None]:
+def _connect_to_mail_server(url_parts: SplitResult, tls_context: ssl.SSLContext) -> "_MailClient":
+    host = url_parts.hostname or ""
+    port = url_parts.port or 0
+    if url_parts.scheme == "smtps":
+        return _TlsMailClient(host, port, timeout=TIMEOUT, context=tls_context)
+    return _MailClient(host, port, timeout=TIMEOUT)
+
+
+def _choose_senders(url_parts: SplitResult) -> tuple[str, str | None]:
     """Returns the sender, and another to try if the server refuses it. Most providers let an account send only as
     itself, but some have logins that merely look like addresses."""
-    if named := dict(parse_qsl(parts.query.replace("+", "%2B"))).get("from"):
-        return named, None
-    login, (_, recipient) = unquote(parts.username or ""), getaddresses([parts.path[1:]])[0]
-    return (login, recipient) if "@" in login and login != recipient else (recipient, None)
+    parameters = dict(parse_qsl(url_parts.query.replace("+", "%2B")))
+    if parameters.get("from"):
+        return parameters["from"], None
+    login = unquote(url_parts.username or "")
+    _, first_recipient = getaddresses([url_parts.path[1:]])[0]
+    if "@" in login and login != first_recipient:
+        return login, first_recipient
+    return first_recipient, None
 
 
-def _mail(message: AlertMessage, sender: str, recipients: str) -> EmailMessage:
+def _build_mail(message: AlertMessage, sender: str, recipients: str) -> EmailMessage:
     mail = EmailMessage(email.policy.default.clone(cte_type="7bit"))
     # The email package would decode an encoded word, which can contain a line break.
     mail["Subject"] = message.subject().replace("=?", "= ?")
-    mail["To"], mail["From"], mail["Date"] = recipients, sender, formatdate()
-    domain = parseaddr(sender)[1].rpartition("@")[2]
+    mail["To"] = recipients
+    mail["From"] = sender
+    mail["Date"] = formatdate()
+    _, sender_address = parseaddr(sender)
+    _, _, domain = sender_address.rpartition("@")
     mail["Message-ID"] = make_msgid(domain=domain.encode("idna").decode() or None)
     mail.set_content(message.text())
     return mail
@@ -167,7 +190,7 @@ class _MailClient(SMTP):
 
 
 class _TlsMailClient(SMTP_SSL, _MailClient):
-    """The same over implicit TLS."""
+    """A ``_MailClient`` that uses implicit TLS."""
 
 
 def _describe_refused(recipients: dict[str, tuple[int, bytes]]) -> str:
@@ -176,4 +199,6 @@ def _describe_refused(recipients: dict[str, tuple[int, bytes]]) -> str:
 
 
 def _describe_reply(code: int, text: bytes | str) -> str:
-    return f"{code} {text if isinstance(text, str) else text.decode(errors='replace')}"
+    if isinstance(text, bytes):
+        text = text.decode(errors="replace")
+    return f"{code} {text}"

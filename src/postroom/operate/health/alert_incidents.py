@@ -6,7 +6,7 @@ import enum
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from msgspec import Struct, structs
+from msgspec import Struct, field, structs
 
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import BACKLOGS, Problem
@@ -15,7 +15,7 @@ from .queue_state import ALL_CONSUMERS
 
 CHECKS_TO_CONFIRM: Final = 3
 """The number of checks in a row that must find a problem, because a restart is no incident."""
-CONFIRM_SOONER: Final = {
+CHECKS_TO_CONFIRM_BY_STATE: Final = {
     CheckState.DEAD_LETTERS: 1,
     # Their detectors have waited already.
     CheckState.OFTEN_FAILING: 2,
@@ -28,26 +28,27 @@ CONFIRM_SOONER: Final = {
     CheckState.OPEN_TRANSACTION: 2,
 }
 CHECKS_TO_RESOLVE: Final = 4
-"""The number of checks in a row without a problem, after which it is resolved. It is multiplied by ``DAMPING`` each
-time that the problem returns, up to ``CHECKS_PER_HOUR``."""
-DAMPING: Final = 5
+"""The number of checks in a row without a problem, after which it is resolved. It is multiplied by ``DAMPING_FACTOR``
+each time that the problem returns, up to ``CHECKS_PER_HOUR``."""
+DAMPING_FACTOR: Final = 5
 CHECKS_PER_HOUR: Final = 120
-GROWTH: Final = 10
+GROWTH_FACTOR: Final = 10
+"""A problem is reported again when its count has grown by this factor."""
 MAX_ERRORS: Final = 50
 """The number of errors that an incident remembers. Further ones cause no alert."""
-STILL_FAILING: Final = 20.0
+RECENT_FAILURE_AGE: Final = 20.0
 """After an outage of a handler, it is reported as often failing only if its latest failure is at most this old."""
 
 BROKER_OUTAGE_STATES: Final = (CheckState.NO_BROKER, CheckState.NO_WRITES)
 """The states of the broker that hide most other problems, and cause others, such as queues without a consumer."""
-INDEPENDENT: Final = (
+STATES_REPORTED_IN_OUTAGE: Final = (
     *BROKER_OUTAGE_STATES,
     CheckState.DEAD_LETTERS,
     CheckState.DISK_FULL,
     CheckState.OPEN_TRANSACTION,
 )
-"""The states that are reported even then."""
-NOT_WORKING: Final = (
+"""The states that are reported even during an outage of the broker."""
+STALLED_STATES: Final = (
     CheckState.NO_CONSUMERS,
     CheckState.NOT_CONSUMING,
     CheckState.NO_ANSWER,
@@ -60,16 +61,21 @@ NOT_WORKING: Final = (
     CheckState.OLD_PAUSE,
 )
 """The states of a queue that hide its other problems, because no events are processed."""
-_OF_ATTEMPTS: Final = (CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN, CheckState.DROPPED)
-_OF_OUTBOXES: Final = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_TABLES)
-FOUND_IN: Final = {
-    "metrics": (*_OF_ATTEMPTS, CheckState.SLOW, CheckState.CUT_OFF),
+_ATTEMPT_STATES: Final = (
+    CheckState.FAILING,
+    CheckState.OFTEN_FAILING,
+    CheckState.SCHEDULE_BROKEN,
+    CheckState.DROPPED,
+)
+_OUTBOX_STATES: Final = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_TABLES)
+STATES_BY_SOURCE: Final = {
+    "metrics": (*_ATTEMPT_STATES, CheckState.SLOW, CheckState.CUT_OFF),
     "schedules": (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN),
     "flows": (CheckState.FLOWS_WAITING,),
     "delay queues": (CheckState.DELAYS_BLOCKED,),
     "limits": (CheckState.OLD_KEY_PAUSE, CheckState.UNUSED_LIMITS),
     "audit log": (CheckState.OLD_PAUSE,),
-    "outbox": (*_OF_OUTBOXES, CheckState.NO_DATABASE),
+    "outbox": (*_OUTBOX_STATES, CheckState.NO_DATABASE),
 }
 """The states that are hidden while a source cannot be read. A source that is not listed hides all."""
 
@@ -86,24 +92,47 @@ class AlertReason(enum.StrEnum):
 
 
 class Incident(Struct, omit_defaults=True):
-    """A problem that checks have found. It is kept for an hour after it was resolved, to notice if it returns."""
+    """A problem that checks have found. It is kept for an hour after it was resolved, to notice if it returns.
+
+    Attributes:
+        state: The value of a ``CheckState``. It is a string, because a newer version may have written it.
+        path: The path of the problem's page in the dashboard.
+        since: The Unix time at which the problem began.
+        checks_present: How many checks in a row have found the problem.
+        checks_absent: How many checks in a row have not found it.
+        recurrences: How often the incident has been resolved before.
+        is_reported: Whether an alert about it has been delivered.
+        undelivered_text: The problem's sentence, if the first alert is due and has not been delivered.
+        was_critical: Whether it has been reported as critical.
+        count: The highest count that has been reported.
+        errors: The errors that have been reported.
+        latest_count: The problem's count at the latest check.
+        checks_without_growth: How many checks have passed since the count last grew.
+        queues: The number of affected queues that has been reported, if the problem affects several.
+        checks_with_more_queues: How many checks in a row have found it in more queues than that.
+    """
 
     subject: str
-    state: str  # not a CheckState, because a newer version may have written it
+    state: str
     path: str
     since: float
-    seen: int = 0  # checks in a row that have found it
-    missed: int = 0  # checks in a row that have not
-    returns: int = 0
-    told: bool = False
-    undelivered: str = ""  # its sentence, if the first alert is due and has not been delivered
-    critical: bool = False  # this and the next two fields say what people have been told
+    checks_present: int = field(default=0, name="seen")
+    checks_absent: int = field(default=0, name="missed")
+    recurrences: int = field(default=0, name="returns")
+    is_reported: bool = field(default=False, name="told")
+    undelivered_text: str = field(default="", name="undelivered")
+    was_critical: bool = field(default=False, name="critical")
     count: int = 0
     errors: list[str] = []
-    latest: int = 0  # its count at the latest check
-    quiet: int = 0  # checks since the count has last grown
-    queues: int = 0  # of how many people have been told, if the problem affects several
-    spread: int = 0  # checks in a row that have found it in more queues than that
+    latest_count: int = field(default=0, name="latest")
+    checks_without_growth: int = field(default=0, name="quiet")
+    queues: int = 0
+    checks_with_more_queues: int = field(default=0, name="spread")
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the first alert has been delivered or is due."""
+        return self.is_reported or bool(self.undelivered_text)
 
 
 class Alert(Struct, frozen=True):
@@ -121,119 +150,169 @@ class IncidentChanges(Struct):
     alerts: list[Alert] = []
     resolved: dict[str, Incident] = {}
 
-    def delivered(self) -> dict[str, Incident]:
-        """Returns the incidents to keep once the alerts are delivered: alerted ones are marked as told, and resolved
-        ones are reset. Until these are kept, each check finds the same alerts due."""
+    def incidents_after_delivery(self) -> dict[str, Incident]:
+        """Returns the incidents to keep once the alerts are delivered. Those with an alert are marked as reported,
+        and resolved ones are reset. Until these are kept, each check finds the same alerts due."""
         incidents = dict(self.incidents)
         for alert in self.alerts:
-            problem, before = alert.problem, incidents[alert.problem.key]
+            problem = alert.problem
+            previous = incidents[alert.problem.key]
             incidents[problem.key] = structs.replace(
-                before,
-                told=True,
-                undelivered="",
-                critical=before.critical or problem.level is Level.CRITICAL,
-                count=max(before.count, problem.count),
-                errors=[*before.errors, *alert.errors],
-                quiet=0,
-                queues=max(before.queues, len(problem.queues)),
-                spread=0,
+                previous,
+                is_reported=True,
+                undelivered_text="",
+                was_critical=previous.was_critical or problem.level is Level.CRITICAL,
+                count=max(previous.count, problem.count),
+                errors=[*previous.errors, *alert.errors],
+                checks_without_growth=0,
+                queues=max(previous.queues, len(problem.queues)),
+                checks_with_more_queues=0,
             )
-        for key, each in self.resolved.items():
-            incidents[key] = Incident(each.subject, each.state, each.path, each.since, returns=each.returns + 1)
+        for key, incident in self.resolved.items():
+            incidents[key] = Incident(
+                incident.subject, incident.state, incident.path, incident.since, recurrences=incident.recurrences + 1
+            )
         return incidents
 
 
-def update_incidents(known: Mapping[str, Incident], problems: Sequence[Problem], now: float) -> IncidentChanges:
-    """Compares a check's problems with the ``known`` incidents of the previous check. Returns the updated incidents,
-    the alerts that are due, and the incidents that are now resolved."""
+def update_incidents(
+    previous_incidents: Mapping[str, Incident], problems: Sequence[Problem], now: float
+) -> IncidentChanges:
+    """Compares a check's problems with the incidents of the previous check. Returns the updated incidents, the alerts
+    that are due, and the incidents that are now resolved."""
     if any(problem.state in BROKER_OUTAGE_STATES for problem in problems):
-        problems = [problem for problem in problems if problem.state in INDEPENDENT]
-    result = IncidentChanges()
+        problems = [problem for problem in problems if problem.state in STATES_REPORTED_IN_OUTAGE]
+    changes = IncidentChanges()
     for problem in problems:
-        if problem.alerts and problem.key not in result.incidents:
-            incident = result.incidents[problem.key] = _seen(known.get(problem.key), problem, now)
-            incident.seen = max(incident.seen, _seen_as_outage(problem, known) + 1)
-            if (alert := _alert(incident, problem)) and (incident.told or not _is_recovering(problem, known)):
-                result.alerts.append(alert)
-                incident.undelivered = "" if incident.told else problem.sentence()
-    for key, before in known.items():
-        if key in result.incidents:
-            continue
-        is_open = before.told or bool(before.undelivered)
-        missed = 0 if is_open and any(_hides(each, before) for each in problems) else before.missed + 1
-        incident = structs.replace(before, seen=0, missed=missed)
-        if is_open or (incident.returns and missed < CHECKS_PER_HOUR):
-            result.incidents[key] = incident
-        if is_open and missed >= min(CHECKS_TO_RESOLVE * DAMPING**incident.returns, CHECKS_PER_HOUR):
-            result.resolved[key] = incident
-    return result
+        if problem.alerts and problem.key not in changes.incidents:
+            _add_present_problem(changes, problem, previous_incidents, now)
+    for key, previous in previous_incidents.items():
+        if key not in changes.incidents:
+            _add_absent_incident(changes, key, previous, problems)
+    return changes
 
 
-def _seen(before: Incident | None, problem: Problem, now: float) -> Incident:
-    if before is None or not (before.seen or before.told or before.undelivered):
-        before = Incident(problem.subject, "", "", problem.since or now, returns=before.returns if before else 0)
+def _add_present_problem(
+    changes: IncidentChanges, problem: Problem, previous_incidents: Mapping[str, Incident], now: float
+) -> None:
+    """Adds the incident of a problem that this check has found, and an alert if one is due."""
+    incident = _record_occurrence(previous_incidents.get(problem.key), problem, now)
+    incident.checks_present = max(incident.checks_present, _count_checks_as_outage(problem, previous_incidents) + 1)
+    changes.incidents[problem.key] = incident
+    new_errors = _find_new_errors(incident, problem)
+    reason = _find_alert_reason(incident, problem, new_errors)
+    if reason is None:
+        return
+    if not incident.is_reported and _is_recovering(problem, previous_incidents):
+        return
+    changes.alerts.append(Alert(problem, reason, new_errors))
+    incident.undelivered_text = "" if incident.is_reported else problem.sentence()
+
+
+def _add_absent_incident(changes: IncidentChanges, key: str, previous: Incident, problems: Sequence[Problem]) -> None:
+    """Keeps, resolves or forgets an incident whose problem this check has not found."""
+    incident = structs.replace(previous, checks_present=0, checks_absent=previous.checks_absent + 1)
+    if not incident.is_open:
+        if incident.recurrences and incident.checks_absent < CHECKS_PER_HOUR:
+            changes.incidents[key] = incident
+        return
+    if any(_hides(problem, previous) for problem in problems):
+        incident.checks_absent = 0
+    changes.incidents[key] = incident
+    required_checks = min(CHECKS_TO_RESOLVE * DAMPING_FACTOR**incident.recurrences, CHECKS_PER_HOUR)
+    if incident.checks_absent >= required_checks:
+        changes.resolved[key] = incident
+
+
+def _record_occurrence(previous: Incident | None, problem: Problem, now: float) -> Incident:
+    """Returns the incident as it is after one more check has found its problem."""
+    if previous is None or not (previous.checks_present or previous.is_open):
+        recurrences = previous.recurrences if previous else 0
+        previous = Incident(problem.subject, state="", path="", since=problem.since or now, recurrences=recurrences)
     incident = structs.replace(
-        before, state=problem.state.value, path=problem.path, seen=before.seen + 1, missed=0, latest=problem.count
+        previous,
+        state=problem.state.value,
+        path=problem.path,
+        checks_present=previous.checks_present + 1,
+        checks_absent=0,
+        latest_count=problem.count,
     )
-    incident.spread = before.spread + 1 if len(problem.queues) > before.queues else 0
+    if len(problem.queues) > previous.queues:
+        incident.checks_with_more_queues += 1
+    else:
+        incident.checks_with_more_queues = 0
     if problem.state is CheckState.DEAD_LETTERS:
         incident.count = min(incident.count, problem.count)  # some were requeued or dropped
-        if problem.count <= before.latest:
-            incident.quiet += 1
-        elif before.quiet < CHECKS_PER_HOUR:
-            incident.quiet = 0
+        if problem.count <= previous.latest_count:
+            incident.checks_without_growth += 1
+        elif previous.checks_without_growth < CHECKS_PER_HOUR:
+            incident.checks_without_growth = 0
         else:
-            incident.latest = before.latest  # the growth stays new until it has been reported
+            incident.latest_count = previous.latest_count  # the growth stays new until it has been reported
     return incident
 
 
-def _seen_as_outage(problem: Problem, known: Mapping[str, Incident]) -> int:
+def _count_checks_as_outage(problem: Problem, previous_incidents: Mapping[str, Incident]) -> int:
     """Returns how many preceding checks have found an often failing queue as failing, without an alert. If nearly all
     attempts fail, the two states alternate, and neither would be confirmed alone."""
-    if problem.state is not CheckState.OFTEN_FAILING or problem.quiet > STILL_FAILING:
+    if problem.state is not CheckState.OFTEN_FAILING or problem.quiet > RECENT_FAILURE_AGE:
         return 0
-    outage = known.get(structs.replace(problem, state=CheckState.FAILING).key)
-    return 0 if outage is None or outage.told else outage.seen
+    outage = previous_incidents.get(structs.replace(problem, state=CheckState.FAILING).key)
+    if outage is None or outage.is_reported:
+        return 0
+    return outage.checks_present
 
 
-def _alert(incident: Incident, problem: Problem) -> Alert | None:
-    found = dict.fromkeys(filter(None, (problem.error, *problem.errors)))
-    errors = [each for each in found if each not in incident.errors][: max(0, MAX_ERRORS - len(incident.errors))]
-    if not incident.told:
-        confirmed = incident.undelivered or incident.seen >= CONFIRM_SOONER.get(problem.state, CHECKS_TO_CONFIRM)
-        return Alert(problem, AlertReason.NEW, errors) if confirmed else None
-    reasons = (
-        (AlertReason.NEW_ERROR, bool(errors)),
-        (
-            AlertReason.GROWN,
-            problem.state is not CheckState.RETRYING and problem.count >= GROWTH * max(incident.count, 1),
-        ),
-        (AlertReason.CRITICAL, problem.level is Level.CRITICAL and not incident.critical),
-        (AlertReason.MORE, problem.count > incident.latest and incident.quiet >= CHECKS_PER_HOUR),
-        (AlertReason.MORE_QUEUES, incident.spread >= CHECKS_TO_CONFIRM),
-    )
-    return next((Alert(problem, reason, errors) for reason, applies in reasons if applies), None)
+def _find_new_errors(incident: Incident, problem: Problem) -> list[str]:
+    """Returns the problem's errors that have not been reported, as far as the incident has room for them."""
+    distinct_errors = dict.fromkeys([problem.error, *problem.errors])
+    new_errors = [error for error in distinct_errors if error and error not in incident.errors]
+    room = max(0, MAX_ERRORS - len(incident.errors))
+    return new_errors[:room]
 
 
-def _is_recovering(problem: Problem, known: Mapping[str, Incident]) -> bool:
+def _find_alert_reason(incident: Incident, problem: Problem, new_errors: list[str]) -> AlertReason | None:
+    """Returns why an alert is due, or None if none is."""
+    if not incident.is_reported:
+        required_checks = CHECKS_TO_CONFIRM_BY_STATE.get(problem.state, CHECKS_TO_CONFIRM)
+        if incident.undelivered_text or incident.checks_present >= required_checks:
+            return AlertReason.NEW
+        return None
+    if new_errors:
+        return AlertReason.NEW_ERROR
+    if problem.state is not CheckState.RETRYING and problem.count >= GROWTH_FACTOR * max(incident.count, 1):
+        return AlertReason.GROWN
+    if problem.level is Level.CRITICAL and not incident.was_critical:
+        return AlertReason.CRITICAL
+    if problem.count > incident.latest_count and incident.checks_without_growth >= CHECKS_PER_HOUR:
+        return AlertReason.MORE
+    if incident.checks_with_more_queues >= CHECKS_TO_CONFIRM:
+        return AlertReason.MORE_QUEUES
+    return None
+
+
+def _is_recovering(problem: Problem, previous_incidents: Mapping[str, Incident]) -> bool:
     """Returns whether the share of failures is high only because of an outage that was already reported."""
-    outages = CheckState.FAILING, CheckState.SCHEDULE_BROKEN
-    return problem.quiet > STILL_FAILING and any(
-        each.subject == problem.subject and each.state in outages and (each.told or each.returns)
-        for each in known.values()
-    )
+    if problem.quiet <= RECENT_FAILURE_AGE:
+        return False
+    for incident in previous_incidents.values():
+        is_outage = incident.state in (CheckState.FAILING, CheckState.SCHEDULE_BROKEN)
+        was_reported = incident.is_reported or incident.recurrences > 0
+        if incident.subject == problem.subject and is_outage and was_reported:
+            return True
+    return False
 
 
 def _hides(problem: Problem, incident: Incident) -> bool:
     """Returns whether a check could not have found the incident, because of this problem."""
     if problem.state is CheckState.CANNOT_CHECK:
-        return problem.subject not in FOUND_IN or incident.state in FOUND_IN[problem.subject]
+        return problem.subject not in STATES_BY_SOURCE or incident.state in STATES_BY_SOURCE[problem.subject]
     if problem.state in BROKER_OUTAGE_STATES:
         return incident.state not in BROKER_OUTAGE_STATES
     if problem.state is CheckState.NO_DATABASE:
-        return incident.state in (*_OF_OUTBOXES, CheckState.OPEN_TRANSACTION)
+        return incident.state in (*_OUTBOX_STATES, CheckState.OPEN_TRANSACTION)
     if problem.subject == ALL_CONSUMERS:
-        return incident.state not in (*BROKER_OUTAGE_STATES, *_OF_OUTBOXES, CheckState.DEAD_LETTERS)
+        return incident.state not in (*BROKER_OUTAGE_STATES, *_OUTBOX_STATES, CheckState.DEAD_LETTERS)
     if incident.subject in problem.queues:
         if incident.state == problem.state or (incident.state in BACKLOGS and problem.state in BACKLOGS):
             return True  # The queue's problem is part of this one now.
@@ -242,11 +321,11 @@ def _hides(problem: Problem, incident: Incident) -> bool:
     if incident.state == CheckState.DEAD_LETTERS:
         return problem.state is CheckState.NO_FIGURES
     if problem.state in (CheckState.FAILING, CheckState.SCHEDULE_BROKEN):
-        return incident.state in (*_OF_ATTEMPTS, *BACKLOGS, CheckState.STUCK, CheckState.SLOW)
+        return incident.state in (*_ATTEMPT_STATES, *BACKLOGS, CheckState.STUCK, CheckState.SLOW)
     if problem.state is CheckState.OFTEN_FAILING:
-        return incident.state == CheckState.FAILING and problem.quiet <= STILL_FAILING
+        return incident.state == CheckState.FAILING and problem.quiet <= RECENT_FAILURE_AGE
     if problem.state is CheckState.LONG_RUNNING:
         return incident.state == CheckState.STUCK
     if problem.state in BACKLOGS:
         return incident.state == CheckState.SLOW
-    return problem.state in NOT_WORKING
+    return problem.state in STALLED_STATES

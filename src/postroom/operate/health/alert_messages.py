@@ -37,61 +37,66 @@ class AlertMessage(Struct):
     dashboard_url: str | None = None
 
     def subject(self) -> str:
-        titles = [f"{each.problem.subject}: {each.problem.state.value}" for each in self.alerts]
-        titles = titles or [f"resolved: {each.subject}: {each.state}" for each in self.resolved.values()]
-        titles = titles or ["test alert"]
-        return safe(f"Postroom: {titles[0]}") + (f" and {len(titles) - 1} more" if len(titles) > 1 else "")
+        """Returns one line that names the first problem and counts the others."""
+        if self.alerts:
+            titles = [f"{alert.problem.subject}: {alert.problem.state.value}" for alert in self.alerts]
+        elif self.resolved:
+            titles = [f"resolved: {incident.subject}: {incident.state}" for incident in self.resolved.values()]
+        else:
+            titles = ["test alert"]
+        subject = safe(f"Postroom: {titles[0]}")
+        if len(titles) > 1:
+            subject += f" and {len(titles) - 1} more"
+        return subject
 
     def text(self, max_length: int = MAX_LENGTH, max_lines: int = MAX_LINES) -> str:
+        """Returns the body as plain text, with descriptions of at most ``max_length`` characters."""
         if not self.alerts and not self.resolved:
-            return f"This is a test, and needs no action. {_where()}.\n{self._url('') or ''}".rstrip()
-        problems = [
-            f"{each['queue']}: {_without_middle(each['what'], max_length)} [{each['state']}]"
-            + ("" if each["reason"] == AlertReason.NEW else f" ({each['reason']})")
-            + (f"; next: {each['next']}" if each["next"] else "")
-            + (f"\n  {each['url']}" if each["url"] else "")
-            for each in map(self._problem, self.alerts)
+            url = self._page_url("") or ""
+            return f"This is a test, and needs no action. {_describe_command_location()}.\n{url}".rstrip()
+        problem_lines = [_format_problem(self._serialize_alert(alert), max_length) for alert in self.alerts]
+        resolved_lines = [
+            f"Resolved: {entry['queue']}: {truncate(entry['what'], max_length)} [{entry['state']}]"
+            for entry in self._serialize_resolved()
         ]
-        resolved = [
-            f"Resolved: {each['queue']}: {truncate(each['what'], max_length)} [{each['state']}]"
-            for each in self._resolved()
-        ]
-        lines = [*_shortened(problems, max_lines), *_shortened(resolved, max_lines)]
+        lines = _limit_lines(problem_lines, max_lines) + _limit_lines(resolved_lines, max_lines)
         if self.alerts:
-            lines.append(f"{_where()}. postroom help {self.alerts[0].problem.state.value} says what to do.")
+            help_topic = self.alerts[0].problem.state.value
+            lines.append(f"{_describe_command_location()}. postroom help {help_topic} says what to do.")
         return "\n".join(lines)
 
     def json(self) -> dict[str, Any]:
         return {
-            "text": self._fitted(_for_chat, MAX_CHAT_LENGTH),
-            "problems": [self._problem(each) for each in self.alerts],
-            "resolved": self._resolved(),
+            "text": self._fit_text(_escape_for_chat, MAX_CHAT_LENGTH),
+            "problems": [self._serialize_alert(alert) for alert in self.alerts],
+            "resolved": self._serialize_resolved(),
         }
 
     def json_for_discord(self) -> dict[str, Any]:
-        return {"content": self._fitted(_for_discord, MAX_DISCORD_LENGTH), "allowed_mentions": {"parse": []}}
+        return {"content": self._fit_text(_escape_for_discord, MAX_DISCORD_LENGTH), "allowed_mentions": {"parse": []}}
 
-    def _fitted(self, escape: Callable[[str], str], limit: int) -> str:
+    def _fit_text(self, escape: Callable[[str], str], limit: int) -> str:
         """Returns the escaped subject and text in at most ``limit`` UTF-16 code units. It shortens the descriptions
         before it leaves out problems."""
-        shorter = [(length, MAX_LINES) for length in (MAX_LENGTH, 800, 400, 200)]
-        fewer = [(100, lines) for lines in range(MAX_LINES, 0, -1)]
-        for max_length, max_lines in [*shorter, *fewer]:
+        shorter_descriptions = [(length, MAX_LINES) for length in (MAX_LENGTH, 800, 400, 200)]
+        fewer_problems = [(100, lines) for lines in range(MAX_LINES, 0, -1)]
+        for max_length, max_lines in [*shorter_descriptions, *fewer_problems]:
             text = escape(f"{self.subject()}\n{self.text(max_length, max_lines)}")
             if len(text.encode("utf-16-le", "replace")) <= 2 * limit:
                 return text
         return text[: limit // 2]
 
-    def _problem(self, alert: Alert) -> dict[str, Any]:
-        problem, what = alert.problem, alert.problem.sentence()
+    def _serialize_alert(self, alert: Alert) -> dict[str, Any]:
+        problem = alert.problem
+        description = alert.problem.sentence()
         if alert.reason is AlertReason.NEW_ERROR:
-            what += f"; new: {' | '.join(alert.errors)}"
-        elif others := [error for error in alert.errors if error != problem.error]:
-            what += f"; also: {' | '.join(others)}"
+            description += f"; new: {' | '.join(alert.errors)}"
+        elif other_errors := [error for error in alert.errors if error != problem.error]:
+            description += f"; also: {' | '.join(other_errors)}"
         return {
             "queue": safe(problem.subject),
             "state": problem.state.value,
-            "what": truncate(safe(what), MAX_LENGTH),
+            "what": truncate(safe(description), MAX_LENGTH),
             "key": problem.key,
             "level": problem.level.name.lower(),
             "reason": alert.reason.value,
@@ -99,54 +104,79 @@ class AlertMessage(Struct):
             "common": {name: safe(value) for name, value in problem.common},
             "count": problem.count,
             "next": safe(problem.remedy),
-            "url": self._url(problem.path),
+            "url": self._page_url(problem.path),
         }
 
-    def _resolved(self) -> list[dict[str, Any]]:
+    def _serialize_resolved(self) -> list[dict[str, Any]]:
         entries = []
-        for key, each in self.resolved.items():
-            what = f"the problem is over; it had begun {format_duration(max(0.0, time.time() - each.since))} ago"
-            if each.undelivered:
-                what += f", when no alert could be delivered: {truncate(safe(each.undelivered), MAX_LENGTH)}"
-            subject, url = safe(each.subject), self._url(each.path)
-            entries.append({"queue": subject, "state": each.state, "what": what, "key": key, "url": url})
+        for key, incident in self.resolved.items():
+            age = max(0.0, time.time() - incident.since)
+            description = f"the problem is over; it had begun {format_duration(age)} ago"
+            if incident.undelivered_text:
+                sentence = truncate(safe(incident.undelivered_text), MAX_LENGTH)
+                description += f", when no alert could be delivered: {sentence}"
+            subject = safe(incident.subject)
+            url = self._page_url(incident.path)
+            entries.append({"queue": subject, "state": incident.state, "what": description, "key": key, "url": url})
         return entries
 
-    def _url(self, path: str) -> str | None:
-        return None if self.dashboard_url is None else f"{self.dashboard_url.rstrip('/')}/{path}"
+    def _page_url(self, path: str) -> str | None:
+        if self.dashboard_url is None:
+            return None
+        return f"{self.dashboard_url.rstrip('/')}/{path}"
 
 
-def _without_middle(description: str, max_length: int) -> str:
+def _format_problem(entry: dict[str, Any], max_length: int) -> str:
+    """Returns the text for one serialized alert."""
+    text = f"{entry['queue']}: {_truncate_middle(entry['what'], max_length)} [{entry['state']}]"
+    if entry["reason"] != AlertReason.NEW:
+        text += f" ({entry['reason']})"
+    if entry["next"]:
+        text += f"; next: {entry['next']}"
+    if entry["url"]:
+        text += f"\n  {entry['url']}"
+    return text
+
+
+def _truncate_middle(description: str, max_length: int) -> str:
     """Shortens a description. Its end stays, because that has the names of the jobs and the advice."""
     if len(description) <= max_length:
         return description
-    tail = max_length // 2
-    return f"{description[: max_length - tail - 3]} … {description[-tail:]}"
+    separator = " … "
+    tail_length = max_length // 2
+    head_length = max_length - tail_length - len(separator)
+    return description[:head_length] + separator + description[-tail_length:]
 
 
-def _shortened(lines: list[str], max_lines: int) -> list[str]:
-    rest = len(lines) - max_lines
-    return lines if rest <= 0 else [*lines[:max_lines], f"… and {rest:,} more"]
+def _limit_lines(lines: list[str], max_lines: int) -> list[str]:
+    if len(lines) <= max_lines:
+        return lines
+    return [*lines[:max_lines], f"… and {len(lines) - max_lines:,} more"]
 
 
-def _for_discord(text: str) -> str:
+def _escape_for_discord(text: str) -> str:
     """Escapes Markdown except in URLs, and interrupts mentions and links with a zero-width space."""
-    escaped = re.sub(r"(https?://[\w./:?&=%~-]+)|[\\*_~`|<]", lambda found: found[1] or f"\\{found[0]}", text)
+    escaped = re.sub(r"(https?://[\w./:?&=%~-]+)|[\\*_~`|<]", lambda match: match[1] or f"\\{match[0]}", text)
     return _CHAT_SYNTAX.sub("\\g<0>\u200b", escaped)
 
 
-def _for_chat(text: str) -> str:
+def _escape_for_chat(text: str) -> str:
     """Escapes Slack's control characters, and interrupts mentions and links with a zero-width space."""
     escaped = text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
     return _CHAT_SYNTAX.sub("\\g<0>\u200b", escaped)
 
 
-def _where() -> str:
+def _describe_command_location() -> str:
     """Returns a sentence that tells the reader of an alert where and how to run the commands."""
     app = runtime.current().configuration.app()
-    how = ", as manage.py postroom" if app == DJANGO else f", with --app {app}" if app else ""
+    if app == DJANGO:
+        invocation = ", as manage.py postroom"
+    elif app:
+        invocation = f", with --app {app}"
+    else:
+        invocation = ""
     try:
         folder = f" in {Path.cwd()}"
     except OSError:  # a deploy has deleted it
         folder = ""
-    return safe(f"Type commands on {socket.gethostname()}{folder}{how}")
+    return safe(f"Type commands on {socket.gethostname()}{folder}{invocation}")

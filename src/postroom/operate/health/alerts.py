@@ -41,16 +41,16 @@ from .problems.alerts import ALERTS_STREAM
 
 log = logging.getLogger("postroom")
 
-EVERY: Final = 30.0
+CHECK_INTERVAL: Final = 30.0
 """Seconds from one check to the next."""
 LEASE: Final = 90.0
 """Seconds without a record, after which another consumer becomes the leader."""
 DEPUTIES: Final = 2
 """How many consumers beside the leader send alerts while they cannot agree, on average."""
-DRAW_AGAIN: Final = 30
+CHECKS_PER_DRAW: Final = 30
 """The number of checks after which as many further consumers join them, in case that all of them have died."""
 WRITE_TIMEOUT: Final = 5.0
-ELECTION: Final = WRITE_TIMEOUT + 1
+ELECTION_DELAY: Final = WRITE_TIMEOUT + 1
 """Seconds that a new leader waits before its first check, so that the records of its rivals have arrived."""
 RESIGN_TIMEOUT: Final = 1.0
 
@@ -73,17 +73,17 @@ class AlertRecord(Struct):
 
 async def send_alerts(broker: Broker, url: str) -> None:
     """Takes part in sending alerts to ``url`` until it is cancelled."""
-    watcher = AlertSender(broker, url)
-    in_background(watcher.run, "postroom-alerts")
+    sender = AlertSender(broker, url)
+    in_background(sender.run, "postroom-alerts")
     try:
         await asyncio.Event().wait()
     finally:
         with suppress(TimeoutError):
-            in_background(watcher.stop).result(RESIGN_TIMEOUT)
+            in_background(sender.stop).result(RESIGN_TIMEOUT)
 
 
 class AlertSender:
-    """One consumer's part in sending alerts."""
+    """Competes with the other consumers to be the leader, and checks for problems and sends alerts while it is."""
 
     def __init__(self, broker: Broker, url: str) -> None:
         self._broker = broker
@@ -92,28 +92,32 @@ class AlertSender:
         self._checker = AlertChecker()
         self._host_lock = HostLock(f"{broker.url} {url}")
         self._stopped = threading.Event()
-        self._ticket = random.random()
-        self._newest = AlertRecord(0, 0.0, {})
-        self._newest_since = time.monotonic()
+        self._lottery_number = random.random()
+        self._newest_record = AlertRecord(number=0, at=0.0, incidents={})
+        self._newest_record_read_at = time.monotonic()
         self._incidents: dict[str, Incident] = {}
         self._dashboard_url: str | None = None
-        self._consumers = 0
-        self._leads = False
-        self._unshared = False  # it has checked, and could not store the result
-        self._failures = 0  # turns in a row in which the stream could not be used
-        self._failure = ""
+        self._consumer_count = 0
+        self._claims_leadership = False
+        self._has_unstored_incidents = False
+        self._stream_failures = 0  # The number of rounds in a row in which the stream could not be used.
+        self._stream_error = ""
         self._delivery_error = ""
         self._was_partial = False  # its latest alert has reached only some of the recipients
 
     def run(self) -> None:
-        pause = EVERY * random.uniform(0.25, 0.5)
+        pause = CHECK_INTERVAL * random.uniform(0.25, 0.5)
         while not self._stopped.wait(pause):
-            began, led = time.monotonic(), self._leads
+            started_at = time.monotonic()
+            was_leader = self._claims_leadership
             try:
-                self._turn()
+                self._run_round()
             except Exception:  # it must not end the alerts
                 log.exception("alerts: the check for problems has failed")
-            pause = ELECTION if self._leads and not led else max(EVERY / 10, began + EVERY - time.monotonic())
+            if self._claims_leadership and not was_leader:
+                pause = ELECTION_DELAY
+            else:
+                pause = max(CHECK_INTERVAL / 10, started_at + CHECK_INTERVAL - time.monotonic())
         self._checker.close()
 
     def stop(self) -> None:
@@ -121,82 +125,97 @@ class AlertSender:
         self._stopped.set()
         self._checker.close()
         self._host_lock.release()
-        if self._leads and not self._failures:
+        if self._claims_leadership and not self._stream_failures:
             with suppress(PostroomError):  # the lease expires
-                self._append("")
+                self._append_record(leader="")
 
-    def _turn(self) -> None:
-        findings, reported = None, False
+    def _run_round(self) -> None:
+        """Checks for problems if this consumer is the leader, and otherwise takes over if there is no leader."""
+        findings = None
+        has_reported = False
         try:
-            self._read()
+            self._read_newest_record()
             if self._is_leader():
                 findings = self._checker.check()
-                self._read()  # another consumer may have taken over during the check
+                self._read_newest_record()  # another consumer may have taken over during the check
             if findings is not None and self._is_leader():
-                reported = True
+                has_reported = True
                 self._report(findings)
-                self._append(self._name)
-            elif self._unshared or self._is_vacant():
+                self._append_record(self._name)
+            elif self._has_unstored_incidents or self._is_vacant():
                 self._take_over()
             else:
-                self._leads = False
+                self._claims_leadership = False
                 self._checker.close()
         except PostroomError as error:
-            self._failures, self._failure = self._failures + 1, first_line(str(error))
-            if self._failures == 1:
+            self._stream_failures = self._stream_failures + 1
+            self._stream_error = first_line(str(error))
+            if self._stream_failures == 1:
                 log.warning("the workers cannot agree who sends alerts, so some may come twice: %s", error)
-            if self._continues_alone() and not reported:
+            if self._may_send_alone() and not has_reported:
                 self._report(findings or self._checker.check())
         else:
-            self._failures, self._unshared = 0, False
+            self._stream_failures = 0
+            self._has_unstored_incidents = False
             self._host_lock.release()
 
-    def _read(self) -> None:
-        record = TypedStream(self._broker, ALERTS_STREAM, AlertRecord).latest() or AlertRecord(0, 0.0, {})
-        if record.at != self._newest.at:
-            self._newest_since = time.monotonic()
-        self._newest = record
-        if not self._unshared and record.leader != self._name:
-            self._incidents, self._consumers = record.open, record.consumers
+    def _read_newest_record(self) -> None:
+        record = TypedStream(self._broker, ALERTS_STREAM, AlertRecord).latest() or AlertRecord(
+            number=0, at=0.0, incidents={}
+        )
+        if record.at != self._newest_record.at:
+            self._newest_record_read_at = time.monotonic()
+        self._newest_record = record
+        if not self._has_unstored_incidents and record.leader != self._name:
+            self._incidents = record.open
+            self._consumer_count = record.consumers
             self._delivery_error = record.delivery_error
 
     def _is_leader(self) -> bool:
-        return self._leads and self._newest.leader == self._name
+        return self._claims_leadership and self._newest_record.leader == self._name
 
     def _is_vacant(self) -> bool:
         # The second age protects against a leader whose clock was ahead.
-        age = max(time.time() - self._newest.at, time.monotonic() - self._newest_since)
-        return self._newest.leader in ("", self._name) or age > LEASE
+        """Returns whether no other consumer holds the lease."""
+        age = max(time.time() - self._newest_record.at, time.monotonic() - self._newest_record_read_at)
+        return self._newest_record.leader in ("", self._name) or age > LEASE
 
     def _take_over(self) -> None:
         """Becomes the leader by appending a record. The record merges this consumer's incidents with the stored ones
         that were already alerted, so that no alert is repeated."""
-        stored = {key: each for key, each in self._newest.open.items() if each.told}
-        self._incidents = stored | {
-            key: each for key, each in self._incidents.items() if each.told or key not in stored
-        }
-        self._append(self._name)
-        self._leads = True
+        incidents = {key: incident for key, incident in self._newest_record.open.items() if incident.is_reported}
+        for key, incident in self._incidents.items():
+            if incident.is_reported or key not in incidents:
+                incidents[key] = incident
+        self._incidents = incidents
+        self._append_record(self._name)
+        self._claims_leadership = True
 
-    def _append(self, leader: str) -> None:
+    def _append_record(self, leader: str) -> None:
         if leader and self._stopped.is_set():
             return
         record = AlertRecord(
-            self._newest.number + 1, time.time(), {}, leader, self._consumers, self._incidents, self._delivery_error
+            number=self._newest_record.number + 1,
+            at=time.time(),
+            incidents={},
+            leader=leader,
+            consumers=self._consumer_count,
+            open=self._incidents,
+            delivery_error=self._delivery_error,
         )
         self._broker.publish(
             ALERTS_STREAM, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, WRITE_TIMEOUT
         )
 
-    def _continues_alone(self) -> bool:
+    def _may_send_alone(self) -> bool:
         """Returns whether this consumer sends alerts while the stream cannot be used. The leader does; another
         consumer must be drawn by lot and get its host's lock. Either tries to acquire that lock here."""
-        if self._leads:
+        if self._claims_leadership:
             self._host_lock.acquire()
             return True
-        chance = DEPUTIES * (1 + self._failures // DRAW_AGAIN) / max(self._consumers - 1, 1)
-        # The first turn is left out, so that the leader gets the lock of its host.
-        return self._failures > 1 and self._ticket < chance and self._host_lock.acquire()
+        chance = DEPUTIES * (1 + self._stream_failures // CHECKS_PER_DRAW) / max(self._consumer_count - 1, 1)
+        # The first round is left out, so that the leader gets the lock of its host.
+        return self._stream_failures > 1 and self._lottery_number < chance and self._host_lock.acquire()
 
     def _report(self, findings: Findings) -> None:
         """Updates the incidents, and sends the alerts that are due. If sending fails, they stay due, and the
@@ -204,27 +223,37 @@ class AlertSender:
         if self._stopped.is_set():
             return
         self._dashboard_url = findings.dashboard_url or self._dashboard_url
-        self._consumers = findings.consumers or self._consumers
-        problems = [each for each in findings.problems if each.state is not CheckState.UNDELIVERED_ALERT]
-        if self._failures and not any(problem.state in BROKER_OUTAGE_STATES for problem in problems):
-            what = f"the stream {ALERTS_STREAM} cannot be used: {self._failure}"
-            problems.append(Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", what, "postroom doctor"))
-        result = update_incidents(self._incidents, problems, time.time())
-        self._incidents, self._unshared = result.incidents, True
-        if any(each.seen == 1 and not each.told and not each.undelivered for each in result.incidents.values()):
+        self._consumer_count = findings.consumers or self._consumer_count
+        problems = [problem for problem in findings.problems if problem.state is not CheckState.UNDELIVERED_ALERT]
+        if self._stream_failures and not any(problem.state in BROKER_OUTAGE_STATES for problem in problems):
+            description = f"the stream {ALERTS_STREAM} cannot be used: {self._stream_error}"
+            problems.append(
+                Problem(
+                    level=Level.CRITICAL,
+                    state=CheckState.NO_WRITES,
+                    subject="broker",
+                    what=description,
+                    remedy="postroom doctor",
+                )
+            )
+        changes = update_incidents(self._incidents, problems, time.time())
+        self._incidents = changes.incidents
+        self._has_unstored_incidents = True
+        incidents = changes.incidents.values()
+        if any(incident.checks_present == 1 and not incident.is_open for incident in incidents):
             self._checker.close()  # a new process must confirm it, because a reload may have removed the queue
-        if not result.alerts and not result.resolved:
-            if not self._was_partial and not any(each.undelivered for each in result.incidents.values()):
+        if not changes.alerts and not changes.resolved:
+            if not self._was_partial and not any(incident.undelivered_text for incident in incidents):
                 self._delivery_error = ""
             return
-        message = AlertMessage(result.alerts, result.resolved, self._dashboard_url)
+        message = AlertMessage(alerts=changes.alerts, resolved=changes.resolved, dashboard_url=self._dashboard_url)
         receipt = send(self._url, message)
         self._was_partial = receipt.partial
         self._delivery_error = receipt.answer if receipt.partial or not receipt.accepted else ""
         if self._delivery_error:
             log.error("an alert was not delivered (%s): %s", receipt.answer, message.text())
         if receipt.accepted:
-            self._incidents = result.delivered()
+            self._incidents = changes.incidents_after_delivery()
 
 
 class HostLock:
@@ -232,10 +261,10 @@ class HostLock:
 
     def __init__(self, name: str) -> None:
         self._name = f"postroom-alerts-{os.getuid()}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
-        self._held: tuple[Path, int] | None = None
+        self._lock_file: tuple[Path, int] | None = None
 
     def acquire(self) -> bool:
-        if self._held is not None:
+        if self._lock_file is not None:
             return True
         try:
             path = Path(tempfile.gettempdir(), self._name)
@@ -249,12 +278,14 @@ class HostLock:
             is_taken = isinstance(error, BlockingIOError) and os.fstat(descriptor).st_uid == os.geteuid()
             os.close(descriptor)
             return not is_taken
-        self._held = path, descriptor
+        self._lock_file = path, descriptor
         return True
 
     def release(self) -> None:
-        held, self._held = self._held, None
-        if held is not None:
+        lock_file = self._lock_file
+        self._lock_file = None
+        if lock_file is not None:
+            path, descriptor = lock_file
             with suppress(OSError):
-                held[0].unlink()
-            os.close(held[1])
+                path.unlink()
+            os.close(descriptor)

@@ -43,34 +43,49 @@ class DelayedCounter:
 
     def count(self, queues: Sequence[ListedQueue]) -> dict[str, DelayedCounts]:
         """Returns the counts by queue. A queue is missing if its counts are unknown, as always on RabbitMQ."""
-        now, budget = time.monotonic(), MAX_EVENTS
-        totals = {each.queue: each.figures_or_empty.delayed for each in queues if not each.error}
-        delayed = {queue: total for queue, total in totals.items() if total}
-        read_at = self._read_at = {queue: self._read_at.get(queue, -math.inf) for queue in delayed}
-        self._counts = {queue: self._counts[queue] for queue in delayed if now - read_at[queue] < MAX_AGE}
-        for queue in sorted(delayed, key=read_at.__getitem__)[:MAX_QUEUES]:
-            is_large = delayed[queue] > DELAYED_SAMPLE_SIZE
-            if budget <= 0 or (is_large and now - read_at[queue] < LARGE_QUEUE_INTERVAL):
+        totals = {state.queue: state.figures_or_empty.delayed for state in queues if not state.error}
+        self._refresh({queue: total for queue, total in totals.items() if total})
+        counts = {}
+        for state in queues:
+            if state.queue in self._counts:
+                counts[state.queue] = _with_debounced(self._counts[state.queue], state)
+            elif totals.get(state.queue) == 0:
+                counts[state.queue] = _with_debounced(DelayedCounts(), state)
+        return counts
+
+    def _refresh(self, totals: dict[str, int]) -> None:
+        """Drops outdated counts, and samples the queues that were read longest ago. ``totals`` has the number of
+        delayed events of each queue that has any."""
+        now = time.monotonic()
+        self._read_at = {queue: self._read_at.get(queue, -math.inf) for queue in totals}
+        self._counts = {queue: self._counts[queue] for queue in totals if now - self._read_at[queue] < MAX_AGE}
+        budget = MAX_EVENTS
+        for queue in sorted(totals, key=lambda queue: self._read_at[queue])[:MAX_QUEUES]:
+            if budget <= 0:
+                break
+            is_large = totals[queue] > DELAYED_SAMPLE_SIZE
+            if is_large and now - self._read_at[queue] < LARGE_QUEUE_INTERVAL:
                 continue
             try:
-                self._counts[queue], read_at[queue] = self._read(queue, delayed[queue]), now
+                self._counts[queue] = self._read(queue, totals[queue])
             except BrokerError:
                 break
-            budget -= min(delayed[queue], DELAYED_SAMPLE_SIZE)
-        counts = {queue: DelayedCounts() for queue, total in totals.items() if total == 0} | self._counts
-        return {state.queue: _with_debounced(counts[state.queue], state) for state in queues if state.queue in counts}
+            self._read_at[queue] = now
+            budget -= min(totals[queue], DELAYED_SAMPLE_SIZE)
 
     def _read(self, queue: str, total: int) -> DelayedCounts:
         sample = [message for _, message in self._broker.peek_delayed(queue, DELAYED_SAMPLE_SIZE)]
-        others = [each.headers for each in sample if not is_retry(each.headers, each.body)]
-        return DelayedCounts(
-            retrying=len(sample) - len(others),
-            scheduled=sum(not h.is_continuation(headers) for headers in others),
-            unread=max(0, total - len(sample)) if len(sample) == DELAYED_SAMPLE_SIZE else 0,
-        )
+        non_retries = [message for message in sample if not is_retry(message.headers, message.body)]
+        scheduled_events = [message for message in non_retries if not h.is_continuation(message.headers)]
+        unread = 0
+        if len(sample) == DELAYED_SAMPLE_SIZE:
+            unread = max(0, total - len(sample))
+        return DelayedCounts(retrying=len(sample) - len(non_retries), scheduled=len(scheduled_events), unread=unread)
 
 
 def _with_debounced(counts: DelayedCounts, state: ListedQueue) -> DelayedCounts:
     """Adds the events that wait for a debounce, which only consumers know of."""
     debounced = max((report.keys.debounced for report in state.reports if report.keys), default=0)
-    return DelayedCounts(counts.retrying, counts.scheduled + debounced, max(0, counts.unread - debounced))
+    return DelayedCounts(
+        retrying=counts.retrying, scheduled=counts.scheduled + debounced, unread=max(0, counts.unread - debounced)
+    )

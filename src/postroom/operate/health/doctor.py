@@ -2,6 +2,7 @@
 
 What it says about the broker itself, such as its version, file and permissions, is in ``diagnose`` of each broker."""
 
+import stat
 import sys
 import time
 from collections.abc import Iterator
@@ -37,9 +38,10 @@ from .problems import ProblemFinder
 from .queue_state import ALL_CONSUMERS, declared_thresholds, is_abandoned, judge_queue
 from .service_checks import OUTBOX_BOUNDS
 
-SLOW = 2.0  # seconds for an answer of the broker
-OF_OUTBOXES = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_DATABASE, CheckState.NO_TABLES)
-"""The problems that ``_outbox`` has already reported, with more advice than the list has."""
+SLOW_RESPONSE = 2.0
+"""Seconds that the broker may take to answer without a warning."""
+OUTBOX_STATES = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_DATABASE, CheckState.NO_TABLES)
+"""The problems that ``_diagnose_outbox`` has already reported, with more advice than the list has."""
 
 
 def diagnose_application() -> Iterator[Finding]:
@@ -58,23 +60,24 @@ def diagnose_application() -> Iterator[Finding]:
             yield Finding.ok("application", f"{app} is imported")
             for warning in warnings_of_unimported(app):
                 yield Finding.warning("application", warning)
-        current = settings()
+        app_settings = settings()
     except PostroomError as error:
         yield Finding.problem("application", str(error))
         return
-    yield from _settings(current)
+    yield from _diagnose_settings(app_settings)
     for sentence in unknown_variables():
         yield Finding.warning("environment", sentence)
-    yield from _schedules()
+    yield from _diagnose_schedules()
     try:
         for outbox in read_outboxes():
-            yield _outbox(outbox, about := f"outbox {outbox.name}")
+            subject = f"outbox {outbox.name}"
+            yield _diagnose_outbox(outbox, subject)
             if outbox.risk and not outbox.error:
-                yield Finding.warning(about, outbox.risk)
+                yield Finding.warning(subject, outbox.risk)
     except PostroomError as error:
         yield Finding.problem("outbox", str(error), "correct the setting outbox")
-    yield from _left_behind(current)
-    yield from _broker(current)
+    yield from _diagnose_former_brokers(app_settings)
+    yield from _diagnose_broker(app_settings)
 
 
 def send_test_alert() -> Finding:
@@ -83,141 +86,161 @@ def send_test_alert() -> Finding:
     from .alert_delivery import send  # Django's system checks do without these
     from .alert_messages import AlertMessage
 
-    if (app := runtime.current().configuration.app()) is not None:
+    app = runtime.current().configuration.app()
+    if app is not None:
         load_application(app)
-    current = settings()
-    if current.alerts is None:
+    app_settings = settings()
+    if app_settings.alerts is None:
         remedy = "set it to the URL of a webhook or a mail server"
         return Finding.problem("test alert", "it was not sent, because the setting alerts is missing", remedy)
-    receipt = send(current.alerts, AlertMessage([], {}, current.dashboard_url))
+    receipt = send(
+        app_settings.alerts, AlertMessage(alerts=[], resolved={}, dashboard_url=app_settings.dashboard_url)
+    )
     if receipt.accepted and not receipt.partial:
         return Finding.ok("test alert", receipt.answer)
     return Finding.problem(
-        "test alert", receipt.answer, f"check the setting alerts, from {current.sources['alerts']}"
+        "test alert", receipt.answer, f"check the setting alerts, from {app_settings.sources['alerts']}"
     )
 
 
-def _settings(current: Settings) -> Iterator[Finding]:
+def _diagnose_settings(app_settings: Settings) -> Iterator[Finding]:
     for name in SETTINGS:
-        if name == "live_url" and current.live_secret is None:
+        if name == "live_url" and app_settings.live_secret is None:
             continue  # there are no live events
-        value = getattr(current, name)
+        value = getattr(app_settings, name)
         if value not in (None, DJANGO):  # manage.py sets the application "django"
-            yield Finding.ok("settings", f"{name} = {current.shown(name)} from {current.sources[name]}")
-    if unused := unused_broker.warning(current):
-        yield Finding.warning("settings", unused)
-    elif current.sources["broker"] == current.sources["base_dir"] == "default":
+            yield Finding.ok("settings", f"{name} = {app_settings.shown(name)} from {app_settings.sources[name]}")
+    if unused_broker_warning := unused_broker.warning(app_settings):
+        yield Finding.warning("settings", unused_broker_warning)
+    elif app_settings.sources["broker"] == app_settings.sources["base_dir"] == "default":
         yield Finding.warning(
             "settings",
             "no setting names the broker, so a program that starts in another folder uses another file",
             'configure(broker="sqlite:///postroom.db") in your application: it means the folder of that module',
         )
-    for unsafe in (diagnose_password_in_url(current), diagnose_secrets_file(current)):
-        if unsafe is not None:
-            yield unsafe
+    for finding in (diagnose_password_in_url(app_settings), diagnose_secrets_file(app_settings)):
+        if finding is not None:
+            yield finding
 
 
-def _schedules() -> Iterator[Finding]:
+def _diagnose_schedules() -> Iterator[Finding]:
     for name, assignment in registry.assignments().items():
-        if assignment.schedule is not None and (found := find_doubt(assignment.schedule)):
-            yield Finding.warning(f"schedule {name}", found.what, found.advice)
+        if assignment.schedule is None:
+            continue
+        warning = find_doubt(assignment.schedule)
+        if warning:
+            yield Finding.warning(f"schedule {name}", warning.what, warning.advice)
 
 
-def diagnose_password_in_url(current: Settings) -> Finding | None:
+def diagnose_password_in_url(app_settings: Settings) -> Finding | None:
     """Warns about a password in the broker's URL, because settings are printed and kept in version control."""
-    if current.secrets is not None or current.database is not None or masked(current.broker) == current.broker:
+    if (
+        app_settings.secrets is not None
+        or app_settings.database is not None
+        or masked(app_settings.broker) == app_settings.broker
+    ):
         return None
     return Finding.warning(
         "settings",
-        f"the broker's password is in its URL, from {current.sources['broker']}",
+        f"the broker's password is in its URL, from {app_settings.sources['broker']}",
         "put it into a file of its own and name that in the setting secrets",
     )
 
 
-def diagnose_secrets_file(current: Settings) -> Finding | None:
+def diagnose_secrets_file(app_settings: Settings) -> Finding | None:
     """Checks that the secrets file can be read, but not by every user."""
-    if current.secrets is None:
+    if app_settings.secrets is None:
         return None
-    path = Path(current.secrets)
+    path = Path(app_settings.secrets)
     try:
         mode = path.stat().st_mode
     except OSError as error:
         return Finding.problem(
             "settings", f"the secrets file cannot be read: {error}", "create it, or correct the setting"
         )
-    if not mode & 0o007:
+    if not mode & stat.S_IRWXO:
         return None
     return Finding.warning("settings", f"every user may read the secrets in {path}", f"chmod o= {path}")
 
 
-def _outbox(outbox: OutboxState, about: str) -> Finding:
+def _diagnose_outbox(outbox: OutboxState, subject: str) -> Finding:
     if outbox.make:
-        return Finding.problem(about, "its tables are missing, so enqueueing in a transaction fails", outbox.make)
+        return Finding.problem(subject, "its tables are missing, so enqueueing in a transaction fails", outbox.make)
     if outbox.error:
         return Finding.problem(
-            about, outbox.error, "" if outbox.risk else "start the database, or correct its settings"
+            subject, outbox.error, "" if outbox.risk else "start the database, or correct its settings"
         )
-    depth, age = sum(each.depth for each in outbox.waiting.values()), outbox.age()
-    what = "it is empty" if age is None else f"{pluralize(depth, 'job')} waiting, the oldest for {age:,.0f} s"
+    depth = sum(backlog.depth for backlog in outbox.waiting.values())
+    age = outbox.age()
+    description = "it is empty"
+    if age is not None:
+        description = f"{pluralize(depth, 'job')} waiting, the oldest for {age:,.0f} s"
     severity = checks.judge_outbox(age, outbox.relays, OUTBOX_BOUNDS).level
-    level = Finding.problem if severity is Level.CRITICAL else Finding.warning
+    make_finding = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
-        return level(about, what, "postroom worker: workers empty it; if one runs, its log says why not")
+        return make_finding(
+            subject, description, "postroom worker: workers empty it; if one runs, its log says why not"
+        )
     if outbox.relays == 0:
-        start = "postroom worker, which includes a relay; if one runs, its log says why it cannot reach the outbox"
-        return level(about, f"{what}; no relay runs, so the jobs of a killed process stay there", start)
+        remedy = "postroom worker, which includes a relay; if one runs, its log says why it cannot reach the outbox"
+        return make_finding(
+            subject, f"{description}; no relay runs, so the jobs of a killed process stay there", remedy
+        )
     if severity is not Level.OK:
-        late = f"{what}, although {pluralize(outbox.relays, 'relay')} run"
-        return level(about, late, "usually the broker does not accept it: the relay's log says why")
-    return Finding.ok(about, f"{what}; {pluralize(outbox.relays, 'relay')} running")
+        late_description = f"{description}, although {pluralize(outbox.relays, 'relay')} run"
+        return make_finding(
+            subject, late_description, "usually the broker does not accept it: the relay's log says why"
+        )
+    return Finding.ok(subject, f"{description}; {pluralize(outbox.relays, 'relay')} running")
 
 
-def _left_behind(current: Settings) -> Iterator[Finding]:
+def _diagnose_former_brokers(app_settings: Settings) -> Iterator[Finding]:
     """Yields a warning for each other SQLite file of Postroom in the application's folder that has events or dead
     letters, and no consumer. It is probably a former broker."""
     from postroom.brokers.sqlite.diagnose import files_in
 
-    for file in files_in(Path(current.base_dir)):
+    for file in files_in(Path(app_settings.base_dir)):
         url = f"sqlite:///{file}"
-        if url == current.broker:
+        if url == app_settings.broker:
             continue
-        old = new_broker(url)
+        former_broker = new_broker(url)
         try:
-            figures = [old.figures(queue) for queue in old.queues()]
+            all_figures = [former_broker.figures(queue) for queue in former_broker.queues()]
         except BrokerError:
             continue  # not in use, so its state does not matter
         finally:
-            old.close()
-        if any(each.consumers for each in figures):
+            former_broker.close()
+        if any(figures.consumers for figures in all_figures):
             continue  # another application uses it
-        events = sum(each.ready + (each.delayed or 0) for each in figures)
-        letters = sum(each.dead for each in figures)
+        events = sum(figures.ready + (figures.delayed or 0) for figures in all_figures)
+        letters = sum(figures.dead for figures in all_figures)
         if events or letters:
-            what = f"{pluralize(events, 'job')} and {pluralize(letters, 'dead letter')} are left in {url}"
+            description = f"{pluralize(events, 'job')} and {pluralize(letters, 'dead letter')} are left in {url}"
             yield Finding.warning(
                 "broker",
-                f"{what}, which this application does not use",
+                f"{description}, which this application does not use",
                 f"postroom move --from {url}, unless it is a copy",
             )
 
 
-def _broker(current: Settings) -> Iterator[Finding]:
+def _diagnose_broker(app_settings: Settings) -> Iterator[Finding]:
     try:
-        broker = new_broker(current.broker, current.secrets, current.management)
-        if not (yield from broker.diagnose([queue.name for queue in registry.queues()])):
+        broker = new_broker(app_settings.broker, app_settings.secrets, app_settings.management)
+        is_usable = yield from broker.diagnose([queue.name for queue in registry.queues()])
+        if not is_usable:
             yield from diagnose_extensions(None)
             return
-        started = time.monotonic()
+        started_at = time.monotonic()
         delayed = broker.delayed()
     except PostroomError as error:
         yield Finding.problem("broker", str(error))
         yield from diagnose_extensions(None)
         return
-    took = time.monotonic() - started
-    if took > SLOW:
-        yield Finding.warning("broker", f"{broker.url} took {took:.1f} s to answer", "look at its load")
+    duration = time.monotonic() - started_at
+    if duration > SLOW_RESPONSE:
+        yield Finding.warning("broker", f"{broker.url} took {duration:.1f} s to answer", "look at its load")
     else:
-        yield Finding.ok("broker", f"{broker.url} answered in {1000 * took:.0f} ms")
+        yield Finding.ok("broker", f"{broker.url} answered in {1000 * duration:.0f} ms")
     try:
         yield from diagnose_extensions(broker)
         yield from diagnose_queues(broker)
@@ -241,84 +264,115 @@ def diagnose_queues(broker: Broker) -> Iterator[Finding]:
         yield Finding.warning(
             "queues", "none is declared and none is known to exist", "name the application with --app"
         )
-    listed = list_queues_in_broker(broker, names, starting=registry.assignments())
+    listing = list_queues_in_broker(broker, names, starting=registry.assignments())
     finder = ProblemFinder(broker)
-    found = [problem for problem in finder.find(listed) if not _is_reported(problem)]
-    affected = {queue for problem in found for queue in (problem.subject, problem.queue, *problem.queues)}
-    bounds_of = declared_thresholds()
-    for state in listed.queues:
-        yield from _declared(state)
-        yield from (_finding(problem, state) for problem in found if problem.subject == state.queue)
-        if state.queue not in affected:
-            yield from _without_problem(state, bounds_of(state.queue))
-    yield from (_finding(problem, None) for problem in found if problem.subject not in names)
-    if registry.queues() and (gaps := finder.not_checked()):  # without an application, an earlier finding has warned
-        yield Finding.ok("queues", gaps)
+    problems = [problem for problem in finder.find(listing) if not _is_reported(problem)]
+    affected_queues: set[str] = set()
+    for problem in problems:
+        affected_queues.update([problem.subject, problem.queue, *problem.queues])
+    get_thresholds = declared_thresholds()
+    for state in listing.queues:
+        yield from _diagnose_declaration(state)
+        yield from (_convert_to_finding(problem, state) for problem in problems if problem.subject == state.queue)
+        if state.queue not in affected_queues:
+            yield from _diagnose_queue_without_problems(state, get_thresholds(state.queue))
+    yield from (_convert_to_finding(problem, None) for problem in problems if problem.subject not in names)
+    if registry.queues():  # Without an application, an earlier finding has warned.
+        gaps = finder.not_checked()
+        if gaps:
+            yield Finding.ok("queues", gaps)
 
 
-def _is_reported(found: Problem) -> bool:
+def _is_reported(problem: Problem) -> bool:
     """Returns whether an earlier finding covers this problem: that of an outbox, or a harmful policy if the
     management API is set, because the broker's diagnosis has then named all policies."""
-    return found.state in OF_OUTBOXES or (found.state is CheckState.HARMFUL_POLICY and bool(settings().management))
+    return problem.state in OUTBOX_STATES or (
+        problem.state is CheckState.HARMFUL_POLICY and bool(settings().management)
+    )
 
 
-def _finding(found: Problem, state: ListedQueue | None) -> Finding:
-    """Converts a problem into a finding: a problem if it is critical or the queue has no figures, otherwise a
-    warning. A missing queue or consumer while nothing waits, or another application's queue, is only a warning too.
-    ``state`` is that of the problem's queue, or None if its subject is no listed queue."""
-    is_grave = found.level is Level.CRITICAL or found.state is CheckState.NO_FIGURES
-    if found.queues:
-        about = found.subject
-        is_idle = found.state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not found.count
-        is_grave &= not is_idle
-    elif state is None:
-        about = "consumers" if found.subject == ALL_CONSUMERS else found.subject
-        about = f"queue {about}" if found.state is CheckState.NO_QUEUE else about
-    else:
-        about = f"queue {state.queue}"
-        idle = found.state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not (
-            state.figures and state.figures.ready
-        )
-        is_foreign = not (state.queue in current().registry.assignments or state.error or is_abandoned(state.figures))
-        is_grave &= not (idle or is_foreign)
-    remedy = f"postroom help {found.state.value}" if found.remedy == "postroom doctor" else found.remedy
-    return (Finding.problem if is_grave else Finding.warning)(about, found.sentence(private=True), remedy)
+def _convert_to_finding(problem: Problem, state: ListedQueue | None) -> Finding:
+    """Converts a problem into a finding. ``state`` is None if the problem's subject is not a listed queue."""
+    subject = _finding_subject(problem, state)
+    remedy = problem.remedy
+    if remedy == "postroom doctor":
+        remedy = f"postroom help {problem.state.value}"
+    if _is_serious(problem, state):
+        return Finding.problem(subject, problem.sentence(private=True), remedy)
+    return Finding.warning(subject, problem.sentence(private=True), remedy)
 
 
-def _declared(state: ListedQueue) -> Iterator[Finding]:
-    name, about = state.queue, f"queue {state.queue}"
-    declared = current().registry.queues
-    if not declared:
+def _finding_subject(problem: Problem, state: ListedQueue | None) -> str:
+    if problem.queues:
+        return problem.subject
+    if state is not None:
+        return f"queue {state.queue}"
+    if problem.subject == ALL_CONSUMERS:
+        return "consumers"
+    if problem.state is CheckState.NO_QUEUE:
+        return f"queue {problem.subject}"
+    return problem.subject
+
+
+def _is_serious(problem: Problem, state: ListedQueue | None) -> bool:
+    """Returns whether a problem deserves more than a warning.
+
+    It does if it is critical or the queue has no figures. The exceptions are a missing queue or consumer while
+    nothing waits, and a queue of another application.
+    """
+    if problem.level is not Level.CRITICAL and problem.state is not CheckState.NO_FIGURES:
+        return False
+    is_unserved = problem.state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE)
+    if problem.queues:
+        return not is_unserved or problem.count > 0
+    if state is None:
+        return True
+    if is_unserved and not state.figures_or_empty.ready:
+        return False
+    return state.queue in current().registry.assignments or bool(state.error) or is_abandoned(state.figures)
+
+
+def _diagnose_declaration(state: ListedQueue) -> Iterator[Finding]:
+    name = state.queue
+    subject = f"queue {state.queue}"
+    declared_queues = current().registry.queues
+    if not declared_queues:
         return
-    if name not in declared:
+    if name not in declared_queues:
         yield Finding.warning(
-            about, "it exists, and is not declared", "declare it again, unless it belongs to another application"
+            subject, "it exists, and is not declared", "declare it again, unless it belongs to another application"
         )
         return
     if name not in current().registry.assignments:
-        what = "this application has no job or handler for it"
-        yield Finding.warning(about, what, f'@assign_queue("{name}"), unless another program serves it')
-    if undecodable := find_decoding_problem(declared[name].payload):
-        yield Finding.problem(about, undecodable, "change its payload type")
+        description = "this application has no job or handler for it"
+        yield Finding.warning(subject, description, f'@assign_queue("{name}"), unless another program serves it')
+    if decoding_problem := find_decoding_problem(declared_queues[name].payload):
+        yield Finding.problem(subject, decoding_problem, "change its payload type")
 
 
-def _without_problem(state: ListedQueue, bounds: CheckThresholds) -> Iterator[Finding]:
+def _diagnose_queue_without_problems(state: ListedQueue, thresholds: CheckThresholds) -> Iterator[Finding]:
     """Yields the findings about a queue that has no entry in the list of problems, such as one without a handler: a
     read error, a pause, dead letters, another project's consumer, or else that it is OK."""
-    about, figures = f"queue {state.queue}", state.figures
+    subject = f"queue {state.queue}"
+    figures = state.figures
     if state.error is not None:
-        yield Finding.problem(about, state.error)
+        yield Finding.problem(subject, state.error)
         return
-    found = judge_queue(state, bounds)
-    # Another program's consumers answer no questions, so nothing else is known.
-    if found := [each for each in found if each.state in (CheckState.PAUSED, CheckState.DEAD_LETTERS)]:
-        yield from (Finding.warning(about, each.what, each.remedy) for each in found)
+    # Another program's consumers answer no questions, so only these states are reliable.
+    reliable_states = (CheckState.PAUSED, CheckState.DEAD_LETTERS)
+    problems = [problem for problem in judge_queue(state, thresholds) if problem.state in reliable_states]
+    if problems:
+        for problem in problems:
+            yield Finding.warning(subject, problem.what, problem.remedy)
         return
-    if state.queue in current().registry.assignments and (other := find_other_project(state.reports, packages())):
-        yield Finding.warning(about, describe_other_project(other), SHARED_REMEDY)
+    foreign_report = None
+    if state.queue in current().registry.assignments:
+        foreign_report = find_other_project(state.reports, packages())
+    if foreign_report:
+        yield Finding.warning(subject, describe_other_project(foreign_report), SHARED_REMEDY)
         return
     if figures is None:
-        yield Finding.ok(about, "it does not exist yet; the first job or worker creates it")
+        yield Finding.ok(subject, "it does not exist yet; the first job or worker creates it")
     else:
-        at_work = f", {describe_running(state.running)}" if state.running else ""
-        yield Finding.ok(about, f"{figures.ready:,} ready, {pluralize(figures.consumers, 'worker')}{at_work}")
+        running_note = f", {describe_running(state.running)}" if state.running else ""
+        yield Finding.ok(subject, f"{figures.ready:,} ready, {pluralize(figures.consumers, 'worker')}{running_note}")

@@ -35,13 +35,15 @@ class Exporter:
         if metrics.done():
             return metrics.result()
         # One short request distinguishes a silent broker from a collection that is only slow.
-        ping, outboxes = self._ping.start(), self._outboxes.start()
+        ping = self._ping.start()
+        outboxes = self._outboxes.start()
         await asyncio.wait([metrics], timeout=SCRAPE_TIMEOUT * 0.75)
         if metrics.done():
             return metrics.result()
-        is_up, previous = _has_succeeded(ping), self._metrics.recent_result()
-        if is_up and previous and previous.startswith(format_broker_up(True)):
-            return previous
+        is_up = _has_succeeded(ping)
+        previous_text = self._metrics.recent_result()
+        if is_up and previous_text and previous_text.startswith(format_broker_up(True)):
+            return previous_text
         return incomplete_text(is_up, outboxes.result() if _has_succeeded(outboxes) else [])
 
 
@@ -52,20 +54,22 @@ class _SharedCall(Generic[T]):
         self._function = function
         self._call: asyncio.Future[T] | None = None
         self._result: T | None = None
-        self._returned = 0.0
+        self._finished_at = 0.0
 
     def start(self) -> asyncio.Future[T]:
         """Returns the call in flight, or else starts one."""
         if self._call is None or self._call.done():
             self._call = asyncio.wrap_future(in_background(self._function, "postroom-scrape"))
-            self._call.add_done_callback(self._keep)
+            self._call.add_done_callback(self._store_result)
         return self._call
 
     def recent_result(self) -> T | None:
-        return self._result if time.monotonic() - self._returned < MAX_AGE else None
+        """Returns the result of the latest call, or None if it has failed or is older than ``MAX_AGE``."""
+        return self._result if time.monotonic() - self._finished_at < MAX_AGE else None
 
-    def _keep(self, call: asyncio.Future[T]) -> None:
-        self._result, self._returned = call.result() if _has_succeeded(call) else None, time.monotonic()
+    def _store_result(self, call: asyncio.Future[T]) -> None:
+        self._result = call.result() if _has_succeeded(call) else None
+        self._finished_at = time.monotonic()
 
 
 def _has_succeeded(call: asyncio.Future[T]) -> bool:

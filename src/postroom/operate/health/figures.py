@@ -1,4 +1,4 @@
-"""``queue_figures``: what ``postroom queues`` shows, for programs."""
+"""Provides ``queue_figures``, which gives programs the numbers that ``postroom queues`` shows."""
 
 from msgspec import Struct, structs
 
@@ -68,28 +68,28 @@ def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
         PostroomError: Nothing says which queues there are, or the call would block a running event loop.
     """
     refuse_on_a_loop("queue_figures", "asyncio.to_thread(queue_figures, …)")
-    names = [each if isinstance(each, str) else registry.find_queue(each).name for each in queues]
+    names = [queue if isinstance(queue, str) else registry.find_queue(queue).name for queue in queues]
     if not names and not broker().lists_queues:
         current().registry.import_handlers()
     outboxes = read_outboxes()
     try:
-        listed = list_queues(broker(), names, outboxes, flows=True).queues
+        states = list_queues(broker(), names, outboxes, flows=True).queues
     except UnknownQueue:
         current().registry.import_handlers()
-        listed = list_queues(broker(), names, outboxes, flows=True).queues
-    for state in listed:
+        states = list_queues(broker(), names, outboxes, flows=True).queues
+    for state in states:
         if state.error is not None:
             raise BrokerError(state.error)
-    return {state.queue: figures_of_listed_queue(state) for state in listed}
+    return {state.queue: figures_of_listed_queue(state) for state in states}
 
 
 def figures_of_listed_queue(state: ListedQueue) -> QueueFigures:
     """Returns the figures of a queue for which the broker has answered. One that does not exist yet is empty."""
     outbox = state.outbox
-    of_broker = structs.asdict(state.figures_or_empty)
-    del of_broker["held_for"]
+    broker_figures = structs.asdict(state.figures_or_empty)
+    del broker_figures["held_for"]
     return QueueFigures(
-        **of_broker,
+        **broker_figures,
         queue=state.queue,
         running=state.running,
         put_off=state.put_off,

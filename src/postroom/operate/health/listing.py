@@ -1,4 +1,4 @@
-"""The state of all queues."""
+"""Lists queues, and combines the broker's figures with the consumers' reports and the outboxes."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -24,11 +24,25 @@ REPORT_TIMEOUT = 2.0
 """Seconds in which the consumers must answer. They run no code of the application that could delay them."""
 
 
+EMPTY_FIGURES: Final = Figures(ready=0, in_hand=None, delayed=None, dead=0, consumers=0, oldest=None, paused=False)
+"""The figures of a queue that does not exist yet."""
+
+
 class ListedQueue(Struct):
-    """One queue. ``figures``: None if the queue does not exist yet, or if the broker did not answer; then ``error``
-    says why. Also None for a stream, which is listed if events for it wait in an outbox. ``outbox``: its events that
-    wait there; None if unknown, or if there is no outbox. ``reports``: those of its consumers. ``waiting_flows``:
-    what ``add_flow_counts`` has found. ``asked``: whether its consumers were asked for their reports."""
+    """What the broker, the consumers and the outboxes report about one queue.
+
+    Attributes:
+        figures: The broker's figures. They are None if the queue does not exist yet, if the broker did not answer,
+            and for a stream, which is listed if events for it wait in an outbox.
+        error: Why the broker did not answer.
+        outbox: The queue's events that wait in outboxes, or None if that is unknown or there is no outbox.
+        reports: The reports of the queue's consumers.
+        waiting_flows: The number of flows that wait for a step or a notification. ``add_flow_counts`` sets it.
+        asked: Whether the consumers were asked for their reports.
+        stored_failures: The failures that earlier consumers have stored. ``ProblemFinder`` sets them.
+        sleeping_flows: The number of flows that sleep, or None if ``add_flow_counts`` could not count them.
+        backlog_age: The seconds for which the stored metrics show a backlog. ``ProblemFinder`` sets it.
+    """
 
     queue: str
     figures: Figures | None
@@ -37,18 +51,18 @@ class ListedQueue(Struct):
     reports: list[ConsumerReport] = []
     waiting_flows: int = 0
     asked: bool = False
-    former: list[FailureReport] = []  # the stored failures of earlier consumers, which the list of problems adds
-    sleeping_flows: int | None = 0  # what ``add_flow_counts`` has found; None if the flows cannot be counted
-    backlog_age: float = 0.0  # by the stored metrics, which the list of problems adds
+    stored_failures: list[FailureReport] = []
+    sleeping_flows: int | None = 0
+    backlog_age: float = 0.0
 
     @property
     def failures(self) -> list[FailureReport]:
         """The failures of its present and former consumers."""
-        return [*(report.failures for report in self.reports), *self.former]
+        return [*(report.failures for report in self.reports), *self.stored_failures]
 
     @property
     def observation(self) -> QueueObservation:
-        """What ``policy.checks`` judges."""
+        """The queue's state in the form that ``policy.checks`` judges."""
         figures = self.figures_or_empty
         return QueueObservation(
             ready=figures.ready,
@@ -59,7 +73,7 @@ class ListedQueue(Struct):
             stopping=[report for report in self.reports if report.stopping],
             delayed=figures.delayed,
             oldest=figures.oldest,
-            former=self.former,
+            former=self.stored_failures,
             backlog_age=self.backlog_age,
         )
 
@@ -77,7 +91,9 @@ class ListedQueue(Struct):
         awaits_retries = seconds == 0 and any(report.keys and report.keys.blocked for report in self.reports)
         if awaits_retries or seconds is None:
             return None
-        return seconds + self.held_for if seconds else 0.0
+        if not seconds:
+            return 0.0
+        return seconds + self.held_for
 
     @property
     def held_for(self) -> float:
@@ -87,7 +103,7 @@ class ListedQueue(Struct):
     @property
     def paused_by_key(self) -> int:
         """How many events wait because their key is paused."""
-        return _paused_by_key(self.reports)
+        return _count_paused_by_key(self.reports)
 
     @property
     def running(self) -> RunningEventReport | None:
@@ -101,8 +117,12 @@ class ListedQueue(Struct):
 
 
 class QueueListing(Struct):
-    """The state of several queues. ``delayed``: their delayed events in total; None if unknown. ``report_error``: why
-    the consumers cannot be asked; empty if they can."""
+    """The state of several queues.
+
+    Attributes:
+        delayed: The total number of delayed events, or None if it is unknown.
+        report_error: Why the consumers cannot be asked for their reports. It is empty if they can.
+    """
 
     queues: list[ListedQueue]
     delayed: int | None
@@ -110,9 +130,9 @@ class QueueListing(Struct):
 
     @property
     def delayed_together(self) -> int | None:
-        """``delayed``, if the broker does not know how many each queue has."""
-        unknown = any(state.figures is not None and state.figures.delayed is None for state in self.queues)
-        return self.delayed if unknown else None
+        """The total of delayed events if the broker cannot count them by queue, and otherwise None."""
+        has_unknown_count = any(state.figures is not None and state.figures.delayed is None for state in self.queues)
+        return self.delayed if has_unknown_count else None
 
 
 def list_queues(
@@ -124,40 +144,52 @@ def list_queues(
     flows: bool = False,
     unlisted: Collection[str] = (),
 ) -> QueueListing:
-    """Returns the state of ``queues``, or of all known queues. If the broker cannot be reached, only what waits in
-    the outboxes. ``age``: how many seconds old the figures may be. ``everyone``: whether to wait for stopping
-    consumers too, as in ``Broker.reports``. ``flows``: whether to count the flows that wait. ``unlisted``: further
-    queues that count as known.
+    """Returns the state of ``queues``, or of all known queues if that list is empty.
 
-    Raises BrokerError if nothing waits in the outboxes either, UnknownQueue, and PostroomError if no queue is
-    known."""
-    waits = waiting_by_queue(outboxes)
+    If the broker cannot be reached, the listing has only the events that wait in the outboxes.
+
+    Args:
+        age: How many seconds old the figures may be.
+        everyone: Whether to wait for stopping consumers too, as in ``Broker.reports``.
+        flows: Whether to count the flows that wait or sleep.
+        unlisted: Further queues that count as known.
+
+    Raises:
+        BrokerError: The broker cannot be reached, and nothing waits in the outboxes.
+        UnknownQueue: One of ``queues`` is not known.
+        PostroomError: No queue is known, and the broker cannot list its queues.
+    """
+    outbox_backlogs = waiting_by_queue(outboxes)
     try:
-        listed = _of_broker(broker, queues, waits, age, everyone, unlisted)
+        listing = _list_from_broker(broker, queues, outbox_backlogs, age, everyone, unlisted)
     except BrokerError as error:
-        if not waits:
+        if not outbox_backlogs:
             raise
-        listed = QueueListing([ListedQueue(name, None, str(error)) for name in queues or sorted(waits)], None)
+        names = queues or sorted(outbox_backlogs)
+        listing = QueueListing([ListedQueue(name, figures=None, error=str(error)) for name in names], delayed=None)
     if outboxes:
-        # If a database is away, it is unknown what waits there. If it has no table, nothing waits.
-        none = None if any(outbox.error and not outbox.make for outbox in outboxes) else NOTHING_WAITING
-        for state in listed.queues:
-            state.outbox = waits.get(state.queue, none)
-    return add_flow_counts(broker, listed) if flows else listed
+        # It is unknown what waits in an unreachable database. In one without the outbox's table, nothing waits.
+        is_incomplete = any(outbox.error and not outbox.make for outbox in outboxes)
+        default_backlog = None if is_incomplete else NOTHING_WAITING
+        for state in listing.queues:
+            state.outbox = outbox_backlogs.get(state.queue, default_backlog)
+    if flows:
+        add_flow_counts(broker, listing)
+    return listing
 
 
-def _of_broker(
+def _list_from_broker(
     broker: Broker,
     queues: list[str],
-    waits: dict[str, OutboxBacklog],
+    outbox_backlogs: dict[str, OutboxBacklog],
     age: float,
     everyone: bool,
     unlisted: Collection[str],
 ) -> QueueListing:
     for queue in queues:
-        if queue not in waits:
+        if queue not in outbox_backlogs:
             require_queue(broker, queue)
-    names = queues or sorted({*known_queues(broker), *waits, *unlisted})
+    names = queues or sorted({*known_queues(broker), *outbox_backlogs, *unlisted})
     # Asked first: if the broker is away, this waits for one deadline instead of one per queue.
     delayed = broker.delayed(age)
     if not names and not broker.lists_queues:
@@ -165,30 +197,37 @@ def _of_broker(
             "RabbitMQ cannot list its queues over AMQP: name the application with --app MODULE, "
             "the queues, or its management API in the setting management"
         )
-    listed = list_queues_in_broker(broker, [name for name in names if not is_stream(name)], age, everyone=everyone)
-    states = {state.queue: state for state in listed.queues}
-    return QueueListing([states.get(name) or ListedQueue(name, None) for name in names], delayed, listed.report_error)
+    listing = list_queues_in_broker(broker, [name for name in names if not is_stream(name)], age, everyone=everyone)
+    states = {state.queue: state for state in listing.queues}
+    return QueueListing(
+        [states.get(name) or ListedQueue(name, None) for name in names],
+        delayed=delayed,
+        report_error=listing.report_error,
+    )
 
 
-def add_flow_counts(broker: Broker, listed: QueueListing) -> QueueListing:
-    """Sets ``waiting_flows`` of each queue in ``listed``, and returns ``listed``. Flows that wait for their steps or
-    a notification have no event, so they are in no other number. If they cannot be counted, that is only logged."""
-    if broker.results is None and not any(has_flow(state.queue) for state in listed.queues):
-        return listed  # the application's database may have no table for them
+def add_flow_counts(broker: Broker, listing: QueueListing) -> QueueListing:
+    """Sets the numbers of waiting and sleeping flows of each queue in the listing, and returns the listing.
+
+    Flows that wait for their steps or a notification have no event, so no other figure includes them. If they cannot
+    be counted, the error is only logged.
+    """
+    if broker.results is None and not any(has_flow(state.queue) for state in listing.queues):
+        return listing  # the application's database may have no table for them
     try:
-        found = count_flows(broker, [state.queue for state in listed.queues], ["waiting", "sleeping"])
+        flow_counts = count_flows(broker, [state.queue for state in listing.queues], ["waiting", "sleeping"])
     except PostroomError as error:
-        import logging  # --help does without
+        import logging  # Imported late, so that --help starts faster.
 
         log = logging.getLogger("postroom.management")
         log.warning("the flows that wait are not counted: %s", first_line(str(error)))
-        for state in listed.queues:
+        for state in listing.queues:
             state.sleeping_flows = None
-        return listed
-    for state in listed.queues:
-        state.waiting_flows = found.get(state.queue, {}).get("waiting", 0)
-        state.sleeping_flows = found.get(state.queue, {}).get("sleeping", 0)
-    return listed
+        return listing
+    for state in listing.queues:
+        state.waiting_flows = flow_counts.get(state.queue, {}).get("waiting", 0)
+        state.sleeping_flows = flow_counts.get(state.queue, {}).get("sleeping", 0)
+    return listing
 
 
 def list_queues_in_broker(
@@ -198,92 +237,106 @@ def list_queues_in_broker(
     ``starting`` it also asks consumers that have not subscribed yet, because they may be unable to start. If such a
     queue has no consumer at all, that takes ``REPORT_TIMEOUT``."""
     answers = broker.all_figures(queues, age)
-    expected = {}
+    expected_consumers = {}
     for queue, answer in answers.items():
         figures = EMPTY_FIGURES if isinstance(answer, MissingQueue) else answer
         if not isinstance(figures, Figures):
             continue
         # A consumer that is stopping has events in hand, but is not counted.
         if everyone or figures.consumers or figures.in_hand or (queue in starting and not figures.paused):
-            expected[queue] = figures.consumers
-    by_queue: defaultdict[str, list[ConsumerReport]] = defaultdict(list)
+            expected_consumers[queue] = figures.consumers
+    reports_by_queue: defaultdict[str, list[ConsumerReport]] = defaultdict(list)
     report_error = ""
     try:
-        for report in broker.reports(expected, REPORT_TIMEOUT, everyone):
-            by_queue[report.queue].append(report)
+        for report in broker.reports(expected_consumers, REPORT_TIMEOUT, everyone):
+            reports_by_queue[report.queue].append(report)
     except BrokerError as error:
         report_error = str(error)
-    states = [_listed(queue, answer, by_queue[queue]) for queue, answer in answers.items()]
-    return QueueListing(
-        [structs.replace(state, asked=state.queue in expected) for state in states], None, report_error
-    )
+    states = []
+    for queue, answer in answers.items():
+        state = _combine_with_reports(queue, answer, reports_by_queue[queue])
+        state.asked = queue in expected_consumers
+        states.append(state)
+    return QueueListing(states, delayed=None, report_error=report_error)
 
 
-EMPTY_FIGURES: Final = Figures(0, None, None, 0, 0, None, paused=False)
-"""The numbers of a queue that does not exist yet."""
-
-
-def _oldest_due(oldest: float | None, reports: list[ConsumerReport]) -> float | None:
-    """Corrects the age of the oldest ready event for those that wait in lines and are not due. No event that is due
-    has waited since before a consumer last found the queue empty."""
-    if oldest is None:
-        return None
-    return min([oldest, *(report.emptied for report in reports if report.emptied is not None)])
-
-
-def _listed(queue: str, answer: Figures | BrokerError, reports: list[ConsumerReport]) -> ListedQueue:
+def _combine_with_reports(queue: str, answer: Figures | BrokerError, reports: list[ConsumerReport]) -> ListedQueue:
     """Combines the broker's figures for a queue with its consumers' ``reports``, which fill the gaps."""
-    if isinstance(answer, BrokerError) and not isinstance(answer, MissingQueue):
-        return ListedQueue(queue, None, str(answer))
-    figures = answer if isinstance(answer, Figures) else EMPTY_FIGURES if reports else None
-    if figures is not None:
-        if reports and figures.rate is None:
-            figures = structs.replace(figures, rate=sum(report.rate for report in reports))
-        if figures.in_hand is None and len(reports) >= figures.consumers:
-            figures = structs.replace(figures, in_hand=sum(report.in_hand for report in reports))
-        lines = [report.keys for report in reports if report.keys]
-        if any(keys.debounced or keys.behind_retries for keys in lines):  # The broker counts these as ready.
-            debounced = min(figures.ready, max(keys.debounced for keys in lines))
-            ready, delayed = figures.ready - debounced, (figures.delayed or 0) + debounced
-            oldest = _oldest_due(figures.oldest, reports) if ready else None
-            figures = structs.replace(figures, ready=ready, delayed=delayed, oldest=oldest)
-        if figures.delayed is not None and figures.delayed < count_postponed(reports):
-            reports = [
-                _with_fewer_postponed(report, figures.delayed / count_postponed(reports)) for report in reports
-            ]
-        figures = _without_age_of_paused(figures, reports)
+    if isinstance(answer, Figures):
+        figures = answer
+    elif not isinstance(answer, MissingQueue):
+        return ListedQueue(queue, figures=None, error=str(answer))
+    elif reports:
+        figures = EMPTY_FIGURES
+    else:
+        return ListedQueue(queue, figures=None)
+
+    if reports and figures.rate is None:
+        figures = structs.replace(figures, rate=sum(report.rate for report in reports))
+    if figures.in_hand is None and len(reports) >= figures.consumers:
+        figures = structs.replace(figures, in_hand=sum(report.in_hand for report in reports))
+    figures = _correct_for_events_not_due(figures, reports)
+    if figures.delayed is not None and figures.delayed < count_postponed(reports):
+        share = figures.delayed / count_postponed(reports)
+        reports = [_scale_postponed(report, share) for report in reports]
+    figures = _correct_for_paused_keys(figures, reports)
     return ListedQueue(queue, figures, reports=reports)
 
 
-def _paused_by_key(reports: list[ConsumerReport]) -> int:
+def _correct_for_events_not_due(figures: Figures, reports: list[ConsumerReport]) -> Figures:
+    """Corrects the figures for events that are debounced or wait behind a retry, which the broker counts as ready."""
+    key_reports = [report.keys for report in reports if report.keys]
+    if not any(keys.debounced or keys.behind_retries for keys in key_reports):
+        return figures
+    debounced = min(figures.ready, max(keys.debounced for keys in key_reports))
+    ready = figures.ready - debounced
+    oldest = None
+    if ready and figures.oldest is not None:
+        oldest = _cap_age(figures.oldest, reports)
+    return structs.replace(figures, ready=ready, delayed=(figures.delayed or 0) + debounced, oldest=oldest)
+
+
+def _count_paused_by_key(reports: list[ConsumerReport]) -> int:
     return max((report.keys.paused for report in reports if report.keys), default=0)
 
 
-def _without_age_of_paused(figures: Figures, reports: list[ConsumerReport]) -> Figures:
-    """Corrects the age of the oldest event for those of paused keys. No other event has waited since before a
-    consumer last found nothing to start."""
-    paused = _paused_by_key(reports)
+def _correct_for_paused_keys(figures: Figures, reports: list[ConsumerReport]) -> Figures:
+    """Corrects the age of the oldest event, so that it ignores the events of paused keys."""
+    paused = _count_paused_by_key(reports)
     if not paused or figures.oldest is None:
         return figures
     if figures.ready <= paused:
         return structs.replace(figures, oldest=None)
-    emptied = [report.emptied for report in reports if report.emptied is not None]
-    return structs.replace(figures, oldest=min([figures.oldest, *emptied]))
+    return structs.replace(figures, oldest=_cap_age(figures.oldest, reports))
 
 
-def _with_fewer_postponed(report: ConsumerReport, share: float) -> ConsumerReport:
+def _cap_age(age: float, reports: list[ConsumerReport]) -> float:
+    """Limits an age to the time since a consumer last found nothing to start. An event that is able to start cannot
+    have waited for longer."""
+    seconds_since_empty = [report.emptied for report in reports if report.emptied is not None]
+    return min([age, *seconds_since_empty])
+
+
+def _scale_postponed(report: ConsumerReport, share: float) -> ConsumerReport:
     """Returns the report with its number of postponed events multiplied by ``share``. A consumer counts them until
     they are due, even if somebody has cancelled, purged or retried them meanwhile."""
-    if (limited := report.limited) is None:
+    limit_report = report.limited
+    if limit_report is None:
         return report
-    left = round(limited.put_off * share)
-    most = None if limited.most is None else min(limited.most, left + report.in_hand)
-    return structs.replace(report, limited=structs.replace(limited, put_off=left, most=most))
+    postponed = round(limit_report.put_off * share)
+    largest_key_backlog = limit_report.most
+    if largest_key_backlog is not None:
+        largest_key_backlog = min(largest_key_backlog, postponed + report.in_hand)
+    limit_report = structs.replace(limit_report, put_off=postponed, most=largest_key_backlog)
+    return structs.replace(report, limited=limit_report)
 
 
 def running_count(state: ListedQueue) -> int | None:
     """Returns how many events have started. Only consumers know that, so it is unknown if one has not answered."""
     figures = state.figures_or_empty
-    if len(state.reports) < max(figures.consumers, bool(figures.in_hand)):
+    expected_reports = figures.consumers
+    if figures.in_hand:
+        expected_reports = max(expected_reports, 1)  # The broker does not count a consumer that is stopping.
+    if len(state.reports) < expected_reports:
         return 0 if figures.in_hand == 0 else None
     return sum(report.started for report in state.reports)

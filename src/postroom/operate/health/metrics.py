@@ -1,4 +1,4 @@
-"""What the consumers on all hosts have done: numbers since midnight, and of the last hour and day.
+"""Reads and sums up the metrics of all consumers: since midnight, and over the last hour and day.
 
 The consumers append them to a stream in the broker: see ``core/consumer/recording/metrics.py``.
 """
@@ -30,12 +30,14 @@ from postroom.core.consumer.recording.metrics_records import (
 )
 from postroom.errors import BrokerError
 
+MINUTE: Final = 60
+QUARTER_HOUR: Final = 900
 HOUR: Final = 3600
 DAY: Final = 86400
 ALL_QUEUES: Final = ""
 """Stands for all queues together."""
 MAX_RELEASES: Final = 50
-"""Releases of each queue."""
+"""How many releases are remembered for each queue."""
 MAX_SIGHTINGS: Final = 2000
 """How many consumers are remembered."""
 ROLLBACK_AFTER: Final = 300.0
@@ -45,7 +47,7 @@ RETRY_INTERVAL: Final = 2.0
 
 
 class AttemptCounts(Outcomes):
-    """Some attempts by outcome, with the sums that people are shown."""
+    """Counts attempts by their outcome, and provides the sums that the dashboard shows."""
 
     @classmethod
     def total(cls, parts: Iterable[Outcomes]) -> Self:
@@ -71,8 +73,14 @@ class AttemptCounts(Outcomes):
 
 
 class Interval(AttemptCounts):
-    """A queue's attempts in some time. ``starts`` counts the events that started for the first time, and ``waited``
-    is their total time from publish to start. ``durations`` and ``waits`` are histograms, as in ``Timings``."""
+    """A queue's attempts during one period.
+
+    Attributes:
+        starts: The number of events that started for the first time.
+        waited: The total seconds from publishing to the start of those events.
+        durations: A histogram of the run times, as in ``Timings``.
+        waits: A histogram of the waiting times, as in ``Timings``.
+    """
 
     starts: int = 0
     waited: float = 0.0
@@ -81,12 +89,17 @@ class Interval(AttemptCounts):
     waits: dict[int, int] = msgspec.field(default_factory=dict)
 
     @classmethod
-    def of(cls, counts: Counts, timings: Timings | None) -> Self:
+    def from_counts(cls, counts: Counts, timings: Timings | None) -> Self:
         """Returns a queue's part of a record. Without ``timings``, it has the coarser buckets of ``counts``."""
         interval = cls.total([counts])
-        interval.starts, interval.waited, interval.flows_ended = sum(counts.waits), counts.waited, counts.flows_ended
-        timings = timings or Timings(_by_fine_bucket(counts.durations), _by_fine_bucket(counts.waits))
-        interval.durations, interval.waits = timings.durations, timings.waits
+        interval.starts = sum(counts.waits)
+        interval.waited = counts.waited
+        interval.flows_ended = counts.flows_ended
+        timings = timings or Timings(
+            _convert_to_fine_buckets(counts.durations), _convert_to_fine_buckets(counts.waits)
+        )
+        interval.durations = timings.durations
+        interval.waits = timings.waits
         return interval
 
     @classmethod
@@ -101,16 +114,17 @@ class Interval(AttemptCounts):
         self.starts += other.starts
         self.waited += other.waited
         self.flows_ended += other.flows_ended
-        self.durations, self.waits = _merged(self.durations, other.durations), _merged(self.waits, other.waits)
+        self.durations = _merge_histograms(self.durations, other.durations)
+        self.waits = _merge_histograms(self.waits, other.waits)
 
 
 def percentile(histogram: Mapping[int, int], percent: int) -> float | None:
     """Returns the upper bound of the bucket that contains this percentile, in seconds. It is infinite above an hour,
     and None if the histogram is empty."""
-    left = sum(histogram.values()) * percent / 100
+    remaining_events = sum(histogram.values()) * percent / 100
     for bucket in sorted(histogram):
-        left -= histogram[bucket]
-        if left <= 0:
+        remaining_events -= histogram[bucket]
+        if remaining_events <= 0:
             return FINE_BOUNDS[bucket] if 0 <= bucket < len(FINE_BOUNDS) else math.inf
     return None
 
@@ -118,21 +132,26 @@ def percentile(histogram: Mapping[int, int], percent: int) -> float | None:
 _FINE_BUCKETS: Final = (*map(FINE_BOUNDS.index, BOUNDS), len(FINE_BOUNDS))
 
 
-def _by_fine_bucket(histogram: list[int]) -> dict[int, int]:
+def _convert_to_fine_buckets(histogram: list[int]) -> dict[int, int]:
     return {bucket: events for bucket, events in zip(_FINE_BUCKETS, histogram, strict=False) if events}
 
 
-def _merged(one: dict[int, int], other: dict[int, int]) -> dict[int, int]:
+def _merge_histograms(first: dict[int, int], second: dict[int, int]) -> dict[int, int]:
     """Returns the sum of two histograms. It changes neither, because other threads may be reading them."""
-    if not one or not other:
-        return one or other
-    return one | {bucket: one.get(bucket, 0) + events for bucket, events in other.items()}
+    if not first or not second:
+        return first or second
+    return first | {bucket: first.get(bucket, 0) + events for bucket, events in second.items()}
 
 
 class Release(AttemptCounts):
-    """A queue's attempts under one release. ``name`` is empty for consumers without one. ``first`` and ``latest`` are
-    the times of its first and its latest record. ``deployed`` is false if it may have run for long before ``first``,
-    because no record of another release precedes it."""
+    """A queue's attempts under one release.
+
+    Attributes:
+        name: The release's name, which is empty for consumers without one.
+        first: The Unix time of its first record.
+        latest: The Unix time of its latest record.
+        deployed: Whether a record of another release precedes it. If not, it may have run long before ``first``.
+    """
 
     name: str = ""
     first: float = 0.0
@@ -140,15 +159,20 @@ class Release(AttemptCounts):
     deployed: bool = False
 
 
-_NOTHING: Final = Interval()
+_EMPTY_INTERVAL: Final = Interval()
 
 ConsumerId = tuple[str, int]
 """A consumer's host and process id."""
 
 
 class Sighting(msgspec.Struct, frozen=True):
-    """When a consumer appended its latest record. ``queues`` are those that it has last reported on, and ``stopped``
-    is as in ``MetricsRecord``."""
+    """Describes the latest record of a consumer.
+
+    Attributes:
+        at: The Unix time at which the record was appended.
+        queues: The queues on which the consumer has last reported.
+        stopped: Whether the consumer has stopped, as in ``MetricsRecord``.
+    """
 
     host: str
     pid: int
@@ -169,143 +193,152 @@ class MetricsReader:
 
     def __init__(self, broker: Broker, *, only_today: bool = False) -> None:
         self._lock = new_lock()
-        self._numbers = _Followed(broker, self._lock, only_today)
+        self._follower = _StreamFollower(broker, self._lock, only_today)
         # The thread is native, because under gevent all greenlets would see its event loop.
-        self._running = new_lock()
-        has_loop = new_lock()
-        has_loop.acquire()
-        start(lambda: self._read(has_loop), "postroom-metrics")
-        has_loop.acquire()
+        self._thread_lock = new_lock()
+        loop_ready = new_lock()
+        loop_ready.acquire()
+        start(lambda: self._read(loop_ready), "postroom-metrics")
+        loop_ready.acquire()
 
     @property
     def problem(self) -> str:
         """Why nothing can be read now; empty if it can. The numbers stay, and reading goes on by itself."""
-        return self._numbers.problem
+        return self._follower.problem
 
     @property
     def has_last_hour(self) -> bool:
         """Whether the numbers of the last hour are read. They are ready long before those of the day."""
-        return self._numbers.has_last_hour
+        return self._follower.has_last_hour
 
     def wait(self, seconds: float) -> bool:
         """Waits until the records that existed at the start are read. Returns False on a timeout or a ``problem``."""
-        until = time.monotonic() + seconds
-        while not (done := self._numbers.complete):
-            if self.problem or time.monotonic() > until:
-                break
+        deadline = time.monotonic() + seconds
+        while not self._follower.has_caught_up:
+            if self.problem or time.monotonic() > deadline:
+                return False
             time.sleep(0.01)
-        return done
+        return True
 
     def close(self) -> None:
+        """Stops reading, and waits until the thread has ended."""
         self._loop.call_soon_threadsafe(self._loop.stop)
-        with self._running:
+        with self._thread_lock:
             pass
 
     def today(self) -> dict[str, Counts]:
         """Returns the counts of each queue since midnight UTC. Until the next midnight they only grow, and they are
         the same for every reader. Each consumer adds its own once a minute."""
         with self._lock:
-            yesterday, today = self._numbers.summary.days.latest()
+            yesterday, today = self._follower.summary.days.latest()
             # Queues that were only used on the day before have zeros.
             return {queue: copy(today.get(queue, Counts())) for queue in [*yesterday, *today]}
 
     def today_by_name(self) -> dict[str, dict[str, AttemptCounts]]:
         """Returns the counts since midnight UTC of the events that have a name, by queue and name."""
+        counts = {}
         with self._lock:
-            _, today = self._numbers.summary.named.latest()
-            return {
-                queue: {name: AttemptCounts.total([named[name]]) for name in sorted(named)}
-                for queue, named in today.items()
-            }
+            _, today = self._follower.summary.named.latest()
+            for queue, outcomes in today.items():
+                counts[queue] = {name: AttemptCounts.total([outcomes[name]]) for name in sorted(outcomes)}
+        return counts
 
     def names_of_yesterday(self) -> list[tuple[str, str]]:
         """Returns each queue and name for which attempts were counted on the previous day."""
         with self._lock:
-            yesterday, _ = self._numbers.summary.named.latest()
-            return [(queue, name) for queue, names in yesterday.items() for name in names]
+            yesterday, _ = self._follower.summary.named.latest()
+            pairs = []
+            for queue, names in yesterday.items():
+                pairs += [(queue, name) for name in names]
+            return pairs
 
     def last_hour(self, queue: str) -> list[Interval]:
         """Returns the numbers of a queue, or of ``ALL_QUEUES``, in 60 buckets of a minute, the oldest first. They
         are not copies, so do not change them."""
         with self._lock:
-            return [step.get(queue, _NOTHING) for step in self._numbers.last_hour.minutes.latest()]
+            return [bucket.get(queue, _EMPTY_INTERVAL) for bucket in self._follower.last_hour.minutes.latest()]
 
     def last_day(self, queue: str) -> list[Interval]:
-        """Returns what ``last_hour`` does, in 96 buckets of 15 minutes."""
+        """Returns the numbers of a queue, or of ``ALL_QUEUES``, in 96 buckets of 15 minutes, the oldest first. They
+        are not copies, so do not change them."""
         with self._lock:
-            return [step.get(queue, _NOTHING) for step in self._numbers.summary.quarters.latest()]
+            return [bucket.get(queue, _EMPTY_INTERVAL) for bucket in self._follower.summary.quarters.latest()]
 
     def backlog(self, queue: str, day: bool = False) -> list[int | None]:
         """Returns the highest measured number of ready and prefetched events for each bucket of ``last_hour``, or of
         ``last_day``. It is None where no consumer has measured it."""
         with self._lock:
-            steps = self._numbers.summary.day_backlog if day else self._numbers.last_hour.hour_backlog
-            return [step.get(queue) for step in steps.latest()]
+            buckets = self._follower.summary.day_backlog if day else self._follower.last_hour.hour_backlog
+            return [bucket.get(queue) for bucket in buckets.latest()]
 
     def hour_by_consumer(self, queues: Iterable[str]) -> dict[ConsumerId, AttemptCounts]:
         """Returns the attempts in these queues, or in ``ALL_QUEUES``, in the last hour, by consumer."""
-        found: defaultdict[ConsumerId, AttemptCounts] = defaultdict(AttemptCounts)
+        totals: defaultdict[ConsumerId, AttemptCounts] = defaultdict(AttemptCounts)
         with self._lock:
             for queue in queues:
-                for step in self._numbers.last_hour.consumers.latest():
-                    for consumer, outcomes in step.get(queue, {}).items():
-                        found[consumer].add_outcomes(outcomes)
-        return dict(found)
+                for bucket in self._follower.last_hour.consumers.latest():
+                    for consumer, outcomes in bucket.get(queue, {}).items():
+                        totals[consumer].add_outcomes(outcomes)
+        return dict(totals)
 
     def sightings(self) -> list[Sighting]:
         """Returns the consumers of the last day, the most recently seen first."""
         since = time.time() - DAY
         with self._lock:
-            return [seen for seen in reversed(self._numbers.last_hour.sightings.values()) if seen.at > since]
+            return [
+                sighting for sighting in reversed(self._follower.last_hour.sightings.values()) if sighting.at > since
+            ]
 
     def attempts_of_hour(self) -> dict[str, int]:
         """Returns how many attempts each queue has had in the last hour."""
-        found: defaultdict[str, int] = defaultdict(int)
+        totals: defaultdict[str, int] = defaultdict(int)
         with self._lock:
-            for step in self._numbers.last_hour.minutes.latest():
-                for queue, its in step.items():
-                    found[queue] += its.finished + its.failed_or_buried
-        return dict(found)
+            for bucket in self._follower.last_hour.minutes.latest():
+                for queue, interval in bucket.items():
+                    totals[queue] += interval.finished + interval.failed_or_buried
+        return dict(totals)
 
     def releases(self, queue: str) -> list[Release]:
         """Returns the releases that have run events of a queue, or of ``ALL_QUEUES``, in the last day, the oldest
         first. A rollback is listed as a further release."""
         with self._lock:
-            known = self._numbers.summary.releases.get(queue, [])
-            return [copy(each) for each in known if each.latest > time.time() - DAY]
+            releases = self._follower.summary.releases.get(queue, [])
+            return [copy(release) for release in releases if release.latest > time.time() - DAY]
 
-    def _read(self, has_loop: Lock) -> None:
-        with self._running, closing(asyncio.Runner(loop_factory=asyncio.new_event_loop)) as runner:
+    def _read(self, loop_ready: Lock) -> None:
+        with self._thread_lock, closing(asyncio.Runner(loop_factory=asyncio.new_event_loop)) as runner:
             try:
                 self._loop = runner.get_loop()  # under gevent it belongs to the thread that creates it
             finally:
-                has_loop.release()
-            self._reading = self._loop.create_task(self._numbers.run())
+                loop_ready.release()
+            self._read_task = self._loop.create_task(self._follower.run())
             self._loop.run_forever()
 
 
-class _Steps(Generic[V]):
-    """Counts by queue, in the latest ``number`` time buckets of ``size`` seconds. ``new`` returns a zero count."""
+class _TimeBuckets(Generic[V]):
+    """Holds a value for each queue in each time bucket of the latest ``period`` seconds. ``factory`` returns the
+    initial value, as for a ``defaultdict``."""
 
-    def __init__(self, size: int, number: int, new: Callable[[], V]) -> None:
-        self._size = size
-        self._number = number
-        self._new = new
-        self._steps: dict[int, defaultdict[str, V]] = {}
+    def __init__(self, factory: Callable[[], V], *, bucket_size: int, period: int) -> None:
+        self._factory = factory
+        self._bucket_size = bucket_size
+        self._bucket_count = period // bucket_size
+        self._buckets: dict[int, defaultdict[str, V]] = {}
 
     def at(self, moment: float) -> defaultdict[str, V]:
         """Returns the bucket for this time, and drops expired ones."""
-        number = int(moment // self._size)
-        if number not in self._steps:
-            self._steps[number] = defaultdict(self._new)
-            for old in [each for each in self._steps if each < number - self._number]:
-                del self._steps[old]
-        return self._steps[number]
+        index = int(moment // self._bucket_size)
+        if index not in self._buckets:
+            self._buckets[index] = defaultdict(self._factory)
+            for old_index in list(self._buckets):
+                if old_index < index - self._bucket_count:
+                    del self._buckets[old_index]
+        return self._buckets[index]
 
     def latest(self) -> list[Mapping[str, V]]:
         """Returns all buckets up to the current one, including empty ones, the oldest first."""
-        now = int(time.time() // self._size)
-        return [self._steps.get(number, {}) for number in range(now - self._number + 1, now + 1)]
+        end = int(time.time() // self._bucket_size) + 1
+        return [self._buckets.get(index, {}) for index in range(end - self._bucket_count, end)]
 
 
 class _ReadRecord(msgspec.Struct):
@@ -323,52 +356,57 @@ class _ReadRecord(msgspec.Struct):
 
 
 class _BatchKey(msgspec.Struct, frozen=True):
-    """Records with the same key belong to the same buckets. ``step`` is the start of their minute if they are of the
-    last hour, and otherwise of their quarter of an hour."""
+    """Records with the same key belong to the same buckets. ``bucket_start`` is the start of their minute if they are
+    of the last hour, and otherwise of their quarter of an hour."""
 
-    step: float = 0.0
+    bucket_start: float = 0.0
     day: float = 0.0
     release: str = ""
     is_recent: bool = False
 
 
-class _Numbers:
+class _MetricsSummary:
     """The aggregated records of ``metrics.stream``. A day has a row for each consumer, minute and active queue, so
     consecutive records are summed up in a batch before they are added to the buckets."""
 
     def __init__(self, only_today: bool = False) -> None:
         self._only_today = only_today
-        self.minutes = _Steps(60, 60, Interval)
-        self.quarters = _Steps(900, 96, Interval)
-        self.consumers = _Steps(60, 60, dict[ConsumerId, Outcomes])
-        self.sightings: dict[ConsumerId, Sighting] = {}  # the most recent last
-        self.hour_backlog = _Steps(60, 60, int)
-        self.day_backlog = _Steps(900, 96, int)
-        self._prefetched = _Steps(60, 2, dict[ConsumerId, int])
-        self.days = _Steps(DAY, 2, Counts)
-        self.named = _Steps(DAY, 2, dict[str, Outcomes])
+        self.minutes = _TimeBuckets(Interval, bucket_size=MINUTE, period=HOUR)
+        self.quarters = _TimeBuckets(Interval, bucket_size=QUARTER_HOUR, period=DAY)
+        self.consumers = _TimeBuckets(dict[ConsumerId, Outcomes], bucket_size=MINUTE, period=HOUR)
+        self.sightings: dict[ConsumerId, Sighting] = {}  # The most recent one is last.
+        self.hour_backlog = _TimeBuckets(int, bucket_size=MINUTE, period=HOUR)
+        self.day_backlog = _TimeBuckets(int, bucket_size=QUARTER_HOUR, period=DAY)
+        self._prefetched = _TimeBuckets(dict[ConsumerId, int], bucket_size=MINUTE, period=2 * MINUTE)
+        self.days = _TimeBuckets(Counts, bucket_size=DAY, period=2 * DAY)
+        self.named = _TimeBuckets(dict[str, Outcomes], bucket_size=DAY, period=2 * DAY)
         self.releases: defaultdict[str, list[Release]] = defaultdict(list)
         self._batch: defaultdict[str, list[_ReadRecord]] = defaultdict(list)  # by queue
         self._batch_key = _BatchKey()
 
-    def add(self, record: _ReadRecord, published: float) -> None:
+    def add(self, record: _ReadRecord, appended_at: float) -> None:
         """Adds a record. Most of its numbers appear only after ``flush``."""
         is_recent = record.at > time.time() - HOUR
-        step = 60 if is_recent else 900
+        bucket_size = MINUTE if is_recent else QUARTER_HOUR
         # The day is that of the append, so that nothing is added to a day that is over.
-        key = _BatchKey(record.at // step * step, published // DAY * DAY, record.release, is_recent)
+        key = _BatchKey(
+            bucket_start=record.at // bucket_size * bucket_size,
+            day=appended_at // DAY * DAY,
+            release=record.release,
+            is_recent=is_recent,
+        )
         if key != self._batch_key:
             self.flush()
             self._batch_key = key
         for queue in record.queues:
             self._batch[queue].append(record)
-        for queue, by_name in record.named.items():
-            named = self.named.at(published)[queue]
-            for name, outcomes in by_name.items():
-                get_or_add_outcomes(named, name).add_outcomes(outcomes)
+        for queue, outcomes_by_name in record.named.items():
+            totals_by_name = self.named.at(appended_at)[queue]
+            for name, outcomes in outcomes_by_name.items():
+                get_or_add_outcomes(totals_by_name, name).add_outcomes(outcomes)
         if self._only_today:
             return
-        self._add_sighting(record, published)
+        self._add_sighting(record, appended_at)
         self._add_backlog(record, self.day_backlog.at(record.at))
         if is_recent:
             self._add_backlog(record, self.hour_backlog.at(record.at))
@@ -376,22 +414,24 @@ class _Numbers:
 
     def flush(self) -> None:
         """Sums up the batch of records, once for each queue and once for all queues."""
-        batch, self._batch = self._batch, defaultdict(list)
+        batch = self._batch
+        self._batch = defaultdict(list)
         if not batch:
             return
-        of_day = self.days.at(self._batch_key.day)
+        day_counts = self.days.at(self._batch_key.day)
         is_today = self._batch_key.day > time.time() - DAY
         intervals = []
         for queue, records in batch.items():
-            total = of_day[queue]  # Of yesterday, only the names are needed.
+            total = day_counts[queue]  # Of yesterday, only the names are needed.
             if self._only_today and not is_today:
                 continue
-            counts = _counts_in(records, queue)
+            counts = _sum_counts(records, queue)
             if is_today:
                 total.add(counts)
             if not self._only_today:
-                intervals.append(Interval.of(counts, _timings_in(records, queue, counts)))
-                self._add_interval(queue, intervals[-1], records[0].at, records[-1].at)
+                interval = Interval.from_counts(counts, _sum_timings(records, queue, counts))
+                intervals.append(interval)
+                self._add_interval(queue, interval, first=records[0].at, latest=records[-1].at)
         if not intervals:
             return
         first = min(records[0].at for records in batch.values())
@@ -402,19 +442,22 @@ class _Numbers:
         if self._batch_key.is_recent:
             self.minutes.at(first)[queue].add(interval)
         self.quarters.at(first)[queue].add(interval)
-        release = self._release(queue, self._batch_key.release, first)
+        release = self._get_or_add_release(queue, self._batch_key.release, first)
         release.latest = max(release.latest, latest)
         release.add_outcomes(interval)
 
-    def _add_sighting(self, record: _ReadRecord, published: float) -> None:
+    def _add_sighting(self, record: _ReadRecord, appended_at: float) -> None:
         consumer = record.host, record.pid
         queues = tuple(record.backlog or record.queues)
         stopped = record.stopped
-        if (previous := self.sightings.pop(consumer, None)) is not None:
+        previous = self.sightings.pop(consumer, None)
+        if previous is not None:
             queues = queues or previous.queues
             if stopped is None:  # The record of cut-off events may follow the last one.
                 stopped = previous.stopped
-        self.sightings[consumer] = Sighting(*consumer, published, record.release, queues, stopped)
+        self.sightings[consumer] = Sighting(
+            host=record.host, pid=record.pid, at=appended_at, release=record.release, queues=queues, stopped=stopped
+        )
         if len(self.sightings) > MAX_SIGHTINGS:
             del self.sightings[next(iter(self.sightings))]
 
@@ -427,43 +470,44 @@ class _Numbers:
             total = AttemptCounts.total(record.queues.values())
             minute[ALL_QUEUES].setdefault(consumer, Outcomes()).add_outcomes(total)
 
-    def _add_backlog(self, record: _ReadRecord, highest: defaultdict[str, int]) -> None:
+    def _add_backlog(self, record: _ReadRecord, peaks: defaultdict[str, int]) -> None:
         """Adds a measurement. All consumers count the same ready events, but each its own prefetched ones."""
         prefetched = self._prefetched.at(record.at)
         for queue, backlog in record.backlog.items():
             if backlog.ready or backlog.prefetched:
                 prefetched[queue][record.host, record.pid] = backlog.prefetched
-                highest[queue] = max(highest[queue], backlog.ready + sum(prefetched[queue].values()))
-            elif queue not in highest:
-                highest[queue] = 0
+                peaks[queue] = max(peaks[queue], backlog.ready + sum(prefetched[queue].values()))
+            elif queue not in peaks:
+                peaks[queue] = 0
 
-    def _release(self, queue: str, name: str, at: float) -> Release:
+    def _get_or_add_release(self, queue: str, name: str, at: float) -> Release:
         """Returns the queue's ``Release`` to which a record of this time belongs. Appends a new one for an unknown
         release or a rollback. During a deploy, the records of two releases alternate, which is no rollback."""
-        known = self.releases[queue]
-        for release in reversed(known):
-            if release.name == name and (release is known[-1] or at < release.latest + ROLLBACK_AFTER):
+        releases = self.releases[queue]
+        for release in reversed(releases):
+            if release.name == name and (release is releases[-1] or at < release.latest + ROLLBACK_AFTER):
                 return release
-        known.append(Release(name=name, first=at, latest=at, deployed=bool(known)))
-        del known[:-MAX_RELEASES]
-        return known[-1]
+        releases.append(Release(name=name, first=at, latest=at, deployed=bool(releases)))
+        del releases[:-MAX_RELEASES]
+        return releases[-1]
 
 
-def _counts_in(records: Sequence[_ReadRecord], queue: str) -> Counts:
+def _sum_counts(records: Sequence[_ReadRecord], queue: str) -> Counts:
     parts = [record.queues[queue] for record in records]
     return parts[0] if len(parts) == 1 else Counts.sum_of(parts)
 
 
-def _timings_in(records: Sequence[_ReadRecord], queue: str, total: Counts) -> Timings:
+def _sum_timings(records: Sequence[_ReadRecord], queue: str, total: Counts) -> Timings:
     """Returns the sum of a queue's histograms. A record without timings contributes the coarser ones of its counts.
     ``total`` is the sum of all counts."""
-    coarse = [record for record in records if queue not in record.timings]
+    coarse_records = [record for record in records if queue not in record.timings]
     timings = Timings({}, {})
-    if coarse:
-        counts = total if len(coarse) == len(records) else _counts_in(coarse, queue)
-        timings = Timings(_by_fine_bucket(counts.durations), _by_fine_bucket(counts.waits))
+    if coarse_records:
+        counts = total if len(coarse_records) == len(records) else _sum_counts(coarse_records, queue)
+        timings = Timings(_convert_to_fine_buckets(counts.durations), _convert_to_fine_buckets(counts.waits))
     for record in records:
-        if (part := record.timings.get(queue)) is not None:
+        part = record.timings.get(queue)
+        if part is not None:
             for bucket, events in part.durations.items():
                 timings.durations[bucket] = timings.durations.get(bucket, 0) + events
             for bucket, events in part.waits.items():
@@ -475,23 +519,23 @@ class _CaughtUp(Exception):
     """Ends the reading of a stream."""
 
 
-class _Followed:
+class _StreamFollower:
     """Reads the stream's last day, then follows it. ``summary`` is empty until it has caught up. Meanwhile,
     ``last_hour`` has the last hour, which is read first."""
 
     def __init__(self, broker: Broker, lock: Lock, only_today: bool) -> None:
-        self.summary = _Numbers()
+        self.summary = _MetricsSummary()
         self.last_hour = self.summary
         self.has_last_hour = False
         self._only_today = only_today
-        self.complete = False
+        self.has_caught_up = False
         self.problem = ""
         self._stream = TypedStream(broker, METRICS, _ReadRecord)
         self._lock = lock
 
     async def run(self) -> None:
         while True:
-            summary = _Numbers(self._only_today)
+            summary = _MetricsSummary(self._only_today)
             try:
                 if not (self.has_last_hour or self._only_today):
                     await self._read_last_hour()
@@ -504,14 +548,14 @@ class _Followed:
         def stop() -> None:
             raise _CaughtUp
 
-        hour = _Numbers()
+        hour = _MetricsSummary()
         with suppress(_CaughtUp):
             await self._stream.follow(partial(self._add, hour), HOUR, stop)
         hour.flush()
         self.last_hour = hour
         self.has_last_hour = True
 
-    def _add(self, summary: _Numbers, record: DecodedEntry[_ReadRecord]) -> None:
+    def _add(self, summary: _MetricsSummary, record: DecodedEntry[_ReadRecord]) -> None:
         if summary is not self.summary:  # Nobody reads it before it has caught up, so pages need not wait for that.
             summary.add(record.value, record.appended)
             return
@@ -519,10 +563,10 @@ class _Followed:
             summary.add(record.value, record.appended)
             summary.flush()
 
-    def _on_caught_up(self, summary: _Numbers) -> None:
+    def _on_caught_up(self, summary: _MetricsSummary) -> None:
         summary.flush()
         self.summary = summary
         self.last_hour = summary
         self.has_last_hour = True
         self.problem = ""
-        self.complete = True
+        self.has_caught_up = True

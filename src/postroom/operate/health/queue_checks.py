@@ -9,14 +9,14 @@ from postroom.base.policy.checks import CheckState, CheckThresholds, Level
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.brokers.base import Broker
 
-from .listing import ListedQueue, add_flow_counts
+from .listing import ListedQueue, QueueListing, add_flow_counts
 from .problems import ProblemFinder, combine_by_cause, find_policy_problems
 from .queue_state import ThresholdLookup, list_checked_queues, status_without_problem
 from .service_checks import CheckResult, Measure
 
-_UNREADABLE: Final = {CheckState.NO_FIGURES, CheckState.NO_QUEUE}
-_UNSERVED: Final = {CheckState.NO_CONSUMERS, CheckState.NOT_CONSUMING, CheckState.STOPPING, CheckState.PAUSED}
-_NOT_WORKING: Final = {
+_UNREADABLE_STATES: Final = {CheckState.NO_FIGURES, CheckState.NO_QUEUE}
+_UNSERVED_STATES: Final = {CheckState.NO_CONSUMERS, CheckState.NOT_CONSUMING, CheckState.STOPPING, CheckState.PAUSED}
+_STALLED_STATES: Final = {
     CheckState.OLD_PAUSE,
     CheckState.STUCK,
     CheckState.FAILING,
@@ -26,11 +26,11 @@ _NOT_WORKING: Final = {
     CheckState.SCHEDULE_BROKEN,
 }
 
-REPORTED: Final = {
-    "consumers": {*_UNREADABLE, *_UNSERVED, CheckState.OLD_PAUSE},
+STATES_BY_CHECK: Final = {
+    "consumers": {*_UNREADABLE_STATES, *_UNSERVED_STATES, CheckState.OLD_PAUSE},
     "queues": {
-        *_UNREADABLE,
-        *_NOT_WORKING,
+        *_UNREADABLE_STATES,
+        *_STALLED_STATES,
         *BACKLOGS,
         CheckState.STARTING,
         CheckState.DEAD_LETTERS,
@@ -42,9 +42,9 @@ REPORTED: Final = {
         CheckState.UNUSED_LIMITS,
     },
     "worker": {
-        *_UNREADABLE,
-        *_UNSERVED,
-        *_NOT_WORKING,
+        *_UNREADABLE_STATES,
+        *_UNSERVED_STATES,
+        *_STALLED_STATES,
         CheckState.NO_ANSWER,
         CheckState.OLD_CODE,
         CheckState.OTHER_PROJECT,
@@ -54,69 +54,88 @@ REPORTED: Final = {
     },
 }
 """The states that each check reports."""
-REPORTED_WHILE_EVENTS_WAIT: Final = {"queues": {*_UNSERVED, CheckState.NO_ANSWER}}
+STATES_BY_CHECK_WHILE_EVENTS_WAIT: Final = {"queues": {*_UNSERVED_STATES, CheckState.NO_ANSWER}}
 
 
-def check_queues(broker: Broker, what: str, queues: list[str], bounds_of: ThresholdLookup) -> CheckResult:
+def check_queues(broker: Broker, check_name: str, queues: list[str], get_thresholds: ThresholdLookup) -> CheckResult:
     """Runs the check ``problems``, ``consumers``, ``queues`` or ``worker`` on these queues, or on all. Queues
     that are named each get their own lines. Raises BrokerError and UnknownQueue."""
-    listed = list_checked_queues(broker, queues)
-    if what == "problems":
-        finder = ProblemFinder(broker, bounds_of)
-        found = _about(
-            queues, [*finder.find_in_queues(listed), *find_policy_problems(broker)] if queues else finder.find(listed)
-        )
-        gaps = finder.not_checked(all_queues=not queues)
-        fine = "; ".join(filter(None, (f"no problems in {pluralize(len(listed.queues), 'queue')}", gaps)))
-        return CheckResult(found, [Measure("problems", len(found))], fine)
+    listing = list_checked_queues(broker, queues)
+    if check_name == "problems":
+        return _check_all_problems(broker, listing, queues, get_thresholds)
 
-    def bounds_for_check(queue: str) -> CheckThresholds:
-        bounds = bounds_of(queue)
-        return structs.replace(bounds, scales_to_zero=False) if what == "consumers" else bounds
+    def get_thresholds_for_check(queue: str) -> CheckThresholds:
+        thresholds = get_thresholds(queue)
+        if check_name == "consumers":
+            return structs.replace(thresholds, scales_to_zero=False)
+        return thresholds
 
-    finder = ProblemFinder(broker, bounds_for_check, named=queues)
-    symptoms = [*finder.symptoms(add_flow_counts(broker, listed)), *finder.of_missing_queues(listed)]
-    reported = [problem for problem in _about(queues, symptoms) if _is_reported(what, problem)]
-    result = CheckResult(reported if queues else combine_by_cause(reported), [])
-    subjects = {problem.subject for problem in reported}
-    for state in listed.queues:
-        bounds = bounds_of(state.queue)
+    finder = ProblemFinder(broker, get_thresholds_for_check, named_queues=queues)
+    symptoms = [*finder.find_symptoms(add_flow_counts(broker, listing)), *finder.find_missing_queues(listing)]
+    problems = [problem for problem in _filter_by_queue(queues, symptoms) if _is_reported(check_name, problem)]
+    result = CheckResult(statuses=problems if queues else combine_by_cause(problems), measures=[])
+    subjects = {problem.subject for problem in problems}
+    for state in listing.queues:
+        thresholds = get_thresholds(state.queue)
         if state.queue not in subjects:
-            result.statuses.append(status_without_problem(state, bounds))
+            result.statuses.append(status_without_problem(state, thresholds))
         if state.figures is not None:
-            result.measures += _measures(what, state, bounds)
+            result.measures += _collect_measures(check_name, state, thresholds)
     if not result.statuses:
-        nothing = "none is declared and the broker has none"
+        description = "none is declared and the broker has none"
         result.statuses.append(
-            Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "no queues", nothing, "postroom queues")
+            Problem(
+                level=Level.UNKNOWN,
+                state=CheckState.CANNOT_CHECK,
+                subject="no queues",
+                what=description,
+                remedy="postroom queues",
+            )
         )
     return result
 
 
-def _about(queues: list[str], problems: list[Problem]) -> list[Problem]:
+def _check_all_problems(
+    broker: Broker, listing: QueueListing, queues: list[str], get_thresholds: ThresholdLookup
+) -> CheckResult:
+    """Runs the check ``problems``, which reports problems of every kind."""
+    finder = ProblemFinder(broker, get_thresholds)
+    if queues:
+        problems = _filter_by_queue(queues, [*finder.find_in_queues(listing), *find_policy_problems(broker)])
+    else:
+        problems = finder.find(listing)
+    summary = f"no problems in {pluralize(len(listing.queues), 'queue')}"
+    gaps = finder.not_checked(all_queues=not queues)
+    if gaps:
+        summary += f"; {gaps}"
+    return CheckResult(statuses=problems, measures=[Measure("problems", len(problems))], fine=summary)
+
+
+def _filter_by_queue(queues: list[str], problems: list[Problem]) -> list[Problem]:
     """Returns the problems of these queues and those that concern no queue, or all if ``queues`` is empty."""
     return [problem for problem in problems if not queues or problem.queue in ("", *queues)]
 
 
-def _is_reported(what: str, problem: Problem) -> bool:
-    if problem.state in REPORTED[what]:
+def _is_reported(check_name: str, problem: Problem) -> bool:
+    if problem.state in STATES_BY_CHECK[check_name]:
         return True
     has_events = problem.count > 0 or not problem.queue
-    return has_events and problem.state in REPORTED_WHILE_EVENTS_WAIT.get(what, ())
+    return has_events and problem.state in STATES_BY_CHECK_WHILE_EVENTS_WAIT.get(check_name, ())
 
 
-def _measures(what: str, state: ListedQueue, bounds: CheckThresholds) -> list[Measure]:
-    queue, figures = state.queue, state.figures_or_empty
-    if what == "consumers":
+def _collect_measures(check_name: str, state: ListedQueue, thresholds: CheckThresholds) -> list[Measure]:
+    queue = state.queue
+    figures = state.figures_or_empty
+    if check_name == "consumers":
         return [Measure(f"{queue} consumers", figures.consumers)]
-    if what == "queues":
+    if check_name == "queues":
         return [
             Measure(f"{queue} ready", figures.ready),
-            Measure(f"{queue} clear", state.time_to_clear, "s", bounds.steady),
+            Measure(f"{queue} clear", state.time_to_clear, unit="s", bounds=thresholds.steady),
             Measure(f"{queue} dead", figures.dead),
         ]
     return [
         Measure(f"{queue} answering", len(state.reports)),
         Measure(f"{queue} rate", sum(report.rate for report in state.reports if not report.stopping)),
-        Measure(f"{queue} running", state.running.seconds if state.running else 0.0, "s"),
+        Measure(f"{queue} running", state.running.seconds if state.running else 0.0, unit="s"),
     ]

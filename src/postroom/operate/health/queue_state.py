@@ -28,11 +28,11 @@ one."""
 WITHOUT_WORKER_REMEDY: Final = "postroom help no-consumers"
 
 ALL_CONSUMERS = "all consumers"
-"""A subject. Stored incidents and the labels of metrics contain it, so it must not be reworded."""
-"""The subject of the status that says that no consumer can be asked."""
+"""The subject of the problem that no consumer can be asked. Stored incidents and the labels of metrics contain it, so
+it must not be reworded."""
 
 ThresholdLookup = Callable[[str], CheckThresholds]
-"""Returns the bounds of a queue."""
+"""A function that returns the thresholds for a queue's name."""
 
 
 def list_checked_queues(broker: Broker, queues: list[str]) -> QueueListing:
@@ -41,16 +41,16 @@ def list_checked_queues(broker: Broker, queues: list[str]) -> QueueListing:
     for queue in queues:
         require_queue(broker, queue)
     broker.delayed()  # if the broker is away, wait for one deadline instead of one per queue
-    assigned = registry.assignments()
-    if queues or not assigned:
+    assignments = registry.assignments()
+    if queues or not assignments:
         names = queues or known_queues(broker)
         return list_queues_in_broker(broker, names, starting=names)
-    others = [name for name in known_queues(broker) if name not in assigned and not is_stream(name)]
-    sampled = broker.all_figures(others, SAMPLE_AGE) if others else {}
-    names = [*assigned, *(name for name, figures in sampled.items() if is_abandoned(figures))]
-    listed = list_queues_in_broker(broker, names, starting=names)
-    listed.queues = [state for state in listed.queues if state.queue in assigned or is_abandoned(state.figures)]
-    return listed
+    unassigned_queues = [name for name in known_queues(broker) if name not in assignments and not is_stream(name)]
+    sampled_figures = broker.all_figures(unassigned_queues, SAMPLE_AGE) if unassigned_queues else {}
+    names = [*assignments, *(name for name, figures in sampled_figures.items() if is_abandoned(figures))]
+    listing = list_queues_in_broker(broker, names, starting=names)
+    listing.queues = [state for state in listing.queues if state.queue in assignments or is_abandoned(state.figures)]
+    return listing
 
 
 def is_abandoned(figures: Figures | BrokerError | None) -> bool:
@@ -63,50 +63,84 @@ def is_abandoned(figures: Figures | BrokerError | None) -> bool:
 def level_without_worker(state: ListedQueue) -> Level:
     """Returns the level of an abandoned queue. It is only a warning if the broker does not know the events' age,
     because another program may be about to take them."""
-    return Level.WARNING if state.figures is None or state.figures.oldest is None else Level.CRITICAL
+    if state.figures is None or state.figures.oldest is None:
+        return Level.WARNING
+    return Level.CRITICAL
 
 
 def overdue_problem(queue: str, count: int) -> Problem:
     """Returns the warning that ``count`` delayed events came due while their queue did not exist."""
     return Problem(
-        Level.WARNING, CheckState.NO_QUEUE, queue, describe_overdue(count), OVERDUE_REMEDY, queue, count=count
+        level=Level.WARNING,
+        state=CheckState.NO_QUEUE,
+        subject=queue,
+        what=describe_overdue(count),
+        remedy=OVERDUE_REMEDY,
+        queue=queue,
+        count=count,
     )
 
 
-def judge_queue(state: ListedQueue, bounds: CheckThresholds) -> list[Problem]:
+def judge_queue(state: ListedQueue, thresholds: CheckThresholds) -> list[Problem]:
     """Returns the problems that a queue's figures and reports show, the worst first, without their causes."""
     if state.error is not None:
         return [
-            Problem(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor", state.queue)
+            Problem(
+                level=Level.UNKNOWN,
+                state=CheckState.NO_FIGURES,
+                subject=state.queue,
+                what=state.error,
+                remedy="postroom doctor",
+                queue=state.queue,
+            )
         ]
     if state.figures is None:
-        what = "it does not exist in the broker, so no worker serves it"
+        description = "it does not exist in the broker, so no worker serves it"
         command = f"postroom worker {state.queue}"
-        return [Problem(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command, state.queue)]
-    return [_problem(state, judgement, bounds) for judgement in checks.judge(state.observation, bounds)]
+        return [
+            Problem(
+                level=Level.CRITICAL,
+                state=CheckState.NO_QUEUE,
+                subject=state.queue,
+                what=description,
+                remedy=command,
+                queue=state.queue,
+            )
+        ]
+    return [_make_problem(state, judgement, thresholds) for judgement in checks.judge(state.observation, thresholds)]
 
 
-def status_without_problem(state: ListedQueue, bounds: CheckThresholds) -> Problem:
+def status_without_problem(state: ListedQueue, thresholds: CheckThresholds) -> Problem:
     """Returns what a check says of a queue in which it has found nothing."""
-    judgement = checks.judge_backlog(state.observation, bounds)
+    judgement = checks.judge_backlog(state.observation, thresholds)
     if judgement.level:  # Another check reports that.
         judgement = Judgement(Level.OK, CheckState.FINE)
-    return structs.replace(_problem(state, judgement, bounds), remedy="")
+    return structs.replace(_make_problem(state, judgement, thresholds), remedy="")
 
 
-def _problem(state: ListedQueue, judgement: Judgement, bounds: CheckThresholds) -> Problem:
-    seen = state.observation
-    what, command = describe_state(state.queue, seen, judgement, bounds)
+def _make_problem(state: ListedQueue, judgement: Judgement, thresholds: CheckThresholds) -> Problem:
+    observation = state.observation
+    description, command = describe_state(state.queue, observation, judgement, thresholds)
     is_dead = judgement.state is CheckState.DEAD_LETTERS
     if state.waiting_flows and not is_dead:
-        what += f"; {pluralize(state.waiting_flows, 'waiting flow')}"
-    count = seen.dead if is_dead else backlog(seen.ready, state.reports)
-    problem = Problem(judgement.level, judgement.state, state.queue, what, command, state.queue, count=count)
+        description += f"; {pluralize(state.waiting_flows, 'waiting flow')}"
+    count = observation.dead if is_dead else backlog(observation.ready, state.reports)
+    problem = Problem(
+        level=judgement.level,
+        state=judgement.state,
+        subject=state.queue,
+        what=description,
+        remedy=command,
+        queue=state.queue,
+        count=count,
+    )
     if is_dead or judgement.state is CheckState.FAILING:
         return with_errors(problem, sum_recent_attempts(state.failures).errors)
     is_blocked = judgement.state in (CheckState.STUCK, CheckState.STARTING, CheckState.LONG_RUNNING)
-    if is_blocked and (occupant := main_occupant(state.reports)):
-        return structs.replace(problem, common=(("occupied_by", occupant.queue),))
+    if is_blocked:
+        occupant = main_occupant(state.reports)
+        if occupant:
+            return structs.replace(problem, common=(("occupied_by", occupant.queue),))
     return problem
 
 
@@ -114,13 +148,17 @@ def declared_thresholds() -> ThresholdLookup:
     """Returns the thresholds that the imported handlers declare, and the default ones for other queues. A dedicated
     queue may scale to zero, unless its consumer has a schedule to publish."""
     assignments = registry.assignments()
-    owners = {name: assignment for assignment in assignments.values() for name in assignment.companions}
+    owners = {}
+    for assignment in assignments.values():
+        for companion in assignment.companions:
+            owners[companion] = assignment
 
-    def bounds_of(queue: str) -> CheckThresholds:
-        if (assignment := assignments.get(queue)) is None:
+    def get_thresholds(queue: str) -> CheckThresholds:
+        assignment = assignments.get(queue)
+        if assignment is None:
             return CheckThresholds()
         owner = owners.get(queue, assignment)
         scales_to_zero = owner.options.dedicated and owner.schedule is None
         return CheckThresholds(assignment.options.burst, assignment.options.steady, scales_to_zero=scales_to_zero)
 
-    return bounds_of
+    return get_thresholds

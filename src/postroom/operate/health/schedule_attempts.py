@@ -1,4 +1,4 @@
-"""Finds in the history how a schedule's latest event has fared."""
+"""Looks up the latest attempt of a schedule's job in the history."""
 
 from postroom.brokers.base import Broker
 from postroom.core.history.attempt import RecordedAttempt
@@ -11,11 +11,16 @@ def latest_attempt_of_schedule(broker: Broker, plan: PlannedSchedule, only_publi
     and has succeeded, returns the attempt of that event instead, or None before it has run."""
     store = store_of(broker)
     if plan.name is not None:
-        found = store.find(id=plan.event, queues=[plan.queue], limit=1) if plan.event else []
+        if not plan.event:
+            return None
+        attempts = store.find(id=plan.event, queues=[plan.queue], limit=1)
     else:
         # The latest event may not have run yet, so this reaches back one period further.
-        since = 2 * plan.latest.timestamp() - plan.next.timestamp() if plan.latest and plan.next else 0.0
-        found = store.find(queues=[plan.queue], since=since, limit=1)
-    if found and only_publishes and found[0].outcome == "consumed":
-        found = store.find(parent=found[0].id, limit=1)
-    return found[0] if found else None
+        since = 0.0
+        if plan.latest and plan.next:
+            period = plan.next.timestamp() - plan.latest.timestamp()
+            since = plan.latest.timestamp() - period
+        attempts = store.find(queues=[plan.queue], since=since, limit=1)
+    if attempts and only_publishes and attempts[0].outcome == "consumed":
+        attempts = store.find(parent=attempts[0].id, limit=1)
+    return attempts[0] if attempts else None

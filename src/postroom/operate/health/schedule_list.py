@@ -1,4 +1,4 @@
-"""``postroom schedule``: when the periodic events are due."""
+"""Lists and searches the schedules, and runs one on request."""
 
 from datetime import UTC, datetime
 from typing import Final
@@ -29,28 +29,32 @@ def list_schedules(broker: Broker) -> list[PlannedSchedule]:
     """Returns the schedules in the code and those of extensions, each with its latest and its next time. Raises
     BrokerError, and PostroomError if the database cannot be read."""
     stores = current().extensions.select(Extension.schedules)
-    return _in_code(broker) + [plan for store in stores for plan in store.schedules()]
+    plans = _list_declared_schedules(broker)
+    for store in stores:
+        plans += store.schedules()
+    return plans
 
 
 def search_schedules(broker: Broker, text: str, limit: int) -> tuple[list[PlannedSchedule], int]:
     """Returns the first schedules whose names contain ``text``, and how many there are in all. Broken ones come
     first, and the others by their next run. Raises as ``list_schedules``."""
-    plans = [plan for plan in _in_code(broker) if text.casefold() in schedule_name(plan).casefold()]
+    plans = [plan for plan in _list_declared_schedules(broker) if text.casefold() in schedule_name(plan).casefold()]
     total = len(plans)
     for store in current().extensions.select(Extension.schedules):
-        found, count = store.search_schedules(text, limit)
-        plans += found
+        matches, count = store.search_schedules(text, limit)
+        plans += matches
         total += count
-    return sorted(plans, key=_urgency)[:limit], total
+    return sorted(plans, key=_sort_key)[:limit], total
 
 
 def schedule_name(plan: PlannedSchedule) -> str:
+    """Returns the name under which a schedule is shown. One that is declared in the code is named after its queue."""
     return plan.name or plan.queue.removeprefix(BEAT_PREFIX)
 
 
-def _urgency(plan: PlannedSchedule) -> tuple[bool, float, str]:
-    following = plan.next.timestamp() if plan.next else float("inf")
-    return not plan.problem, following, schedule_name(plan)
+def _sort_key(plan: PlannedSchedule) -> tuple[bool, float, str]:
+    next_run = plan.next.timestamp() if plan.next else float("inf")
+    return not plan.problem, next_run, schedule_name(plan)
 
 
 def has_schedule(queue: str, name: str | None) -> bool:
@@ -62,14 +66,16 @@ def has_schedule(queue: str, name: str | None) -> bool:
     return any(plan is not None and plan.queue == queue for plan in plans)
 
 
-def _in_code(broker: Broker) -> list[PlannedSchedule]:
+def _list_declared_schedules(broker: Broker) -> list[PlannedSchedule]:
     now = datetime.now(UTC)
     plans = []
     for name, assignment in registry.assignments().items():
         if assignment.schedule is not None:
             record = TypedStream(broker, schedule_stream_name(name), ScheduleRecord).latest()
-            latest = None if record is None or record.kind is ScheduleRecordKind.BEGIN else record.due
-            plans.append(PlannedSchedule(name, str(assignment.schedule), latest, assignment.schedule.after(now)))
+            latest_run = None
+            if record is not None and record.kind is not ScheduleRecordKind.BEGIN:
+                latest_run = record.due
+            plans.append(PlannedSchedule(name, str(assignment.schedule), latest_run, assignment.schedule.after(now)))
     return plans
 
 
@@ -77,12 +83,17 @@ def run_schedule_now(name: str, stored_only: bool = False) -> str:
     """Publishes an extra event of a schedule now, and returns its id. ``name`` is that of a queue with a schedule, or
     else of a schedule in the database; ``stored_only`` allows only the latter. Raises PostroomError if there is
     none."""
-    periodic = [queue for queue, assignment in registry.assignments().items() if assignment.schedule is not None]
-    if name in periodic and not stored_only:
+    periodic_queues = [
+        queue for queue, assignment in registry.assignments().items() if assignment.schedule is not None
+    ]
+    if name in periodic_queues and not stored_only:
         return publish_json(registry.find_route(name), msgspec.to_builtins(Tick(datetime.now(UTC))), PublishOptions())
     stores = current().extensions.select(Extension.schedules)
     for store in reversed(stores):
         if store.find_schedule(name) is not None:
             return store.publish_schedule(name)
-    stored = [plan.name for store in stores for plan in store.search_schedules("", MAX_SUGGESTED)[0] if plan.name]
-    raise PostroomError(f"there is no schedule {name!r}{did_you_mean(name, [*periodic, *stored])}")
+    known_names = list(periodic_queues)
+    for store in stores:
+        plans, _ = store.search_schedules("", MAX_SUGGESTED)
+        known_names += [plan.name for plan in plans if plan.name]
+    raise PostroomError(f"there is no schedule {name!r}{did_you_mean(name, known_names)}")

@@ -10,6 +10,7 @@ from postroom.base.formatting import pluralize
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
+from postroom.core.outbox.database import OutboxBacklog
 from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
 from postroom.errors import PostroomError
@@ -22,7 +23,7 @@ OUTBOX_BOUNDS = (30.0, 120.0)
 
 
 class Measure(Struct, frozen=True):
-    """A metric for graphs. ``bounds``: its thresholds for a warning, and for critical."""
+    """A metric for graphs. ``bounds`` has the thresholds of the levels warning and critical."""
 
     label: str
     value: float | None
@@ -31,8 +32,13 @@ class Measure(Struct, frozen=True):
 
 
 class CheckResult(Struct):
-    """The result of a check. ``statuses``: the state of each queue, outbox or live server, even if it is OK.
-    ``fine``: the summary if everything is OK; by default the number of queues."""
+    """The result of a check.
+
+    Attributes:
+        statuses: The state of each queue, outbox or live server, even if it is OK.
+        measures: The metrics for graphs.
+        fine: The summary to show if everything is OK. If it is empty, the number of queues is shown.
+    """
 
     statuses: list[Problem]
     measures: list[Measure]
@@ -44,96 +50,156 @@ class CheckResult(Struct):
         return max((status.level for status in self.statuses), key=checks.SEVERITY.index, default=Level.OK)
 
 
-def check_outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
-    """Checks that events of ``queues``, or of all queues, leave the outbox in time, and that a relay runs. ``late``
-    has the seconds of waiting for a warning, and for critical. Raises PostroomError if there is no outbox."""
-    places = sources()
-    if not places:
+def check_outbox(queues: list[str], thresholds: tuple[float, float]) -> CheckResult:
+    """Checks that events of ``queues``, or of all queues, leave the outbox in time, and that a relay runs.
+    ``thresholds`` has the seconds of waiting for a warning, and for critical. Raises PostroomError if there is no
+    outbox."""
+    outbox_sources = sources()
+    if not outbox_sources:
         raise PostroomError(
             "this application has no outbox: outside Django, the setting outbox must name a function that opens a "
             "connection to the database"
         )
-    outboxes = read_outboxes(places)
-    statuses = [status for outbox in outboxes for status in _in_outbox(outbox, queues, late)]
-    waiting = sum(waits.depth for outbox in outboxes for waits in outbox.waiting.values())
-    measures = list(_outbox_measures(outboxes, queues, late))
+    outboxes = read_outboxes(outbox_sources)
+    statuses: list[Problem] = []
+    total_depth = 0
+    for outbox in outboxes:
+        statuses += _judge_outbox(outbox, queues, thresholds)
+        total_depth += sum(backlog.depth for backlog in outbox.waiting.values())
+    measures = list(_outbox_measures(outboxes, queues, thresholds))
     relays = max((outbox.relays for outbox in outboxes if outbox.relays is not None), default=None)
-    return CheckResult(statuses, measures, f"{waiting:,} waiting{_running(relays)}")
+    return CheckResult(
+        statuses=statuses, measures=measures, fine=f"{total_depth:,} waiting{_describe_relays(relays)}"
+    )
 
 
-def check_live_servers(places: list[tuple[str, int]]) -> CheckResult:
+def check_live_servers(addresses: list[tuple[str, int]]) -> CheckResult:
     """Checks that the live servers at these hosts and ports answer, and are connected to the broker."""
-    outcome = CheckResult([], [])
-    clients = 0
-    for host, port in places:
-        about = f"live server {host}:{port}"
+    result = CheckResult(statuses=[], measures=[])
+    total_clients = 0
+    for host, port in addresses:
+        subject = f"live server {host}:{port}"
         connection = http.client.HTTPConnection(host, port, timeout=REPORT_TIMEOUT)
         try:
             connection.request("GET", "/live/health")
-            answer = connection.getresponse()
-            connected = int(json.loads(answer.read())["clients"])
+            response = connection.getresponse()
+            client_count = int(json.loads(response.read())["clients"])
         except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
-            what = f"it does not answer like a live server ({error or type(error).__name__})"
-            outcome.statuses.append(Problem(Level.CRITICAL, CheckState.NO_LIVE_SERVER, about, what, "postroom live"))
+            description = f"it does not answer like a live server ({error or type(error).__name__})"
+            result.statuses.append(
+                Problem(
+                    level=Level.CRITICAL,
+                    state=CheckState.NO_LIVE_SERVER,
+                    subject=subject,
+                    what=description,
+                    remedy="postroom live",
+                )
+            )
             continue
         finally:
             connection.close()
-        if answer.status == 503:
-            what = "it has lost the broker, and tries to reconnect"
-            outcome.statuses.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, about, what, "postroom doctor"))
+        if response.status == http.HTTPStatus.SERVICE_UNAVAILABLE:
+            description = "it has lost the broker, and tries to reconnect"
+            result.statuses.append(
+                Problem(
+                    level=Level.CRITICAL,
+                    state=CheckState.NO_BROKER,
+                    subject=subject,
+                    what=description,
+                    remedy="postroom doctor",
+                )
+            )
         else:
-            outcome.statuses.append(Problem(Level.OK, CheckState.FINE, about, pluralize(connected, "client")))
-        outcome.measures.append(Measure(f"{host}:{port} clients", connected))
-        clients += connected
-    outcome.fine = pluralize(clients, "client")
-    return outcome
+            result.statuses.append(
+                Problem(
+                    level=Level.OK, state=CheckState.FINE, subject=subject, what=pluralize(client_count, "client")
+                )
+            )
+        result.measures.append(Measure(f"{host}:{port} clients", client_count))
+        total_clients += client_count
+    result.fine = pluralize(total_clients, "client")
+    return result
 
 
-def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]) -> Iterator[Problem]:
-    about = f"outbox of {outbox.name}"
+def _judge_outbox(outbox: OutboxState, queues: list[str], thresholds: tuple[float, float]) -> Iterator[Problem]:
+    """Yields a status for each queue that has events in the outbox, or else one for the outbox itself."""
+    subject = f"outbox of {outbox.name}"
     if outbox.error:
-        level, state = (
-            (Level.WARNING, CheckState.NO_TABLES) if outbox.make else (Level.CRITICAL, CheckState.NO_DATABASE)
-        )
-        yield Problem(level, state, about, outbox.error, "" if outbox.make else "postroom doctor")
-        return
-    waiting = [backlog for name, backlog in outbox.waiting.items() if not queues or name in queues]
-    for backlog in waiting:
-        waited = backlog.age
-        judged = checks.judge_outbox(waited, outbox.relays, late)
-        bound = late[judged.level is Level.CRITICAL and judged.state is CheckState.OUTBOX_LATE]
-        what = f"{pluralize(backlog.depth, 'job')} in the {about}, the oldest for {waited:,.0f} s"
-        if waited > bound:
-            what += f", above {bound:,.0f} s"
-        command = "postroom doctor"
-        if outbox.relays == 0:
-            what, command = f"{what}, and no relay runs", "postroom worker"
-        yield Problem(
-            judged.level, judged.state, backlog.queue, what, command if judged.level else "", count=backlog.depth
-        )
-    if not waiting:
-        judged = checks.judge_outbox(None, outbox.relays, late)
-        if judged.level:
-            what = "nothing waits, but no relay runs that would forward the jobs of a killed process"
-            yield Problem(judged.level, judged.state, about, what, "postroom worker")
+        if outbox.make:
+            yield Problem(level=Level.WARNING, state=CheckState.NO_TABLES, subject=subject, what=outbox.error)
         else:
-            yield Problem(judged.level, judged.state, about, f"nothing waits{_running(outbox.relays)}")
+            yield Problem(
+                level=Level.CRITICAL,
+                state=CheckState.NO_DATABASE,
+                subject=subject,
+                what=outbox.error,
+                remedy="postroom doctor",
+            )
+        return
+    backlogs = [backlog for name, backlog in outbox.waiting.items() if not queues or name in queues]
+    for backlog in backlogs:
+        yield _judge_outbox_backlog(outbox, backlog, thresholds)
+    if not backlogs:
+        judgement = checks.judge_outbox(None, outbox.relays, thresholds)
+        if judgement.level is Level.OK:
+            yield Problem(
+                level=judgement.level,
+                state=judgement.state,
+                subject=subject,
+                what=f"nothing waits{_describe_relays(outbox.relays)}",
+            )
+        else:
+            description = "nothing waits, but no relay runs that would forward the jobs of a killed process"
+            yield Problem(
+                level=judgement.level,
+                state=judgement.state,
+                subject=subject,
+                what=description,
+                remedy="postroom worker",
+            )
 
 
-def _outbox_measures(outboxes: list[OutboxState], queues: list[str], late: tuple[float, float]) -> Iterator[Measure]:
-    known = [outbox for outbox in outboxes if not outbox.error]
-    if known:
+def _judge_outbox_backlog(outbox: OutboxState, backlog: OutboxBacklog, thresholds: tuple[float, float]) -> Problem:
+    age = backlog.age
+    judgement = checks.judge_outbox(age, outbox.relays, thresholds)
+    warning_age, critical_age = thresholds
+    is_critically_late = judgement.level is Level.CRITICAL and judgement.state is CheckState.OUTBOX_LATE
+    threshold = critical_age if is_critically_late else warning_age
+    description = f"{pluralize(backlog.depth, 'job')} in the outbox of {outbox.name}, the oldest for {age:,.0f} s"
+    if age > threshold:
+        description += f", above {threshold:,.0f} s"
+    command = "postroom doctor"
+    if outbox.relays == 0:
+        description += ", and no relay runs"
+        command = "postroom worker"
+    if judgement.level is Level.OK:
+        command = ""
+    return Problem(
+        level=judgement.level,
+        state=judgement.state,
+        subject=backlog.queue,
+        what=description,
+        remedy=command,
+        count=backlog.depth,
+    )
+
+
+def _outbox_measures(
+    outboxes: list[OutboxState], queues: list[str], thresholds: tuple[float, float]
+) -> Iterator[Measure]:
+    readable_outboxes = [outbox for outbox in outboxes if not outbox.error]
+    if readable_outboxes:
         # Also of queues with no waiting event, so that graphs have no holes.
-        waits = waiting_by_queue(known)
-        for name in queues or sorted({queue.name for queue in registry.queues()} | set(waits)):
-            waiting = waits.get(name, NOTHING_WAITING)
-            yield Measure(f"{name} depth", waiting.depth)
-            yield Measure(f"{name} lag", waiting.age, "s", late)
-    for outbox in known:
+        backlogs = waiting_by_queue(readable_outboxes)
+        for name in queues or sorted({queue.name for queue in registry.queues()} | set(backlogs)):
+            backlog = backlogs.get(name, NOTHING_WAITING)
+            yield Measure(f"{name} depth", backlog.depth)
+            yield Measure(f"{name} lag", backlog.age, unit="s", bounds=thresholds)
+    for outbox in readable_outboxes:
         yield Measure(f"{outbox.name} relays", outbox.relays)
 
 
-def _running(relays: int | None) -> str:
+def _describe_relays(relays: int | None) -> str:
     if relays is None:
         return ""
     return ", 1 relay runs" if relays == 1 else f", {relays:,} relays run"

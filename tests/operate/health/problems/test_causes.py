@@ -96,7 +96,7 @@ def test_alerts_follow_a_cause_as_it_spreads():
             comparison = update_incidents(
                 incidents, combine_by_cause(problems_of(CheckState.NO_CONSUMERS, queues)), 0.0
             )
-            incidents = comparison.delivered()
+            incidents = comparison.incidents_after_delivery()
             told_of += [alert.reason for alert in comparison.alerts] + list(comparison.resolved)
         return told_of
 

@@ -17,7 +17,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import open_transactions
 from postroom.live.server import LiveServer
-from postroom.operate.health.problems import infrastructure as surroundings
+from postroom.operate.health.problems import infrastructure
 from postroom.operate.health.problems.infrastructure import find_infrastructure_problems
 from testbed.postgres import Postgres
 from testbed.rabbit import RabbitNode, free_ports
@@ -135,6 +135,6 @@ def test_a_live_server_that_has_stopped(broker: Broker, monkeypatch: pytest.Monk
             await asyncio.wait_for(serving, PATIENCE)
 
     asyncio.run(serve())
-    monkeypatch.setattr(surroundings, "LIVE_SILENCE", 0.0)
+    monkeypatch.setattr(infrastructure, "LIVE_SILENCE", 0.0)
     (problem,) = find_infrastructure_problems(broker)
     assert (problem.level, problem.what.rpartition(":")[2]) == (Level.CRITICAL, str(port))

@@ -156,8 +156,8 @@ def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # no
             assert words in page
             assert words in of_doctor[f"queue {queue}"]
             assert any(its == queue and words in what for its, what, _ in of_check)
-        eventually(lambda: bool(webhook.told), consumer)
-        assert webhook.told == [(local.invites, "often-failing")]  # a short pause sends no alert
+        eventually(lambda: bool(webhook.problems), consumer)
+        assert webhook.problems == [(local.invites, "often-failing")]  # a short pause sends no alert
 
 
 @pytest.mark.slow
@@ -189,7 +189,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
         eventually(lambda: what in first_page(project), consumer)
         page = first_page(project)
         assert "no workers" in page.partition('id="queue-refund"')[2].partition("</tr>")[0]
-        eventually(lambda: ("refund", "no-consumers") in webhook.told, consumer)
+        eventually(lambda: ("refund", "no-consumers") in webhook.problems, consumer)
 
 
 @pytest.mark.slow

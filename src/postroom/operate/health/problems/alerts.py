@@ -12,7 +12,7 @@ from postroom.brokers.typed_stream import TypedStream
 from postroom.core.runtime.runtime import settings
 
 ALERTS_STREAM: Final = "alerts.stream"
-IN_USE: Final = 300.0
+MAX_RECORD_AGE: Final = 300.0
 """Seconds for which a record shows that consumers send alerts, to a process that lacks the setting."""
 
 
@@ -29,7 +29,17 @@ def find_undelivered_alerts(broker: Broker) -> list[Problem]:
     if not is_configured and not broker.polls_cheaply:
         return []
     record = TypedStream(broker, ALERTS_STREAM, _PartialAlertRecord).latest()
-    if record is None or not record.delivery_error or not (is_configured or time.time() - record.at < IN_USE):
+    if record is None or not record.delivery_error:
         return []
-    what = f"the latest alert was not delivered: {record.delivery_error}"
-    return [Problem(Level.CRITICAL, CheckState.UNDELIVERED_ALERT, "alerts", what, "postroom doctor --test-alert")]
+    if not is_configured and time.time() - record.at >= MAX_RECORD_AGE:
+        return []
+    description = f"the latest alert was not delivered: {record.delivery_error}"
+    return [
+        Problem(
+            level=Level.CRITICAL,
+            state=CheckState.UNDELIVERED_ALERT,
+            subject="alerts",
+            what=description,
+            remedy="postroom doctor --test-alert",
+        )
+    ]

@@ -18,12 +18,14 @@ SEVERAL_QUEUES: Final = "several queues"
 MANY_QUEUES: Final = 10
 """From this many queues on, a problem that each queue could have by itself is taken to have one cause."""
 
-_OF_WORKERS: Final = frozenset({CheckState.NO_ANSWER, CheckState.STARTING, CheckState.STOPPING})
-_WITH_THE_CAUSE_AS_TEXT: Final = frozenset(
+_WORKER_STATES: Final = frozenset({CheckState.NO_ANSWER, CheckState.STARTING, CheckState.STOPPING})
+_STATES_COMBINED_BY_TEXT: Final = frozenset(
     {CheckState.NOT_CONSUMING, CheckState.OTHER_PROJECT, CheckState.NO_FIGURES}
 )
-_OF_ERRORS: Final = frozenset({CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN})
-_OF_ONE_OR_MANY: Final = frozenset(
+_STATES_COMBINED_BY_ERROR: Final = frozenset(
+    {CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN}
+)
+_STATES_COMBINED_IF_MANY: Final = frozenset(
     {
         CheckState.STUCK,
         CheckState.SLOW,
@@ -52,33 +54,35 @@ _ABSENT_WORKER: Final = _SharedCause("absent worker")
 def combine_by_cause(problems: Iterable[Problem], min_queues: int = 2) -> list[Problem]:
     """Returns one problem for each cause, the worst first. Problems that fewer than ``min_queues`` queues share stay
     as they are."""
-    combined: list[Problem] = []
-    shared: defaultdict[_SharedCause, list[Problem]] = defaultdict(list)
+    result: list[Problem] = []
+    problems_by_cause: defaultdict[_SharedCause, list[Problem]] = defaultdict(list)
     for problem in worst_first(problems):
-        cause = _cause_of(problem)
+        cause = _identify_cause(problem)
         if cause is None:
-            combined.append(problem)
+            result.append(problem)
         else:
-            shared[cause].append(problem)
-    keys: set[str] = set()
-    for cause, members in sorted(shared.items(), key=lambda item: -len(item[1])):
+            problems_by_cause[cause].append(problem)
+    used_keys: set[str] = set()
+    for cause in sorted(problems_by_cause, key=lambda cause: len(problems_by_cause[cause]), reverse=True):
+        members = problems_by_cause[cause]
         if len(members) < max(min_queues, cause.min_queues):
-            combined += members
+            result += members
             continue
         problem = _combine(cause, members)
-        if problem.key in keys:
+        if problem.key in used_keys:
             problem = structs.replace(problem, subject=f"{min(problem.queues)} and other queues")
-        keys.add(problem.key)
-        combined.append(problem)
-    return worst_first(combined)
+        used_keys.add(problem.key)
+        result.append(problem)
+    return worst_first(result)
 
 
 def worst_first(problems: Iterable[Problem]) -> list[Problem]:
     return sorted(problems, key=lambda problem: (-SEVERITY.index(problem.level), -problem.count, problem.key))
 
 
-def _cause_of(problem: Problem) -> _SharedCause | None:
-    """Returns None for a problem that needs attention by itself, such as a queue's dead letters."""
+def _identify_cause(problem: Problem) -> _SharedCause | None:
+    """Returns the cause that a problem may share with other queues. Returns None if the problem needs attention by
+    itself, as a queue's dead letters do."""
     state = problem.state
     if problem.subject != problem.queue:
         return None
@@ -89,51 +93,57 @@ def _cause_of(problem: Problem) -> _SharedCause | None:
     if occupant := dict(problem.common).get("occupied_by"):
         kind = "backlog" if state in BACKLOGS else state
         return _SharedCause(kind, subject=f"queues behind {occupant}")
-    if state in _OF_WORKERS:
+    if state in _WORKER_STATES:
         return _SharedCause(state)
-    if state in _WITH_THE_CAUSE_AS_TEXT:
+    if state in _STATES_COMBINED_BY_TEXT:
         return _SharedCause(state, problem.what)
-    if state in _OF_ERRORS and problem.error:
+    if state in _STATES_COMBINED_BY_ERROR and problem.error:
         return _SharedCause(state, subject=f"queues with {without_details(problem.error)}", min_queues=MANY_QUEUES)
     if state in BACKLOGS and not problem.private:  # A key that floods a queue is a cause of its own.
         return _SharedCause("backlog", min_queues=MANY_QUEUES)
-    if state in _OF_ONE_OR_MANY:
+    if state in _STATES_COMBINED_IF_MANY:
         return _SharedCause(state, min_queues=MANY_QUEUES)
     return None
 
 
 def _combine(cause: _SharedCause, members: Sequence[Problem]) -> Problem:
     """Returns the problem that stands for ``members``, of which the first is the worst."""
-    worst = members[0]
+    worst_problem = members[0]
     queues = tuple(member.queue for member in members)
-    affected = f"{pluralize(len(queues), 'queue')} ({format_names(queues)})"
+    queue_list = f"{pluralize(len(queues), 'queue')} ({format_names(queues)})"
     count = sum(member.count for member in members)
-    state = worst.state
-    remedy = worst.remedy
+    state = worst_problem.state
+    remedy = worst_problem.remedy
     if cause is _ABSENT_WORKER:
-        what = f"no worker serves {affected}, {pluralize(count, 'job')} waiting"
-        remedy = f"postroom worker {' '.join(queues)}" if len(queues) <= NAMES_SHOWN else "postroom worker"
+        description = f"no worker serves {queue_list}, {pluralize(count, 'job')} waiting"
+        remedy = "postroom worker"
+        if len(queues) <= NAMES_SHOWN:
+            remedy += " " + " ".join(queues)
         if any(member.state is CheckState.NO_CONSUMERS for member in members):
             state = CheckState.NO_CONSUMERS
     elif state is CheckState.NO_ANSWER:
-        what = (
-            f"a worker of {affected} has not answered within {REPORT_TIMEOUT:g} s, so it hangs or has lost the "
+        description = (
+            f"a worker of {queue_list} has not answered within {REPORT_TIMEOUT:g} s, so it hangs or has lost the "
             f"broker; {pluralize(count, 'job')} waiting"
         )
     elif cause.detail:
-        what = f"{cause.detail}; this affects {affected}"
+        description = f"{cause.detail}; this affects {queue_list}"
     else:
-        what = f"this affects {affected}; for example {worst.queue}: {worst.what}"
+        description = f"this affects {queue_list}; for example {worst_problem.queue}: {worst_problem.what}"
+    common_traits = []
+    for trait in worst_problem.common:
+        if all(trait in member.common for member in members):
+            common_traits.append(trait)
     problem = Problem(
-        worst.level,
-        state,
-        cause.subject,
-        what,
-        remedy,
+        level=worst_problem.level,
+        state=state,
+        subject=cause.subject,
+        what=description,
+        remedy=remedy,
         count=count,
         since=min((member.since for member in members if member.since is not None), default=None),
         quiet=min(member.quiet for member in members),
-        common=tuple(pair for pair in worst.common if all(pair in member.common for member in members)),
+        common=tuple(common_traits),
         queues=queues,
     )
     return with_errors(problem, Counter(member.error for member in members))

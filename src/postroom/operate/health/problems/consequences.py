@@ -6,10 +6,10 @@ from postroom.base.policy.checks import SEVERITY, CheckState
 from postroom.base.problem import BACKLOGS, Problem
 from postroom.core.queues import registry
 
-UNSERVED: Final = frozenset({CheckState.NO_CONSUMERS, CheckState.NOT_CONSUMING, CheckState.NO_QUEUE})
-OF_PROGRESS: Final = frozenset(
+UNSERVED_STATES: Final = frozenset({CheckState.NO_CONSUMERS, CheckState.NOT_CONSUMING, CheckState.NO_QUEUE})
+PROGRESS_STATES: Final = frozenset(
     {
-        *UNSERVED,
+        *UNSERVED_STATES,
         *BACKLOGS,
         CheckState.PAUSED,
         CheckState.OLD_PAUSE,
@@ -27,19 +27,23 @@ OF_PROGRESS: Final = frozenset(
 
 
 def without_consequences(problems: list[Problem]) -> list[Problem]:
-    worst: dict[str, Problem] = {}
+    """Returns the problems that no other one in the list explains."""
+    worst_by_subject: dict[str, Problem] = {}
     for problem in sorted(problems, key=lambda problem: (-SEVERITY.index(problem.level), not problem.alerts)):
-        if problem.state in OF_PROGRESS:
-            worst.setdefault(problem.subject, problem)
-    owners = {name: queue for queue, assignment in registry.assignments().items() for name in assignment.companions}
+        if problem.state in PROGRESS_STATES:
+            worst_by_subject.setdefault(problem.subject, problem)
+    owners = {}
+    for queue, assignment in registry.assignments().items():
+        for companion in assignment.companions:
+            owners[companion] = queue
 
     def is_consequence(problem: Problem) -> bool:
-        if problem.state in OF_PROGRESS and worst[problem.subject] is not problem:
+        if problem.state in PROGRESS_STATES and worst_by_subject[problem.subject] is not problem:
             return True
         if problem.state is CheckState.SCHEDULE_LATE:
-            return problem.queue in worst and worst[problem.queue].state in UNSERVED
+            return problem.queue in worst_by_subject and worst_by_subject[problem.queue].state in UNSERVED_STATES
         # The consumers of a flow's queue also serve its steps and its signals.
-        owner = worst.get(owners.get(problem.subject, ""))
-        return problem.state in UNSERVED and owner is not None and owner.state is problem.state
+        owner_problem = worst_by_subject.get(owners.get(problem.subject, ""))
+        return problem.state in UNSERVED_STATES and owner_problem is not None and owner_problem.state is problem.state
 
     return [problem for problem in problems if not is_consequence(problem)]

@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from postroom.base.formatting import format_duration, pluralize, truncate
+from postroom.base.formatting import format_duration, pluralize
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.controls import Control
 from postroom.base.policy.delays import is_old_pause
@@ -13,6 +13,7 @@ from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.core.queues.roles import owning_queue
 from postroom.operate.events.audit import audit_entries
+from postroom.operate.health.check_texts import describe_key
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.limits import PAGE_SIZE, paused_keys, unused_controls
 
@@ -27,46 +28,74 @@ def find_control_problems(broker: Broker, states: Mapping[str, ListedQueue]) -> 
     store = broker.controls
     if store is None:
         return
-    pauses = {queue: paused_keys(store, queue) for queue in store.queues() if queue in states}
-    for queue, of_queue in pauses.items():
+    pauses_by_queue = {queue: paused_keys(store, queue) for queue in store.queues() if queue in states}
+    for queue, pauses in pauses_by_queue.items():
+        # A flow owns further queues. Their pauses are reported once, for the flow's own queue.
         owner = owning_queue(queue)
-        follows_flow = owner != queue and bool(pauses.get(owner))
-        if of_queue and not follows_flow:
-            parts = [states[name] for name in pauses if queue in (name, owning_queue(name))]
-            yield from _old_pause(broker, of_queue, waiting=sum(part.paused_by_key for part in parts))
-        if owner == queue and (unused := unused_controls(store, queue)):
-            what = f"its keys are declared differently now, so it ignores {_count(unused, 'run-time setting')}"
-            command = f"postroom limits {queue}"
-            yield Problem(Level.WARNING, CheckState.UNUSED_LIMITS, queue, what, command, queue, count=len(unused))
+        is_reported_by_owner = owner != queue and bool(pauses_by_queue.get(owner))
+        if pauses and not is_reported_by_owner:
+            owned_queues = [name for name in pauses_by_queue if queue in (name, owning_queue(name))]
+            waiting_events = sum(states[name].paused_by_key for name in owned_queues)
+            yield from _find_old_pause(broker, pauses, waiting_events)
+        if owner == queue:
+            ignored_controls = unused_controls(store, queue)
+            if ignored_controls:
+                yield _make_unused_limits_problem(queue, ignored_controls)
 
 
-def _old_pause(broker: Broker, pauses: Sequence[Control], waiting: int) -> Iterator[Problem]:
-    oldest = pauses[0]
-    queue, age = oldest.queue, time.time() - oldest.changed_at
-    if not is_old_pause(age, waiting, oldest_age=None):
-        return
-    what = f"it has {_count(pauses, 'paused key')} with {pluralize(waiting, 'job')} waiting"
-    yield Problem(
-        Level.WARNING,
-        CheckState.OLD_KEY_PAUSE,
-        queue,
-        f"{what}: {'it' if len(pauses) == 1 else 'the first'} was paused {format_duration(age)} "
-        f"ago{_author(broker, oldest)}",
-        f"postroom limits {queue}",
-        queue,
-        count=waiting,
-        since=oldest.changed_at,
-        private=f"that key is {safe(truncate(oldest.key, 200))}",
+def _make_unused_limits_problem(queue: str, controls: Sequence[Control]) -> Problem:
+    description = (
+        f"its keys are declared differently now, so it ignores {_format_control_count(controls, 'run-time setting')}"
+    )
+    return Problem(
+        level=Level.WARNING,
+        state=CheckState.UNUSED_LIMITS,
+        subject=queue,
+        what=description,
+        remedy=f"postroom limits {queue}",
+        queue=queue,
+        count=len(controls),
     )
 
 
-def _author(broker: Broker, pause: Control) -> str:
+def _find_old_pause(broker: Broker, pauses: Sequence[Control], waiting_events: int) -> Iterator[Problem]:
+    """Yields a problem if the oldest of a queue's pauses, which comes first, may have been forgotten."""
+    oldest_pause = pauses[0]
+    queue = oldest_pause.queue
+    age = time.time() - oldest_pause.changed_at
+    if not is_old_pause(age, waiting_events, oldest_age=None):
+        return
+    pronoun = "it" if len(pauses) == 1 else "the first"
+    description = (
+        f"it has {_format_control_count(pauses, 'paused key')} with {pluralize(waiting_events, 'job')} waiting: "
+        f"{pronoun} was paused {format_duration(age)} ago{_describe_author(broker, oldest_pause)}"
+    )
+    yield Problem(
+        level=Level.WARNING,
+        state=CheckState.OLD_KEY_PAUSE,
+        subject=queue,
+        what=description,
+        remedy=f"postroom limits {queue}",
+        queue=queue,
+        count=waiting_events,
+        since=oldest_pause.changed_at,
+        private=describe_key(oldest_pause.key),
+    )
+
+
+def _describe_author(broker: Broker, pause: Control) -> str:
+    """Returns a phrase that says who paused the key and why, or an empty string if the audit log has no entry."""
     for entry in audit_entries(broker, MAX_AUDIT_ENTRIES, pause.queue):
         is_recent = entry.at > pause.changed_at - MAX_AUDIT_SKEW
         if entry.action == "pause_key" and entry.key == safe(pause.key) and is_recent:
-            return f' by {entry.who} ("{entry.reason}")' if entry.reason else f" by {entry.who}"
+            if entry.reason:
+                return f' by {entry.who} ("{entry.reason}")'
+            return f" by {entry.who}"
     return ""
 
 
-def _count(controls: Sequence[Control], noun: str) -> str:
-    return f"{'at least ' if len(controls) == PAGE_SIZE else ''}{pluralize(len(controls), noun)}"
+def _format_control_count(controls: Sequence[Control], noun: str) -> str:
+    text = pluralize(len(controls), noun)
+    if len(controls) == PAGE_SIZE:  # Only one page was read, so there may be more.
+        return f"at least {text}"
+    return text

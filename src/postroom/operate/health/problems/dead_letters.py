@@ -27,17 +27,24 @@ COOLDOWN_FACTOR: Final = 20
 """The letters are not read again for this multiple of the time that reading them took."""
 
 
-class _Summary(Struct):
-    """``count`` dead letters, read ``at`` this monotonic time in ``took`` seconds."""
+class _DeadLetterSummary(Struct):
+    """Counts a queue's dead letters by error, job name and step.
+
+    Attributes:
+        count: The number of dead letters that the queue had when they were read.
+        read_at: The monotonic time at which reading began.
+        read_duration: The seconds that reading took.
+        first_died_at: The Unix time at which the first one became a dead letter.
+    """
 
     count: int
-    at: float
-    took: float = 0.0
+    read_at: float
+    read_duration: float = 0.0
     errors: Counter[str] = field(default_factory=Counter)
     examples: dict[str, str] = field(default_factory=dict)  # the latest error of each signature
     names: Counter[str] = field(default_factory=Counter)
     steps: Counter[str] = field(default_factory=Counter)
-    first: float | None = None
+    first_died_at: float | None = None
 
     def add(self, letter: Message) -> SweepAction:
         step = h.step_of(letter.headers)
@@ -48,36 +55,42 @@ class _Summary(Struct):
         self.steps[step] += 1
         if name := h.name_of(letter.headers):
             self.names[name] += 1
-        self.first = self.first or h.moment(letter.headers, h.DIED)
+        self.first_died_at = self.first_died_at or h.moment(letter.headers, h.DIED)
         return SweepAction.KEEP
 
 
 class DeadLetterSummaries:
-    """Reads dead letters as seldom as possible: on RabbitMQ, nobody else can read or requeue them meanwhile."""
+    """Summarizes the dead letters of queues, and caches the summaries. It reads the letters as seldom as possible,
+    because on RabbitMQ nobody else can read or requeue them meanwhile."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._summaries: dict[str, _Summary] = {}
+        self._summaries: dict[str, _DeadLetterSummary] = {}
 
     def explain(self, problem: Problem) -> Problem:
+        """Returns a ``dead-letters`` problem with the errors and the job names of the letters."""
         if problem.count > MAX_READ:
             return problem
         try:
-            summary = self._summary(problem.queue, problem.count)
+            summary = self._get_summary(problem.queue, problem.count)
         except BrokerError as error:
             return structs.replace(problem, what=f"{problem.what}; they cannot be read: {first_line(str(error))}")
-        what = problem.what
+        description = problem.what
         if summary.names:
             names = ", ".join(f"{number:,} of {safe(name)}" for name, number in summary.names.most_common(MAX_NAMES))
-            what += f" ({names}{' …' if len(summary.names) > MAX_NAMES else ''})"
+            if len(summary.names) > MAX_NAMES:
+                names += " …"
+            description += f" ({names})"
         if len(summary.errors) > 1:
-            what += f", with {len(summary.errors):,} different errors"
-            if (most := max(summary.errors.values())) > 1:
-                what += f", one of them {most:,} times"
-        unnamed = summary.errors.total() - summary.names.total()
-        shared = ("name", dominant_key({**summary.names, "": unnamed})), ("step", dominant_key(summary.steps))
-        common = tuple((kind, value) for kind, value in shared if value)
-        return with_errors(structs.replace(problem, what=what, since=summary.first, common=common), summary.errors)
+            description += f", with {len(summary.errors):,} different errors"
+            highest_count = max(summary.errors.values())
+            if highest_count > 1:
+                description += f", one of them {highest_count:,} times"
+        unnamed_count = summary.errors.total() - summary.names.total()
+        traits = {"name": dominant_key({**summary.names, "": unnamed_count}), "step": dominant_key(summary.steps)}
+        common_traits = tuple((kind, value) for kind, value in traits.items() if value)
+        problem = structs.replace(problem, what=description, since=summary.first_died_at, common=common_traits)
+        return with_errors(problem, summary.errors)
 
     def examples(self, queue: str) -> dict[str, str]:
         """Returns an error for each of the most frequent signatures that ``explain`` has found in this queue."""
@@ -90,14 +103,19 @@ class DeadLetterSummaries:
         """Drops the cached summaries of dead letters, except those of these queues."""
         self._summaries = {queue: summary for queue, summary in self._summaries.items() if queue in queues}
 
-    def _summary(self, queue: str, count: int) -> _Summary:
-        known, now = self._summaries.get(queue), time.monotonic()
-        if known and now - known.at < (MAX_AGE if known.count == count else COOLDOWN_FACTOR * known.took):
-            return known
+    def _get_summary(self, queue: str, count: int) -> _DeadLetterSummary:
+        cached_summary = self._summaries.get(queue)
+        now = time.monotonic()
+        if cached_summary is not None:
+            max_age = MAX_AGE
+            if cached_summary.count != count:
+                max_age = COOLDOWN_FACTOR * cached_summary.read_duration
+            if now - cached_summary.read_at < max_age:
+                return cached_summary
         if risk := self._broker.risk_of_sweeping(queue):
             raise BrokerError(risk)
-        summary = _Summary(count, now)
+        summary = _DeadLetterSummary(count, now)
         self._broker.sweep_dead(queue, summary.add)
-        summary.took = time.monotonic() - now
+        summary.read_duration = time.monotonic() - now
         self._summaries[queue] = summary
         return summary

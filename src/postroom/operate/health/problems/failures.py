@@ -37,7 +37,7 @@ RETRY_SAMPLE: Final = 50
 
 FAILURE_STATES: Final = frozenset({CheckState.FAILING, CheckState.OFTEN_FAILING, CheckState.SCHEDULE_BROKEN})
 
-_PHRASES: Final = {
+_TRAIT_PHRASES: Final = {
     "name": "in the job {}",
     "step": "in the step {}",
     "release": "under release {}",
@@ -46,39 +46,58 @@ _PHRASES: Final = {
 }
 
 
-def with_stored_failures(state: ListedQueue, broker: Broker, past: RecentMetrics) -> ListedQueue:
+def with_stored_failures(state: ListedQueue, broker: Broker, metrics: RecentMetrics) -> ListedQueue:
     """Returns the queue's state with the failures of consumers that no longer answer. Raises BrokerError."""
-    state = structs.replace(state, former=past.failures(state.queue, [each.failures for each in state.reports]))
+    live_reports = [report.failures for report in state.reports]
+    state = structs.replace(state, stored_failures=metrics.failures(state.queue, live_reports))
     has_succeeded = any(report.failures.consumed is not None for report in state.reports)
     if has_succeeded or len(failures_since_success(state.failures)) >= MANY_FAILURES:
         return state
     if not (broker.shows_events and state.figures and state.figures.delayed):
         return state
-    unrecorded = sorted(_unrecorded(state, broker, past.succeeded_at(state.queue)), key=lambda each: -each.seconds)
-    return structs.replace(state, former=[*state.former, FailureReport(latest=unrecorded[-MANY_FAILURES:])])
+    failures = _find_unrecorded_failures(state, broker, metrics.succeeded_at(state.queue))
+    oldest_first = sorted(failures, key=lambda failure: -failure.seconds)
+    unrecorded_report = FailureReport(latest=oldest_first[-MANY_FAILURES:])
+    return structs.replace(state, stored_failures=[*state.stored_failures, unrecorded_report])
 
 
-def _unrecorded(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iterator[RecentFailure]:
+def _find_unrecorded_failures(state: ListedQueue, broker: Broker, succeeded_at: float) -> Iterator[RecentFailure]:
     """Yields the failures that only their waiting retries show, because the consumer was killed before it had stored
     them."""
-    now, known = time.time(), {each.event for report in state.failures for each in report.latest}
-    started = now - min((report.up for report in state.reports), default=0.0)
+    now = time.time()
+    recorded_ids: set[str] = set()
+    for report in state.failures:
+        recorded_ids.update(failure.event for failure in report.latest)
+    consumer_started_at = now - min((report.up for report in state.reports), default=0.0)
     for _, event in broker.peek_delayed(state.queue, RETRY_SAMPLE):
-        failed = h.moment(event.headers, h.FIRST_FAILED) or 0.0
+        failed_at = h.moment(event.headers, h.FIRST_FAILED) or 0.0
         exception = ErrorInfo.from_stored(h.text(event.headers, h.LAST_ERROR)).type
-        if exception and succeeded_at < failed < started and event.id not in known:
-            yield RecentFailure(event.id, now - failed, h.number(event.headers, h.ATTEMPTS), exception, "retried")
+        if exception and succeeded_at < failed_at < consumer_started_at and event.id not in recorded_ids:
+            yield RecentFailure(event.id, now - failed_at, h.number(event.headers, h.ATTEMPTS), exception, "retried")
 
 
 def find_frequent_failures(state: ListedQueue) -> Iterator[Problem]:
-    recent = sum_recent_attempts(state.failures)
-    if is_often_failing(recent):
-        attempts, queue = recent.consumed + recent.failed, state.queue
-        what = f"{100 * recent.failed / attempts:.0f} % of its attempts fail"
-        what += f": {recent.failed:,} of {attempts:,} in the last {format_duration(recent.seconds)}"
-        command = failures_command(queue, state.figures_or_empty.dead, state.figures_or_empty.delayed)
-        problem = Problem(Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=recent.failed)
-        yield with_errors(structs.replace(problem, quiet=recent.quiet), recent.errors)
+    """Yields a problem if a large share of the queue's recent attempts has failed."""
+    attempts = sum_recent_attempts(state.failures)
+    if not is_often_failing(attempts):
+        return
+    total = attempts.consumed + attempts.failed
+    description = (
+        f"{100 * attempts.failed / total:.0f} % of its attempts fail: "
+        f"{attempts.failed:,} of {total:,} in the last {format_duration(attempts.seconds)}"
+    )
+    figures = state.figures_or_empty
+    problem = Problem(
+        level=Level.WARNING,
+        state=CheckState.OFTEN_FAILING,
+        subject=state.queue,
+        what=description,
+        remedy=failures_command(state.queue, figures.dead, figures.delayed),
+        queue=state.queue,
+        count=attempts.failed,
+        quiet=attempts.quiet,
+    )
+    yield with_errors(problem, attempts.errors)
 
 
 def find_endless_retries(state: ListedQueue) -> Iterator[Problem]:
@@ -86,58 +105,97 @@ def find_endless_retries(state: ListedQueue) -> Iterator[Problem]:
     jobs = endless_retries([report.failures for report in state.reports])
     if not jobs:
         return
-    queue, worst = state.queue, max(jobs, key=lambda retries: retries.count)
-    has_own_name = worst.name not in ("", queue)
-    who = f"the job {safe(worst.name)}" if has_own_name else "its function"
-    duration = format_duration(worst.seconds)
-    what = f"{who} has raised Retry {worst.count:,} times in {duration}, and has not succeeded once"
-    command, common = f"postroom peek {queue} --delayed", (("name", worst.name),) if has_own_name else ()
+    queue = state.queue
+    worst_job = max(jobs, key=lambda retries: retries.count)
+    has_own_name = worst_job.name not in ("", queue)
+    culprit = f"the job {safe(worst_job.name)}" if has_own_name else "its function"
+    duration = format_duration(worst_job.seconds)
+    description = f"{culprit} has raised Retry {worst_job.count:,} times in {duration}, and has not succeeded once"
+    command = f"postroom peek {queue} --delayed"
+    common_traits = (("name", worst_job.name),) if has_own_name else ()
     problem = Problem(
-        Level.WARNING, CheckState.RETRYING, queue, what, command, queue, count=worst.count, common=common
+        level=Level.WARNING,
+        state=CheckState.RETRYING,
+        subject=queue,
+        what=description,
+        remedy=command,
+        queue=queue,
+        count=worst_job.count,
+        common=common_traits,
     )
     yield with_errors(problem, {retries.reason: retries.count for retries in jobs})
 
 
-def find_caught_step_failures(queue: str, past: RecentMetrics, others: Sequence[Problem]) -> Iterator[Problem]:
-    """Yields a problem if most flows catch the failure of one step, unless ``others`` has their failures already.
-    The share of failed attempts misses that in a flow with many steps."""
-    found = find_failing_step(past.ended_flows(queue))
-    if found is None or any(
-        each.queue in (queue, steps_queue(queue)) and each.state in FAILURE_STATES for each in others
-    ):
+def find_caught_step_failures(
+    queue: str, metrics: RecentMetrics, other_problems: Sequence[Problem]
+) -> Iterator[Problem]:
+    """Yields a problem if most flows catch the failure of one step, unless ``other_problems`` has their failures
+    already. The share of failed attempts misses that in a flow with many steps."""
+    step_failures = find_failing_step(metrics.ended_flows(queue))
+    if step_failures is None:
         return
-    step, failed, ended = found
-    what = f"the step {safe(step)} has failed in {failed:,} of the last {ended:,} flows, which have caught the error"
+    flow_queues = (queue, steps_queue(queue))
+    if any(problem.queue in flow_queues and problem.state in FAILURE_STATES for problem in other_problems):
+        return
+    step, failure_count, flow_count = step_failures
+    description = (
+        f"the step {safe(step)} has failed in {failure_count:,} of the last {flow_count:,} flows, "
+        "which have caught the error"
+    )
     command = f"postroom search --queue {queue} --outcome failed"
     yield Problem(
-        Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=failed, common=(("step", step),)
+        level=Level.WARNING,
+        state=CheckState.OFTEN_FAILING,
+        subject=queue,
+        what=description,
+        remedy=command,
+        queue=queue,
+        count=failure_count,
+        common=(("step", step),),
     )
 
 
 def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
     """Returns a problem of failing attempts with what they have in common."""
-    common = find_common_traits(state.failures, minutes)
-    if common.get("name") == state.queue:
-        del common["name"]
-    if not common:
+    common_traits = find_common_traits(state.failures, minutes)
+    if common_traits.get("name") == state.queue:
+        del common_traits["name"]
+    if not common_traits:
         return problem
-    where = ", ".join(_PHRASES[kind].format(safe(value)) for kind, value in common.items())
-    what = f"{problem.what}; the failures are concentrated {where}"
+    location = ", ".join(_TRAIT_PHRASES[kind].format(safe(value)) for kind, value in common_traits.items())
+    description = f"{problem.what}; the failures are concentrated {location}"
     remedy = problem.remedy
-    if "step" in common:  # a flow's delayed events may only sleep, and a caught failure leaves no retry
+    if "step" in common_traits:  # a flow's delayed events may only sleep, and a caught failure leaves no retry
         remedy = failures_command(state.queue, state.figures_or_empty.dead, delayed=0)
-    return structs.replace(problem, what=what, remedy=remedy, common=tuple(common.items()))
+    return structs.replace(problem, what=description, remedy=remedy, common=tuple(common_traits.items()))
 
 
 def find_expiries(state: ListedQueue) -> Iterator[Problem]:
-    found = current_expiries(state.failures)
-    if not found:
+    """Yields a problem if the queue's events keep expiring before they run."""
+    expiry_reports = current_expiries(state.failures)
+    if not expiry_reports:
         return
-    names: Counter[str] = sum((Counter(each.names) for each in found), Counter())
-    queue, name, count = state.queue, dominant_key(names), names.total()
-    quiet = min(expiries.quiet for expiries in found)
-    what = f"{pluralize(count, 'job')} expired without having run, the latest {format_duration(quiet)} ago"
+    counts_by_name: Counter[str] = Counter()
+    for expiries in expiry_reports:
+        counts_by_name += Counter(expiries.names)
+    queue = state.queue
+    name = dominant_key(counts_by_name)
+    count = counts_by_name.total()
+    latest_age = min(expiries.quiet for expiries in expiry_reports)
+    description = (
+        f"{pluralize(count, 'job')} expired without having run, the latest {format_duration(latest_age)} ago"
+    )
     if name and name != queue:
-        what += f" ({names[name]:,} of {safe(name)})"
-    command, common = f"postroom search --queue {queue} --outcome dropped", (("name", name),) if name else ()
-    yield Problem(Level.WARNING, CheckState.DROPPED, queue, what, command, queue, count=count, common=common)
+        description += f" ({counts_by_name[name]:,} of {safe(name)})"
+    command = f"postroom search --queue {queue} --outcome dropped"
+    common_traits = (("name", name),) if name else ()
+    yield Problem(
+        level=Level.WARNING,
+        state=CheckState.DROPPED,
+        subject=queue,
+        what=description,
+        remedy=command,
+        queue=queue,
+        count=count,
+        common=common_traits,
+    )

@@ -24,33 +24,63 @@ MAX_READ: Final = 2000
 def find_overdue_flows(broker: Broker, queues: Collection[str]) -> list[Problem]:
     """Returns a problem for each of these queues whose flows wait far longer than usual for a step or a notification.
     Raises PostroomError."""
-    with_flows = [queue for queue in queues if has_flows(queue, queues)]
-    tables = {queue: find_flow_rows(broker, queue) for queue in with_flows}
-    return [problem for queue, stored in tables.items() if stored for problem in _of_queue(queue, stored)]
+    rows_by_queue = {queue: find_flow_rows(broker, queue) for queue in queues if has_flows(queue, queues)}
+    problems: list[Problem] = []
+    for queue, flow_rows in rows_by_queue.items():
+        if flow_rows:
+            problems += _find_in_queue(queue, flow_rows)
+    return problems
 
 
-def _of_queue(queue: str, stored: FlowRows) -> Iterator[Problem]:
-    usual = {kind: usual_wait(seconds) for kind, seconds in waits.samples(stored.table, queue).items()}
-    rows = stored.flows(FlowState.WAITING, MAX_READ) if usual else []
-    now, ages = time.time(), defaultdict[str, list[float]](list)
+def _find_in_queue(queue: str, flow_rows: FlowRows) -> Iterator[Problem]:
+    """Yields a problem about the step or notification for which the most flows are overdue, if any are."""
+    usual_waits = {kind: usual_wait(seconds) for kind, seconds in waits.samples(flow_rows.table, queue).items()}
+    if not usual_waits:
+        return
+    rows = flow_rows.flows(FlowState.WAITING, MAX_READ)
+    now = time.time()
+    ages_by_kind: defaultdict[str, list[float]] = defaultdict(list)
     for _, row in rows:
         record = stored_in(row).record
         # A loop that waits for its next notification without a timeout, as a debounce does, may never get another.
         is_idle = record.turn and record.suspension.notifications and record.suspension.until is None
         if not is_idle:
-            ages[waits.kind_of(record.step)].append(now - row.at)
-    overdue = {
-        kind: overdue_waits(its, normal) for kind, its in ages.items() if (normal := usual.get(kind)) is not None
-    }
-    kind = max(overdue, key=lambda kind: len(overdue[kind]), default="")
-    if not (found := overdue.get(kind)):
+            ages_by_kind[waits.kind_of(record.step)].append(now - row.at)
+
+    overdue_by_kind = {}
+    for kind, ages in ages_by_kind.items():
+        usual_seconds = usual_waits.get(kind)
+        if usual_seconds is not None:
+            overdue_by_kind[kind] = overdue_waits(ages, usual_seconds)
+    if not any(overdue_by_kind.values()):
         return
-    awaited = f"the notification {kind.removeprefix(NOTIFIED)}" if kind.startswith(NOTIFIED) else f"the step {kind}"
-    what = (
-        f"{'at least ' if len(rows) == MAX_READ else ''}{pluralize(len(found), 'flow')} waiting for {safe(awaited)} "
-        f"for up to {format_duration(max(found))}, although that usually takes at most {format_duration(usual[kind])}"
+    worst_kind = max(overdue_by_kind, key=lambda kind: len(overdue_by_kind[kind]))
+    overdue_count = len(overdue_by_kind[worst_kind])
+    longest_wait = max(overdue_by_kind[worst_kind])
+
+    description = (
+        f"{pluralize(overdue_count, 'flow')} waiting for {safe(_describe_wait(worst_kind))} "
+        f"for up to {format_duration(longest_wait)}, "
+        f"although that usually takes at most {format_duration(usual_waits[worst_kind])}"
     )
-    if younger := len(ages[kind]) - len(found):
-        what += f"; {younger:,} more began to wait for it later"
-    command, since = f"postroom flows {queue}", now - max(found)
-    yield Problem(Level.WARNING, CheckState.FLOWS_WAITING, queue, what, command, queue, count=len(found), since=since)
+    if len(rows) == MAX_READ:
+        description = f"at least {description}"
+    younger_count = len(ages_by_kind[worst_kind]) - overdue_count
+    if younger_count:
+        description += f"; {younger_count:,} more began to wait for it later"
+    yield Problem(
+        level=Level.WARNING,
+        state=CheckState.FLOWS_WAITING,
+        subject=queue,
+        what=description,
+        remedy=f"postroom flows {queue}",
+        queue=queue,
+        count=overdue_count,
+        since=now - longest_wait,
+    )
+
+
+def _describe_wait(kind: str) -> str:
+    if kind.startswith(NOTIFIED):
+        return f"the notification {kind.removeprefix(NOTIFIED)}"
+    return f"the step {kind}"

@@ -12,7 +12,8 @@ from postroom.operate.health.listing import ListedQueue
 
 
 def find_old_code(states: Sequence[ListedQueue]) -> Iterator[Problem]:
-    """Yields one problem for all such consumers of these queues, because a bad release reaches them together."""
+    """Yields one problem for all consumers that a reload has left on the old code, because a bad release reaches
+    them together."""
     consumers: dict[str, OldCode] = {}
     for state in states:
         for report in state.reports:
@@ -20,12 +21,18 @@ def find_old_code(states: Sequence[ListedQueue]) -> Iterator[Problem]:
                 consumers[report.consumer] = report.old_code
     if not consumers:
         return
-    what = (
+    description = (
         f"a reload has left {pluralize(len(consumers), 'worker')} on the old code: {format_names(sorted(consumers))}"
     )
     since = time.time() - max(old_code.seconds for old_code in consumers.values())
     remedy = "postroom help old-code"
     problem = Problem(
-        Level.CRITICAL, CheckState.OLD_CODE, "last deploy", what, remedy, count=len(consumers), since=since
+        level=Level.CRITICAL,
+        state=CheckState.OLD_CODE,
+        subject="last deploy",
+        what=description,
+        remedy=remedy,
+        count=len(consumers),
+        since=since,
     )
     yield with_errors(problem, Counter(old_code.cause for old_code in consumers.values()))

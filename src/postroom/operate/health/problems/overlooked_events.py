@@ -17,34 +17,45 @@ CONFIRMATION_INTERVAL: Final = 0.5  # seconds; together they must outlast ``chec
 
 
 class OverlookedEventFinder:
-    """The count and the reports are not read at the same instant, so they also disagree about an event that has just
-    arrived. A disagreement is therefore a problem only if it lasts through several further readings."""
+    """Finds queues that have ready events according to the broker, and none according to their consumers.
+
+    The broker's count and the consumers' reports are not read at the same instant, so they also disagree about an
+    event that has just arrived. A disagreement is therefore a problem only if it lasts through several readings.
+    """
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._confirmed: set[str] = set()
+        self._confirmed_queues: set[str] = set()
 
-    def find(self, states: Iterable[ListedQueue], bounds_of: ThresholdLookup) -> list[Problem]:
+    def find(self, states: Iterable[ListedQueue], get_thresholds: ThresholdLookup) -> list[Problem]:
         """Returns a problem for each such queue. It takes a few seconds to confirm a new one. Raises BrokerError."""
-        suspects = _suspects(states, bounds_of)
-        known = [state for state in suspects if state.queue in self._confirmed]
-        new = [state for state in suspects if state.queue not in self._confirmed]
+        suspects = _find_suspects(states, get_thresholds)
+        confirmed_suspects = [state for state in suspects if state.queue in self._confirmed_queues]
+        new_suspects = [state for state in suspects if state.queue not in self._confirmed_queues]
         for _ in range(CONFIRMATIONS):
-            if not new:
+            if not new_suspects:
                 break
             time.sleep(CONFIRMATION_INTERVAL)
-            listed = list_queues_in_broker(self._broker, [state.queue for state in new])
-            new = _suspects(listed.queues, bounds_of)
-        self._confirmed = {state.queue for state in known + new}
-        return [_problem(state) for state in known + new]
+            listing = list_queues_in_broker(self._broker, [state.queue for state in new_suspects])
+            new_suspects = _find_suspects(listing.queues, get_thresholds)
+        self._confirmed_queues = {state.queue for state in confirmed_suspects + new_suspects}
+        return [_make_problem(state) for state in confirmed_suspects + new_suspects]
 
 
-def _suspects(states: Iterable[ListedQueue], bounds_of: ThresholdLookup) -> list[ListedQueue]:
-    return [state for state in states if is_overlooked(state.observation, bounds_of(state.queue))]
+def _find_suspects(states: Iterable[ListedQueue], get_thresholds: ThresholdLookup) -> list[ListedQueue]:
+    return [state for state in states if is_overlooked(state.observation, get_thresholds(state.queue))]
 
 
-def _problem(state: ListedQueue) -> Problem:
+def _make_problem(state: ListedQueue) -> Problem:
     count = backlog(state.figures_or_empty.ready, state.reports)
-    what = f"the broker has {pluralize(count, 'job')} ready, but its workers find it empty: restart them"
+    description = f"the broker has {pluralize(count, 'job')} ready, but its workers find it empty: restart them"
     level = level_without_worker(state)
-    return Problem(level, CheckState.STUCK, state.queue, what, "postroom help stuck", state.queue, count=count)
+    return Problem(
+        level=level,
+        state=CheckState.STUCK,
+        subject=state.queue,
+        what=description,
+        remedy="postroom help stuck",
+        queue=state.queue,
+        count=count,
+    )

@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from postroom.base.bottlenecks import describe_bottleneck
-from postroom.base.formatting import format_duration, format_rate, pluralize, truncate, with_name
+from postroom.base.formatting import format_duration, format_rate, pluralize, with_name
 from postroom.base.policy import cut_offs
 from postroom.base.policy.backlog import (
     FLOOD_SHARE,
@@ -45,7 +45,7 @@ from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.core.history.attempt import values_of
 from postroom.core.runtime.runtime import current
 from postroom.operate.events.audit import AuditEntry
-from postroom.operate.health.check_texts import describe_occupant
+from postroom.operate.health.check_texts import describe_key, describe_occupant
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.queue_state import WITHOUT_WORKER_REMEDY, is_abandoned, judge_queue, level_without_worker
 
@@ -55,6 +55,8 @@ MAX_BURST: Final = 2000
 """The number of ready events up to which all are read, to see whether further ones still arrive."""
 BURST_OVER: Final = 10.0
 """The least seconds without a new event after which a burst counts as over."""
+BURST_OVER_INTERVALS: Final = 10
+"""The pause must also be this many times as long as the mean interval between the burst's events."""
 
 
 def find_abandoned_queue(state: ListedQueue) -> Iterator[Problem]:
@@ -64,90 +66,159 @@ def find_abandoned_queue(state: ListedQueue) -> Iterator[Problem]:
         return
     for problem in judge_queue(state, CheckThresholds()):
         if problem.state is CheckState.NO_CONSUMERS:
-            what = f"{problem.what}, and this application has no function for it in a module that workers import"
-            yield structs.replace(problem, level=level_without_worker(state), what=what, remedy=WITHOUT_WORKER_REMEDY)
+            description = (
+                f"{problem.what}, and this application has no function for it in a module that workers import"
+            )
+            yield structs.replace(
+                problem, level=level_without_worker(state), what=description, remedy=WITHOUT_WORKER_REMEDY
+            )
 
 
 def explain_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None) -> Problem:
     """Returns the problem of a paused queue with who has paused it and why, if the audit entry ``pause`` is known.
     Its state becomes ``OLD_PAUSE`` if the pause may have been forgotten."""
     assert state.figures is not None
-    age = None if pause is None else time.time() - pause.at
+    age = None
     if pause is not None:
+        age = time.time() - pause.at
         reason = f' ("{pause.reason}")' if pause.reason else ", without giving a reason"
-        what = f"{problem.what}: {pause.who} paused it {format_duration(age)} ago{reason}"
-        problem = structs.replace(problem, what=what, since=pause.at)
+        description = f"{problem.what}: {pause.who} paused it {format_duration(age)} ago{reason}"
+        problem = structs.replace(problem, what=description, since=pause.at)
     if not is_old_pause(age, problem.count, state.figures.oldest):
         return problem
-    unknown = "" if pause else f", the oldest for {format_duration(state.figures.oldest)}; who paused it is not known"
-    return structs.replace(problem, state=CheckState.OLD_PAUSE, what=problem.what + unknown)
+    description = problem.what
+    if pause is None:
+        description += f", the oldest for {format_duration(state.figures.oldest)}; who paused it is not known"
+    return structs.replace(problem, state=CheckState.OLD_PAUSE, what=description)
 
 
 def explain_backlog(problem: Problem, broker: Broker, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
     """Returns a backlog's problem with its causes, such as a flooding key, slower events, fewer consumers or more
     arrivals, and a remedy to match. ``minutes`` is the queue's recent past. Raises BrokerError."""
-    assert state.figures is not None
+    figures = state.figures_or_empty
     reports = [report for report in state.reports if not report.stopping]
-    keys = [report.busiest for report in reports if report.busiest]
-    declared = current().registry.queues.get(state.queue)
-    fields = declared.search_by if declared else ()
-    names = [report.commonest_name for report in reports]
-    if broker.shows_events:  # elsewhere, looking at events counts as delivering them
-        sample = broker.peek(state.queue, KEY_SAMPLE)
-        names = [most_frequent_key(Counter(h.name_of(each.headers) for each in sample))] if sample else names
-        keys = [report.busiest for report in reports if report.busiest and (report.limited or report.keys)]
-        if not state.paused_by_key:  # Otherwise the sample may have only events that are no backlog.
-            keys += filter(None, _busiest(sample, fields))
-    found = find_backlog_causes(state.figures.ready, state.figures.oldest, reports, keys, minutes, time.time())
-    because, private = [], ""
-    if found.flood:
-        because.append(
-            f"one key floods it, with {100 * found.flood.events / found.flood.total:.0f} % of the next jobs"
-        )
-        private = f"that key is {safe(truncate(found.flood.key, 200))}"
-    if found.slowdown:
-        because.append(_slower(found.slowdown))
-    if found.usual_consumers:
-        because.append(f"it has fewer workers, {len(reports)} instead of {found.usual_consumers}")
-    command = f"postroom running {state.queue}" if found.slowdown else problem.remedy
-    common = dict(_release_of(found.slowdown))
-    if (occupant := main_occupant(reports)) and not any(report.limited for report in reports):
-        because.append(describe_occupant(occupant))
-        command, common["occupied_by"] = f"postroom running {occupant.queue}", occupant.queue
-    if found.usual_rate is not None or not because:
-        because.append(_past_burst(broker, state) or _arrivals(found, reports))
-    what = f"{problem.what}, because {', and '.join(because)}"
-    name = max(filter(None, names), key=lambda each: each.events, default=None)
-    if name and name.key != state.queue and name.events >= max(MIN_FLOOD, FLOOD_SHARE * name.total):
-        what += f"; {name.events:,} of the next {name.total:,} jobs are {safe(name.key)}"
-        common["name"] = name.key
-    if (limited := binding_limit(state.figures.ready, reports)) is not None:
-        what += f"; more workers would not help, because it is limited to {_limits(limited)}"
+    # On a broker that does not show events, looking at them counts as delivering them.
+    sample = broker.peek(state.queue, KEY_SAMPLE) if broker.shows_events else None
+    keys = _find_frequent_keys(state, reports, sample)
+    causes = find_backlog_causes(figures.ready, figures.oldest, reports, keys, minutes, time.time())
+
+    reasons = _describe_causes(causes, consumer_count=len(reports))
+    command = problem.remedy
+    if causes.slowdown:
         command = f"postroom running {state.queue}"
-    elif not occupant and (bottleneck := describe_bottleneck(reports)):
-        what += f"; {bottleneck}"
-    if found.flood:
-        command = f"postroom peek {state.queue}{' --delayed' if state.put_off > state.figures.ready else ''}"
+    common_traits = dict(_release_trait(causes.slowdown))
+    occupant = main_occupant(reports)
+    if occupant and not any(report.limited for report in reports):
+        reasons.append(describe_occupant(occupant))
+        command = f"postroom running {occupant.queue}"
+        common_traits["occupied_by"] = occupant.queue
+    if causes.usual_rate is not None or not reasons:
+        reasons.append(_describe_past_burst(broker, state) or _describe_arrivals(causes, reports))
+    description = f"{problem.what}, because {', and '.join(reasons)}"
+
+    job_share = _find_flooding_job(reports, sample)
+    if job_share and job_share.key != state.queue:
+        description += f"; {job_share.events:,} of the next {job_share.total:,} jobs are {safe(job_share.key)}"
+        common_traits["name"] = job_share.key
+
+    limit = binding_limit(figures.ready, reports)
+    if limit is not None:
+        description += f"; more workers would not help, because it is limited to {_describe_limits(limit)}"
+        command = f"postroom running {state.queue}"
+    elif not occupant:
+        bottleneck = describe_bottleneck(reports)
+        if bottleneck:
+            description += f"; {bottleneck}"
+
+    private_note = ""
+    if causes.flood:
+        private_note = describe_key(causes.flood.key)
+        command = f"postroom peek {state.queue}"
+        if state.put_off > figures.ready:
+            command += " --delayed"
     return structs.replace(
-        problem, what=what, remedy=command, since=found.since, private=private, common=tuple(common.items())
+        problem,
+        what=description,
+        remedy=command,
+        since=causes.since,
+        private=private_note,
+        common=tuple(common_traits.items()),
     )
 
 
-def _limits(limited: LimitReport) -> str:
+def _find_frequent_keys(
+    state: ListedQueue, reports: Sequence[ConsumerReport], sample: Sequence[Message] | None
+) -> list[KeyShare]:
+    """Returns the keys that may flood the queue. ``sample`` has its next events, if the broker shows them."""
+    if sample is None:
+        return [report.busiest for report in reports if report.busiest]
+    keys = [report.busiest for report in reports if report.busiest and (report.limited or report.keys)]
+    if not state.paused_by_key:  # Otherwise the sample may have only events that are no backlog.
+        declared_queue = current().registry.queues.get(state.queue)
+        fields = declared_queue.search_by if declared_queue else ()
+        keys += [share for share in _count_sample(sample, fields) if share]
+    return keys
+
+
+def _count_sample(events: Sequence[Message], fields: Sequence[str]) -> Iterator[KeyShare | None]:
+    """Yields the most frequent key of these events, and the most frequent value of each of these fields."""
+    yield most_frequent_key(
+        Counter(h.key(event.headers) or h.key(event.headers, h.LIMIT_KEY) or "" for event in events)
+    )
+    values_by_event = [values_of(event.body, fields) for event in events]
+    for path in fields:
+        counts: Counter[str] = Counter()
+        for values in values_by_event:
+            if values.get(path):
+                counts[f"{path}={values[path][0]}"] += 1
+            else:
+                counts[""] += 1
+        yield most_frequent_key(counts)
+
+
+def _find_flooding_job(reports: Sequence[ConsumerReport], sample: Sequence[Message] | None) -> KeyShare | None:
+    """Returns the most frequent job name among the next events, if its share is large enough to be a flood."""
+    if sample:
+        share = most_frequent_key(Counter(h.name_of(event.headers) for event in sample))
+    else:
+        shares = [report.commonest_name for report in reports if report.commonest_name]
+        share = max(shares, key=lambda share: share.events, default=None)
+    if share and share.events >= max(MIN_FLOOD, FLOOD_SHARE * share.total):
+        return share
+    return None
+
+
+def _describe_causes(causes: BacklogCauses, consumer_count: int) -> list[str]:
+    reasons = []
+    if causes.flood:
+        percent = 100 * causes.flood.events / causes.flood.total
+        reasons.append(f"one key floods it, with {percent:.0f} % of the next jobs")
+    if causes.slowdown:
+        reasons.append(_describe_slowdown(causes.slowdown))
+    if causes.usual_consumers:
+        reasons.append(f"it has fewer workers, {consumer_count} instead of {causes.usual_consumers}")
+    return reasons
+
+
+def _describe_limits(limit: LimitReport) -> str:
     limits = []
-    if limited.at_once:
-        limits.append(f"{limited.at_once:,} at a time")
-    if limited.interval:
-        limits.append(f"a start every {format_duration(limited.interval)}")
-    return " and ".join(limits) + ("" if limited.most is None else " for the key that takes longest")
+    if limit.at_once:
+        limits.append(f"{limit.at_once:,} at a time")
+    if limit.interval:
+        limits.append(f"a start every {format_duration(limit.interval)}")
+    description = " and ".join(limits)
+    if limit.most is not None:
+        description += " for the key that takes longest"
+    return description
 
 
-def _past_burst(broker: Broker, state: ListedQueue) -> str:
+def _describe_past_burst(broker: Broker, state: ListedQueue) -> str:
     """Describes the burst in which the waiting events were published. Returns an empty string if it may not be over,
     or if they cannot all be read."""
     if not broker.shows_events or state.put_off or state.figures_or_empty.ready > MAX_BURST:
         return ""
-    now, ages = time.time(), list[float]()
+    now = time.time()
+    ages: list[float] = []
 
     def is_new(event: InspectedEvent) -> bool:
         ages.append(now - event.message.published)
@@ -156,114 +227,173 @@ def _past_burst(broker: Broker, state: ListedQueue) -> str:
     broker.browse(state.queue, EventState.READY, is_new)
     if not ages:
         return ""
-    quiet, lasted = min(ages), max(ages) - min(ages)
-    if quiet < max(BURST_OVER, 10 * lasted / len(ages)):  # a pause of a few usual intervals means nothing
+    newest_age = min(ages)
+    burst_length = max(ages) - min(ages)
+    # A pause of a few usual intervals does not mean that the burst is over.
+    if newest_age < max(BURST_OVER, BURST_OVER_INTERVALS * burst_length / len(ages)):
         return ""
-    duration = format_duration(max(lasted, 1.0))
-    return f"they were enqueued in a burst of {duration}, which ended {format_duration(quiet)} ago"
+    duration = format_duration(max(burst_length, 1.0))
+    return f"they were enqueued in a burst of {duration}, which ended {format_duration(newest_age)} ago"
 
 
-def _arrivals(found: BacklogCauses, reports: Sequence[ConsumerReport]) -> str:
-    period = f"in the last {format_duration(time.time() - found.since)}"
-    if found.usual_rate is not None:
-        arriving, usual = _rates(found.arriving, found.usual_rate)
-        return f"more jobs than usual have arrived {period}, an estimated {arriving} on average instead of {usual}"
-    who = "its limits allow" if any(report.limited for report in reports) else "its workers finish"
-    arriving, finishing = _rates(found.arriving, found.finishing)
-    return f"more jobs have arrived {period} (an estimated {arriving} on average) than {who} ({finishing})"
+def _describe_arrivals(causes: BacklogCauses, reports: Sequence[ConsumerReport]) -> str:
+    period = f"in the last {format_duration(time.time() - causes.since)}"
+    if causes.usual_rate is not None:
+        arrival_rate, usual_rate = _format_rates(causes.arriving, causes.usual_rate)
+        return (
+            f"more jobs than usual have arrived {period}, "
+            f"an estimated {arrival_rate} on average instead of {usual_rate}"
+        )
+    capacity = "its limits allow" if any(report.limited for report in reports) else "its workers finish"
+    arrival_rate, finish_rate = _format_rates(causes.arriving, causes.finishing)
+    return f"more jobs have arrived {period} (an estimated {arrival_rate} on average) than {capacity} ({finish_rate})"
 
 
-def _release_of(slowdown: Slowdown | None) -> tuple[tuple[str, str], ...]:
-    return (("release", slowdown.release),) if slowdown and slowdown.release else ()
+def _release_trait(slowdown: Slowdown | None) -> tuple[tuple[str, str], ...]:
+    """Returns the release with which a slowdown began, in the form of ``Problem.common``."""
+    if slowdown and slowdown.release:
+        return (("release", slowdown.release),)
+    return ()
 
 
-def _busiest(events: Sequence[Message], fields: Sequence[str]) -> Iterator[KeyShare | None]:
-    """Yields the most frequent key of these events, and the most frequent value of each of these fields."""
-    yield most_frequent_key(Counter(h.key(each.headers) or h.key(each.headers, h.LIMIT_KEY) or "" for each in events))
-    values = [values_of(each.body, fields) for each in events]
-    for path in fields:
-        yield most_frequent_key(Counter(f"{path}={its[path][0]}" if its.get(path) else "" for its in values))
-
-
-def _rates(*rates: float) -> list[str]:
+def _format_rates(*rates: float) -> list[str]:
     """Formats rates in the same unit, so that they can be compared."""
     if min(rates) >= 1:
         return [format_rate(rate) for rate in rates]
-    return [f"{60 * rate:,.0f}/min" if 60 * rate >= 10 else f"{60 * rate:.2g}/min" for rate in rates]
+    return [_format_rate_per_minute(rate) for rate in rates]
+
+
+def _format_rate_per_minute(rate: float) -> str:
+    per_minute = 60 * rate
+    if per_minute >= 10:
+        return f"{per_minute:,.0f}/min"
+    return f"{per_minute:.2g}/min"
 
 
 def find_slowdown(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Problem]:
-    queue = state.queue
-    if found := find_severe_slowdown(minutes, pooled_capacity(state.reports)[0], time.time()):
-        command = f"postroom running {queue}"
+    """Yields a problem if the queue's events take far longer than they used to."""
+    mean_duration, _ = pooled_capacity(state.reports)
+    slowdown = find_severe_slowdown(minutes, mean_duration, time.time())
+    if slowdown:
         yield Problem(
-            Level.WARNING,
-            CheckState.SLOW,
-            queue,
-            _slower(found),
-            command,
-            queue,
-            since=found.since,
-            common=_release_of(found),
+            level=Level.WARNING,
+            state=CheckState.SLOW,
+            subject=state.queue,
+            what=_describe_slowdown(slowdown),
+            remedy=f"postroom running {state.queue}",
+            queue=state.queue,
+            since=slowdown.since,
+            common=_release_trait(slowdown),
         )
 
 
 def with_slowdown(problem: Problem, minutes: Sequence[Minute]) -> Problem:
     """Returns the problem of expired events with the queue's slowdown, if that may have made them wait. It does
     not use the consumers' mean run time, which the expired events lower."""
-    if not minutes or time.time() - minutes[-1].began > RECENT_SECONDS or minutes[-1].mean < MIN_SLOW_MEAN:
+    if not minutes:
         return problem
-    found = measure_slowdown(minutes, minutes[-1].mean, minutes[-1].release)
-    if found is None:
+    latest_minute = minutes[-1]
+    if time.time() - latest_minute.began > RECENT_SECONDS or latest_minute.mean < MIN_SLOW_MEAN:
         return problem
-    what = f"{problem.what}; {_slower(found)}"
-    return structs.replace(problem, what=what, common=problem.common + _release_of(found))
+    slowdown = measure_slowdown(minutes, latest_minute.mean, latest_minute.release)
+    if slowdown is None:
+        return problem
+    description = f"{problem.what}; {_describe_slowdown(slowdown)}"
+    return structs.replace(problem, what=description, common=problem.common + _release_trait(slowdown))
 
 
-def _slower(found: Slowdown) -> str:
-    mean = f"{found.mean:,.1f} s" if found.mean >= 1 else format_duration(found.mean)
-    since = f"since release {safe(found.release)}" if found.release else "than before"
-    times = f"{found.mean / found.usual:,.0f} times as long as usual"
-    return f"it is slower {since}: its jobs take {mean} each, {times}"
+def _describe_slowdown(slowdown: Slowdown) -> str:
+    mean = f"{slowdown.mean:,.1f} s" if slowdown.mean >= 1 else format_duration(slowdown.mean)
+    onset = f"since release {safe(slowdown.release)}" if slowdown.release else "than before"
+    factor = f"{slowdown.mean / slowdown.usual:,.0f} times as long as usual"
+    return f"it is slower {onset}: its jobs take {mean} each, {factor}"
 
 
-def find_cut_offs(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator[Problem]:
-    found = cut_offs.find_repeated_cut_offs(recorded, state.reports, time.time())
-    if not found:
+def find_cut_offs(state: ListedQueue, recorded_cut_offs: Sequence[cut_offs.CutOff]) -> Iterator[Problem]:
+    """Yields a problem if deploys keep interrupting the queue's events, because the grace period is too short."""
+    repeated_cut_offs = cut_offs.find_repeated_cut_offs(recorded_cut_offs, state.reports, time.time())
+    if not repeated_cut_offs:
         return
-    queue, latest, longest = state.queue, found[-1], max(each.seconds for each in found)
-    event = with_name(latest.event, latest.name)
-    which = f"the job {event}" if found[0].event == latest.event else f"its jobs, most recently {event},"
-    needed = f"{math.ceil(latest.limit)}, its time limit" if latest.limit else "the seconds that it needs"
-    what = (
-        f"deploys have cut off {which} {len(found)} times, after up to {format_duration(longest)} "
-        "of run time, because the "
-        f"grace period is only {latest.grace:g} s: set --grace to {needed}"
+    first_cut_off = repeated_cut_offs[0]
+    last_cut_off = repeated_cut_offs[-1]
+    longest_run = max(cut_off.seconds for cut_off in repeated_cut_offs)
+    event = with_name(last_cut_off.event, last_cut_off.name)
+    jobs = f"the job {event}"
+    if first_cut_off.event != last_cut_off.event:
+        jobs = f"its jobs, most recently {event},"
+    advised_grace = "the seconds that it needs"
+    if last_cut_off.limit:
+        advised_grace = f"{math.ceil(last_cut_off.limit)}, its time limit"
+    description = (
+        f"deploys have cut off {jobs} {len(repeated_cut_offs)} times, after up to {format_duration(longest_run)} "
+        f"of run time, because the grace period is only {last_cut_off.grace:g} s: set --grace to {advised_grace}"
     )
-    command = f"postroom running {queue}"
-    yield Problem(Level.WARNING, CheckState.CUT_OFF, queue, what, command, queue, count=len(found), since=found[0].at)
+    yield Problem(
+        level=Level.WARNING,
+        state=CheckState.CUT_OFF,
+        subject=state.queue,
+        what=description,
+        remedy=f"postroom running {state.queue}",
+        queue=state.queue,
+        count=len(repeated_cut_offs),
+        since=first_cut_off.at,
+    )
+
+
+class _GrowingExecutor(Struct):
+    """An executor whose memory keeps growing, with its consumer's name and the queues that it serves."""
+
+    consumer: str
+    process: ExecutorReport
+    queues: list[str] = []
 
 
 def find_memory_growth(states: Sequence[ListedQueue]) -> Iterator[Problem]:
     """Yields a problem for executors whose memory keeps growing: one for each set of queues that they serve, about
     the executor that grows fastest."""
-    served: dict[tuple[str, int], tuple[ConsumerReport, ExecutorReport, list[str]]] = {}
-    for report in (report for state in states for report in state.reports):
-        for process in report.processes:
-            if process.growth:
-                served.setdefault((report.consumer, process.pid), (report, process, []))[2].append(report.queue)
-    by_growth = sorted(served.values(), key=lambda each: each[1].growth)
-    for queues, (report, process, _) in {tuple(sorted(each[2])): each for each in by_growth}.items():
-        subject = (
-            queues[0] if len(queues) == 1 else f"executor of {queues[0]} and {pluralize(len(queues) - 1, 'other')}"
-        )
-        suspects = process.suspects or queues
-        work = f"while it runs jobs of {' or '.join(suspects)}" if process.suspects else "although it is idle"
-        what = (
-            f"the memory of executor {process.pid} grows by {60 * process.growth / 1e6:,.1f} MB a minute {work}, "
-            f"and is {(process.memory or 0) / 1e6:,.0f} MB now, in {report.consumer}"
-        )
-        if len(queues) > 1 and len(process.suspects) == 1:  # the subject names a queue that may be innocent
-            what = f"the jobs of {suspects[0]} probably leak: {what}"
-        queue = suspects[0] if len(suspects) == 1 else ""
-        yield Problem(Level.WARNING, CheckState.MEMORY_GROWS, subject, what, "postroom help memory-grows", queue)
+    fastest_by_queues = {}
+    for executor in sorted(_find_growing_executors(states), key=lambda executor: executor.process.growth):
+        fastest_by_queues[tuple(sorted(executor.queues))] = executor
+    for executor in fastest_by_queues.values():
+        yield _make_memory_problem(executor)
+
+
+def _find_growing_executors(states: Sequence[ListedQueue]) -> list[_GrowingExecutor]:
+    executors: dict[tuple[str, int], _GrowingExecutor] = {}
+    for state in states:
+        for report in state.reports:
+            for process in report.processes:
+                if process.growth:
+                    key = (report.consumer, process.pid)
+                    executor = executors.setdefault(key, _GrowingExecutor(report.consumer, process))
+                    executor.queues.append(report.queue)
+    return list(executors.values())
+
+
+def _make_memory_problem(executor: _GrowingExecutor) -> Problem:
+    process = executor.process
+    queues = sorted(executor.queues)
+    subject = queues[0]
+    if len(queues) > 1:
+        subject = f"executor of {queues[0]} and {pluralize(len(queues) - 1, 'other')}"
+    activity = "although it is idle"
+    if process.suspects:
+        activity = f"while it runs jobs of {' or '.join(process.suspects)}"
+    megabytes = (process.memory or 0) / 1e6
+    megabytes_per_minute = 60 * process.growth / 1e6
+    description = (
+        f"the memory of executor {process.pid} grows by {megabytes_per_minute:,.1f} MB a minute {activity}, "
+        f"and is {megabytes:,.0f} MB now, in {executor.consumer}"
+    )
+    suspects = process.suspects or queues
+    leaking_queue = suspects[0] if len(suspects) == 1 else ""
+    if leaking_queue and len(queues) > 1:  # The subject names a queue that may be innocent.
+        description = f"the jobs of {leaking_queue} probably leak: {description}"
+    return Problem(
+        level=Level.WARNING,
+        state=CheckState.MEMORY_GROWS,
+        subject=subject,
+        what=description,
+        remedy="postroom help memory-grows",
+        queue=leaking_queue,
+    )

@@ -25,8 +25,9 @@ from postroom.core.consumer.recording.metrics import APPEND_INTERVAL
 from postroom.core.consumer.recording.metrics_records import METRICS, BacklogSample, Outcomes
 
 PERIOD: Final = 8 * 3600.0
+"""Seconds for which the metrics are kept."""
 
-_BEGAN: Final = attrgetter("began")
+_MINUTE_START: Final = attrgetter("began")
 
 
 class _StoredMetrics(Struct):
@@ -43,6 +44,18 @@ class _StoredMetrics(Struct):
     cut_off: tuple[CutOff, ...] = ()
 
 
+class _RecordedFailures(Struct):
+    recorded_at: float
+    report: FailureReport
+
+
+class _BacklogPeriod(Struct):
+    """The Unix times of the first and the last record in a row in which a queue had ready events."""
+
+    start: float
+    end: float
+
+
 class RecentMetrics:
     """The last ``PERIOD`` of ``metrics.stream``. Each ``update`` reads only the new entries."""
 
@@ -50,18 +63,18 @@ class RecentMetrics:
         self._stream = TypedStream(broker, METRICS, _StoredMetrics)
         self._minutes: defaultdict[str, list[Minute]] = defaultdict(list)  # oldest first
         self._cut_offs: set[CutOff] = set()
-        self._failures: defaultdict[str, dict[Origin, tuple[float, FailureReport]]] = defaultdict(dict)
-        self._succeeded: defaultdict[str, float] = defaultdict(float)  # the Unix time of each queue's latest success
+        self._failures: defaultdict[str, dict[Origin, _RecordedFailures]] = defaultdict(dict)
+        self._last_success_at: defaultdict[str, float] = defaultdict(float)
         self._flows: defaultdict[str, deque[tuple[float, EndedFlows]]] = defaultdict(
             lambda: deque(maxlen=MIN_FAILURES)
         )
-        self._backlogs: dict[str, tuple[float, float]] = {}  # when each was first and last recorded
-        self._recorded: dict[str, float] = {}  # the Unix time of each queue's latest record
+        self._backlogs: dict[str, _BacklogPeriod] = {}
+        self._last_record_at: dict[str, float] = {}
         self._offset: int | None = None  # of the latest entry that was read
 
     def queues(self) -> set[str]:
         """Returns the queues for which a consumer has recorded anything."""
-        return set(self._recorded)
+        return set(self._last_record_at)
 
     def minutes(self, queue: str) -> Sequence[Minute]:
         """Returns the minutes in which the queue has consumed events, oldest first."""
@@ -69,30 +82,45 @@ class RecentMetrics:
 
     def backlog_age(self, queue: str, now: float) -> float:
         """Returns the seconds for which all records of the queue have had ready events, or 0 if none is recent."""
-        first, last = self._backlogs.get(queue, (now, now))
-        return now - first if now - last <= RECENT_SECONDS else 0.0
+        period = self._backlogs.get(queue)
+        if period is None or now - period.end > RECENT_SECONDS:
+            return 0.0
+        return now - period.start
 
     def cut_offs(self, queue: str) -> list[CutOff]:
-        return [each for each in self._cut_offs if each.queue == queue]
+        return [cut_off for cut_off in self._cut_offs if cut_off.queue == queue]
 
-    def failures(self, queue: str, live: Sequence[FailureReport]) -> list[FailureReport]:
-        """Returns what still holds of the failures that consumers other than the ``live`` ones have stored."""
-        now, found = time.time(), []
-        succeeded = min(now - self._succeeded[queue], seconds_since_success(live))
-        for origin, (at, stored) in self._failures[queue].items():
-            if all(each.origin != origin for each in live):
-                recorded = sum(minute.consumed for minute in self.minutes(queue) if minute.began > at)
-                reported = sum(each.recent.consumed for each in live if seconds_since_success([each]) < now - at)
-                found.append(age_report(stored, max(0.0, now - at), succeeded, max(recorded, reported)))
-        return [each for each in found if not each.is_clean]
+    def failures(self, queue: str, live_reports: Sequence[FailureReport]) -> list[FailureReport]:
+        """Returns the stored failure reports of the consumers that have sent none of the ``live_reports``. Each is
+        adjusted for the time and the successes since it was stored, and left out if no failure remains."""
+        now = time.time()
+        success_age = min(now - self._last_success_at[queue], seconds_since_success(live_reports))
+        live_origins = [report.origin for report in live_reports]
+        reports = []
+        for origin, entry in self._failures[queue].items():
+            if origin in live_origins:
+                continue
+            age = now - entry.recorded_at
+            recorded_successes = sum(
+                minute.consumed for minute in self.minutes(queue) if minute.began > entry.recorded_at
+            )
+            live_successes = sum(
+                report.recent.consumed for report in live_reports if seconds_since_success([report]) < age
+            )
+            aged_report = age_report(
+                entry.report, max(0.0, age), success_age, max(recorded_successes, live_successes)
+            )
+            if not aged_report.is_clean:
+                reports.append(aged_report)
+        return reports
 
     def ended_flows(self, queue: str) -> list[EndedFlows]:
         """Returns the latest records of the queue's flows, oldest first."""
-        return [flows for at, flows in self._flows.get(queue, ()) if at > time.time() - PERIOD]
+        return [flows for recorded_at, flows in self._flows.get(queue, ()) if recorded_at > time.time() - PERIOD]
 
     def succeeded_at(self, queue: str) -> float:
         """Returns the Unix time of the queue's latest recorded success, or 0."""
-        return self._succeeded[queue]
+        return self._last_success_at[queue]
 
     def update(self) -> None:
         """Reads the new entries of the stream, and discards what is older than ``PERIOD``. Raises BrokerError."""
@@ -100,50 +128,58 @@ class RecentMetrics:
         if self._offset is None:  # The stream was replaced.
             self._minutes.clear()
             self._offset = self._stream.read_since(self._add, PERIOD)
-        begin = time.time() - PERIOD
-        self._recorded = {queue: at for queue, at in self._recorded.items() if at > begin}
-        self._cut_offs = {cut_off for cut_off in self._cut_offs if cut_off.at > begin}
-        for queue, stored in self._failures.items():
-            self._failures[queue] = {origin: its for origin, its in stored.items() if its[0] > begin}
+        period_start = time.time() - PERIOD
+        self._last_record_at = {
+            queue: recorded_at for queue, recorded_at in self._last_record_at.items() if recorded_at > period_start
+        }
+        self._cut_offs = {cut_off for cut_off in self._cut_offs if cut_off.at > period_start}
+        for queue, entries in self._failures.items():
+            self._failures[queue] = {
+                origin: entry for origin, entry in entries.items() if entry.recorded_at > period_start
+            }
         for minutes in self._minutes.values():
-            del minutes[: bisect_left(minutes, begin, key=_BEGAN)]
+            del minutes[: bisect_left(minutes, period_start, key=_MINUTE_START)]
 
     def _add(self, entry: DecodedEntry[_StoredMetrics]) -> None:
         record = entry.value
-        self._recorded.update(dict.fromkeys([*record.queues, *record.backlog], record.at))
+        self._last_record_at.update(dict.fromkeys([*record.queues, *record.backlog], record.at))
         self._cut_offs.update(record.cut_off)
-        at = record.at + APPEND_INTERVAL  # when the consumer made the record
+        recorded_at = record.at + APPEND_INTERVAL  # when the consumer made the record
         for queue, report in record.failures.items():
-            if report.consumed is not None and at - report.consumed > self._succeeded[queue]:
-                self._succeeded[queue] = at - report.consumed
+            if report.consumed is not None and recorded_at - report.consumed > self._last_success_at[queue]:
+                self._last_success_at[queue] = recorded_at - report.consumed
             if not report.is_clean:
-                self._failures[queue][report.origin] = at, report
+                self._failures[queue][report.origin] = _RecordedFailures(recorded_at, report)
         for queue, flows in record.flows.items():
-            self._flows[queue].append((at, flows))
+            self._flows[queue].append((recorded_at, flows))
         for queue, backlog in record.backlog.items():
             if backlog.ready:
-                self._backlogs[queue] = at - self.backlog_age(queue, at), at
+                start = recorded_at - self.backlog_age(queue, recorded_at)
+                self._backlogs[queue] = _BacklogPeriod(start=start, end=recorded_at)
             else:
                 self._backlogs.pop(queue, None)
-        began = record.at // 60 * 60
+        self._add_outcomes(record)
+
+    def _add_outcomes(self, record: _StoredMetrics) -> None:
+        minute_start = record.at // 60 * 60
         consumer = record.host, record.pid
         for queue, outcomes in record.queues.items():
             if outcomes.consumed:
-                minute = _minute_in(self._minutes[queue], began)
+                minute = _get_or_insert_minute(self._minutes[queue], minute_start)
                 minute.consumed += outcomes.consumed
                 minute.failed += outcomes.failed + outcomes.buried
                 minute.seconds += outcomes.seconds
                 minute.consumers.add(consumer)
                 minute.release = record.release
                 if queue not in record.failures:  # from release 0.3 or earlier
-                    self._succeeded[queue] = max(self._succeeded[queue], record.at)
+                    self._last_success_at[queue] = max(self._last_success_at[queue], record.at)
 
 
-def _minute_in(minutes: list[Minute], began: float) -> Minute:
-    """Returns the minute that ``began`` at this time, and inserts it if it is missing."""
-    if minutes and minutes[-1].began == began:
+def _get_or_insert_minute(minutes: list[Minute], minute_start: float) -> Minute:
+    """Returns the minute that starts at this time, and inserts it into the sorted list if it is missing."""
+    if minutes and minutes[-1].began == minute_start:
         return minutes[-1]
-    place = bisect_left(minutes, began, key=_BEGAN)
-    if place == len(minutes) or minutes[place].began != began:
-        minutes.insert(place, Minute(began))
-    return minutes[place]
+    index = bisect_left(minutes, minute_start, key=_MINUTE_START)
+    if index == len(minutes) or minutes[index].began != minute_start:
+        minutes.insert(index, Minute(minute_start))
+    return minutes[index]

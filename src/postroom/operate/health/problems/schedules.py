@@ -22,90 +22,124 @@ from postroom.core.runtime.runtime import current
 from postroom.operate.health.check_texts import describe_running
 from postroom.operate.health.listing import ListedQueue
 
-PUBLISHER = "schedules"
+PUBLISHER_QUEUE = "schedules"
 """The queue whose handler publishes the schedules that are stored in Django's database."""
 
 
 class ScheduleSnapshot(Struct, frozen=True):
-    """The schedules, as they were ``at`` this time. ``due`` has, by queue, the earliest time of a schedule in the
-    code that is not published yet. ``others`` are those of extensions."""
+    """The state of the schedules at one moment.
 
-    at: datetime
-    due: dict[str, datetime]
-    others: list[PlannedSchedule]
+    Attributes:
+        taken_at: When the schedules were read.
+        due_times: For each queue with a schedule in the code, the earliest time that is not published yet.
+        stored_schedules: The schedules of extensions that may be late or broken.
+    """
+
+    taken_at: datetime
+    due_times: dict[str, datetime]
+    stored_schedules: list[PlannedSchedule]
 
 
 def read_schedules(broker: Broker) -> ScheduleSnapshot:
     """Returns when each schedule in the code is next due according to its stream, and the schedules of extensions.
     Raises PostroomError."""
-    at, due = datetime.now(UTC), {}
+    taken_at = datetime.now(UTC)
+    due_times = {}
     for queue, assignment in registry.assignments().items():
         if assignment.schedule is not None:
             record = TypedStream(broker, schedule_stream_name(queue), ScheduleRecord).latest()
             if record is not None and record.schedule == str(assignment.schedule):  # or else it has not begun
-                due[queue] = assignment.schedule.after(record.due)
-    extensions = current().extensions.select(Extension.schedules)
-    return ScheduleSnapshot(at, due, [plan for each in extensions for plan in each.troubled_schedules()])
+                due_times[queue] = assignment.schedule.after(record.due)
+    stored_schedules: list[PlannedSchedule] = []
+    for extension in current().extensions.select(Extension.schedules):
+        stored_schedules += extension.troubled_schedules()
+    return ScheduleSnapshot(taken_at, due_times, stored_schedules)
 
 
-def find_schedule_problems(schedules: ScheduleSnapshot, states: Mapping[str, ListedQueue]) -> Iterator[Problem]:
-    paused = {queue for queue, state in states.items() if state.figures and state.figures.paused}
-    in_code = [
-        problem
-        for queue, assignment in registry.assignments().items()
-        if assignment.schedule is not None and queue in states and queue not in paused
-        for problem in _in_code(states[queue], str(assignment.schedule), schedules)
-    ]
-    yield from in_code
-    all_wait = PUBLISHER in paused or any(problem.queue == PUBLISHER for problem in in_code)
-    for plan in schedules.others:
+def find_schedule_problems(snapshot: ScheduleSnapshot, states: Mapping[str, ListedQueue]) -> Iterator[Problem]:
+    """Yields a problem for each schedule that is broken, or is late although its queue is not paused."""
+    paused_queues = {queue for queue, state in states.items() if state.figures and state.figures.paused}
+    declared_problems: list[Problem] = []
+    for queue, assignment in registry.assignments().items():
+        if assignment.schedule is not None and queue in states and queue not in paused_queues:
+            declared_problems += _check_declared_schedule(states[queue], str(assignment.schedule), snapshot)
+    yield from declared_problems
+    is_publisher_stalled = PUBLISHER_QUEUE in paused_queues or any(
+        problem.queue == PUBLISHER_QUEUE for problem in declared_problems
+    )
+    for plan in snapshot.stored_schedules:
         subject = f"schedule {safe(plan.name or plan.queue)}"
         if plan.name is not None and plan.next is None:  # somebody has disabled it
             continue
         if plan.problem:
-            what = f"it ({safe(plan.schedule)}) cannot enqueue its jobs in the queue {safe(plan.queue)}"
+            description = f"it ({safe(plan.schedule)}) cannot enqueue its jobs in the queue {safe(plan.queue)}"
             problem = Problem(
-                Level.CRITICAL, CheckState.SCHEDULE_BROKEN, subject, what, "postroom schedule", plan.queue
+                level=Level.CRITICAL,
+                state=CheckState.SCHEDULE_BROKEN,
+                subject=subject,
+                what=description,
+                remedy="postroom schedule",
+                queue=plan.queue,
             )
             yield with_errors(problem, {signature(first_line(plan.problem)): 1})
-        elif plan.next is not None and not all_wait and plan.queue not in paused:
-            overdue = (schedules.at - plan.next).total_seconds()
-            yield from _late(subject, plan.queue, safe(plan.schedule), overdue, states.get(plan.queue))
+        elif plan.next is not None and not is_publisher_stalled and plan.queue not in paused_queues:
+            delay = (snapshot.taken_at - plan.next).total_seconds()
+            yield from _check_lateness(subject, plan.queue, safe(plan.schedule), delay, states.get(plan.queue))
 
 
-def _in_code(state: ListedQueue, schedule: str, schedules: ScheduleSnapshot) -> Iterator[Problem]:
-    queue, reports = state.queue, state.failures
-    failures = [
-        each
-        for each in failures_since_success(reports)
-        if each.fate != "buried" or (state.figures and state.figures.dead)
-    ]
-    if (attempts := sum(failure.attempts for failure in failures)) >= MANY_FAILURES:
-        what = f"its schedule ({schedule}) is broken: the last {attempts} attempts failed"
-        what += f", the latest with {failures[0].error}"
-        command = (
-            f"postroom dead list {queue}" if failures[0].fate == "buried" else f"postroom peek {queue} --delayed"
+def _check_declared_schedule(state: ListedQueue, schedule: str, snapshot: ScheduleSnapshot) -> Iterator[Problem]:
+    queue = state.queue
+    reports = state.failures
+    figures = state.figures_or_empty
+    # A buried event no longer counts once somebody has dealt with the dead letters.
+    failures = [failure for failure in failures_since_success(reports) if failure.fate != "buried" or figures.dead]
+    attempts = sum(failure.attempts for failure in failures)
+    if attempts >= MANY_FAILURES:
+        latest_failure = failures[0]
+        description = f"its schedule ({schedule}) is broken: the last {attempts} attempts failed"
+        description += f", the latest with {latest_failure.error}"
+        command = f"postroom peek {queue} --delayed"
+        if latest_failure.fate == "buried":
+            command = f"postroom dead list {queue}"
+        problem = Problem(
+            level=Level.CRITICAL,
+            state=CheckState.SCHEDULE_BROKEN,
+            subject=queue,
+            what=description,
+            remedy=command,
+            queue=queue,
+            count=attempts,
         )
-        problem = Problem(Level.CRITICAL, CheckState.SCHEDULE_BROKEN, queue, what, command, queue, count=attempts)
         yield with_errors(problem, sum_recent_attempts(reports).errors)
         return
-    unpublished = (schedules.at - schedules.due.get(queue, schedules.at)).total_seconds()
-    unstarted = (state.figures.oldest or 0.0) if state.figures else 0.0
-    yield from _late(queue, queue, schedule, max(unpublished, unstarted), state)
+    due_time = snapshot.due_times.get(queue, snapshot.taken_at)
+    publish_delay = (snapshot.taken_at - due_time).total_seconds()
+    start_delay = figures.oldest or 0.0
+    yield from _check_lateness(queue, queue, schedule, max(publish_delay, start_delay), state)
 
 
-def _late(subject: str, queue: str, schedule: str, overdue: float, state: ListedQueue | None) -> Iterator[Problem]:
-    if overdue <= SCHEDULE_LATE:
+def _check_lateness(
+    subject: str, queue: str, schedule: str, delay: float, state: ListedQueue | None
+) -> Iterator[Problem]:
+    if delay <= SCHEDULE_LATE:
         return
     if state is not None and state.running is not None:
-        because, command = (
-            f"its function is busy or hangs: {describe_running(state.running)}",
-            f"postroom running {queue}",
-        )
-    elif state is not None and not (state.figures and state.figures.consumers):
-        because, command = f"no worker serves {queue}", f"postroom worker {queue}"
+        cause = f"its function is busy or hangs: {describe_running(state.running)}"
+        command = f"postroom running {queue}"
+    elif state is not None and not state.figures_or_empty.consumers:
+        cause = f"no worker serves {queue}"
+        command = f"postroom worker {queue}"
     else:
-        because, command = "no worker enqueues it; they may have older code", "postroom schedule"
-    what = f"its schedule ({schedule})" if subject == queue else f"it ({schedule})"
-    what += f" is {format_duration(overdue)} late, because {because}"
-    yield Problem(Level.WARNING, CheckState.SCHEDULE_LATE, subject, what, command, queue, since=time.time() - overdue)
+        cause = "no worker enqueues it; they may have older code"
+        command = "postroom schedule"
+    description = f"its schedule ({schedule})" if subject == queue else f"it ({schedule})"
+    description += f" is {format_duration(delay)} late, because {cause}"
+    yield Problem(
+        level=Level.WARNING,
+        state=CheckState.SCHEDULE_LATE,
+        subject=subject,
+        what=description,
+        remedy=command,
+        queue=queue,
+        since=time.time() - delay,
+    )
