@@ -13,9 +13,9 @@ from tests.core.consumer.stage import Stage
 @pytest.fixture
 def stage(tmp_path: Path) -> Iterator[Stage]:
     """A stage on a SQLite file."""
-    its = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
-    yield its
-    its.end()
+    stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    yield stage
+    stage.end()
 
 
 @pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
@@ -23,9 +23,9 @@ def either(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
     """A stage on each of these brokers. What RabbitMQ promises is tested in ``brokers``."""
     rabbitmq = request.param == "rabbitmq"
     url = request.getfixturevalue("rabbit_node").url if rabbitmq else f"sqlite:///{tmp_path}/postroom.db"
-    its = Stage(tmp_path, url)
-    yield its
-    its.end()
+    stage = Stage(tmp_path, url)
+    yield stage
+    stage.end()
 
 
 @pytest.fixture(
@@ -44,8 +44,8 @@ def anywhere(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
         server = request.getfixturevalue("postgres_server")
         server.create(name := new_queue())
         url = server.address(name)
-    its = Stage(tmp_path, url)
-    yield its
-    its.end()
+    stage = Stage(tmp_path, url)
+    yield stage
+    stage.end()
     if request.param == "postgresql":
         server.drop(name)

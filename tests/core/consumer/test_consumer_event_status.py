@@ -27,11 +27,11 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
     override(broker=url, app=APP)
     sys.modules.pop(APP, None)  # an earlier test may have imported it, and forgotten its queues
     importlib.import_module(APP)
-    its = Stage(tmp_path, url)
-    yield its
+    stage = Stage(tmp_path, url)
+    yield stage
     override(broker=None, app=None)
     runtime.swap(snapshot)
-    its.end()
+    stage.end()
 
 
 @pytest.mark.medium

@@ -8,7 +8,7 @@ from tests.core.consumer.stage import Stage, children, kill
 
 def descriptors(pid: int) -> int:
     """How many there are, without those of the broker's file: each thread opens it when it needs it first."""
-    return sum("postroom.db" not in each for each in open_files(pid))
+    return sum("postroom.db" not in path for path in open_files(pid))
 
 
 def run_to_acknowledgement(stage: Stage, number: int) -> None:

@@ -40,10 +40,10 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, keys: 
         return (figures.ready, figures.in_hand, len(stage.ns())) == (100 - keys, 0, keys)
 
     stage.until(settled)
-    found = list_queues(stage.broker, [queue], [])
-    (state,) = found.queues
+    listing = list_queues(stage.broker, [queue], [])
+    (state,) = listing.queues
     assert state.time_to_clear == minutes * 60
-    (problem,) = ProblemFinder(stage.broker).find_in_queues(found)
+    (problem,) = ProblemFinder(stage.broker).find_in_queues(listing)
     assert problem.state is CheckState.BACKLOG_BURST
     assert f"{100 - keys} jobs waiting need about {minutes * 60:,} s to clear" in problem.what
     (status, *_) = check_queues(stage.broker, "queues", [queue], lambda _: CheckThresholds()).statuses

@@ -23,9 +23,9 @@ QUEUE = "ordered_threads"
 @pytest.fixture
 def stage(postgres_server: Postgres, tmp_path: Path) -> Iterator[Stage]:
     postgres_server.create(name := new_queue())
-    its = Stage(tmp_path, postgres_server.address(name))
-    yield its
-    its.end()
+    stage = Stage(tmp_path, postgres_server.address(name))
+    yield stage
+    stage.end()
     postgres_server.drop(name)
 
 

@@ -12,7 +12,7 @@ from tests.core.consumer.stage import Stage
 
 
 def running(stage: Stage, queue: str) -> list[RunningEventReport]:
-    return [each for report in stage.broker.reports({queue: 1}, 5) for each in report.running]
+    return [running_event for report in stage.broker.reports({queue: 1}, 5) for running_event in report.running]
 
 
 @pytest.mark.medium
@@ -31,14 +31,14 @@ def test_the_latest_report_reaches_the_consumer(stage: Stage, queue: str) -> Non
     stage.consumer("--queue", queue)
 
     def shown() -> Progress | None:
-        return next((each.progress for each in running(stage, queue)), None)
+        return next((running_event.progress for running_event in running(stage, queue)), None)
 
-    stage.until(lambda: (its := shown()) is not None and its.total)
-    its = shown()
-    assert its is not None
-    assert (its.done, its.total, its.fraction) == (3, 10, 0.3)
-    assert its.text.startswith(r"page \udcc3\udca9xxx")
-    assert its.text.endswith("xx…")
+    stage.until(lambda: (shown_progress := shown()) is not None and shown_progress.total)
+    shown_progress = shown()
+    assert shown_progress is not None
+    assert (shown_progress.done, shown_progress.total, shown_progress.fraction) == (3, 10, 0.3)
+    assert shown_progress.text.startswith(r"page \udcc3\udca9xxx")
+    assert shown_progress.text.endswith("xx…")
     stage.open_gate()
     stage.until(lambda: stage.empty(queue))
     stage.publish(queue, {"do": "gate", "gate": "second", "n": 2})
@@ -61,8 +61,8 @@ def test_the_next_attempt_begins_without_progress(simulated: SimulatedStage) -> 
     message = Message(new_id(), b'{"do": "report at first"}', {h.KEY: "a"}, 0.0)
     simulated.broker.publish("ordered", [message], 0, PATIENCE)
     simulated.consumer("--queue", "ordered", app="tests.apps.ordered")
-    simulated.until(lambda: any(each.progress for each in running(simulated, "ordered")))
-    simulated.until(lambda: [each.progress for each in running(simulated, "ordered")] == [None])
+    simulated.until(lambda: any(running_event.progress for running_event in running(simulated, "ordered")))
+    simulated.until(lambda: [running_event.progress for running_event in running(simulated, "ordered")] == [None])
     assert simulated.ns("begin") == [None, None]
     simulated.open_gate()
     simulated.until(lambda: simulated.empty("ordered"))

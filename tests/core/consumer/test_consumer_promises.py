@@ -63,9 +63,9 @@ def test_the_attempts_of_an_ordered_event_are_counted_across_consumers(simulated
         consumer = simulated.consumer("--queue", "ordered", app=APP)
         time.sleep(5)
         assert simulated.stop(consumer) == 0
-        found = simulated.broker.find("ordered", simulated.broker.peek("ordered", 1)[0].id)
-        assert found.state == "delayed"
-        time.sleep(found.due)
+        stored_event = simulated.broker.find("ordered", simulated.broker.peek("ordered", 1)[0].id)
+        assert stored_event.state == "delayed"
+        time.sleep(stored_event.due)
     assert [effect["attempt"] for effect in simulated.effects("begin")] == [1, 2], "the next consumer counts on"
 
 
@@ -153,4 +153,4 @@ def test_the_parts_of_a_failed_batch_start_with_a_clean_context(simulated: Simul
     simulated.publish("batches", "bad", "ada")
     simulated.consumer("--queue", "batches", app="tests.apps.contexts")
     simulated.until(lambda: len(simulated.effects("found")) >= 3)  # the batch and its halves
-    assert {each["user"] for each in simulated.effects("found")} == {"nobody"}
+    assert {effect["user"] for effect in simulated.effects("found")} == {"nobody"}

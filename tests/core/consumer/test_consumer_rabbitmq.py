@@ -25,13 +25,13 @@ QUEUES = ("plain", "threads", "batch", "tasks", "pages")
 @pytest.fixture
 def stage(tmp_path: Path, rabbit_vhost: str) -> Iterator[Stage]:
     """A stage on the node, its queues empty."""
-    its = Stage(tmp_path, rabbit_vhost)
+    stage = Stage(tmp_path, rabbit_vhost)
     for queue in QUEUES:
-        its.broker.declare(queue)
-        its.broker.purge(queue)
-        its.broker.purge_dead(queue)
-    yield its
-    its.end()
+        stage.broker.declare(queue)
+        stage.broker.purge(queue)
+        stage.broker.purge_dead(queue)
+    yield stage
+    stage.end()
 
 
 def test_only_failing_undecodable_and_crashing_events_are_buried(stage: Stage) -> None:
@@ -118,8 +118,8 @@ def test_an_outage_loses_no_event_and_does_not_repeat_one_that_finishes(
     stage.until(lambda: "goes on" in stage.ns())
     proxy.heal()
     stage.open_gate("second")
-    wanted = {"goes on", *range(20), *(f"killed {n}" for n in range(4))}
-    stage.until(lambda: set(stage.ns()) == wanted)
+    expected_numbers = {"goes on", *range(20), *(f"killed {n}" for n in range(4))}
+    stage.until(lambda: set(stage.ns()) == expected_numbers)
     assert stage.ns("begin").count("goes on") == 1
     assert consumer.poll() is None
     assert stage.stop(consumer) == 0

@@ -48,11 +48,11 @@ def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
     for name in QUEUES:
         Queue(name, dict[str, Any], max_bytes=10_000)
     override(broker=url)
-    its = Stage(tmp_path, url)
-    yield its
+    stage = Stage(tmp_path, url)
+    yield stage
     override(broker=None)
     runtime.swap(snapshot)
-    its.end()
+    stage.end()
 
 
 def consumer(stage: Stage, *queues: str) -> Process:
@@ -219,9 +219,9 @@ def test_a_request_waits_while_the_workers_are_restarted(stage: Stage) -> None:
 
 @pytest.mark.medium
 def test_a_request_is_answered_after_an_idle_executor_was_killed(stage: Stage) -> None:
-    its = consumer(stage)
+    process = consumer(stage)
     ask("ok")
-    (executor,) = children(its.pid)
+    (executor,) = children(process.pid)
     os.kill(executor, signal.SIGKILL)
     assert ask("ok", n=2) == {"do": "ok", "n": 2}
 

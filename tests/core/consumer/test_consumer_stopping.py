@@ -75,17 +75,17 @@ def test_a_shutdown_finishes_the_running_jobs_and_starts_no_other(simulated: Sim
 @pytest.mark.medium
 @under_both_commands
 def test_an_event_that_outlasts_the_grace_period_returns_to_its_queue(simulated: SimulatedStage) -> None:
-    (its,) = simulated.publish("plain", {"do": "swallow", "n": 1})
+    (event_id,) = simulated.publish("plain", {"do": "swallow", "n": 1})
     consumer = simulated.consumer("--queue", "plain", "--grace", "0.5")
     simulated.until(lambda: simulated.ns("begin"))
     began = time.monotonic()
     assert simulated.stop(consumer) == 0
     assert 0.5 <= time.monotonic() - began < 0.7
     assert "info stopping: 1 running job has up to 0.5 s to finish\n" in simulated.log()
-    assert simulated.log().endswith(f"warning stopped; not finished, and back in the queue: plain {its}\n")
-    (left,) = simulated.broker.peek("plain", 10)
-    assert left.id == its
-    assert left.headers == {}
+    assert simulated.log().endswith(f"warning stopped; not finished, and back in the queue: plain {event_id}\n")
+    (returned_event,) = simulated.broker.peek("plain", 10)
+    assert returned_event.id == event_id
+    assert returned_event.headers == {}
 
 
 @pytest.mark.medium

@@ -193,7 +193,7 @@ def test_a_burial_that_cannot_be_recorded_is_reported_as_a_failure(simulated: Si
     simulated.consumer("--all", app=STEPS)
     time.sleep(60)
     (report,) = simulated.broker.reports({"mails": 1}, 5)
-    assert [(each.attempts > 3, each.error) for each in report.failures.latest] == [
+    assert [(failure.attempts > 3, failure.error) for failure in report.failures.latest] == [
         (True, "a burial that cannot be recorded")
     ]
 

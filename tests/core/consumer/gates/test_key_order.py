@@ -24,13 +24,13 @@ def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
         url = f"sqlite:///{tmp_path}/postroom.db"
     else:
         url = request.getfixturevalue("rabbit_node").url
-    its = Stage(tmp_path, url)
+    stage = Stage(tmp_path, url)
     for queue in QUEUES:
-        its.broker.declare(queue, keys=True)
-        its.broker.purge(queue)
-        its.broker.purge_dead(queue)
-    yield its
-    its.end()
+        stage.broker.declare(queue, keys=True)
+        stage.broker.purge(queue)
+        stage.broker.purge_dead(queue)
+    yield stage
+    stage.end()
 
 
 def ends(stage: Stage, key: str) -> list[int]:

@@ -56,7 +56,7 @@ def test_a_draining_consumer_is_healthy_and_its_job_is_listed(anywhere: Stage) -
 
     def running() -> list[tuple[str, bool]]:
         done = forked.run(["-m", "postroom", "running", "plain", "--json", "--broker", stage.url], ROOT, os.environ)
-        return [(each["event"], each["stopping"]) for each in map(json.loads, done.stdout.splitlines())]
+        return [(row["event"], row["stopping"]) for row in map(json.loads, done.stdout.splitlines())]
 
     stage.until(lambda: running() == [(event, True)])
     new = stage.consumer("--queue", "plain")

@@ -29,9 +29,9 @@ def run(project: Project, tmp_path: Path) -> Iterator[Run]:
         return process
 
     yield start
-    for each in running:
-        each.kill()
-        each.communicate()
+    for process in running:
+        process.kill()
+        process.communicate()
 
 
 @pytest.mark.slow

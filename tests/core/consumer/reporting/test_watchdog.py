@@ -42,18 +42,18 @@ def test_a_consumer_whose_session_is_broken_ends(stage: Stage) -> None:
 
 @pytest.fixture
 def rabbit_stage(tmp_path: Path, rabbit_vhost: str) -> Iterator[Stage]:
-    its = Stage(tmp_path, rabbit_vhost)
-    its.broker.declare("plain")
-    its.broker.purge("plain")
-    yield its
-    its.end()
+    stage = Stage(tmp_path, rabbit_vhost)
+    stage.broker.declare("plain")
+    stage.broker.purge("plain")
+    yield stage
+    stage.end()
 
 
 @pytest.fixture
 def swallower(rabbit_node: RabbitNode) -> Iterator[Swallower]:
-    its = Swallower(rabbit_node.port)
-    yield its
-    its.close()
+    proxy = Swallower(rabbit_node.port)
+    yield proxy
+    proxy.close()
 
 
 @pytest.mark.slow
@@ -167,7 +167,7 @@ def test_systemd_gets_no_heartbeat_while_a_subscription_is_stalled(rabbit_stage:
     assert consumer.wait(PATIENCE) == 1
     assert ENDS in rabbit_stage.log(consumer)
     assert heard[1][0] == b"READY=1"
-    alive = [at for said, at in heard if said == b"WATCHDOG=1"]
+    alive = [at for state, at in heard if state == b"WATCHDOG=1"]
     assert len(alive) > 5
     assert heard[-1][1] - alive[-1] > LOOK * 3
     rabbit_stage.until(lambda: rabbit_stage.broker.figures("plain").ready == 5)
@@ -193,7 +193,7 @@ def test_a_busy_or_paused_queue_does_not_count_as_stalled(rabbit_stage: Stage) -
         rabbit_stage.broker.resume("plain")
     rabbit_stage.until(lambda: len(rabbit_stage.ns()) == 7)
     assert ANEW not in rabbit_stage.log()
-    assert [rabbit_stage.stop(each) for each in consumers] == [0, 0]
+    assert [rabbit_stage.stop(consumer) for consumer in consumers] == [0, 0]
 
 
 def test_an_idle_queue_is_asked_about_less_often_and_is_still_watched(
