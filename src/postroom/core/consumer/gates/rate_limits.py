@@ -223,7 +223,15 @@ class RateLimits:
 
     def _lines(self, event: InFlightEvent) -> LimitedLines:
         """Returns the lines whose limits apply to the event."""
-        return event.delivery.limits or ((self._level + self._key(event), self._declared_limits),)
+        if event.delivery.limits:
+            return event.delivery.limits
+        line = self._level
+        if self.throttle.by_key:
+            # This repeats ``_key`` to save two calls, because it runs several times for each start.
+            key = event.delivery.message.headers.get(h.LIMIT_KEY)
+            if isinstance(key, str):
+                line += key
+        return ((line, self._declared_limits),)
 
     def _paces(self, event: InFlightEvent) -> list[Pace]:
         return [(line, limits.interval) for line, limits in self._lines(event) if limits.interval]
