@@ -118,3 +118,17 @@ def test_until_empty_runs_the_other_tenants_and_reports_the_pause(simulated):
     simulated.until(lambda: worker.poll() is not None)
     assert simulated.ns() == [8, 9]
     assert "rated has ready jobs of paused keys" in simulated.log()
+
+
+def test_the_prefetch_recovers_after_a_rate_is_removed(simulated):
+    start(simulated, "fair")
+    change(simulated, "fair", total_rate="10/s")
+    enqueue(simulated, "fair", [7, 8], seconds=0)
+    simulated.until(lambda: simulated.empty("fair"))
+    change(simulated, "fair", total_rate=None)
+    time.sleep(11)
+    enqueue(simulated, "fair", [7] * 60, seconds=0.001)
+    simulated.until(lambda: simulated.empty("fair"))
+    enqueue(simulated, "fair", range(8), seconds=0.5)
+    time.sleep(0.2)
+    assert simulated.broker.figures("fair").in_hand == 8

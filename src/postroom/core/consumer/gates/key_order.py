@@ -1,7 +1,8 @@
 """Implements ``order_by``: the events of a key run one at a time, in the order of delivery."""
 
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import chain
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message
@@ -24,6 +25,10 @@ class KeyOrder:
     def retrying(self) -> list[InFlightEvent]:
         """The events that await a retry at the head of their line."""
         return [self._lines[key][0] for key in self._timers]
+
+    def events(self) -> Iterable[InFlightEvent]:
+        """Returns the events of all lines."""
+        return chain.from_iterable(self._lines.values())
 
     def count_by_key(self) -> Counter[str]:
         """Counts the events in the line of each key."""

@@ -1,6 +1,7 @@
 """The gates of queues with keyed options. Both keep ``order_by`` with a ``KeyOrder``, and ``limit`` and ``rate`` with
 ``RateLimits``. They differ in how much the broker has decided before it delivers an event."""
 
+import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Final
@@ -20,6 +21,7 @@ from .key_order import KeyOrder
 from .rate_limits import RateLimits
 
 MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition to the prefetch
+RATE_EXPIRY: Final = 10.0  # seconds after its next start was due, from which a run-time rate counts as removed
 
 
 def create_gate(
@@ -44,6 +46,7 @@ class KeyedGate(Gate):
         self._order = KeyOrder(on_turn, on_retrying) if queue.declaration.ordered else None
         self._limits: RateLimits | None = None
         self._has_run_time_rate = False
+        self._rate_expires_at = 0.0
         self.change(queue.declaration)
 
     def can_change(self, declaration: QueueDeclaration) -> bool:
@@ -237,12 +240,36 @@ class BrokerLines(KeyedGate):
     returns_in_place = True
 
     def receive(self, event: InFlightEvent) -> None:
-        """Begins to pace the starts when a rate is first set at run time."""
-        lines = event.delivery.limits
-        if lines is not None and not self.has_rate and any(limits.interval for _, limits in lines):
-            self._has_run_time_rate = True
-            self.change(self._declaration)
+        """Takes a delivered event, from whose limits it learns of the rates that are set at run time."""
+        if self._has_run_time_rate or (event.delivery.limits is not None and not self.has_rate):
+            self._follow_run_time_rate(event)
         super().receive(event)
+
+    def _follow_run_time_rate(self, event: InFlightEvent) -> None:
+        """Begins to pace the starts if the event has a rate, and stops when no event has had one for a while. A
+        single event without a rate proves nothing, because the rate may be that of another key."""
+        now = time.monotonic()
+        interval = _longest_interval(event)
+        if interval:
+            self._rate_expires_at = max(self._rate_expires_at, now + interval + RATE_EXPIRY)
+            if not self._has_run_time_rate:
+                self._has_run_time_rate = True
+                self.change(self._declaration)
+        elif self._has_run_time_rate and now >= self._rate_expires_at:
+            self._stop_pacing(event)
+
+    def _stop_pacing(self, new_event: InFlightEvent) -> None:
+        """Returns to the declared limits, unless an event with a rate still waits here."""
+        events = [new_event, *self._queue.waiting]
+        if self._order is not None:
+            events.extend(self._order.events())
+        if any(map(_longest_interval, events)):
+            self._rate_expires_at = time.monotonic() + RATE_EXPIRY
+            return
+        self._has_run_time_rate = False
+        self.change(self._declaration)
+        for event in events:
+            event.delivery.is_unstarted = False  # Only a paced start would clear this.
 
     def find_rate_surplus(self, started_event: InFlightEvent) -> set[InFlightEvent] | None:
         if self._limits is None:
@@ -316,3 +343,11 @@ class LocalKeys(KeyedGate):
             # A consumer that holds an event holds its key. So hold few, and leave keys for others.
             return queue.capacity.least_prefetch + prefetch.ahead_count(queue.timing.mean) + self.room_for_retries()
         return super().prefetch(undecided_count)
+
+
+def _longest_interval(event: InFlightEvent) -> float:
+    """Returns the seconds between two starts under the slowest rate that the broker has given the event, or 0."""
+    interval = 0.0
+    for _, limits in event.delivery.limits or ():
+        interval = max(interval, limits.interval)
+    return interval
