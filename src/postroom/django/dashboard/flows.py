@@ -11,6 +11,7 @@ from postroom.operate.events.flow_details import (
 )
 from postroom.operate.events.flows import (
     UNFINISHED_FLOW_STATES,
+    StateName,
     count_flows,
     flows_by_state,
     summarize_flow,
@@ -53,9 +54,8 @@ def _build_list_context(request: HttpRequest, queues: list[str]) -> dict[str, An
     broker = get_monitor().broker
     counts_by_queue = count_flows(broker, queues) if queues else {}
     selected_state = request.GET.get("state", "")
-    if selected_state in UNFINISHED_FLOW_STATES:
-        listed_states = [selected_state]
-    else:
+    listed_states = [state for state in UNFINISHED_FLOW_STATES if state == selected_state]
+    if not listed_states:
         selected_state = ""
         listed_states = list(UNFINISHED_FLOW_STATES)
 
@@ -81,7 +81,7 @@ def _build_list_context(request: HttpRequest, queues: list[str]) -> dict[str, An
     }
 
 
-def _build_rows(broker: Broker, states_by_queue: dict[str, list[str]], user: Any) -> list[dict[str, Any]]:
+def _build_rows(broker: Broker, states_by_queue: dict[str, list[StateName]], user: Any) -> list[dict[str, Any]]:
     """Returns rows for the oldest flows in the given states of each queue. If there are too many queues, those with
     dead flows are preferred."""
     if not states_by_queue:

@@ -218,7 +218,7 @@ def _suggest_fields(query: SearchQuery, result: SearchResult) -> list[str]:
 def _format_hit_count(result: SearchResult, state: str = "") -> str:
     """Returns the number of hits in a state or in all, with a plus if there may be more."""
     if state in DELAYS:  # The search counts these together, so only the listed hits can be told apart.
-        phases = [hit_phase(hit) for hit in result.hits if hit.state == "delayed"]
+        phases: list[str] = [hit_phase(hit) for hit in result.hits if hit.state == "delayed"]
         count = phases.count(state)
         has_more = "delayed" in result.more or result.counts["delayed"] > len(phases)
         if has_more and not count:

@@ -1,5 +1,7 @@
 """A small project that has the dashboard."""
 
+import django
+
 SECRET_KEY = "for tests"
 ALLOWED_HOSTS = ["*"]
 ROOT_URLCONF = "site_.urls"
@@ -12,6 +14,8 @@ INSTALLED_APPS = [
     "postroom.django",
     "postroom.django.schedules",
     "postroom.processors.email",
+    "postroom.processors.tasks",
+    *(["django_tasks"] if django.VERSION < (6,) else []),
 ]
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
@@ -41,4 +45,5 @@ USE_TZ = True
 STATIC_URL = "static/"
 
 POSTROOM = {"BROKER": "memory://"}
+TASKS = {"default": {"BACKEND": "postroom.processors.tasks.PostroomBackend"}}
 EMAIL_HOST = "127.0.0.1"

@@ -1,0 +1,8 @@
+"""A task of Django's, which the dashboard names by its function."""
+
+from postroom.processors.tasks.api import task
+
+
+@task
+def add(a: int, b: int) -> int:
+    return a + b
