@@ -239,8 +239,7 @@ class DrainMonitor:
             return DrainFinished(problems)
         return DrainPending(
             f"{abbreviate_names(list(ready_counts))} has ready jobs that the broker does not deliver here; "
-            "another worker may"
-            " hold their keys or their limit, or a job of their key may wait for its retry",
+            "another worker may hold their keys or their limit, or a job of their key may wait for its retry",
             event_count=sum(ready_counts.values()),
         )
 
