@@ -282,3 +282,9 @@ def test_an_event_that_runs_while_keys_are_added_and_removed_is_not_delivered_ag
     eventually(lambda: broker.figures(queue).consumers == 1, "the successor has subscribed")
     plain.ack(held)
     assert sorted(ids(held + consume(successor, queue, 3))) == sorted(ids(sent))
+
+
+def test_a_queue_whose_consumer_uses_lines_is_not_deleted(site, broker, queue):
+    subscribed(site, queue, 1, FAIR)
+    eventually(lambda: broker.figures(queue).consumers)
+    assert not broker.delete_queue(queue)

@@ -4,11 +4,11 @@ from typing import Final
 
 from . import claims, liveness
 from .connection import PostgreSQLConnection
-from .lanes import lanes
+from .lanes import LINES, lanes
 
-_DELETE_QUEUE: Final = """
+_DELETE_QUEUE: Final = f"""
 WITH unused AS (
-    SELECT WHERE NOT EXISTS (SELECT FROM postroom.subscriptions WHERE queue = $1)
+    SELECT WHERE NOT EXISTS (SELECT FROM postroom.subscriptions WHERE queue IN ($1, $1 || '{LINES}'))
     AND NOT EXISTS (SELECT FROM postroom.events WHERE lane = ANY ($2::text[]))
     AND NOT EXISTS (SELECT FROM postroom.delayed WHERE lane = ANY ($2::text[]))
     AND NOT EXISTS (SELECT FROM postroom.dead WHERE queue = $1)
@@ -26,7 +26,7 @@ WITH unused AS (
     DELETE FROM postroom.queues USING unused WHERE name = $1
 )
 SELECT true FROM unused
-"""
+"""  # noqa: S608
 
 DELETE_STREAM: Final = """
 WITH entries AS (
