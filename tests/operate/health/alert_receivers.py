@@ -25,27 +25,29 @@ sys.exit(main())
 
 
 class Webhook:
-    """Keeps the problems that it is told. ``away``: it answers with an error, and only when ``answers`` is set."""
+    """An HTTP server that records the alerts it receives. While ``is_down`` is true, it answers with an error, and
+    only once ``answers`` is set."""
 
     def __init__(self) -> None:
         self.problems: list[tuple[str, str]] = []
         self.bodies: list[dict[str, Any]] = []
         self.refused = 0
-        self.away = False
+        self.is_down = False
         self.answers = threading.Event()
         self.answers.set()
-        its = self
+        receiver = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
-                said: dict[str, Any] = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                if away := its.away:  # a test may change it as soon as ``refused`` has grown
-                    its.refused += 1
-                    its.answers.wait(PATIENCE)
+                body: dict[str, Any] = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                is_down = receiver.is_down  # A test may change it as soon as ``refused`` has grown.
+                if is_down:
+                    receiver.refused += 1
+                    receiver.answers.wait(PATIENCE)
                 else:
-                    its.bodies.append(said)
-                    its.problems += [(each["queue"], each["state"]) for each in said["problems"]]
-                self.send_response(500 if away else 200)
+                    receiver.bodies.append(body)
+                    receiver.problems += [(entry["queue"], entry["state"]) for entry in body["problems"]]
+                self.send_response(500 if is_down else 200)
                 self.end_headers()
 
             def log_message(self, *_: object) -> None:
@@ -56,17 +58,17 @@ class Webhook:
         self.address = f"http://127.0.0.1:{self.server.server_port}/secret"
 
     def resolved(self) -> list[tuple[str, str]]:
-        return [(each["queue"], each["state"]) for body in self.bodies for each in body["resolved"]]
+        return [(entry["queue"], entry["state"]) for body in self.bodies for entry in body["resolved"]]
 
 
 @pytest.fixture
 def webhook() -> Iterator[Webhook]:
-    its = Webhook()
-    yield its
-    its.server.shutdown()
-    its.server.server_close()
+    receiver = Webhook()
+    yield receiver
+    receiver.server.shutdown()
+    receiver.server.server_close()
 
 
-STILL = Problem(Level.CRITICAL, CheckState.STUCK, "q", "nothing finishes", queue="q")
+STUCK = Problem(Level.CRITICAL, CheckState.STUCK, "q", "nothing finishes", queue="q")
 DEAD = Problem(Level.WARNING, CheckState.DEAD_LETTERS, "q", "dead letters", queue="q", error="KeyError", count=1)
-MESSAGE = AlertMessage([Alert(STILL), Alert(DEAD)])
+MESSAGE = AlertMessage([Alert(STUCK), Alert(DEAD)])

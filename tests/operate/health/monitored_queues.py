@@ -20,9 +20,9 @@ def check(project: Project, *words: str) -> Result:
     result = project.command("check", *words)
     assert result.err == ""
     head, *details = result.out.splitlines()
-    found = PLUGIN.match(head)
-    assert found is not None, head
-    assert ("OK", "WARNING", "CRITICAL", "UNKNOWN").index(found[2]) == result.status
+    match = PLUGIN.match(head)
+    assert match is not None, head
+    assert ("OK", "WARNING", "CRITICAL", "UNKNOWN").index(match[2]) == result.status
     assert not any("|" in line for line in details)
     return result
 

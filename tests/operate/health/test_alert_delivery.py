@@ -61,7 +61,7 @@ def receiver(status=200, body="ok"):
         pytest.param(200, '{"id": 1, "ok": false, "error": "' + "x" * 5000 + '"}', False, "xxx", id="truncated"),
     ],
 )
-def test_the_answer_of_a_webhook(status, body, accepted, answer):
+def test_the_status_and_body_of_a_response_decide_whether_an_alert_is_accepted(status, body, accepted, answer):
     with receiver(status, body) as (url, requests):
         receipt = send(f"{url}/hunter2", MESSAGE)
     assert receipt.accepted is accepted
@@ -96,7 +96,7 @@ def test_discord_gets_a_short_message_without_mentions(suffix, count, last):
         ("app@shop.example:hunter2@", "?from=a+b@other.example", "a+b@other.example"),
     ],
 )
-def test_the_sender_of_a_mail(monkeypatch, login, query, sender):
+def test_a_mail_is_sent_from_the_named_address_the_login_or_the_recipient(monkeypatch, login, query, sender):
     monkeypatch.setattr(smtplib.SMTP, "login", lambda *_: None)  # the server has no accounts
     with MailServer(lambda _, mail: "553 no" if "refused" in mail.mail_from else "") as server:
         monkeypatch.setenv("POSTROOM_ALERTS", f"smtp://{login}127.0.0.1:{server.port}/ops@example.com{query}")

@@ -20,17 +20,21 @@ from postroom.operate.health.alert_incidents import CHECKS_PER_HOUR, Incident, u
         ("outbox-late", "no-database", "outbox of default", False),
     ],
 )
-def test_resolution(incident: str, state: str, subject: str, is_resolved: bool) -> None:
-    known = {"key": Incident("q", incident, "", 0.0, checks_absent=CHECKS_PER_HOUR, is_reported=True)}
-    found = update_incidents(known, [Problem(Level.UNKNOWN, CheckState(state), subject, "")], 0.0)
-    assert bool(found.resolved) is is_resolved
+def test_an_incident_is_resolved_unless_another_problem_hides_it(
+    incident: str, state: str, subject: str, is_resolved: bool
+) -> None:
+    incidents = {"key": Incident("q", incident, "", 0.0, checks_absent=CHECKS_PER_HOUR, is_reported=True)}
+    changes = update_incidents(incidents, [Problem(Level.UNKNOWN, CheckState(state), subject, "")], 0.0)
+    assert bool(changes.resolved) is is_resolved
 
 
 @pytest.mark.parametrize(("quiet", "is_resolved"), [(1.0, False), (60.0, True)])
 def test_an_outage_is_not_over_while_many_attempts_still_fail(quiet: float, is_resolved: bool) -> None:
-    known = {"q failing": Incident("q", "failing", "", 0.0, checks_absent=CHECKS_PER_HOUR, is_reported=True)}
-    found = update_incidents(known, [Problem(Level.WARNING, CheckState.OFTEN_FAILING, "q", "", quiet=quiet)], 0.0)
-    assert bool(found.resolved) is is_resolved
+    incidents = {"q failing": Incident("q", "failing", "", 0.0, checks_absent=CHECKS_PER_HOUR, is_reported=True)}
+    changes = update_incidents(
+        incidents, [Problem(Level.WARNING, CheckState.OFTEN_FAILING, "q", "", quiet=quiet)], 0.0
+    )
+    assert bool(changes.resolved) is is_resolved
 
 
 def test_a_queue_that_alternates_between_failing_and_often_failing_alerts() -> None:

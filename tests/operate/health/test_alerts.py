@@ -38,7 +38,7 @@ from postroom.operate.health.problems import ProblemFinder
 from testbed.smtp import MailServer
 from testbed.waiting import PATIENCE, eventually
 from tests.core.consumer.stage import ROOT, Stage
-from tests.operate.health.alert_receivers import DEAD, HASTY, MESSAGE, STILL, Webhook, webhook
+from tests.operate.health.alert_receivers import DEAD, HASTY, MESSAGE, STUCK, Webhook, webhook
 
 __all__ = ["webhook"]
 
@@ -59,12 +59,12 @@ def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
     url = f"sqlite:///{tmp_path}/postroom.db"
     if request.param == "rabbitmq":
         url = request.getfixturevalue("rabbit_node").add_vhost(tmp_path.name)
-    its = Stage(tmp_path, url)
-    yield its
-    its.end()
+    stage = Stage(tmp_path, url)
+    yield stage
+    stage.end()
 
 
-def consumer(stage: Stage, webhook: Webhook, app: str = "shop", **environment: str) -> Any:
+def start_consumer(stage: Stage, webhook: Webhook, app: str = "shop", **environment: str) -> Any:
     if not (stage.folder / "shop.py").exists():
         (stage.folder / "shop.py").write_text(SHOP)
     path = f"{ROOT}/src:{ROOT}:{stage.folder}"
@@ -73,22 +73,22 @@ def consumer(stage: Stage, webhook: Webhook, app: str = "shop", **environment: s
 
 
 @pytest.mark.slow
-def test_one_consumer_tells_it_once_and_then_its_end(
+def test_two_consumers_send_one_alert_and_one_resolution(
     stage: Stage, webhook: Webhook, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    webhook.away = True
-    consumers = [consumer(stage, webhook) for _ in range(2)]
+    webhook.is_down = True
+    consumers = [start_consumer(stage, webhook) for _ in range(2)]
     stage.publish("mails", "no address")
     if not stage.broker.polls_cheaply:
         monkeypatch.setenv("POSTROOM_ALERTS", webhook.address)
 
     def undelivered() -> str:
-        found = ProblemFinder(stage.broker).find()
-        return "".join(each.what for each in found if each.state is CheckState.UNDELIVERED_ALERT)
+        problems = ProblemFinder(stage.broker).find()
+        return "".join(problem.what for problem in problems if problem.state is CheckState.UNDELIVERED_ALERT)
 
     stage.until(lambda: webhook.refused > 4)
     stage.until(lambda: "the webhook answered 500" in undelivered())
-    webhook.away = False
+    webhook.is_down = False
     stage.until(lambda: webhook.problems)
     (problem,) = webhook.bodies[0]["problems"]
     assert "no address" in problem["what"]
@@ -97,17 +97,17 @@ def test_one_consumer_tells_it_once_and_then_its_end(
     stage.until(webhook.resolved)
     assert not undelivered()
     assert webhook.problems == webhook.resolved() == [("mails", "dead-letters")]
-    assert [stage.stop(each) for each in consumers] == [0, 0]
+    assert [stage.stop(process) for process in consumers] == [0, 0]
     assert "an alert was not delivered" in stage.log()
     assert "secret" not in stage.log()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_a_broker_that_refuses_writes(stage: Stage, webhook: Webhook) -> None:
+def test_a_broker_that_refuses_writes_causes_one_alert_per_host(stage: Stage, webhook: Webhook) -> None:
     stage.publish("mails", "no address")
     for _ in range(3):
-        consumer(stage, webhook)
+        start_consumer(stage, webhook)
     stage.until(lambda: webhook.problems)
     with closing(sqlite3.connect(stage.folder / "postroom.db", timeout=PATIENCE, isolation_level=None)) as database:
         for table in ("events", "streams"):
@@ -123,10 +123,10 @@ def test_a_broker_that_refuses_writes(stage: Stage, webhook: Webhook) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_an_application_that_cannot_be_imported_any_more(stage: Stage, webhook: Webhook) -> None:
+def test_an_import_error_causes_an_alert_without_secrets(stage: Stage, webhook: Webhook) -> None:
     failure = "assert 'alert_checker' not in sys.argv[0], 'broken password=sesame'"
     (stage.folder / "shop.py").write_text(f"import sys\n{failure}\n{SHOP}")
-    consumer(stage, webhook)
+    start_consumer(stage, webhook)
     stage.until(lambda: webhook.problems)
     assert webhook.problems == [("alerts", "cannot-check")]
     assert "shop cannot be imported: AssertionError: broken" in webhook.bodies[0]["text"]
@@ -135,10 +135,12 @@ def test_an_application_that_cannot_be_imported_any_more(stage: Stage, webhook: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_a_broker_that_is_down_from_the_start(stage: Stage, webhook: Webhook) -> None:
+def test_a_broker_that_is_down_from_the_start_causes_an_alert(stage: Stage, webhook: Webhook) -> None:
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
-        consumer(stage, webhook, POSTROOM_BROKER=f"postgresql://shop@127.0.0.1:{refusing.getsockname()[1]}/shop")
+        start_consumer(
+            stage, webhook, POSTROOM_BROKER=f"postgresql://shop@127.0.0.1:{refusing.getsockname()[1]}/shop"
+        )
         stage.until(lambda: webhook.problems)
     assert webhook.problems == [("broker", "no-broker")]
     assert "cannot connect" in webhook.bodies[0]["text"]
@@ -146,44 +148,46 @@ def test_a_broker_that_is_down_from_the_start(stage: Stage, webhook: Webhook) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_what_a_consumer_was_telling_when_it_was_killed(stage: Stage, webhook: Webhook) -> None:
+def test_another_consumer_sends_the_alert_of_a_killed_leader(stage: Stage, webhook: Webhook) -> None:
     stage.publish("mails", "no address")
-    webhook.away = True
+    webhook.is_down = True
     webhook.answers.clear()
-    first = consumer(stage, webhook)
+    first = start_consumer(stage, webhook)
     stage.until(lambda: webhook.refused)
     first.kill()
     first.wait()
-    webhook.away = False
+    webhook.is_down = False
     webhook.answers.set()
-    consumer(stage, webhook, LEASE="1")
+    start_consumer(stage, webhook, LEASE="1")
     stage.until(lambda: webhook.problems)
 
 
 @contextmanager
-def watching(broker: Broker, webhook: Webhook) -> Iterator[Callable[[], alerts.AlertSender]]:
-    """Yields a function that starts a watcher. At the end, it stops all of them and closes the broker."""
-    running = {}
+def running_senders(broker: Broker, webhook: Webhook) -> Iterator[Callable[[], alerts.AlertSender]]:
+    """Yields a function that starts an ``AlertSender``. At the end, it stops all of them and closes the broker."""
+    futures = {}
 
     def start() -> alerts.AlertSender:
-        watcher = alerts.AlertSender(broker, webhook.address)
-        running[watcher] = in_background(watcher.run)
-        return watcher
+        sender = alerts.AlertSender(broker, webhook.address)
+        futures[sender] = in_background(sender.run)
+        return sender
 
     with closing(broker):
         try:
             yield start
         finally:
-            for watcher in running:
-                watcher.stop()
-            for each in running.values():
-                each.result(PATIENCE)
+            for sender in futures:
+                sender.stop()
+            for future in futures.values():
+                future.result(PATIENCE)
 
 
 @pytest.mark.slow
-def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A few of them tell it, and then its end."""
-    broker, down = connect(f"sqlite:///{tmp_path}/postroom.db"), threading.Event()
+def test_only_a_few_of_fifty_hosts_report_an_outage_and_its_end(
+    webhook: Webhook, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    broker = connect(f"sqlite:///{tmp_path}/postroom.db")
+    down = threading.Event()
     newest = broker.newest
 
     def unless_down(stream: str) -> Entry:
@@ -192,8 +196,8 @@ def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.
         return newest(stream)
 
     def check(_: AlertChecker) -> Findings:
-        away = Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", "it is down")
-        return Findings([away] if down.is_set() else [], consumers=50)
+        outage = Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", "it is down")
+        return Findings([outage] if down.is_set() else [], consumers=50)
 
     monkeypatch.setattr(broker, "newest", unless_down)
     monkeypatch.setattr(AlertChecker, "check", check)
@@ -206,12 +210,12 @@ def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.
         last = newest(alerts.ALERTS_STREAM).offset + number
         eventually(lambda: newest(alerts.ALERTS_STREAM).offset > last, "further checks")
 
-    with watching(broker, webhook) as start:
-        watchers = [start() for _ in range(50)]
-        eventually(lambda: all(each._consumer_count == 50 for each in watchers), "all know their number")
+    with running_senders(broker, webhook) as start:
+        senders = [start() for _ in range(50)]
+        eventually(lambda: all(sender._consumer_count == 50 for sender in senders), "all know their number")
         down.set()
         eventually(
-            lambda: webhook.problems and all(each._stream_failures > 5 for each in watchers), "all have noticed"
+            lambda: webhook.problems and all(sender._stream_failures > 5 for sender in senders), "all have noticed"
         )
         down.clear()
         eventually(webhook.resolved, "the end is told")
@@ -235,7 +239,7 @@ def test_a_leader_that_is_replaced_during_its_check_sends_nothing(
     monkeypatch.setattr(AlertChecker, "check", check)
     for name in ("CHECK_INTERVAL", "ELECTION_DELAY", "LEASE"):
         monkeypatch.setattr(alerts, name, 0.05)
-    with watching(broker, webhook) as start:
+    with running_senders(broker, webhook) as start:
         start()
         eventually(lambda: checkers, "the first leader checks")
         second = start()
@@ -262,80 +266,92 @@ def hurry(number: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_the_bounds_of_each_queue_count(stage: Stage, webhook: Webhook) -> None:
+def test_alerts_use_the_thresholds_of_each_queue(stage: Stage, webhook: Webhook) -> None:
     (stage.folder / "backlog.py").write_text(BACKLOG)
     for queue in ("patient", "urgent"):
         stage.publish(queue, *range(1000))
-    consumer(stage, webhook, "backlog")
+    start_consumer(stage, webhook, "backlog")
     stage.until(lambda: webhook.problems)
     assert webhook.problems == [("urgent", "backlog-burst")]
 
 
-def told(*checks: list[Problem]) -> list[str]:
-    """Returns what people are told after these checks."""
+def alerts_after(*checks: list[Problem]) -> list[str]:
+    """Returns the reasons of the alerts that a series of checks sends. Each check is a list of problems."""
     incidents: dict[str, Incident] = {}
-    said = []
+    reasons = []
     for problems in checks:
         result = update_incidents(incidents, problems, 0.0)
-        said += [each.reason.value for each in result.alerts] + ["resolved"] * len(result.resolved)
+        reasons += [alert.reason.value for alert in result.alerts] + ["resolved"] * len(result.resolved)
         incidents = result.incidents_after_delivery()
-    return said
+    return reasons
 
 
 def test_a_restart_is_no_incident() -> None:
-    assert told([STILL], [STILL], [], [STILL], [STILL], *[[]] * 10) == []
-    assert told(*[[STILL]] * 10, *[[]] * 10) == ["new", "resolved"]
+    assert alerts_after([STUCK], [STUCK], [], [STUCK], [STUCK], *[[]] * 10) == []
+    assert alerts_after(*[[STUCK]] * 10, *[[]] * 10) == ["new", "resolved"]
 
 
-def test_a_problem_that_comes_and_goes_is_told_twice() -> None:
-    assert told(*([[STILL]] * 3 + [[]] * 10) * 20, *[[]] * CHECKS_PER_HOUR) == ["new", "resolved"] * 2
+def test_a_flapping_problem_is_reported_only_twice() -> None:
+    assert alerts_after(*([[STUCK]] * 3 + [[]] * 10) * 20, *[[]] * CHECKS_PER_HOUR) == ["new", "resolved"] * 2
 
 
-def test_a_new_error_and_ten_times_as_many_are_told() -> None:
-    assert told(*([replace(DEAD, count=count)] for count in range(1, 401))) == ["new", *["ten times as many"] * 2]
-    assert told([DEAD], [replace(DEAD, error="OSError")], [DEAD]) == ["new", "new error"]
-    assert told([DEAD], [replace(DEAD, errors=("KeyError", "OSError"))]) == ["new", "new error"]
-    assert told(*[[replace(STILL, level=Level.WARNING)]] * 3, [STILL], [STILL]) == ["new", "now critical"]
+def test_a_tenfold_count_sends_another_alert() -> None:
+    assert alerts_after(*([replace(DEAD, count=count)] for count in range(1, 401))) == [
+        "new",
+        *["ten times as many"] * 2,
+    ]
+
+
+def test_a_new_error_sends_another_alert() -> None:
+    assert alerts_after([DEAD], [replace(DEAD, error="OSError")], [DEAD]) == ["new", "new error"]
+    assert alerts_after([DEAD], [replace(DEAD, errors=("KeyError", "OSError"))]) == ["new", "new error"]
+
+
+def test_a_warning_that_becomes_critical_sends_another_alert() -> None:
+    assert alerts_after(*[[replace(STUCK, level=Level.WARNING)]] * 3, [STUCK], [STUCK]) == ["new", "now critical"]
 
 
 @pytest.mark.parametrize("state", [CheckState.FAILING, CheckState.SCHEDULE_BROKEN])
-def test_a_worker_that_has_been_repaired_is_not_told_as_often_failing(state: CheckState) -> None:
-    outage = [[replace(STILL, state=state)]] * 3
-    going_on = Problem(Level.WARNING, CheckState.OFTEN_FAILING, "q", "", quiet=5)
-    over = [[replace(going_on, quiet=5 + 30 * check)] for check in range(10)]
-    assert told(*outage, *over, *[[]] * 10) == ["new", "resolved"]
-    assert told(*outage, *over, [going_on]) == ["new", "resolved", "new"]
-    assert told(*over) == ["new"]
+def test_a_repaired_worker_is_not_reported_as_often_failing(state: CheckState) -> None:
+    outage = [[replace(STUCK, state=state)]] * 3
+    ongoing_failures = Problem(Level.WARNING, CheckState.OFTEN_FAILING, "q", "", quiet=5)
+    recovery = [[replace(ongoing_failures, quiet=5 + 30 * check)] for check in range(10)]
+    assert alerts_after(*outage, *recovery, *[[]] * 10) == ["new", "resolved"]
+    assert alerts_after(*outage, *recovery, [ongoing_failures]) == ["new", "resolved", "new"]
+    assert alerts_after(*recovery) == ["new"]
 
 
-def test_more_dead_letters_are_told_after_a_quiet_hour() -> None:
+def test_more_dead_letters_are_reported_after_a_quiet_hour() -> None:
     more = [replace(DEAD, count=2)]
     assert (
-        told(*[[DEAD]] * 2 * CHECKS_PER_HOUR)
-        == told(*[[DEAD]] * (CHECKS_PER_HOUR // 2), *[more] * 2 * CHECKS_PER_HOUR)
+        alerts_after(*[[DEAD]] * 2 * CHECKS_PER_HOUR)
+        == alerts_after(*[[DEAD]] * (CHECKS_PER_HOUR // 2), *[more] * 2 * CHECKS_PER_HOUR)
         == ["new"]
     )
-    assert told(*[[DEAD]] * 2 * CHECKS_PER_HOUR, more, more, more) == ["new", "more after a quiet hour"]
+    assert alerts_after(*[[DEAD]] * 2 * CHECKS_PER_HOUR, more, more, more) == ["new", "more after a quiet hour"]
 
 
 @pytest.mark.parametrize(("subject", "state"), [("q", CheckState.NO_FIGURES), ("broker", CheckState.NO_BROKER)])
-def test_what_cannot_be_seen_is_not_resolved(subject: str, state: CheckState) -> None:
-    assert told([DEAD], *[[Problem(Level.CRITICAL, state, subject, "")]] * CHECKS_PER_HOUR, [DEAD]) == ["new", "new"]
+def test_an_incident_stays_open_while_its_queue_cannot_be_read(subject: str, state: CheckState) -> None:
+    assert alerts_after([DEAD], *[[Problem(Level.CRITICAL, state, subject, "")]] * CHECKS_PER_HOUR, [DEAD]) == [
+        "new",
+        "new",
+    ]
 
 
-def test_the_effects_of_a_broken_broker_are_not_told() -> None:
+def test_the_effects_of_a_broken_broker_are_not_reported() -> None:
     broken = Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", "")
-    assert told(*[[broken, STILL]] * 10, [STILL]) == ["new"]
+    assert alerts_after(*[[broken, STUCK]] * 10, [STUCK]) == ["new"]
 
 
-def test_a_problem_that_ended_while_the_webhook_was_down() -> None:
+def test_a_resolution_quotes_the_alert_that_could_not_be_delivered() -> None:
     result = update_incidents({}, [DEAD], 0.0)
     for _ in range(CHECKS_TO_RESOLVE + 1):
         result = update_incidents(result.incidents, [], 0.0)
     assert "no alert could be delivered: dead letters" in AlertMessage([], result.resolved).text()
 
 
-def test_the_text_of_users_stays_text() -> None:
+def test_mentions_links_and_headers_in_a_problem_are_escaped() -> None:
     text = "<!channel> @here [a](https://example.org) \x1b[2J\nBcc: x =?utf-8?q?a=0Ab?="
     message = AlertMessage([Alert(replace(DEAD, subject=text, error=text))])
     for syntax in ("<", "@here", "](", "\x1b", "\nBcc"):
@@ -348,7 +364,7 @@ def test_the_text_of_users_stays_text() -> None:
 
 
 @pytest.mark.medium
-def test_it_can_be_a_mail() -> None:
+def test_an_alert_by_mail_has_a_subject_and_advice() -> None:
     with MailServer() as server:
         send(f"smtp://127.0.0.1:{server.port}/ops@example.com", MESSAGE)
     (mail,) = server.received
@@ -378,16 +394,16 @@ def test_only_a_mail_server_with_a_valid_certificate_gets_the_password(
     assert (len(from_start.received), len(later.received)) == (1, 1)
 
 
-@pytest.mark.parametrize("wrong", ["hunter2@example.com", "smtp://hunter2.example.com", "file:///etc/hunter2"])
-def test_a_wrong_address_is_refused_and_not_quoted(monkeypatch: pytest.MonkeyPatch, wrong: str) -> None:
-    monkeypatch.setenv("POSTROOM_ALERTS", wrong)
+@pytest.mark.parametrize("url", ["hunter2@example.com", "smtp://hunter2.example.com", "file:///etc/hunter2"])
+def test_a_wrong_address_is_refused_and_not_quoted(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+    monkeypatch.setenv("POSTROOM_ALERTS", url)
     with pytest.raises(SettingsError, match=r"alerts from environment .* must be a webhook") as refused:
         settings()
-    assert wrong not in str(refused.value)
+    assert url not in str(refused.value)
 
 
-@pytest.mark.parametrize("wrong", ["/queues/", "https://", "https://example.com/?token=1", "https://example.com/\nx"])
-def test_the_dashboard_needs_a_whole_address(monkeypatch: pytest.MonkeyPatch, wrong: str) -> None:
-    monkeypatch.setenv("POSTROOM_DASHBOARD_URL", wrong)
+@pytest.mark.parametrize("url", ["/queues/", "https://", "https://example.com/?token=1", "https://example.com/\nx"])
+def test_the_dashboard_needs_a_whole_address(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+    monkeypatch.setenv("POSTROOM_DASHBOARD_URL", url)
     with pytest.raises(SettingsError, match="must be the address of the dashboard's first page"):
         settings()

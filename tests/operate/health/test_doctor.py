@@ -1,4 +1,4 @@
-"""``doctor``: healthy and ill set-ups."""
+"""``postroom doctor`` passes a healthy set-up, and names each fault with its remedy."""
 
 import json
 import signal
@@ -13,61 +13,63 @@ from tests.project import Project, eventually
 TEAM_7 = '{"email":"ada@example.com","team":7}'
 
 
-def _findings(project: Project, *words: str, status: int) -> list[dict[str, Any]]:
+def _run_doctor(project: Project, *words: str, status: int) -> list[dict[str, Any]]:
     result = project.command("doctor", "--json", *words)
     assert result.err == ""
     assert result.status == status, result
     return [json.loads(line) for line in result.out.splitlines()]
 
 
-def _about(findings: list[dict[str, Any]], text: str) -> dict[str, Any]:
+def _finding_with(findings: list[dict[str, Any]], text: str) -> dict[str, Any]:
     return next(finding for finding in findings if text in f"{finding['about']}: {finding['what']}")
 
 
 @pytest.mark.medium
-def test_a_healthy_set_up(project: Project) -> None:
+def test_a_healthy_set_up_passes(project: Project) -> None:
     project.ok("declare", project.idle)
     process = project.start("process_queue", "--all")
     try:
         # Before the consumer has made its queue, RabbitMQ has none to tell of.
         eventually(lambda: '"consumers":1' in project.command("queues", project.invites, "--json").out, process)
-        findings = _findings(project, status=0)
+        findings = _run_doctor(project, status=0)
         process.terminate()
         process.communicate(timeout=PATIENCE)
     finally:
         process.kill()
-    assert _about(findings, project.invites)["level"] == "ok"
-    assert "no job or handler" in _about(findings, project.idle)["what"]
-    (speed,) = [each for each in findings if "answered in" in each["what"] or "s to answer" in each["what"]]
+    assert _finding_with(findings, project.invites)["level"] == "ok"
+    assert "no job or handler" in _finding_with(findings, project.idle)["what"]
+    (speed,) = [
+        finding for finding in findings if "answered in" in finding["what"] or "s to answer" in finding["what"]
+    ]
     assert speed["level"] == ("ok" if "answered in" in speed["what"] else "warning")  # a busy machine is slow
-    assert "environment (POSTROOM_BROKER)" in _about(findings, "broker = ")["what"]
+    assert "environment (POSTROOM_BROKER)" in _finding_with(findings, "broker = ")["what"]
     if project.broker.startswith("sqlite"):
-        assert "is sound" in _about(findings, "postroom.db is")["what"]
+        assert "is sound" in _finding_with(findings, "postroom.db is")["what"]
     elif project.broker.startswith("postgresql"):
-        assert "has them" in _about(findings, "tables:")["what"]
+        assert "has them" in _finding_with(findings, "tables:")["what"]
     else:
-        assert "RabbitMQ 3." in _about(findings, "host 127.0.0.1")["what"] or "RabbitMQ 4." in str(findings)
+        assert "RabbitMQ 3." in _finding_with(findings, "host 127.0.0.1")["what"] or "RabbitMQ 4." in str(findings)
         assert "guest:guest" not in str(findings)
-        assert "password" in _about(findings, "is in its URL")["what"]
+        assert "password" in _finding_with(findings, "is in its URL")["what"]
 
 
 @pytest.mark.medium
-def test_what_needs_a_hand_is_named_with_its_remedy(project: Project) -> None:
+def test_each_problem_of_a_queue_is_named_with_its_remedy(project: Project) -> None:
     project.ok("declare", project.idle)
     project.bury(13)
     project.ok("publish", project.invites, TEAM_7)
-    findings = _findings(project, status=1)
-    unconsumed = _about(findings, "no worker serves")
+    findings = _run_doctor(project, status=1)
+    unconsumed = _finding_with(findings, "no worker serves")
     assert unconsumed["level"] == "problem"
     assert unconsumed["mend"] == f"postroom worker {project.invites}"
-    assert _about(findings, "1 dead letter")["mend"] == f"postroom dead list {project.invites}"
+    assert _finding_with(findings, "1 dead letter")["mend"] == f"postroom dead list {project.invites}"
     project.ok("pause", project.invites)
-    findings = _findings(project, status=0)
-    assert _about(findings, "is paused")["mend"] == f"postroom resume {project.invites}"
+    findings = _run_doctor(project, status=0)
+    assert _finding_with(findings, "is paused")["mend"] == f"postroom resume {project.invites}"
 
 
 @pytest.mark.medium
-def test_a_new_queue_whose_worker_cannot_start(local: Project) -> None:
+def test_a_worker_that_cannot_start_is_reported_with_its_error(local: Project) -> None:
     (local.folder / "broken.py").write_text("""
 from postroom import Worker, assign_queue
 
@@ -80,63 +82,65 @@ class Loads(Worker):
     process = local.start("process_queue", "--all")
     try:
         eventually(lambda: "does not start: RuntimeError: no model file" in local.command("doctor").out, process)
-        found = _about(_findings(local, status=1), "no model file")
-        assert found["about"] == "queue models"
-        assert found["level"] == "problem"
+        finding = _finding_with(_run_doctor(local, status=1), "no model file")
+        assert finding["about"] == "queue models"
+        assert finding["level"] == "problem"
     finally:
         process.kill()
         process.communicate()
 
 
 @pytest.mark.slow
-def test_a_consumer_that_does_not_answer(local: Project) -> None:
+def test_a_consumer_that_does_not_answer_is_reported(local: Project) -> None:
     process = local.start("process_queue", "--queue", local.invites)
     try:
         eventually(lambda: local.look(local.invites).consumers == 1, process)
         process.send_signal(signal.SIGSTOP)
-        found = _about(_findings(local, status=1), "0 of 1 worker answered")
-        assert found["mend"] == f"postroom check worker {local.invites}"
+        finding = _finding_with(_run_doctor(local, status=1), "0 of 1 worker answered")
+        assert finding["mend"] == f"postroom check worker {local.invites}"
     finally:
         process.kill()
         process.communicate()
 
 
-def test_a_broker_that_cannot_be_reached(local: Project) -> None:
-    findings = _findings(local, "--broker", "amqp://u:hushhush@127.0.0.1:1/x", status=1)
-    assert "Connection refused" in _about(findings, "host 127.0.0.1:1")["what"]
+def test_an_unreachable_broker_is_reported_without_its_password(local: Project) -> None:
+    findings = _run_doctor(local, "--broker", "amqp://u:hushhush@127.0.0.1:1/x", status=1)
+    assert "Connection refused" in _finding_with(findings, "host 127.0.0.1:1")["what"]
     assert "hushhush" not in str(findings)
 
 
-def test_an_application_that_cannot_be_imported(local: Project) -> None:
+def test_an_import_error_of_the_application_is_reported(local: Project) -> None:
     (local.folder / "broken.py").write_text("1 / 0")
-    findings = _findings(local, "--app", "broken", status=1)
+    findings = _run_doctor(local, "--app", "broken", status=1)
     assert "ZeroDivisionError" in findings[-1]["what"]
 
 
 @pytest.mark.medium
-def test_a_payload_type_that_no_json_becomes(local: Project) -> None:
+def test_a_payload_type_that_cannot_be_decoded_is_reported(local: Project) -> None:
     local.ok("publish", local.idle, "1")
     declaration = "from socket import socket\nfrom postroom import Queue\nQueue('scans', list[socket])\n"
     (local.folder / "archive.py").write_text(declaration)
-    found = _about(_findings(local, "--app", "archive", status=1), "queue scans: the payload[…] is a socket")
-    assert found["mend"] == "change its payload type"
+    finding = _finding_with(
+        _run_doctor(local, "--app", "archive", status=1), "queue scans: the payload[…] is a socket"
+    )
+    assert finding["mend"] == "change its payload type"
 
 
-def test_looking_makes_no_file(local: Project) -> None:
-    findings = _findings(local, status=0)
+def test_the_doctor_does_not_create_the_database_file(local: Project) -> None:
+    findings = _run_doctor(local, status=0)
     assert "does not exist yet, so no worker uses it and no queue was checked" in findings[-1]["what"]
     assert findings[-1]["level"] == "warning"
     assert not list(local.folder.glob("*.db*"))
 
 
-def test_a_broker_that_depends_on_the_current_folder(local: Project) -> None:
+def test_a_broker_that_depends_on_the_current_folder_is_a_warning(local: Project) -> None:
     del local.environment["POSTROOM_BROKER"]
-    findings = _findings(local, status=0)
-    assert "another folder uses another file" in _about(findings, "no setting names the broker")["what"]
+    findings = _run_doctor(local, status=0)
+    assert "another folder uses another file" in _finding_with(findings, "no setting names the broker")["what"]
 
 
 @pytest.mark.medium
-def test_a_damaged_file(local: Project) -> None:
+def test_a_damaged_database_file_is_reported(local: Project) -> None:
     for _ in range(3):
         local.ok("publish", local.invites, json.dumps({"email": "x" * 20000, "team": 1}))
     local.ok("peek", local.invites)
@@ -145,11 +149,11 @@ def test_a_damaged_file(local: Project) -> None:
     middle = len(data) // 2 // 4096 * 4096
     data[middle : middle + 8192] = b"\xa5" * 8192
     file.write_bytes(data)
-    findings = _findings(local, status=1)
-    assert "damaged" in _about(findings, "postroom.db is")["what"]
+    findings = _run_doctor(local, status=1)
+    assert "damaged" in _finding_with(findings, "postroom.db is")["what"]
 
 
-def test_a_file_and_secrets_for_everyone(local: Project) -> None:
+def test_files_that_every_user_may_read_are_warnings(local: Project) -> None:
     local.ok("publish", local.invites, TEAM_7)
     local.ok("purge_queue", local.invites, "--yes")
     (local.folder / "postroom.db").chmod(0o666)
@@ -157,13 +161,13 @@ def test_a_file_and_secrets_for_everyone(local: Project) -> None:
     secrets.write_text("[secrets]\nrabbitmq_password = hushhush\n")
     secrets.chmod(0o644)
     local.environment["POSTROOM_SECRETS"] = str(secrets)
-    findings = _findings(local, status=0)
-    assert _about(findings, "every user of this machine")["level"] == "warning"
-    assert _about(findings, "every user may read the secrets")["mend"] == f"chmod o= {secrets}"
+    findings = _run_doctor(local, status=0)
+    assert _finding_with(findings, "every user of this machine")["level"] == "warning"
+    assert _finding_with(findings, "every user may read the secrets")["mend"] == f"chmod o= {secrets}"
     assert "hushhush" not in str(findings)
 
 
-def test_a_person_reads_it_in_lines(local: Project) -> None:
+def test_the_text_output_begins_with_the_versions_and_omits_unused_settings(local: Project) -> None:
     result = local.command("doctor")
     assert result.out.startswith("ok       versions: Postroom ")
     assert "live_url" not in result.out, "there are no live events"
@@ -171,7 +175,7 @@ def test_a_person_reads_it_in_lines(local: Project) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("greeting", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", b"AMQP\x00\x01\x00\x00"])
-def test_a_port_where_something_else_answers(greeting: bytes, tmp_path: Path) -> None:
+def test_a_port_that_speaks_another_protocol_is_a_problem(greeting: bytes, tmp_path: Path) -> None:
     import socketserver
     import threading
 
@@ -192,6 +196,6 @@ def test_a_port_where_something_else_answers(greeting: bytes, tmp_path: Path) ->
 def test_it_does_not_print_the_secret_that_signs_tokens(local: Project) -> None:
     """In Django that is the SECRET_KEY."""
     local.environment["POSTROOM_LIVE_SECRET"] = "nobody may know this secret, nobody"
-    said = local.command("doctor")
-    assert "live_secret = ***" in said.out
-    assert "nobody may know" not in said.out + said.err
+    result = local.command("doctor")
+    assert "live_secret = ***" in result.out
+    assert "nobody may know" not in result.out + result.err

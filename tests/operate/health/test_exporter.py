@@ -26,8 +26,8 @@ from testbed.waiting import PATIENCE
 @pytest.fixture
 def broker(tmp_path):
     previous = runtime.swap(runtime.current().copy())
-    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as its:
-        yield its
+    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as broker:
+        yield broker
     runtime.swap(previous)
 
 

@@ -20,7 +20,7 @@ def _own_queues() -> Iterator[None]:
     runtime.swap(snapshot)
 
 
-def test_the_figures_of_queues(postroom: Room) -> None:
+def test_queue_figures_counts_the_jobs_of_all_or_named_queues(postroom: Room) -> None:
     orders: Queue[int] = Queue("orders")
     Queue("unused")
     queue_json_publish_many(orders, [1, 2])
@@ -53,7 +53,7 @@ def test_the_workers_name_the_queues_that_the_broker_cannot_list(
     assert list(queue_figures()) == ["mail", "orders"]
 
 
-def test_no_number_is_made_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_queue_that_does_not_answer_raises_instead_of_looking_empty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("postroom.operate.health.figures.broker", lambda: PatchyBroker("memory://patchy"))
     assert queue_figures("there", "missing")["missing"].ready == 0
     with pytest.raises(BrokerError, match="no answer within 10 seconds"):

@@ -22,8 +22,8 @@ from tests.operate.health.patchy_broker import PatchyBroker
 
 
 def test_one_silent_queue_does_not_hide_the_others() -> None:
-    found = {state.queue: state for state in list_queues(PatchyBroker("memory://patchy"), [], []).queues}
-    missing, silent, there = found["missing"], found["silent"], found["there"]
+    by_queue = {state.queue: state for state in list_queues(PatchyBroker("memory://patchy"), [], []).queues}
+    missing, silent, there = by_queue["missing"], by_queue["silent"], by_queue["there"]
     assert there.figures is not None
     assert _format_row(missing, summarize_queue(missing), CheckThresholds())[-1] == "not created yet"
     assert missing.error is None
@@ -38,49 +38,49 @@ def test_a_wrong_name_is_an_error() -> None:
 def test_events_for_a_stream_wait_in_the_outbox() -> None:
     """The broker must not be asked for a queue of that name: RabbitMQ's answer would be that it has to be deleted."""
 
-    class Strict(PatchyBroker):
+    class StreamRefusingBroker(PatchyBroker):
         def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
             assert "live.stream" not in queues
             return super().all_figures(queues, age)
 
-    broker = Strict("memory://strict")
+    broker = StreamRefusingBroker("memory://strict")
     outbox = OutboxState("default", {"live.stream": OutboxBacklog("live.stream", 2, time.time())})
     for names in ([], ["live.stream"]):
-        listed = list_queues(broker, names, [outbox])
-        (stream,) = [state for state in listed.queues if state.queue == "live.stream"]
+        listing = list_queues(broker, names, [outbox])
+        (stream,) = [state for state in listing.queues if state.queue == "live.stream"]
         assert stream.outbox is not None
         assert stream.outbox.depth == 2
         assert _format_row(stream, summarize_queue(stream), CheckThresholds())[-1] == "a stream"
-        assert "live.stream" not in [problem.queue for problem in ProblemFinder(broker).find_in_queues(listed)]
+        assert "live.stream" not in [problem.queue for problem in ProblemFinder(broker).find_in_queues(listing)]
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "message"),
     [("live.stream", "the name of a stream"), ("jobs.dead", "the dead letters of the queue 'jobs'")],
 )
-def test_what_is_no_queue_is_not_asked_for_as_one(name: str, said: str) -> None:
+def test_names_of_streams_and_dead_letters_are_refused_as_queues(name: str, message: str) -> None:
     """RabbitMQ would answer that it is declared otherwise, and has to be deleted."""
 
-    class Unlisted(MemoryBroker):
+    class NonListingBroker(MemoryBroker):
         lists_queues = False
 
-    with pytest.raises(UnknownQueue, match=said):
-        list_queues(Unlisted("memory://unlisted"), [name], [])
+    with pytest.raises(UnknownQueue, match=message):
+        list_queues(NonListingBroker("memory://unlisted"), [name], [])
 
 
-class Silenced(MemoryBroker):
+class BrokerWithoutReports(MemoryBroker):
     """Its queue has a consumer, which nobody can ask."""
 
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
-        found = super().all_figures(queues)
-        return {queue: structs.replace(figures, consumers=1, ready=3) for queue, figures in found.items()}
+        by_queue = super().all_figures(queues)
+        return {queue: structs.replace(figures, consumers=1, ready=3) for queue, figures in by_queue.items()}
 
     def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[ConsumerReport]:
         raise BrokerError("RabbitMQ is low on memory")
 
 
 def test_consumers_that_cannot_be_asked_are_one_problem_with_its_reason() -> None:
-    broker = Silenced("memory://silenced")
+    broker = BrokerWithoutReports("memory://silenced")
     broker.declare("jobs")
     (problem,) = ProblemFinder(broker).find_in_queues(list_queues(broker, ["jobs"], []))
     assert (problem.subject, problem.what, problem.level) == (

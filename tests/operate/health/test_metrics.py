@@ -27,30 +27,32 @@ def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
         url = f"sqlite:///{tmp_path}/postroom.db"
     else:
         url = request.getfixturevalue("rabbit_node").add_vhost(tmp_path.name)
-    its = Stage(tmp_path, url)
-    yield its
-    its.end()
+    stage = Stage(tmp_path, url)
+    yield stage
+    stage.end()
 
 
 @pytest.fixture
-def reading(stage: Stage) -> Iterator[Callable[[], MetricsReader]]:
+def start_reader(stage: Stage) -> Iterator[Callable[[], MetricsReader]]:
     """Starts a reader, as in another process."""
-    opened = []
+    readers = []
 
     def read() -> MetricsReader:
-        opened.append(MetricsReader(connect(stage.url)))
-        assert opened[-1].wait(PATIENCE)
-        return opened[-1]
+        readers.append(MetricsReader(connect(stage.url)))
+        assert readers[-1].wait(PATIENCE)
+        return readers[-1]
 
     yield read
-    for each in opened:
-        each.close()
+    for reader in readers:
+        reader.close()
 
 
 @pytest.mark.medium
-def test_every_attempt_counts_once_over_two_consumers(stage: Stage, reading: Callable[[], MetricsReader]) -> None:
+def test_every_attempt_counts_once_over_two_consumers(
+    stage: Stage, start_reader: Callable[[], MetricsReader]
+) -> None:
     """A reader that was there from the beginning has the same numbers as one that comes later."""
-    early = reading()
+    early = start_reader()
     assert early.today() == {}
     stage.publish("plain", *[{"n": n} for n in range(40)])
     stage.publish("plain", {"do": "drop"})
@@ -61,7 +63,7 @@ def test_every_attempt_counts_once_over_two_consumers(stage: Stage, reading: Cal
     stage.until(lambda: stage.broker.figures("plain").consumers == 2)
     for consumer in consumers:
         assert stage.stop(consumer) == 0
-    later = reading()
+    later = start_reader()
     counts = later.today()["plain"]
     assert (counts.consumed, counts.failed, counts.buried, counts.dropped, counts.died) == (40, 2, 2, 1, 0)
     assert counts.started >= 2
@@ -73,16 +75,16 @@ def test_every_attempt_counts_once_over_two_consumers(stage: Stage, reading: Cal
     assert (len(later.last_hour("plain")), len(later.last_day("plain"))) == (60, 96)
 
 
-def test_an_entry_that_cannot_be_read_and_one_of_the_day_before(
+def test_unreadable_and_outdated_records_are_not_counted(
     stage: Stage,
-    reading: Callable[[], MetricsReader],
+    start_reader: Callable[[], MetricsReader],
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     record = metrics_records.MetricsRecord("host", 1, time.time(), {"plain": metrics_records.Counts(5)})
     for body in (b'{"from": "the future"}', msgspec.json.encode(record)):
         stage.broker.publish(metrics_records.METRICS, [Message(new_id(), body, {}, time.time())], 0, PATIENCE)
-    history = reading()
+    history = start_reader()
     assert sum(step.consumed for step in history.last_day("plain")) == 5
     assert "metrics.stream has entries that this version of Postroom cannot read" in caplog.text
     tomorrow = time.time() + 86400
@@ -92,49 +94,51 @@ def test_an_entry_that_cannot_be_read_and_one_of_the_day_before(
 
 
 def test_the_wait_of_an_event_that_limits_have_put_off_counts() -> None:
-    its = metrics.Metrics()
+    collector = metrics.Metrics()
 
     def consume(headers: Headers) -> None:
-        its.consumed([Delivery("q", Message(new_id(), b"{}", headers, time.time() - 50), 0, None)], 0.1)
+        collector.consumed([Delivery("q", Message(new_id(), b"{}", headers, time.time() - 50), 0, None)], 0.1)
 
     consume(h.rescheduled(h.rescheduled({}, put_off=1), put_off=2))
-    assert its.counts["q"].waited == pytest.approx(50, abs=1)
+    assert collector.counts["q"].waited == pytest.approx(50, abs=1)
     consume(h.rescheduled({}, attempts=1))
     consume(h.for_requeue(h.rescheduled({}, put_off=1)))
-    assert sum(its.counts["q"].waits) == 1
+    assert sum(collector.counts["q"].waits) == 1
 
 
-def test_percentiles_of_new_and_released_records() -> None:
+def test_percentiles_use_coarse_buckets_for_records_without_timings() -> None:
     class ReleasedRecord(msgspec.Struct):
         host: str
         pid: int
         at: float
         queues: dict[str, metrics_records.Counts]
 
-    its, event = metrics.Metrics(), Delivery("q", Message(new_id(), b"{}", {}, time.time()), 0, None)
+    collector, event = metrics.Metrics(), Delivery("q", Message(new_id(), b"{}", {}, time.time()), 0, None)
     for number, seconds in ((90, 0.04), (9, 1.2), (1, 5000.0)):
-        its.consumed([event] * number, seconds)
-    new = msgspec.json.encode(its.take_counts({"q": metrics_records.BacklogSample(3)}))
+        collector.consumed([event] * number, seconds)
+    new = msgspec.json.encode(collector.take_counts({"q": metrics_records.BacklogSample(3)}))
     released = msgspec.json.encode(msgspec.json.decode(new, type=ReleasedRecord))
     for body, bounds in ((new, [0.05, 1.5]), (released, [0.1, 3.0])):
         record = msgspec.json.decode(body, type=metrics_records.MetricsRecord)
         durations = Interval.from_counts(record.queues["q"], record.timings.get("q")).durations
-        assert [percentile(durations, each) for each in (50, 99, 100)] == [*bounds, float("inf")]
+        assert [percentile(durations, percent) for percent in (50, 99, 100)] == [*bounds, float("inf")]
 
 
 def test_a_consumer_that_ends_no_event_records_its_backlog(
-    stage: Stage, reading: Callable[[], MetricsReader], monkeypatch: pytest.MonkeyPatch
+    stage: Stage, start_reader: Callable[[], MetricsReader], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
     stage.publish("plain", *[{"n": n} for n in range(7)])
-    stuck, history = ConsumerReport("consumer", "plain", 99, 1, None, 0, 0, 2, None, None), reading()
+    stuck, history = ConsumerReport("consumer", "plain", 99, 1, None, 0, 0, 2, None, None), start_reader()
 
     async def write() -> None:
-        writing = asyncio.create_task(metrics.MetricsWriter(stage.broker, metrics.Metrics(), lambda: [stuck]).run())
+        writer_task = asyncio.create_task(
+            metrics.MetricsWriter(stage.broker, metrics.Metrics(), lambda: [stuck]).run()
+        )
         async with asyncio.timeout(PATIENCE):
             while not any(history.backlog("plain")):
                 await asyncio.sleep(0.01)
-        writing.cancel()
+        writer_task.cancel()
 
     asyncio.run(write())
     assert set(history.backlog("plain")) == set(history.backlog("plain", day=True)) == {None, 9}
@@ -145,47 +149,51 @@ def test_a_consumer_that_ends_no_event_records_its_backlog(
 def test_the_events_of_a_running_batch_are_not_prefetched(stage: Stage) -> None:
     stage.publish("batch", *[{"do": "swallow"}] * 3)
     stage.consumer("--queue", "batch")
-    stage.until(lambda: [(its.started, its.prefetched) for its in stage.broker.reports({"batch": 1}, 5)] == [(3, 0)])
+    stage.until(
+        lambda: [(report.started, report.prefetched) for report in stage.broker.reports({"batch": 1}, 5)] == [(3, 0)]
+    )
 
 
 def test_an_idle_consumer_writes_no_record() -> None:
     assert metrics.Metrics().take_counts({"q": metrics_records.BacklogSample()}) is None
 
 
-class Away(MemoryBroker):
-    """Publishes nothing until it is ``back``."""
+class UnavailableBroker(MemoryBroker):
+    """Refuses to publish until ``is_available`` is set."""
 
-    back = False
+    is_available = False
 
     def __init__(self) -> None:
         super().__init__(f"memory://{new_id()}")
         self.records: list[metrics_records.MetricsRecord] = []
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
-        if not self.back:
+        if not self.is_available:
             raise NotPublished("it is away")
         if queue == metrics_records.METRICS:
-            self.records += [msgspec.json.decode(each.body, type=metrics_records.MetricsRecord) for each in messages]
+            self.records += [
+                msgspec.json.decode(message.body, type=metrics_records.MetricsRecord) for message in messages
+            ]
 
 
 def test_nothing_is_lost_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
     """One record waits, and what comes later is counted for the next one."""
     monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
-    broker, its = Away(), metrics.Metrics()
+    broker, collector = UnavailableBroker(), metrics.Metrics()
     events = [Delivery("q", Message(new_id(), b"{}", {}, time.time()), 0, None) for _ in range(3)]
 
     async def consume() -> None:
-        writer = metrics.MetricsWriter(broker, its)
-        writing = asyncio.create_task(writer.run())
+        writer = metrics.MetricsWriter(broker, collector)
+        writer_task = asyncio.create_task(writer.run())
         async with asyncio.timeout(PATIENCE):
-            its.consumed(events[:1], 0.002)
-            while its.counts:
+            collector.consumed(events[:1], 0.002)
+            while collector.counts:
                 await asyncio.sleep(0.01)
-            its.consumed(events[1:], 0.002)
-            broker.back = True
+            collector.consumed(events[1:], 0.002)
+            broker.is_available = True
             while not broker.records:
                 await asyncio.sleep(0.01)
-        writing.cancel()
+        writer_task.cancel()
         await writer.finish()
 
     asyncio.run(consume())
@@ -195,16 +203,16 @@ def test_nothing_is_lost_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatc
 def test_an_idle_worker_reports_that_it_lives_and_that_it_stops(monkeypatch):
     monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
     monkeypatch.setattr(metrics, "HEARTBEAT_INTERVAL", 0.05)
-    broker = Away()
-    broker.back = True
+    broker = UnavailableBroker()
+    broker.is_available = True
 
     async def idle():
         writer = metrics.MetricsWriter(broker, metrics.Metrics())
-        writing = asyncio.create_task(writer.run())
+        writer_task = asyncio.create_task(writer.run())
         async with asyncio.timeout(PATIENCE):
             while not broker.records:
                 await asyncio.sleep(0.01)
-        writing.cancel()
+        writer_task.cancel()
         await writer.finish()
 
     asyncio.run(idle())
@@ -212,10 +220,10 @@ def test_an_idle_worker_reports_that_it_lives_and_that_it_stops(monkeypatch):
 
 
 def test_an_executor_of_many_queues_counts_only_for_a_few():
-    collected, served = metrics.Metrics(), tuple(f"job{number}" for number in range(1000))
-    collected.died[served] += 1
-    collected.not_consumed(Delivery("job500", Message(new_id(), b"{}", {}, time.time()), 0, None), "failed")
-    record = collected.take_counts()
+    collector, served = metrics.Metrics(), tuple(f"job{number}" for number in range(1000))
+    collector.died[served] += 1
+    collector.not_consumed(Delivery("job500", Message(new_id(), b"{}", {}, time.time()), 0, None), "failed")
+    record = collector.take_counts()
     assert {queue: counts.died for queue, counts in record.queues.items()} == dict.fromkeys(
         [*served[: metrics.ALWAYS_COUNTED], "job500"], 1
     )
@@ -223,38 +231,38 @@ def test_an_executor_of_many_queues_counts_only_for_a_few():
 
 def test_a_large_record_does_not_delay_the_next(monkeypatch):
     monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
-    broker, collected = Away(), metrics.Metrics()
-    broker.back = True
+    broker, collector = UnavailableBroker(), metrics.Metrics()
+    broker.is_available = True
 
     async def consume():
-        writing = asyncio.create_task(metrics.MetricsWriter(broker, collected).run())
+        writer_task = asyncio.create_task(metrics.MetricsWriter(broker, collector).run())
         async with asyncio.timeout(PATIENCE):
             for minute in range(2):
-                collected.minute = 0  # The next minute has begun.
+                collector.minute = 0  # The next minute has begun.
                 for number in range(300):
-                    collected.consumed([Delivery(f"job{number}", Message(new_id(), b"{}", {}, 0.0), 0, None)], 0.1)
+                    collector.consumed([Delivery(f"job{number}", Message(new_id(), b"{}", {}, 0.0), 0, None)], 0.1)
                 while len(broker.records) <= minute:
                     await asyncio.sleep(0.01)
-        writing.cancel()
+        writer_task.cancel()
 
     asyncio.run(consume())
     assert [len(record.queues) for record in broker.records] == [300, 300]
 
 
 @pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
-def test_records_with_and_without_timings_add_up(stage, reading):
+def test_records_with_and_without_timings_add_up(stage, start_reader):
     now = time.time()
     messages = []
     for age in (7200, 120):
         for pid in range(3):
-            collected = metrics.Metrics()
-            collected.consumed([Delivery("q", Message(new_id(), b"{}", {}, now), 0, None)] * 2, 0.04)
-            record = msgspec.structs.replace(collected.take_counts(now=now - age), pid=pid, release="v1")
+            collector = metrics.Metrics()
+            collector.consumed([Delivery("q", Message(new_id(), b"{}", {}, now), 0, None)] * 2, 0.04)
+            record = msgspec.structs.replace(collector.take_counts(now=now - age), pid=pid, release="v1")
             if pid == 1:
                 record.timings = {}
             messages.append(Message(new_id(), msgspec.json.encode(record), {}, now))
     stage.broker.publish(metrics_records.METRICS, messages, 0, PATIENCE)
-    history = reading()
+    history = start_reader()
     for queue in ("q", ALL_QUEUES):
         day = Interval.combined(history.last_day(queue))
         durations = {metrics_records.FINE_BOUNDS[bucket]: events for bucket, events in day.durations.items()}

@@ -24,7 +24,7 @@ from tests.project import Project, eventually
 
 @pytest.mark.slow
 @pytest.mark.parametrize("project", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
-def test_from_start_to_end(project: Project) -> None:
+def test_the_checks_follow_a_consumer_that_starts_fails_pauses_and_hangs(project: Project) -> None:
     invites = project.invites
     result = check(project, "consumers")
     assert result.status == 2
@@ -66,20 +66,20 @@ def test_from_start_to_end(project: Project) -> None:
 
 
 @pytest.mark.medium
-def test_a_consumer_with_a_tmp_of_its_own(local: Project) -> None:
+def test_a_consumer_with_a_private_tmp_folder_answers(local: Project) -> None:
     """As under systemd's PrivateTmp, or in another container."""
-    usual = local.environment
-    with tempfile.TemporaryDirectory() as theirs:
-        local.environment = {**usual, "TMPDIR": theirs}
+    usual_environment = local.environment
+    with tempfile.TemporaryDirectory() as private_tmp:
+        local.environment = {**usual_environment, "TMPDIR": private_tmp}
         with consuming(local) as consumer:
-            local.environment = usual
-            for made in Path(theirs).glob("postroom-*"):
-                shutil.rmtree(made)
+            local.environment = usual_environment
+            for folder in Path(private_tmp).glob("postroom-*"):
+                shutil.rmtree(folder)
             eventually(lambda: check(local, "worker", local.invites).status == 0, consumer)
 
 
 @pytest.mark.slow
-def test_a_worker_that_hangs_and_a_consumer_that_stops(project: Project) -> None:
+def test_a_hanging_job_is_reported_and_so_is_its_stopping_worker(project: Project) -> None:
     workers = project.folder / "shop" / "workers.py"
     hangs = """import time
 
@@ -98,10 +98,10 @@ def hang():
     consumer = project.start("process_queue", "--queue", invites, "--grace", str(PATIENCE), "--kill-after", "600")
     try:
         eventually(lambda: check(project, "worker").status == 1, consumer)
-        said = check(project, "worker").out
-        assert re.search(rf"{event} has run for \d+ s of its 1 s, in consumer {invites} .*\[long-running\]", said)
-        assert re.search(r"next: .*postroom running ", said)
-        assert re.search(rf"'{invites} running'=(?!0s)\d", said)
+        output = check(project, "worker").out
+        assert re.search(rf"{event} has run for \d+ s of its 1 s, in consumer {invites} .*\[long-running\]", output)
+        assert re.search(r"next: .*postroom running ", output)
+        assert re.search(rf"'{invites} running'=(?!0s)\d", output)
         figures = project.figures(invites)
         assert figures["in_hand"] == 1
         assert figures["running"]["event"] == event
@@ -122,7 +122,7 @@ def hang():
 
 
 @pytest.mark.medium
-def test_a_worker_that_always_fails(local: Project) -> None:
+def test_a_queue_whose_jobs_all_fail_is_critical_until_one_succeeds(local: Project) -> None:
     local.retry_after_an_hour()
     invites = local.invites
     with consuming(local) as consumer:
@@ -131,8 +131,8 @@ def test_a_worker_that_always_fails(local: Project) -> None:
         assert check(local, "queues").status == 0
         publish(local, 13, 13)
         eventually(lambda: local.look(invites).delayed == 4, consumer)
-        for what in ("queues", "worker"):
-            result = check(local, what)
+        for check_name in ("queues", "worker"):
+            result = check(local, check_name)
             assert result.status == 2
             assert "every job fails" in result.out
             assert "the latest with ValueError; most frequent error: ValueError: no team" in result.out
@@ -146,14 +146,14 @@ def test_a_worker_that_always_fails(local: Project) -> None:
 
 
 @pytest.mark.medium
-def test_events_that_need_newer_code(local: Project) -> None:
+def test_events_that_need_newer_code_are_a_warning(local: Project) -> None:
     invites = local.invites
     with consuming(local) as consumer:
         newer = Message(new_id(), b'{"address": "a@example.com"}', {h.VERSION: 2}, time.time())
         connect(local.broker).publish(invites, [newer], 0, PATIENCE)
         eventually(lambda: local.look(invites).delayed == 1, consumer)
-        for what in ("queues", "worker"):
-            result = check(local, what)
+        for check_name in ("queues", "worker"):
+            result = check(local, check_name)
             assert result.status == 1
             assert "has removed or moved their function [needs-newer-code]" in result.out
         assert "JOBS WAIT FOR NEWER CODE" in local.ok("queues", invites)
@@ -162,7 +162,7 @@ def test_events_that_need_newer_code(local: Project) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("project", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
-def test_a_backlog_and_a_stuck_worker(project: Project) -> None:
+def test_thresholds_decide_when_a_queue_has_a_backlog_or_is_stuck(project: Project) -> None:
     """A worker that does one event a second, and then one for a minute."""
     workers = project.folder / "shop" / "workers.py"
     workers.write_text(
@@ -196,10 +196,10 @@ def test_a_backlog_and_a_stuck_worker(project: Project) -> None:
 
 
 @pytest.mark.medium
-def test_no_broker(local: Project) -> None:
+def test_an_unreachable_broker_is_critical_and_its_password_is_hidden(local: Project) -> None:
     local.environment["POSTROOM_BROKER"] = "amqp://guest:hushhush@127.0.0.1:1/%2F"
-    for what in ("consumers", "queues", "worker"):
-        result = check(local, what)
+    for check_name in ("consumers", "queues", "worker"):
+        result = check(local, check_name)
         assert result.status == 2
         assert local.invites in result.out
         assert "127.0.0.1:1" in result.out
@@ -208,7 +208,7 @@ def test_no_broker(local: Project) -> None:
 
 
 @pytest.mark.medium
-def test_what_is_not_known(local: Project) -> None:
+def test_a_wrong_queue_application_or_setting_gives_the_status_unknown(local: Project) -> None:
     assert "[cannot-check]" in check(local, "queues", "nonesuch").out
     local.environment["POSTROOM_APP"] = "nonesuch"
     result = check(local, "queues")
@@ -230,7 +230,7 @@ def test_nagios_gets_the_performance_data_from_the_state_file(local: Project, tm
 
 
 @pytest.mark.medium
-def test_the_state_file(local: Project, tmp_path: Path) -> None:
+def test_cron_read_repeats_the_result_that_cron_has_written(local: Project, tmp_path: Path) -> None:
     file = tmp_path / "state"
     result = check(local, "consumers", "--cron", str(file))
     assert result.status == 2
@@ -242,7 +242,10 @@ def test_the_state_file(local: Project, tmp_path: Path) -> None:
     read = check(local, "consumers", "--cron-read", str(file))
     assert (read.status, read.out) == (2, result.out.splitlines()[0] + "\n")
 
-    os.utime(file)
+
+@pytest.mark.medium
+def test_an_old_or_missing_state_file_gives_the_status_unknown(local: Project, tmp_path: Path) -> None:
+    file = tmp_path / "state"
     file.write_text(f"{int(time.time()) - 601}|0|OK|POSTROOM CONSUMERS OK - 1 queue\n")
     old = check(local, "consumers", "--cron-read", str(file))
     assert old.status == 3
@@ -262,7 +265,7 @@ def test_another_user_is_told_what_to_do(tmp_path: Path) -> None:
         Path(name, "postroom.db").chmod(0o640)
         # The first run imports what the other user cannot read: this Python may lie in root's folder.
         code = "import os; from postroom.cli.main import main; main(ARGV); os.seteuid(65534); print(main(ARGV))"
-        ran = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-c", code.replace("ARGV", "['check', 'queues']")],
             cwd=name,
             env=local.environment,
@@ -270,8 +273,8 @@ def test_another_user_is_told_what_to_do(tmp_path: Path) -> None:
             text=True,
             check=True,
         )
-        assert f"this user may not use {name}/postroom.db: run the check as the workers' user" in ran.stdout
-        assert ran.stdout.endswith("\n3\n")
+        assert f"this user may not use {name}/postroom.db: run the check as the workers' user" in process.stdout
+        assert process.stdout.endswith("\n3\n")
 
 
 @pytest.mark.parametrize("state", CheckState)

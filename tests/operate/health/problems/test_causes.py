@@ -42,7 +42,7 @@ def assign(broker):
         broker.declare(name)
 
 
-def problems_of(state, queues, error=""):
+def make_problems(state, queues, error=""):
     return [Problem(Level.CRITICAL, state, queue, "it is bad", queue=queue, error=error) for queue in queues]
 
 
@@ -69,21 +69,21 @@ def test_a_worker_in_trouble_is_one_problem(broker, state, report):
         for name in NAMES
     ]
     (problem,) = [
-        found for found in ProblemFinder(broker).find(QueueListing(queues, 0)) if found.state != "disk-full"
+        problem for problem in ProblemFinder(broker).find(QueueListing(queues, 0)) if problem.state != "disk-full"
     ]
     assert (problem.state, problem.queues) == (state, tuple(NAMES))
 
 
 def test_different_causes_stay_apart():
-    outage = problems_of(CheckState.FAILING, NAMES[:MANY_QUEUES], "OperationalError: no database")
-    bug = problems_of(CheckState.FAILING, NAMES[-2:], "KeyError: …")
-    dead = problems_of(CheckState.DEAD_LETTERS, NAMES)
-    broken = problems_of(CheckState.NOT_CONSUMING, NAMES[10:14])
+    outage = make_problems(CheckState.FAILING, NAMES[:MANY_QUEUES], "OperationalError: no database")
+    bug = make_problems(CheckState.FAILING, NAMES[-2:], "KeyError: …")
+    dead = make_problems(CheckState.DEAD_LETTERS, NAMES)
+    broken = make_problems(CheckState.NOT_CONSUMING, NAMES[10:14])
     broken[2:] = [structs.replace(problem, what="it is different") for problem in broken[2:]]
-    found = combine_by_cause([*outage, *bug, *dead, *broken])
-    assert [problem for problem in [*bug, *dead] if problem not in found] == []
-    assert sorted(len(problem.queues) for problem in found if problem.queues) == [2, 2, MANY_QUEUES]
-    assert len({problem.key for problem in found}) == len(found)
+    problems = combine_by_cause([*outage, *bug, *dead, *broken])
+    assert [problem for problem in [*bug, *dead] if problem not in problems] == []
+    assert sorted(len(problem.queues) for problem in problems if problem.queues) == [2, 2, MANY_QUEUES]
+    assert len({problem.key for problem in problems}) == len(problems)
 
 
 def test_alerts_follow_a_cause_as_it_spreads():
@@ -91,14 +91,14 @@ def test_alerts_follow_a_cause_as_it_spreads():
 
     def check(queues, times):
         nonlocal incidents
-        told_of = []
+        reasons = []
         for _ in range(times):
             comparison = update_incidents(
-                incidents, combine_by_cause(problems_of(CheckState.NO_CONSUMERS, queues)), 0.0
+                incidents, combine_by_cause(make_problems(CheckState.NO_CONSUMERS, queues)), 0.0
             )
             incidents = comparison.incidents_after_delivery()
-            told_of += [alert.reason for alert in comparison.alerts] + list(comparison.resolved)
-        return told_of
+            reasons += [alert.reason for alert in comparison.alerts] + list(comparison.resolved)
+        return reasons
 
     assert check(NAMES[:1], CHECKS_TO_CONFIRM) == [AlertReason.NEW]
     assert check(NAMES[:5], CHECKS_TO_RESOLVE + 1) == [AlertReason.NEW], "the first queue is not resolved"

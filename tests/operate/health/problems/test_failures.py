@@ -14,7 +14,7 @@ from tests.core.consumer.simulated import SimulatedStage
 
 def problems(stage: SimulatedStage, queue: str = "plain", stuck: float = 5.0) -> dict[CheckState, Problem]:
     finder = ProblemFinder(stage.broker, lambda _: CheckThresholds(stuck=stuck, dead=1000))
-    return {each.state: each for each in finder.find_in_queues(list_queues_in_broker(stage.broker, [queue]))}
+    return {problem.state: problem for problem in finder.find_in_queues(list_queues_in_broker(stage.broker, [queue]))}
 
 
 def test_failures_outlive_their_consumer_until_an_event_succeeds(simulated: SimulatedStage) -> None:
@@ -61,9 +61,9 @@ def test_a_backlog_names_its_job_and_a_burst_that_has_ended(simulated: Simulated
     simulated.consumer("--queue", "plain")
     simulated.publish("plain", *[{"do": "wait", "seconds": 1}] * 300, headers={h.NAME: "import_row"})
     time.sleep(20)
-    what = problems(simulated)[CheckState.BACKLOG_BURST].what
-    assert "which ended 20 s ago; 200 of the next 200 jobs are import_row" in what
-    assert what.endswith("; it has 1 slot, as declared: raise concurrency= or processes= in assign_queue")
+    description = problems(simulated)[CheckState.BACKLOG_BURST].what
+    assert "which ended 20 s ago; 200 of the next 200 jobs are import_row" in description
+    assert description.endswith("; it has 1 slot, as declared: raise concurrency= or processes= in assign_queue")
     simulated.publish("plain", {})
     assert "an estimated" in problems(simulated)[CheckState.BACKLOG_BURST].what
 

@@ -38,16 +38,17 @@ pytestmark = pytest.mark.usefixtures("own_registry")
 
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[Broker]:
-    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as its:
-        its.declare("q")
-        yield its
+    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as broker:
+        broker.declare("q")
+        yield broker
 
 
-def found(broker: Broker, *queues: str, **report: Any) -> list[Problem]:
+def find_problems(broker: Broker, *queues: str, **report: Any) -> list[Problem]:
     """Returns the problems of queues whose consumer reports this."""
     figures = msgspec.structs.replace(broker.figures("q"), consumers=1)
     states = [
-        ListedQueue(it, figures, reports=[make_report(queue=it, **report)], asked=True) for it in queues or ["q"]
+        ListedQueue(queue, figures, reports=[make_report(queue=queue, **report)], asked=True)
+        for queue in queues or ["q"]
     ]
     return ProblemFinder(broker).find_in_queues(QueueListing(states, 0))
 
@@ -59,31 +60,36 @@ def append(broker: Broker, stream: str, record: object) -> None:
 def test_an_old_pause_says_who_and_why(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     broker.pause("q")
     audit.record_change(broker, audit.Actor("ada", "command"), "pause", "q", "paused q", "migration")
-    (short,) = found(broker)
+    (short,) = find_problems(broker)
     assert (short.state, short.alerts) == (CheckState.PAUSED, False)
     now = time.time()
     monkeypatch.setattr(time, "time", lambda: now + 7200)
-    (old,) = found(broker)
+    (old,) = find_problems(broker)
     assert (old.state, old.alerts) == (CheckState.OLD_PAUSE, True)
     assert 'ada paused it 2 h ago ("migration")' in old.what
 
 
-def test_a_schedule_that_is_late_or_whose_runs_fail(broker: Broker) -> None:
+def test_a_late_schedule_is_reported_unless_its_queue_is_paused(broker: Broker) -> None:
     assign_queue("q", every="1m")(lambda _: None)
     append(
         broker,
         schedule_stream_name("q"),
         ScheduleRecord(ScheduleRecordKind.DONE, "every 1m", datetime.now(UTC) - timedelta(minutes=5)),
     )
-    (late,) = found(broker)
+    (late,) = find_problems(broker)
     assert late.state is CheckState.SCHEDULE_LATE
     assert "no worker enqueues it" in late.what
     broker.pause("q")
-    assert [each.state for each in found(broker)] == [CheckState.PAUSED]
+    assert [problem.state for problem in find_problems(broker)] == [CheckState.PAUSED]
     broker.resume("q")
     append(broker, schedule_stream_name("q"), ScheduleRecord(ScheduleRecordKind.DONE, "every 1m", datetime.now(UTC)))
-    assert found(broker) == []
-    (broken,) = found(broker, failures=FailureReport(90.0, [RecentFailure("q@now", 5.0, 3, "OSError")]))
+    assert find_problems(broker) == []
+
+
+def test_a_schedule_whose_runs_fail_is_broken(broker: Broker) -> None:
+    assign_queue("q", every="1m")(lambda _: None)
+    append(broker, schedule_stream_name("q"), ScheduleRecord(ScheduleRecordKind.DONE, "every 1m", datetime.now(UTC)))
+    (broken,) = find_problems(broker, failures=FailureReport(90.0, [RecentFailure("q@now", 5.0, 3, "OSError")]))
     assert broken.what == "its schedule (every 1m) is broken: the last 3 attempts failed, the latest with OSError"
 
 
@@ -96,13 +102,13 @@ def test_a_backlog_names_the_release_since_which_events_are_slower(broker: Broke
             {"host": "a", "pid": 1, "at": time.time() - ago, "queues": queues, "release": release},
         )
     broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(100)], 0, PATIENCE)
-    (backlog,) = found(broker, mean=5.0, rate=0.2, emptied=100.0, release="v2")
+    (backlog,) = find_problems(broker, mean=5.0, rate=0.2, emptied=100.0, release="v2")
     assert backlog.what.endswith("slower since release v2: its jobs take 5.0 s each, 50 times as long as usual")
 
 
 def test_a_backlog_compares_rates_in_one_unit(broker: Broker) -> None:
     broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(200)], 0, PATIENCE)
-    (backlog,) = found(broker, mean=5.0, rate=0.2, emptied=100.0)
+    (backlog,) = find_problems(broker, mean=5.0, rate=0.2, emptied=100.0)
     assert backlog.what.endswith("(an estimated 132/min on average) than its workers finish (12/min)")
 
 
@@ -115,7 +121,9 @@ def test_frequent_failures_name_the_command_that_lists_them(delayed: int, comman
 
 
 def test_a_shared_executor_that_grows_is_one_problem(broker: Broker) -> None:
-    (problem,) = found(broker, "mails", "pdfs", processes=[ExecutorReport(7, 200, 300_000_000, 1e6, ["pdfs"])])
+    (problem,) = find_problems(
+        broker, "mails", "pdfs", processes=[ExecutorReport(7, 200, 300_000_000, 1e6, ["pdfs"])]
+    )
     assert (problem.state, problem.queue) == (CheckState.MEMORY_GROWS, "pdfs")
     assert problem.what.startswith("the jobs of pdfs probably leak: ")
     assert "grows by 60.0 MB a minute while it runs jobs of pdfs, and is 300 MB now" in problem.what
@@ -126,7 +134,7 @@ def test_a_source_that_cannot_be_read_is_not_green(broker: Broker, monkeypatch: 
         raise BrokerError("access refused")
 
     monkeypatch.setattr(broker, "newest", refuse)
-    (problem,) = found(broker)
+    (problem,) = find_problems(broker)
     assert (problem.level, problem.subject) == (Level.UNKNOWN, "metrics")
     assert "access refused" in problem.what
 
@@ -148,8 +156,8 @@ def test_a_queue_without_a_worker_is_a_problem_only_if_it_is_abandoned(
 ) -> None:
     assign_queue("q")(lambda _: None)
     figures = Figures(ready=4, in_hand=0, delayed=0, dead=3, consumers=0, oldest=60.0, paused=False)
-    listed = QueueListing([ListedQueue("other", msgspec.structs.replace(figures, **changes))], 0)
-    states = [each.state for each in ProblemFinder(broker).find_in_queues(listed)]
+    listing = QueueListing([ListedQueue("other", msgspec.structs.replace(figures, **changes))], 0)
+    states = [problem.state for problem in ProblemFinder(broker).find_in_queues(listing)]
     assert states == ([CheckState.NO_CONSUMERS] if is_problem else [])
 
 
@@ -170,4 +178,4 @@ def test_only_an_idle_dedicated_queue_needs_no_consumer(
     assign_queue("q", **options)(lambda _: None)
     figures = Figures(ready=int(bool(waited)), in_hand=0, delayed=0, dead=0, consumers=0, oldest=waited, paused=False)
     problems = ProblemFinder(broker).find_in_queues(QueueListing([ListedQueue("q", figures, asked=True)], 0))
-    assert [each.state for each in problems] == ([CheckState.NO_CONSUMERS] if is_problem else [])
+    assert [problem.state for problem in problems] == ([CheckState.NO_CONSUMERS] if is_problem else [])

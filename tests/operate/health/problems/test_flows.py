@@ -28,7 +28,7 @@ def pay(order: str) -> None:
 
 
 @pytest.mark.slow
-def test_flows_that_wait_far_longer_than_usual(local: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flows_that_wait_far_longer_than_usual_are_reported(local: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     (local.folder / "shop" / "workers.py").write_text(WORKERS)
     local.ok("publish", "orders", stdin="".join(f"{number}\n" for number in range(14)))
     consumer, queues = local.start("process_queue", "--all"), ["orders", "orders.signals"]

@@ -31,11 +31,11 @@ GIB = 1 << 30
 
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[Broker]:
-    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as its:
-        yield its
+    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as broker:
+        yield broker
 
 
-def disk_has(monkeypatch: pytest.MonkeyPatch, free: int, size: int, flags: int = 0) -> None:
+def fake_disk_usage(monkeypatch: pytest.MonkeyPatch, free: int, size: int, flags: int = 0) -> None:
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1, 1, size, free, free, 0, 0, 0, flags, 255)))
 
 
@@ -49,17 +49,19 @@ def disk_has(monkeypatch: pytest.MonkeyPatch, free: int, size: int, flags: int =
         (0, GIB, os.ST_RDONLY, []),
     ],
 )
-def test_the_disk_of_the_file(
+def test_the_free_space_beside_an_sqlite_file_decides_the_level(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, free: int, size: int, flags: int, levels: list[Level]
 ) -> None:
-    disk_has(monkeypatch, free, size, flags)
-    assert [each.level for each in find_infrastructure_problems(broker)] == levels
+    fake_disk_usage(monkeypatch, free, size, flags)
+    assert [problem.level for problem in find_infrastructure_problems(broker)] == levels
 
 
 @pytest.mark.postgres
-def test_the_disk_of_a_local_server(postgres_server: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_low_disk_of_a_local_postgresql_server_is_reported(
+    postgres_server: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
     postgres_server.create("low_disk")
-    disk_has(monkeypatch, GIB, 20 * GIB)
+    fake_disk_usage(monkeypatch, GIB, 20 * GIB)
     with closing(connect(postgres_server.address("low_disk"))) as broker:
         (problem,) = find_infrastructure_problems(broker)
     assert f"only 1,024 MiB (5%) are free on the disk of {postgres_server.folder.resolve()}/data" in problem.what
@@ -70,10 +72,13 @@ def test_consumers_on_one_host_have_one_disk(broker: Broker) -> None:
         ConsumerReport("c", "q", 1, 1, None, 0, 0, 0, None, None, disks=[Disk(host, "/srv", GIB, 20 * GIB)])
         for host in ("a", "a", "b")
     ]
-    assert [each.subject for each in find_infrastructure_problems(broker, reports)] == ["disk a:/srv", "disk b:/srv"]
+    assert [problem.subject for problem in find_infrastructure_problems(broker, reports)] == [
+        "disk a:/srv",
+        "disk b:/srv",
+    ]
 
 
-def test_a_file_that_stays_locked(broker: Broker, tmp_path: Path) -> None:
+def test_a_locked_file_is_reported_until_it_is_released(broker: Broker, tmp_path: Path) -> None:
     broker.declare("q")
     broker._handle.timeout = 0.1  # type: ignore[attr-defined]
     with closing(sqlite3.connect(tmp_path / "postroom.db", isolation_level=None)) as forgotten:
@@ -85,14 +90,14 @@ def test_a_file_that_stays_locked(broker: Broker, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_an_alarm_of_rabbitmq(rabbit_node: RabbitNode, rabbit_vhost: str) -> None:
+def test_a_memory_alarm_of_rabbitmq_is_reported_while_it_lasts(rabbit_node: RabbitNode, rabbit_vhost: str) -> None:
     with closing(connect(rabbit_vhost)) as broker:
         broker.declare("q")
         assert broker.hazards() == []
         rabbit_node.set_memory("{absolute, 1000000}")
         try:
             eventually(
-                lambda: [each.state for each in find_infrastructure_problems(broker)] == [CheckState.NO_WRITES],
+                lambda: [problem.state for problem in find_infrastructure_problems(broker)] == [CheckState.NO_WRITES],
                 "an alarm",
             )
         finally:
@@ -106,7 +111,7 @@ def open_database() -> object:
 
 
 @pytest.mark.postgres
-def test_an_open_transaction_in_the_database_of_the_application(
+def test_an_open_transaction_is_reported_with_the_tables_that_it_locks(
     broker: Broker, postgres_server: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = postgres_server.create("forgotten")
@@ -120,12 +125,14 @@ def test_an_open_transaction_in_the_database_of_the_application(
     assert "its rows in orders stay locked" in problem.what
 
 
-def test_a_live_server_that_has_stopped(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_live_server_is_a_problem_before_it_starts_and_after_it_stops(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (port,) = free_ports(1)
     configure(live_url=f":{port}/live/")
     assert find_infrastructure_problems(broker) == [], "the application has no live events"
     configure(live_url=f":{port}/live/", live_secret=SECRET)
-    assert [each.state for each in find_infrastructure_problems(broker)] == [CheckState.NO_LIVE_SERVER]
+    assert [problem.state for problem in find_infrastructure_problems(broker)] == [CheckState.NO_LIVE_SERVER]
 
     async def serve() -> None:
         serving = asyncio.create_task(LiveServer(broker, SECRET).run("127.0.0.1", port))

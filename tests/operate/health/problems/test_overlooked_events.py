@@ -34,7 +34,9 @@ def test_the_brokers_count_outweighs_the_workers_word(
     stranded_until = time.monotonic() + 2
     assert not finder.find()
     stranded_until = time.monotonic() + 60
-    assert [(each.queue, each.state, each.count) for each in finder.find()] == [("sms", CheckState.STUCK, 5)]
+    assert [(problem.queue, problem.state, problem.count) for problem in finder.find()] == [
+        ("sms", CheckState.STUCK, 5)
+    ]
     stranded_until = 0.0
     assert not finder.find()
 
@@ -52,5 +54,5 @@ def test_a_removed_job_is_found_although_the_broker_lists_no_queues(
     del current().registry.assignments["sms"], current().registry.queues["sms"]
     monkeypatch.setattr(simulated.broker, "lists_queues", False)
     monkeypatch.setattr(simulated.broker, "queues", list)
-    (problem,) = [each for each in ProblemFinder(simulated.broker).find() if each.queue == "sms"]
+    (problem,) = [problem for problem in ProblemFinder(simulated.broker).find() if problem.queue == "sms"]
     assert "1 job waiting, and this application has no function for it" in problem.what

@@ -59,8 +59,8 @@ def test_without_an_application_it_says_what_was_not_checked(local: Project) -> 
         eventually(lambda: check(local, "problems", local.invites).status == 0, consumer)
         assert "not checked" not in check(local, "problems", local.invites).out
         del local.environment["POSTROOM_APP"]
-        said = check(local, "problems", local.invites, "--broker", local.broker).out
-        assert "no problems in 1 queue; schedules and the application's database were not checked" in said
+        output = check(local, "problems", local.invites, "--broker", local.broker).out
+        assert "no problems in 1 queue; schedules and the application's database were not checked" in output
 
 
 @pytest.mark.medium
@@ -69,10 +69,10 @@ def test_dead_letters_name_their_error_and_end_when_they_are_dropped(local: Proj
     with consuming(local) as consumer:
         publish(local, 14, 13, 14, 14)
         eventually(lambda: local.look(local.invites).dead == 4, consumer)
-        said = check(local, "problems", local.invites).out
-        assert "every job fails" in said
-        assert "4 dead letters, with 2 different errors, one of them 3 times" in said
-        assert "most frequent error: KeyError: … [dead-letters]" in said
+        output = check(local, "problems", local.invites).out
+        assert "every job fails" in output
+        assert "4 dead letters, with 2 different errors, one of them 3 times" in output
+        assert "most frequent error: KeyError: … [dead-letters]" in output
         local.ok("dead", "drop", local.invites, "--all", "--yes")
         eventually(lambda: check(local, "problems", local.invites).status == 0, consumer)
         assert "fails" not in local.command("doctor").out
@@ -105,7 +105,7 @@ def test_a_flood_that_a_limit_holds_back_is_shown_until_it_is_purged(local: Proj
 
 
 @pytest.mark.slow
-def test_a_job_that_deploys_cut_off(project: Project) -> None:
+def test_a_job_that_two_deploys_cut_off_is_reported(project: Project) -> None:
     edit(project, "workers", "    if event.team == 13:", "    import time; time.sleep(200)\n    if event.team == 13:")
     publish(project, 1)
     project.environment["POSTROOM_RELEASE"] = "v7"
@@ -113,18 +113,18 @@ def test_a_job_that_deploys_cut_off(project: Project) -> None:
     def runs() -> bool:
         with closing(connect(project.broker)) as broker:
             reports = broker.reports({project.invites: 1}, 2)
-        return any(each.running and each.release == "v7" and each.processes[0].memory for each in reports)
+        return any(report.running and report.release == "v7" and report.processes[0].memory for report in reports)
 
     for times in (1, 2):
         with running(project, "process_queue", "--queue", project.invites, "--grace", "0.1") as consumer:
             eventually(runs, consumer)
         assert ("[cut-off]" in check(project, "worker").out) is (times == 2)
-    said = check(project).out
-    assert re.search(r"cut off the job \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", said)
+    output = check(project).out
+    assert re.search(r"cut off the job \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", output)
 
 
 @pytest.mark.slow
-def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # noqa: F811
+def test_check_metrics_doctor_dashboard_and_alerts_show_the_same_problems(local: Project, webhook: Webhook) -> None:  # noqa: F811
     local.retry_after_an_hour()
     edit(
         local,
@@ -138,24 +138,26 @@ def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # no
     with running(local, "process_queue", "--all") as consumer:
         publish(local, *[7, 13, 7] * 10)
         eventually(lambda: local.empty(local.invites) and local.look(local.invites).delayed == 10, consumer)
-        wanted = {
+        expected_texts = {
             (local.invites, "often-failing"): "33 % of its attempts fail: 10 of 30",
             (local.idle, "paused"): "for the migration",
         }
-        of_check = re.findall(r"^\w+: (\S+): (.*) \[([\w-]+)\]", check(local).out, re.MULTILINE)
-        assert {(queue, state) for queue, _, state in of_check} == set(wanted)
+        check_lines = re.findall(r"^\w+: (\S+): (.*) \[([\w-]+)\]", check(local).out, re.MULTILINE)
+        assert {(queue, state) for queue, _, state in check_lines} == set(expected_texts)
         assert "error: ValueError: no team" in check(local, "worker").out
-        of_metrics = re.findall(r'^postroom_problem\{queue="(.*?)",state="(.*?)"', local.ok("metrics"), re.MULTILINE)
-        assert set(of_metrics) == set(wanted)
+        metric_labels = re.findall(
+            r'^postroom_problem\{queue="(.*?)",state="(.*?)"', local.ok("metrics"), re.MULTILINE
+        )
+        assert set(metric_labels) == set(expected_texts)
         findings = [json.loads(line) for line in local.ok("doctor", "--json").splitlines()]
-        of_doctor = {each["about"]: each["what"] for each in findings if each["level"] != "ok"}
-        assert set(of_doctor) == {f"queue {queue}" for queue, _ in wanted}
+        doctor_texts = {finding["about"]: finding["what"] for finding in findings if finding["level"] != "ok"}
+        assert set(doctor_texts) == {f"queue {queue}" for queue, _ in expected_texts}
         page = first_page(local)
         assert "No problems" not in page
-        for (queue, _), words in wanted.items():
+        for (queue, _), words in expected_texts.items():
             assert words in page
-            assert words in of_doctor[f"queue {queue}"]
-            assert any(its == queue and words in what for its, what, _ in of_check)
+            assert words in doctor_texts[f"queue {queue}"]
+            assert any(subject == queue and words in description for subject, description, _ in check_lines)
         eventually(lambda: bool(webhook.problems), consumer)
         assert webhook.problems == [(local.invites, "often-failing")]  # a short pause sends no alert
 
@@ -179,14 +181,14 @@ def test_all_report_a_queue_that_the_application_does_not_know(
     enqueue = "from postroom import job\n@job\ndef refund() -> None: ...\nrefund.enqueue()"
     assert forked.run(["-c", enqueue], project.folder, project.environment).returncode == 0
     project.environment["POSTROOM_ALERTS"] = webhook.address
-    what = "no worker serves it, 1 job waiting, and this application has no function for it"
+    description = "no worker serves it, 1 job waiting, and this application has no function for it"
     with running(project, "process_queue", "--all") as consumer:
         eventually(lambda: project.look(project.invites).consumers == 1, consumer)
-        eventually(lambda: f"PROBLEMS {level} - refund: {what}" in check(project).out, consumer)
+        eventually(lambda: f"PROBLEMS {level} - refund: {description}" in check(project).out, consumer)
         assert f"CONSUMERS {level} - refund: " in check(project, "consumers").out
         findings = [json.loads(line) for line in project.command("doctor", "--json").out.splitlines()]
-        assert [each["level"] for each in findings if what in each["what"]] == [in_doctor]
-        eventually(lambda: what in first_page(project), consumer)
+        assert [finding["level"] for finding in findings if description in finding["what"]] == [in_doctor]
+        eventually(lambda: description in first_page(project), consumer)
         page = first_page(project)
         assert "no workers" in page.partition('id="queue-refund"')[2].partition("</tr>")[0]
         eventually(lambda: ("refund", "no-consumers") in webhook.problems, consumer)
