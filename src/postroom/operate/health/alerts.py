@@ -148,7 +148,7 @@ class AlertSender:
                 self._claims_leadership = False
                 self._checker.close()
         except PostroomError as error:
-            self._stream_failures = self._stream_failures + 1
+            self._stream_failures += 1
             self._stream_error = first_line(str(error))
             if self._stream_failures == 1:
                 log.warning("the workers cannot agree who sends alerts, so some may come twice: %s", error)
@@ -160,9 +160,9 @@ class AlertSender:
             self._host_lock.release()
 
     def _read_newest_record(self) -> None:
-        record = TypedStream(self._broker, ALERTS_STREAM, AlertRecord).latest() or AlertRecord(
-            number=0, at=0.0, incidents={}
-        )
+        record = TypedStream(self._broker, ALERTS_STREAM, AlertRecord).latest()
+        if record is None:
+            record = AlertRecord(number=0, at=0.0, incidents={})
         if record.at != self._newest_record.at:
             self._newest_record_read_at = time.monotonic()
         self._newest_record = record
@@ -175,8 +175,8 @@ class AlertSender:
         return self._claims_leadership and self._newest_record.leader == self._name
 
     def _is_vacant(self) -> bool:
-        # The second age protects against a leader whose clock was ahead.
         """Returns whether no other consumer holds the lease."""
+        # The second age protects against a leader whose clock was ahead.
         age = max(time.time() - self._newest_record.at, time.monotonic() - self._newest_record_read_at)
         return self._newest_record.leader in ("", self._name) or age > LEASE
 

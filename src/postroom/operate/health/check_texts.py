@@ -33,10 +33,15 @@ def describe_state(
     running = checks.longest_running(reports)
     running_note = f"; {describe_running(running)}" if running else ""
     occupant = main_occupant(reports)
-    obstacle = f", because {describe_occupant(occupant)}" if occupant else running_note
-    if orphans := sum(report.orphans for report in reports):
+    if occupant:
+        obstacle = f", because {describe_occupant(occupant)}"
+        running_command = f"postroom running {occupant.queue}"
+    else:
+        obstacle = running_note
+        running_command = f"postroom running {queue}"
+    orphans = sum(report.orphans for report in reports)
+    if orphans:
         obstacle += f"; a disconnected worker may still be running {pluralize(orphans, 'task')}"
-    running_command = f"postroom running {occupant.queue if occupant else queue}"
     match judgement.state:
         case CheckState.PAUSED:
             return f"it is paused, {jobs} waiting", f"postroom resume {queue}"
@@ -52,9 +57,8 @@ def describe_state(
             failures = find_constant_failures(observation.failures)
             attempts = sum(failure.attempts for failure in failures)
             description = f"every job fails: the last {attempts} attempts failed"
-            return f"{description}, the latest with {failures[0].error}", failures_command(
-                queue, observation.dead, observation.delayed
-            )
+            command = failures_command(queue, observation.dead, observation.delayed)
+            return f"{description}, the latest with {failures[0].error}", command
         case CheckState.NEEDS_NEWER_CODE:
             description = (
                 "jobs wait for newer code than its workers have, or a deploy has removed or moved their function"

@@ -159,15 +159,10 @@ class ProblemFinder:
                 )
             )
         with _report_read_error("metrics", problems):
-            self._metrics_cache.get(self._recent_metrics.update)
-            for queue, state in states.items():
-                backlog_age = self._recent_metrics.backlog_age(queue, time.time())
-                state_with_age = structs.replace(state, backlog_age=backlog_age)
-                states[queue] = failures.with_stored_failures(state_with_age, self._broker, self._recent_metrics)
+            self._add_recorded_metrics(states)
         with _report_read_error("schedules", problems):
-            problems += schedules.find_schedule_problems(
-                self._schedules_cache.get(lambda: schedules.read_schedules(self._broker)), states
-            )
+            snapshot = self._schedules_cache.get(lambda: schedules.read_schedules(self._broker))
+            problems += schedules.find_schedule_problems(snapshot, states)
         with _report_read_error("flows", problems):
             problems += self._flows_cache.get(lambda: flows.find_overdue_flows(self._broker, states))
         with _report_read_error("limits", problems):
@@ -224,9 +219,8 @@ class ProblemFinder:
         the broker cannot list its queues. Raises BrokerError."""
         if self._broker.lists_queues:
             return []
-        names = (
-            self._recent_metrics.queues() - {state.queue for state in listing.queues} - registry.assignments().keys()
-        )
+        listed_names = {state.queue for state in listing.queues}
+        names = self._recent_metrics.queues() - listed_names - registry.assignments().keys()
         if not names:
             return []
         problems: list[Problem] = []
@@ -253,6 +247,14 @@ class ProblemFinder:
             fresh_states = list_queues_in_broker(self._broker, unasked_queues, starting=unasked_queues).queues
             states |= {state.queue: state for state in fresh_states if state.reports}
         return states
+
+    def _add_recorded_metrics(self, states: dict[str, ListedQueue]) -> None:
+        """Replaces each state with one that has its backlog's age and the stored failures. Raises BrokerError."""
+        self._metrics_cache.get(self._recent_metrics.update)
+        for queue, state in states.items():
+            backlog_age = self._recent_metrics.backlog_age(queue, time.time())
+            state_with_age = structs.replace(state, backlog_age=backlog_age)
+            states[queue] = failures.with_stored_failures(state_with_age, self._broker, self._recent_metrics)
 
     def _with_culprits(self, problem: Problem, state: ListedQueue | None) -> Problem:
         if state is None or problem.state not in failures.FAILURE_STATES:
