@@ -73,15 +73,15 @@ class EventStatus(ResponseStruct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.outcome is None:
-            if self.state == EventState.DONE:
+            if self.state == EventState.DONE.value:
                 structs.force_setattr(self, "outcome", Outcome.SUCCEEDED.value)
-            elif self.state == EventState.DEAD:
+            elif self.state == EventState.DEAD.value:
                 structs.force_setattr(self, "outcome", Outcome.FAILED.value)
-        if self.phase == Phase.UNKNOWN:
+        if self.phase == Phase.UNKNOWN.value:
             structs.force_setattr(self, "phase", self._implied_phase().value)
 
     def _implied_phase(self) -> Phase:
-        if self.outcome == Outcome.FAILED:
+        if self.outcome == Outcome.FAILED.value:
             return Phase.DEAD
         return phase_for_state(self.outcome or self.state)
 

@@ -15,9 +15,9 @@ from postroom.extensions.flows.store import FlowStore
 from testbed.waiting import PATIENCE
 
 QUEUE = "phases"
-HELD_PHASES = (Phase.RUNNING, Phase.PREFETCHED)
+WORKER_PHASES = (Phase.RUNNING, Phase.PREFETCHED)
 """These need a worker."""
-STORED_PHASES = [phase.value for phase in Phase if phase not in (*HELD_PHASES, Phase.UNKNOWN)]
+STORED_PHASES = [phase.value for phase in Phase if phase not in (*WORKER_PHASES, Phase.UNKNOWN)]
 ATTEMPTS = {
     "succeeded": {"outcome": "consumed"},
     "suspended": {"outcome": "consumed", "step": "sleep"},
@@ -38,7 +38,8 @@ def store_every_phase(broker: Broker) -> None:
         _message("sleeping", {h.RUNNER: "lease"}),
     ]
     broker.publish(QUEUE, delayed, 3600, PATIENCE)
-    broker.add_dead(QUEUE, [_message("dead", {})])
+    if broker.other_processes:  # The broker in memory cannot import dead letters.
+        broker.add_dead(QUEUE, [_message("dead", {})])
     _suspend_flow(broker, _message("sleeping", {}), Suspension("sleep", until=time.time() + 3600))
     _suspend_flow(broker, _message("waiting", {}), Suspension("parse", 10))
     history = store_of(broker)

@@ -9,7 +9,7 @@ import pytest
 from postroom import JobStatus, Run, find_jobs, flow, list_flows
 from postroom.base.wire.states import Phase
 from postroom.cli.main import main
-from postroom.core.runtime.runtime import broker
+from postroom.core.runtime.runtime import broker, override
 from postroom.errors import PostroomError
 from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
@@ -20,7 +20,10 @@ from tests.operate.events.every_phase import ATTEMPTS, QUEUE, STORED_PHASES, sto
 
 
 @pytest.fixture
-def stored_jobs(own_registry, postroom):
+def stored_jobs(own_registry, tmp_path, monkeypatch):
+    monkeypatch.setenv("POSTROOM_BROKER", f"sqlite:///{tmp_path}/postroom.db")
+    override(broker=None)
+
     @flow
     def phases(run: Run, order: int) -> None: ...
 

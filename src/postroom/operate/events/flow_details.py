@@ -163,7 +163,7 @@ def inspect_flow(broker: Broker, queue: str, prefix: str) -> FlowDetails | None:
     elif flow.state not in UNFINISHED_FLOW_STATES:
         return _inspect_ended_flow(broker, queue, flow.id, flow)
     elif flow.state in (Phase.DEAD, Phase.RUNNING):
-        event = _find_event(broker, queue, flow.id, is_dead=flow.state == Phase.DEAD)
+        event = _find_event(broker, queue, flow.id, is_dead=flow.state == Phase.DEAD.value)
     else:
         event = None
     if event is not None:  # The event is more recent: the flow may not have begun, or was requeued just now.
@@ -177,7 +177,7 @@ def _read_steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[Flo
     flow_rows = require_flow_rows(broker, flow.queue)
     row = flow_rows.one(flow.id)
     record = FlowRecord() if row is None else stored_in(row).record
-    steps = list(map(_to_flow_step, timeline(flow_rows, flow.id, record, flow.state == Phase.DEAD)))
+    steps = list(map(_to_flow_step, timeline(flow_rows, flow.id, record, flow.state == Phase.DEAD.value)))
     if event is None or not event.step:
         return steps
     error = extract_exception(event.error, event.step)
@@ -185,7 +185,7 @@ def _read_steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[Flo
         if step.failed and not step.error:
             steps[index] = structs.replace(step, error=error)
             return steps
-    if flow.state == Phase.DEAD and event.step in failed_steps(steps):
+    if flow.state == Phase.DEAD.value and event.step in failed_steps(steps):
         return steps  # the flow has compensated, and then raised the failure again
     failed_at = max([flow.since or time.time(), *(step.at for step in steps)])
     return [*steps, FlowStep(event.step, "failed", failed_at, error=error, checkpoint=False)]

@@ -296,7 +296,7 @@ def describe_situation(flow: Flow) -> str:
     if flow.until is not None:
         return f"until {format_time(flow.until, zone=True)}"
     if flow.step:
-        if flow.state == Phase.RUNNING:
+        if flow.state == Phase.RUNNING.value:
             return f"after step {safe(flow.step)}"
         return f"step {safe(flow.step)}"
     if flow.state in (Phase.WAITING, Phase.SLEEPING):

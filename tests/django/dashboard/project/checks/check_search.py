@@ -93,7 +93,7 @@ def test_the_query_string_accepts_every_displayed_state(postroom: Any) -> None:
     def listed_phases(path: str) -> set[str]:
         return set(re.findall(r"id=is-(\w+)", root.get(f"/queues/search/{path}&longer=1").content.decode()))
 
-    for phase in STORED_PHASES:
+    for phase in set(STORED_PHASES) - {"dead"}:
         assert listed_phases(f"?state={phase}") == {phase}
     for phase in ATTEMPTS:
         assert phase in listed_phases(f"?outcome={phase}")
