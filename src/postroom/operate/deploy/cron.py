@@ -2,21 +2,21 @@
 
 import shlex
 
-from .plan import Plan
+from .plan import DeploymentPlan
 
 
-def text(plan: Plan) -> str:
+def render(plan: DeploymentPlan) -> str:
     """Returns a file for ``/etc/cron.d`` that runs each check once a minute and writes its result into a file."""
     environment = "".join(f'{name}="{value}"\n' for name, value in plan.environment.items())
-    printed = f"""\
+    crontab = f"""\
 # Postroom's checks, printed by `postroom deploy cron{plan.deploy_flags}`. The checks know the queues themselves.
 # Its place: /etc/cron.d/{plan.name}
-# Create the folder for the results once: sudo install -d -o {plan.user} {plan.results()}
+# Create the folder for the results once: sudo install -d -o {plan.user} {plan.results_folder()}
 SHELL=/bin/sh
 {environment}"""
     for check in plan.checks():
-        command = shlex.join(plan.verb("check", check, "--cron", f"{plan.results()}/{check}"))
+        command = shlex.join(plan.postroom_command("check", check, "--cron", f"{plan.results_folder()}/{check}"))
         # An unescaped percent sign would end the line. Cron mails what the check prints to stderr.
-        words = f"cd {shlex.quote(plan.directory)} && {command} >/dev/null".replace("%", r"\%")
-        printed += f"* * * * * {plan.user} {words}\n"
-    return printed
+        shell_command = f"cd {shlex.quote(plan.directory)} && {command} >/dev/null".replace("%", r"\%")
+        crontab += f"* * * * * {plan.user} {shell_command}\n"
+    return crontab

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from postroom.errors import DeclarationError
 
-from .plan import narrowed, plan, through_release_link
+from .plan import build_plan, narrow_plan, through_release_link
 from .restart import restart_warning
 
 
@@ -31,12 +31,12 @@ def deployment_files(
     deploy_flags: str,
 ) -> tuple[str, str]:
     """Returns the files for ``program``, which is the name of a module of this package, and a warning or "".
-    ``image`` and ``namespace`` are only for Kubernetes. ``Plan``, ``plan`` and ``narrowed`` explain the other
-    arguments, and what is raised."""
-    in_pods = program == "kubernetes"
-    if in_pods:
+    ``image`` and ``namespace`` are only for Kubernetes. ``Plan``, ``build_plan`` and ``narrow_plan`` explain the
+    other arguments, and what is raised."""
+    is_kubernetes = program == "kubernetes"
+    if is_kubernetes:
         user = "nobody"  # A container's user may have no name, which getpass would refuse.
-    whole = plan(
+    plan = build_plan(
         app,
         module,
         user=user,
@@ -44,21 +44,21 @@ def deployment_files(
         pool=pool,
         ceiling=ceiling,
         grace=grace,
-        with_secrets=in_pods,
+        with_secrets=is_kubernetes,
         is_worker=is_worker,
     )
-    whole = structs.replace(whole, separate_programs=separate_programs, deploy_flags=deploy_flags)
-    selected = narrowed(whole, group, excluded)
-    if in_pods:
+    plan = structs.replace(plan, separate_programs=separate_programs, deploy_flags=deploy_flags)
+    plan = narrow_plan(plan, group, excluded)
+    if is_kubernetes:
         from . import kubernetes
 
-        return kubernetes.text(selected, image, namespace), ""
-    on_server = through_release_link(selected)
+        return kubernetes.render(plan, image, namespace), ""
+    plan = through_release_link(plan)
     if group is not None:  # Its files must not replace the application's other files on the same server.
-        on_server = structs.replace(on_server, name=f"{on_server.name}-{group}")
-    elif not (on_server.shared or on_server.dedicated or on_server.services()):
+        plan = structs.replace(plan, name=f"{plan.name}-{group}")
+    elif not (plan.shared or plan.dedicated or plan.services()):
         raise DeclarationError(f"there is nothing to deploy besides {', '.join(excluded)}: exclude fewer")
-    text: str = import_module(f".{program}", __package__).text(on_server)
+    text: str = import_module(f".{program}", __package__).render(plan)
     if program in ("supervisor", "systemd"):
-        return text, restart_warning(on_server)
+        return text, restart_warning(plan)
     return text, ""

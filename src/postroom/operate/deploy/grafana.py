@@ -2,53 +2,49 @@
 
 import hashlib
 import json
-from typing import Any, Final
+from string import ascii_uppercase
+from typing import Any, Final, NamedTuple
 
-from .plan import Plan
+from .plan import DeploymentPlan
 
 _SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
-_QUEUE: Final = "{{queue}}"
+_QUEUE_LEGEND: Final = "{{queue}}"
 _HEIGHT: Final = 8
 _WIDTH: Final = 24  # of Grafana's grid
 _COLUMNS: Final = 3
 
-Query = tuple[str, str]
-"""An expression, and the template of its legend."""
+
+class ChartQuery(NamedTuple):
+    """A PromQL expression, and the template of its legend."""
+
+    expression: str
+    legend: str = _QUEUE_LEGEND
 
 
-def dashboard(plan: Plan) -> str:
+class GrafanaChart(NamedTuple):
+    title: str
+    unit: str
+    queries: list[ChartQuery]
+
+
+def render_dashboard(plan: DeploymentPlan) -> str:
     """Returns the dashboard as JSON. The user chooses the data source and the queues at its top."""
-    job = f'job="{plan.name}"'
-    panels = [_problems(job)]
-    for number, (title, unit, queries) in enumerate(_charts(plan, job)):
-        row, column = divmod(number, _COLUMNS)
-        width = _WIDTH // _COLUMNS
-        panels.append(
-            {
-                "type": "timeseries",
-                "title": title,
-                "gridPos": {"x": column * width, "y": (row + 1) * _HEIGHT, "w": width, "h": _HEIGHT},
-                "interval": "1m",  # consumers report once a minute, and this makes $__rate_interval four of them
-                "fieldConfig": {"defaults": {"unit": unit, "min": 0}, "overrides": []},
-                "options": {"tooltip": {"mode": "multi", "sort": "desc"}},
-                "targets": [
-                    {"refId": chr(ord("A") + place), "expr": expression, "legendFormat": legend}
-                    for place, (expression, legend) in enumerate(queries)
-                ],
-            }
-        )
-    queue = {
+    job_label = f'job="{plan.name}"'
+    panels = [_problems_panel(job_label)]
+    for index, chart in enumerate(_charts(plan, job_label)):
+        panels.append(_chart_panel(chart, index))
+    queue_variable = {
         "type": "query",
         "name": "queue",
         "datasource": _SOURCE,
-        "query": f"label_values(postroom_ready_events{{{job}}}, queue)",
+        "query": f"label_values(postroom_ready_events{{{job_label}}}, queue)",
         "refresh": 2,  # whenever the time range changes
         "multi": True,
         "includeAll": True,
         "allValue": ".*",
         "current": {"text": "All", "value": "$__all"},
     }
-    whole = {
+    dashboard = {
         "uid": f"postroom-{hashlib.sha256(plan.name.encode()).hexdigest()[:12]}",
         "title": plan.name,
         "tags": ["postroom"],
@@ -56,14 +52,33 @@ def dashboard(plan: Plan) -> str:
         "refresh": "1m",
         "time": {"from": "now-6h", "to": "now"},
         "graphTooltip": 1,  # all charts share the crosshair
-        "templating": {"list": [{"type": "datasource", "name": "datasource", "query": "prometheus"}, queue]},
+        "templating": {"list": [{"type": "datasource", "name": "datasource", "query": "prometheus"}, queue_variable]},
         "panels": [{"id": number, "datasource": _SOURCE, **panel} for number, panel in enumerate(panels, 1)],
     }
-    return json.dumps(whole, indent=2)
+    return json.dumps(dashboard, indent=2)
 
 
-def _problems(job: str) -> dict[str, Any]:
-    expression = f"max by (queue, state, severity) (postroom_problem{{{job}}})"
+def _chart_panel(chart: GrafanaChart, index: int) -> dict[str, Any]:
+    """Returns the panel of a chart. The charts fill the rows below the table of problems."""
+    row, column = divmod(index, _COLUMNS)
+    width = _WIDTH // _COLUMNS
+    targets = [
+        {"refId": letter, "expr": query.expression, "legendFormat": query.legend}
+        for letter, query in zip(ascii_uppercase, chart.queries, strict=False)
+    ]
+    return {
+        "type": "timeseries",
+        "title": chart.title,
+        "gridPos": {"x": column * width, "y": (row + 1) * _HEIGHT, "w": width, "h": _HEIGHT},
+        "interval": "1m",  # Consumers report once a minute, and this makes $__rate_interval four minutes.
+        "fieldConfig": {"defaults": {"unit": chart.unit, "min": 0}, "overrides": []},
+        "options": {"tooltip": {"mode": "multi", "sort": "desc"}},
+        "targets": targets,
+    }
+
+
+def _problems_panel(job_label: str) -> dict[str, Any]:
+    expression = f"max by (queue, state, severity) (postroom_problem{{{job_label}}})"
     columns = {"excludeByName": {"Time": True, "Value": True}, "renameByName": {"queue": "subject"}}
     return {
         "type": "table",
@@ -75,40 +90,49 @@ def _problems(job: str) -> dict[str, Any]:
     }
 
 
-def _charts(plan: Plan, job: str) -> list[tuple[str, str, list[Query]]]:
+def _charts(plan: DeploymentPlan, job_label: str) -> list[GrafanaChart]:
     """Returns the title, the unit and the queries of each chart."""
-    chosen = f'{job},queue=~"$queue"'
+    queue_labels = f'{job_label},queue=~"$queue"'
 
-    def gauge(name: str, legend: str = _QUEUE, by: str = "queue", labels: str = chosen) -> Query:
-        return f"max by ({by}) (postroom_{name}{{{labels}}})", legend
+    def gauge(name: str, legend: str = _QUEUE_LEGEND, by: str = "queue", labels: str = queue_labels) -> ChartQuery:
+        return ChartQuery(f"max by ({by}) (postroom_{name}{{{labels}}})", legend)
 
-    def rate(name: str, by: str = "queue", more: str = "") -> str:
-        return f"sum by ({by}) (rate(postroom_{name}{{{chosen}{more}}}[$__rate_interval]))"
+    def rate(name: str, by: str = "queue", extra_labels: str = "") -> str:
+        return f"sum by ({by}) (rate(postroom_{name}{{{queue_labels}{extra_labels}}}[$__rate_interval]))"
 
-    def quantiles(name: str) -> list[Query]:
+    def quantiles(name: str) -> list[ChartQuery]:
         buckets = rate(f"{name}_bucket", "queue, le")
-        return [(f"histogram_quantile({part / 100}, {buckets})", f"{_QUEUE} p{part}") for part in (50, 95)]
+        return [
+            ChartQuery(f"histogram_quantile({percentile / 100}, {buckets})", f"{_QUEUE_LEGEND} p{percentile}")
+            for percentile in (50, 95)
+        ]
 
-    failing = rate("attempts_total", more=',outcome=~"failed|buried"')
-    deaths = f"sum by (queue) (increase(postroom_executors_died_total{{{chosen}}}[$__rate_interval]))"
-    up = f"max(up{{{job}}})", "exporter"
-    charts: list[tuple[str, str, list[Query]]] = [
-        ("Ready jobs", "short", [gauge("ready_events")]),
-        ("Succeeded jobs", "ops", [(rate("attempts_total", more=',outcome="consumed"'), _QUEUE)]),
-        ("Share of attempts that fail", "percentunit", [(f"{failing} / {rate('attempts_total')}", _QUEUE)]),
-        ("Run time", "s", quantiles("consume_seconds")),
-        ("Waiting time", "s", quantiles("wait_seconds")),
-        ("Time to drain the backlog", "s", [gauge("clear_seconds")]),
-        ("Dead letters", "short", [gauge("dead_letters")]),
-        ("Jobs that workers hold", "short", [gauge("in_hand_events")]),
-        ("Longest running job", "s", [gauge("longest_running_seconds")]),
-        ("Delayed jobs", "short", [gauge("delayed_events")]),
-        ("Waiting flows", "short", [gauge("waiting_flows")]),
-        ("Workers", "short", [gauge("consumers")]),
-        ("Executors that died", "short", [(deaths, _QUEUE)]),
-        ("Reachable", "bool_yes_no", [up, gauge("broker_up", "broker", "job", job)]),
+    failure_rate = rate("attempts_total", extra_labels=',outcome=~"failed|buried"')
+    deaths = f"sum by (queue) (increase(postroom_executors_died_total{{{queue_labels}}}[$__rate_interval]))"
+    exporter_up = ChartQuery(f"max(up{{{job_label}}})", "exporter")
+    charts = [
+        GrafanaChart("Ready jobs", "short", [gauge("ready_events")]),
+        GrafanaChart(
+            "Succeeded jobs", "ops", [ChartQuery(rate("attempts_total", extra_labels=',outcome="consumed"'))]
+        ),
+        GrafanaChart(
+            "Share of attempts that fail", "percentunit", [ChartQuery(f"{failure_rate} / {rate('attempts_total')}")]
+        ),
+        GrafanaChart("Run time", "s", quantiles("consume_seconds")),
+        GrafanaChart("Waiting time", "s", quantiles("wait_seconds")),
+        GrafanaChart("Time to drain the backlog", "s", [gauge("clear_seconds")]),
+        GrafanaChart("Dead letters", "short", [gauge("dead_letters")]),
+        GrafanaChart("Jobs that workers hold", "short", [gauge("in_hand_events")]),
+        GrafanaChart("Longest running job", "s", [gauge("longest_running_seconds")]),
+        GrafanaChart("Delayed jobs", "short", [gauge("delayed_events")]),
+        GrafanaChart("Waiting flows", "short", [gauge("waiting_flows")]),
+        GrafanaChart("Workers", "short", [gauge("consumers")]),
+        GrafanaChart("Executors that died", "short", [ChartQuery(deaths)]),
+        GrafanaChart(
+            "Reachable", "bool_yes_no", [exporter_up, gauge("broker_up", legend="broker", by="job", labels=job_label)]
+        ),
     ]
     if plan.outbox:
-        oldest = gauge("outbox_oldest_age_seconds", "{{database}}", "database", job)
-        charts.append(("Oldest job in the outbox", "s", [oldest]))
+        oldest_age = gauge("outbox_oldest_age_seconds", legend="{{database}}", by="database", labels=job_label)
+        charts.append(GrafanaChart("Oldest job in the outbox", "s", [oldest_age]))
     return charts

@@ -11,7 +11,7 @@ from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.runtime.runtime import broker, settings
 
-from .manifest import Manifest, manifest
+from .manifest import Manifest, build_manifest
 
 API: Final = "keda.sh/v1alpha1"
 CONNECTION_KEY: Final = "KEDA_CONNECTION"
@@ -19,14 +19,16 @@ MAX_REPLICAS: Final = 10
 
 
 def asks_database() -> bool:
+    """Returns whether KEDA reads the backlog from the database, and not from the exporter."""
     return broker().backlog_query([]) is not None
 
 
-def scaler(deployment: str, secret: str, consumer: str, queues: list[str], target: int, url: str) -> Manifest:
+def build_scaler(deployment: str, secret: str, consumer: str, queues: list[str], target: int, url: str) -> Manifest:
     """Returns the ScaledObject of a Deployment. ``consumer`` is its key in the exporter's page at ``url``, and
     ``target`` the backlog that calls for one replica."""
     trigger: dict[str, Any]
-    if (query := broker().backlog_query(queues)) is not None:
+    query = broker().backlog_query(queues)
+    if query is not None:
         metadata = {"targetQueryValue": str(target), "query": query}
         trigger = {"type": "postgresql", "metadata": metadata, "authenticationRef": {"name": secret}}
     else:
@@ -40,15 +42,17 @@ def scaler(deployment: str, secret: str, consumer: str, queues: list[str], targe
         "maxReplicaCount": MAX_REPLICAS,
         "triggers": [trigger],
     }
-    return manifest(API, "ScaledObject", deployment, spec)
+    return build_manifest(API, "ScaledObject", deployment, spec)
 
 
-def about_zero(queues: list[str]) -> str:
+def min_replicas_comment(queues: list[str]) -> str:
     """Returns a comment that says what a minimum of 0 replicas would do to these queues."""
     if any(registry.assignments()[queue].schedule is not None for queue in queues):
         return "# Keep minReplicaCount above 0: only a running worker runs these queues' schedules.\n"
     assignments = registry.assignments()
-    companions = {name for queue in queues for name in assignments[queue].companions}
+    companions: set[str] = set()
+    for queue in queues:
+        companions.update(assignments[queue].companions)
     if all(assignments[queue].options.dedicated for queue in queues if queue not in companions):
         return "# minReplicaCount may be 0, as long as another worker runs to send the alerts.\n"
     if settings().alerts is not None:
@@ -56,12 +60,12 @@ def about_zero(queues: list[str]) -> str:
     return "# minReplicaCount may be 0, but the checks then report that these queues have no worker.\n"
 
 
-def authentication(secret: str) -> Manifest:
+def build_authentication(secret: str) -> Manifest:
     reference = {"parameter": "connection", "name": secret, "key": CONNECTION_KEY}
-    return manifest(API, "TriggerAuthentication", secret, {"secretTargetRef": [reference]})
+    return build_manifest(API, "TriggerAuthentication", secret, {"secretTargetRef": [reference]})
 
 
-def at_once(queues: list[str], pool: list[str]) -> int:
+def replica_capacity(queues: list[str], pool: list[str]) -> int:
     """Returns how many events one replica is sure to run at a time. With a larger target, the scaler would remove
     replicas whose events are still running. ``pool`` has the flags that size it."""
     if pool:

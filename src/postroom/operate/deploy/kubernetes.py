@@ -21,8 +21,8 @@ from postroom.operate.health.backlog import (
 )
 
 from . import keda
-from .manifest import Manifest, as_yaml, manifest
-from .plan import STOP_MARGIN, Plan
+from .manifest import Manifest, as_yaml, build_manifest
+from .plan import STOP_MARGIN, DeploymentPlan
 
 HEALTH_PORT: Final = 8080
 METRICS_PORT: Final = 8009
@@ -40,7 +40,7 @@ COMMON_PART: Final = "common"  # Every output has this part.
 PRUNED_KINDS: Final = ("apps/v1/Deployment", "core/v1/Service", f"{keda.API}/ScaledObject")
 
 
-def text(plan: Plan, image: str | None, namespace: str | None) -> str:
+def render(plan: DeploymentPlan, image: str | None, namespace: str | None) -> str:
     """Returns all manifests. ``namespace`` is that of Kubernetes. Raises SettingsError if the broker is a file."""
     if broker().file is not None:
         raise SettingsError(
@@ -54,58 +54,67 @@ def text(plan: Plan, image: str | None, namespace: str | None) -> str:
     if plan.pool and not any(flag.startswith("--processes=") for flag in plan.pool):
         # A pod has no CPU limit, so the pool would get a process for each core of the node.
         plan = structs.replace(plan, pool=["--processes=1", *plan.pool])
-    pods = Pods(_in_image(plan), image or kubernetes_label(plan.name.removeprefix("postroom-")), namespace)
-    documents = [pods.head()]
-    consumers = queues_by_consumer(plan.excluded) if plan.group is None else queues_by_group_consumer([plan.group])
-    for name, queues in consumers.items():
-        documents += pods.consumer(name, queues)
+    renderer = ManifestRenderer(
+        _adapt_to_image(plan), image or kubernetes_label(plan.name.removeprefix("postroom-")), namespace
+    )
+    documents = [renderer.render_header()]
     if plan.group is None:
-        documents += pods.others()
+        consumers = queues_by_consumer(plan.excluded)
+    else:
+        consumers = queues_by_group_consumer([plan.group])
+    for name, queues in consumers.items():
+        documents += renderer.render_consumer(name, queues)
+    if plan.group is None:
+        documents += renderer.render_auxiliary_services()
     if keda.asks_database():
-        documents.append(pods.authentication())
+        documents.append(renderer.render_authentication())
     return "---\n".join(documents)
 
 
-def _in_image(plan: Plan) -> Plan:
+def _adapt_to_image(plan: DeploymentPlan) -> DeploymentPlan:
     """Returns the plan with the image's Python, and with paths relative to the image's working directory."""
 
-    def relative(word: str) -> str:
+    def adapt_path(word: str) -> str:
         if word == sys.executable:
             return "python"
-        return str(Path(word).relative_to(plan.directory)) if Path(word).is_relative_to(plan.directory) else word
+        if Path(word).is_relative_to(plan.directory):
+            return str(Path(word).relative_to(plan.directory))
+        return word
 
     environment = dict(plan.environment)
-    entries = map(relative, environment.pop("PYTHONPATH", "").split(os.pathsep))
-    if path := [entry for entry in entries if entry and not Path(entry).is_absolute()]:
+    entries = map(adapt_path, environment.pop("PYTHONPATH", "").split(os.pathsep))
+    path = [entry for entry in entries if entry and not Path(entry).is_absolute()]
+    if path:
         environment["PYTHONPATH"] = ":".join(path)
-    command, mail_server = ([relative(word) for word in words] for words in (plan.command, plan.mail_server))
+    command = [adapt_path(word) for word in plan.command]
+    mail_server = [adapt_path(word) for word in plan.mail_server]
     return structs.replace(plan, command=command, mail_server=mail_server, environment=environment)
 
 
-class Pods:
+class ManifestRenderer:
     """Makes the manifests of one application. ``name`` is that of its Secret, and begins all other names."""
 
-    def __init__(self, plan: Plan, image: str, namespace: str | None) -> None:
+    def __init__(self, plan: DeploymentPlan, image: str, namespace: str | None) -> None:
         self._namespace = namespace
         self.name = kubernetes_label(plan.name)
         self._plan = plan
         self._image = image
         self._part = "main" if plan.group is None else kubernetes_label(f"group-{plan.group}")
-        current = settings()
-        self._has_secrets_file = current.secrets is not None
+        app_settings = settings()
+        self._has_secrets_file = app_settings.secrets is not None
         self._secret_variables = [
             f"POSTROOM_{name.upper()}"
             for name in ("broker", "management", "history", "encryption_keys", "live_secret", "alerts")
-            if current.sources[name].startswith(("flag", "environment"))
+            if app_settings.sources[name].startswith(("flag", "environment"))
         ]
 
-    def head(self) -> str:
+    def render_header(self) -> str:
         keys = dict.fromkeys(self._secret_variables, "the value that this variable has in production")
         if self._has_secrets_file:
             keys[SECRETS_KEY] = "the content of the file that the setting secrets names"
         if keda.asks_database():
             keys[keda.CONNECTION_KEY] = "the database's URL with its password, and a host that KEDA's pod can resolve"
-        listed = "".join(f"#   {key}: {what}\n" for key, what in keys.items())
+        key_lines = "".join(f"#   {key}: {description}\n" for key, description in keys.items())
         selector = f"{NAME_LABEL}={self.name},{PART_LABEL} in ({self._part},{COMMON_PART})"
         allowlist = " ".join(f"--prune-allowlist={kind}" for kind in PRUNED_KINDS)
         apply = f"kubectl apply -f - --prune -l '{selector}' {allowlist}"
@@ -115,91 +124,106 @@ class Pods:
 # That also deletes the Deployments, Services and scalers with these labels that are no longer printed.
 # The image needs `python` on its PATH, and the project as its working directory. The scalers need KEDA.
 # First create the Secret {self.name}. Its keys become environment variables, so add your application's too.
-{listed}"""
+{key_lines}"""
 
-    def consumer(self, name: str, queues: list[str]) -> list[str]:
+    def render_consumer(self, name: str, queues: list[str]) -> list[str]:
         """Returns the Deployment and the scaler of a consumer, as YAML. ``name`` and ``queues`` are an item of
         ``queues_by_consumer``."""
         plan = self._plan
-        shared = name == SHARED_CONSUMER or plan.group is not None
-        command = plan.consumer((plan.group or "--shared") if shared else f"--queue={queues[0]}")
+        is_shared = name == SHARED_CONSUMER or plan.group is not None
+        if is_shared:
+            command = plan.consumer_command(plan.group or "--shared")
+            pool_flags = plan.pool
+        else:
+            command = plan.consumer_command(f"--queue={queues[0]}")
+            pool_flags = []
         command.append(f"--health={ALL_INTERFACES}:{HEALTH_PORT}")
-        deployment = self._deployment(name, command, HEALTH_PORT, "/healthz", ready_path="/readyz")
+        deployment = self._build_deployment(name, command, HEALTH_PORT, "/healthz", ready_path="/readyz")
         del deployment["spec"]["replicas"]  # or each apply would undo the scaler's work
-        sizes_itself = plan.is_worker and not (shared and plan.pool)
-        if sizes_itself:
-            deployment["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"] = dict(WORKER_LIMITS)
-        backlog_url = f"http://{self._named('metrics')}.{self._namespace}.svc:{METRICS_PORT}/backlog"
-        target = keda.at_once(queues, plan.pool if shared else [])
-        scaler = keda.scaler(self._named(name), self.name, name, queues, target, backlog_url)
-        about_size = "# The worker sizes itself within the container's limits.\n" if sizes_itself else ""
+        comment = self._grace_comment(queues)
+        if plan.is_worker and not pool_flags:
+            (container,) = deployment["spec"]["template"]["spec"]["containers"]
+            container["resources"]["limits"] = dict(WORKER_LIMITS)
+            comment += "# The worker sizes itself within the container's limits.\n"
+        backlog_url = f"http://{self._object_name('metrics')}.{self._namespace}.svc:{METRICS_PORT}/backlog"
+        target = keda.replica_capacity(queues, pool_flags)
+        scaler = keda.build_scaler(
+            self._object_name(name), secret=self.name, consumer=name, queues=queues, target=target, url=backlog_url
+        )
         return [
-            self._about_grace(queues) + about_size + self._as_yaml(deployment, self._part),
-            keda.about_zero(queues) + self._as_yaml(scaler, self._part),
+            comment + self._as_yaml(deployment, self._part),
+            keda.min_replicas_comment(queues) + self._as_yaml(scaler, self._part),
         ]
 
-    def others(self) -> list[str]:
+    def render_auxiliary_services(self) -> list[str]:
         """Returns the manifests of the exporter, and of the relay and the servers that the application needs."""
         plan = self._plan
-        exporter = plan.verb("metrics", f"--serve={ALL_INTERFACES}:{METRICS_PORT}", *plan.exclude_flags)
-        found = [self._deployment("metrics", exporter, METRICS_PORT), self._service("metrics", METRICS_PORT)]
+        exporter = plan.postroom_command("metrics", f"--serve={ALL_INTERFACES}:{METRICS_PORT}", *plan.exclude_flags)
+        manifests = [
+            self._build_deployment("metrics", exporter, METRICS_PORT),
+            self._build_service("metrics", METRICS_PORT),
+        ]
         if plan.has_relay:
-            found.append(self._deployment("relay", plan.verb("relay")))
+            manifests.append(self._build_deployment("relay", plan.postroom_command("relay")))
         if plan.live:
-            live = plan.verb("live", f"--listen={ALL_INTERFACES}:{LIVE_PORT}")
-            found.append(self._deployment("live", live, LIVE_PORT, ready_path="/live/health"))
-            found.append(self._service("live", LIVE_PORT))
+            live = plan.postroom_command("live", f"--listen={ALL_INTERFACES}:{LIVE_PORT}")
+            manifests.append(self._build_deployment("live", live, LIVE_PORT, ready_path="/live/health"))
+            manifests.append(self._build_service("live", LIVE_PORT))
         if plan.mail_server:
-            found.append(self._deployment("mail", [*plan.mail_server, f"{ALL_INTERFACES}:{MAIL_PORT}"], MAIL_PORT))
-            found.append(self._service("mail", MAIL_PORT))
-        return [self._as_yaml(each, self._part) for each in found]
+            manifests.append(
+                self._build_deployment("mail", [*plan.mail_server, f"{ALL_INTERFACES}:{MAIL_PORT}"], MAIL_PORT)
+            )
+            manifests.append(self._build_service("mail", MAIL_PORT))
+        return [self._as_yaml(manifest, self._part) for manifest in manifests]
 
-    def authentication(self) -> str:
-        return self._as_yaml(keda.authentication(self.name), COMMON_PART)
+    def render_authentication(self) -> str:
+        return self._as_yaml(keda.build_authentication(self.name), COMMON_PART)
 
-    def _as_yaml(self, value: Manifest, part: str) -> str:
+    def _as_yaml(self, manifest: Manifest, part: str) -> str:
         """Adds the labels that the update selects, because kubectl skips an object that lacks them."""
-        metadata = value["metadata"]
+        metadata = manifest["metadata"]
         labels = {**metadata.get("labels", {}), NAME_LABEL: self.name, PART_LABEL: part}
-        return as_yaml({**value, "metadata": {**metadata, "labels": labels}}, self._namespace)
+        return as_yaml({**manifest, "metadata": {**metadata, "labels": labels}}, self._namespace)
 
-    def _about_grace(self, queues: list[str]) -> str:
-        grace, assignments = self._plan.grace, registry.assignments()
-        usual = max(grace, DEFAULT_TIMEOUT)
-        longer = [name for name in queues if (assignments[name].options.timeout or math.inf) > usual]
+    def _grace_comment(self, queues: list[str]) -> str:
+        grace = self._plan.grace
+        assignments = registry.assignments()
+        threshold = max(grace, DEFAULT_TIMEOUT)
+        slow_queues = [name for name in queues if (assignments[name].options.timeout or math.inf) > threshold]
         comment = f"# At shutdown, running jobs get {grace:g} s, and the pod {STOP_MARGIN} s more.\n"
-        if longer:
-            comment += f"# The jobs of {', '.join(longer)} may need longer, and would start again: see --grace.\n"
+        if slow_queues:
+            names = ", ".join(slow_queues)
+            comment += f"# The jobs of {names} may need longer, and would start again: see --grace.\n"
         return comment
 
-    def _named(self, program: str) -> str:
+    def _object_name(self, program: str) -> str:
         return kubernetes_label(f"{self.name}-{program}")
 
     def _labels(self, program: str) -> dict[str, str]:
         return {NAME_LABEL: self.name, "app.kubernetes.io/component": program}
 
-    def _deployment(
-        self, program: str, command: list[str], port: int = 0, path: str = "", ready_path: str = ""
+    def _build_deployment(
+        self, program: str, command: list[str], port: int = 0, liveness_path: str = "", ready_path: str = ""
     ) -> Manifest:
         """Returns a Deployment with one replica that runs ``command``. With a ``port``, it has probes: liveness
-        requests ``path``, or only connects if there is none, and readiness requests ``ready_path``, or does as
-        liveness does."""
+        requests ``liveness_path``, or only connects if there is none, and readiness requests ``ready_path``, or does
+        as liveness does."""
         container: dict[str, Any] = {
             "name": "postroom",
             "image": self._image,
-            "command": [_literal(word) for word in command],
+            "command": [_escape_dollars(word) for word in command],
             "envFrom": [{"secretRef": {"name": self.name, "optional": True}}],
             "env": self._environment(),
             "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}},
             "securityContext": {"allowPrivilegeEscalation": False},
         }
         if port:
-            alive = {"httpGet": {"path": path, "port": port}} if path else {"tcpSocket": {"port": port}}
-            ready = {"httpGet": {"path": ready_path, "port": port}} if ready_path else alive
+            liveness = _probe(port, liveness_path)
+            readiness = _probe(port, ready_path or liveness_path)
             container["ports"] = [{"containerPort": port}]
-            container["startupProbe"] = {**alive, "periodSeconds": 2, "timeoutSeconds": 5, "failureThreshold": 150}
-            container["livenessProbe"] = {**alive, "periodSeconds": 10, "timeoutSeconds": 5, "failureThreshold": 6}
-            container["readinessProbe"] = {**ready, "periodSeconds": 10, "timeoutSeconds": 5}
+            container["startupProbe"] = {**liveness, "periodSeconds": 2, "timeoutSeconds": 5, "failureThreshold": 150}
+            container["livenessProbe"] = {**liveness, "periodSeconds": 10, "timeoutSeconds": 5, "failureThreshold": 6}
+            container["readinessProbe"] = {**readiness, "periodSeconds": 10, "timeoutSeconds": 5}
         pod: dict[str, Any] = {
             "terminationGracePeriodSeconds": self._plan.stop_timeout,
             "shareProcessNamespace": True,  # the pod's first process then reaps what handlers leave behind
@@ -213,24 +237,32 @@ class Pods:
         labels = self._labels(program)
         template = {"metadata": {"labels": labels}, "spec": pod}
         spec = {"replicas": 1, "selector": {"matchLabels": labels}, "template": template}
-        return manifest("apps/v1", "Deployment", self._named(program), spec, labels)
+        return build_manifest("apps/v1", "Deployment", self._object_name(program), spec, labels)
 
     def _environment(self) -> list[dict[str, Any]]:
-        plain = {name: value for name, value in self._plan.environment.items() if name not in self._secret_variables}
+        values = {name: value for name, value in self._plan.environment.items() if name not in self._secret_variables}
         if self._has_secrets_file:
-            plain["POSTROOM_SECRETS"] = f"{SECRETS_FOLDER}/{SECRETS_KEY}"
+            values["POSTROOM_SECRETS"] = f"{SECRETS_FOLDER}/{SECRETS_KEY}"
+        variables: list[dict[str, Any]] = []
+        for name, value in values.items():
+            variables.append({"name": name, "value": _escape_dollars(value)})
         # These are named although envFrom has them, so that a pod without them does not start on other settings.
-        return [{"name": name, "value": _literal(value)} for name, value in plain.items()] + [
-            {"name": name, "valueFrom": {"secretKeyRef": {"name": self.name, "key": name}}}
-            for name in self._secret_variables
-        ]
+        for name in self._secret_variables:
+            variables.append({"name": name, "valueFrom": {"secretKeyRef": {"name": self.name, "key": name}}})
+        return variables
 
-    def _service(self, program: str, port: int) -> Manifest:
+    def _build_service(self, program: str, port: int) -> Manifest:
         labels = self._labels(program)
         spec = {"selector": labels, "ports": [{"name": program, "port": port}]}
-        return manifest("v1", "Service", self._named(program), spec, labels)
+        return build_manifest("v1", "Service", self._object_name(program), spec, labels)
 
 
-def _literal(value: str) -> str:
+def _probe(port: int, path: str) -> dict[str, Any]:
+    if path:
+        return {"httpGet": {"path": path, "port": port}}
+    return {"tcpSocket": {"port": port}}
+
+
+def _escape_dollars(value: str) -> str:
     """Escapes dollar signs, because Kubernetes replaces ``$(NAME)`` in commands and variables."""
     return value.replace("$", "$$")

@@ -11,29 +11,37 @@ _PLAIN: Final = re.compile(r"(?!(?:y|n|yes|no|on|off|true|false|null)$)[a-z/][\w
 """Matches a text that every version of YAML reads as a string without quotes."""
 
 
-def manifest(api: str, kind: str, name: str, spec: dict[str, Any], labels: dict[str, str] | None = None) -> Manifest:
-    metadata = {"name": name, **({"labels": labels} if labels else {})}
+def build_manifest(
+    api: str, kind: str, name: str, spec: dict[str, Any], labels: dict[str, str] | None = None
+) -> Manifest:
+    metadata: dict[str, Any] = {"name": name}
+    if labels:
+        metadata["labels"] = labels
     return {"apiVersion": api, "kind": kind, "metadata": metadata, "spec": spec}
 
 
 def as_yaml(value: Manifest, namespace: str | None) -> str:
     if namespace is not None:
         value = {**value, "metadata": {**value["metadata"], "namespace": namespace}}
-    return "".join(f"{line}\n" for line in _lines(value))
+    return "".join(f"{line}\n" for line in _render_lines(value))
 
 
-def _lines(mapping: dict[str, Any]) -> Iterator[str]:
+def _render_lines(mapping: dict[str, Any]) -> Iterator[str]:
     for key, value in mapping.items():
         if isinstance(value, dict):
             yield f"{key}:"
-            yield from (f"  {line}" for line in _lines(value))
+            yield from (f"  {line}" for line in _render_lines(value))
         elif isinstance(value, list) and value and isinstance(value[0], dict):
             yield f"{key}:"
             for item in value:
-                yield from (f"{'    ' if number else '  - '}{line}" for number, line in enumerate(_lines(item)))
+                prefix = "  - "
+                for line in _render_lines(item):
+                    yield prefix + line
+                    prefix = "    "
         elif isinstance(value, str) and "\n" in value:
             yield f"{key}: |-"
             yield from (f"  {line}" for line in value.split("\n"))
+        elif isinstance(value, str) and _PLAIN.fullmatch(value):
+            yield f"{key}: {value}"
         else:
-            plain = isinstance(value, str) and _PLAIN.fullmatch(value)
-            yield f"{key}: {value if plain else json.dumps(value, ensure_ascii=False)}"
+            yield f"{key}: {json.dumps(value, ensure_ascii=False)}"

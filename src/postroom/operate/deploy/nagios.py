@@ -2,14 +2,14 @@
 
 import shlex
 
-from .plan import Plan
+from .plan import DeploymentPlan
 
 
-def text(plan: Plan) -> str:
+def render(plan: DeploymentPlan) -> str:
     """Returns a Nagios configuration with a service for each check. The services read the results that cron has
     written, so Nagios needs no access to the application."""
     name = plan.name
-    printed = f"""\
+    configuration = f"""\
 # Postroom's checks, printed by `postroom deploy nagios{plan.deploy_flags}`. A new queue changes nothing here.
 # First install the file that `postroom deploy cron{plan.deploy_flags}` prints. Nagios reads its results.
 # The place of this file: /etc/nagios4/conf.d/{name}.cfg (on some systems /etc/nagios/objects/, named in nagios.cfg)
@@ -40,10 +40,10 @@ define service {{
     path = plan.environment.get("PYTHONPATH")
     environment = ["env", f"PYTHONPATH={path}"] if path else []
     for check in plan.checks():
-        words = [plan.command[0], "-m", "postroom", "check", check, "--cron-read", f"{plan.results()}/{check}"]
+        words = [plan.command[0], "-m", "postroom", "check", check, "--cron-read", f"{plan.results_folder()}/{check}"]
         # Unescaped, a dollar sign begins a macro, and a semicolon a comment.
         line = shlex.join(environment + words).replace("$", "$$").replace(";", r"\;")
-        printed += f"""
+        configuration += f"""
 define command {{
     command_name                {name}-{check}
     command_line                {line}
@@ -55,4 +55,4 @@ define service {{
     check_command               {name}-{check}
 }}
 """
-    return printed
+    return configuration

@@ -7,6 +7,7 @@ import re
 import sys
 import tempfile
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 from types import ModuleType
 
@@ -26,7 +27,7 @@ from postroom.operate.health.backlog import SHARED_CONSUMER, queues_by_consumer
 STOP_MARGIN = 5
 """Seconds after the grace period until a process that does not stop is killed."""
 
-PASSED_ON = (
+FORWARDED_SETTINGS = (
     "broker",
     "namespace",
     "secrets",
@@ -47,14 +48,20 @@ the files outlast a release."""
 
 
 class Programs(Struct, kw_only=True):
-    """How the programs of an application are started. A module that is the application may have a function
-    ``postroom_programs`` that returns this.
+    """How the programs of an application are started.
 
-    ``name``: that of the application. ``command``: the words before the verb. ``app``: the flag ``--app``, or nothing
-    if the command needs none. ``directory``: the working directory. ``environment``: the variables that they need
-    besides Postroom's. ``written``: the folders in which they write, as far as the settings say. ``mail_server``: the
-    command that receives mails from the mail server, if the application receives any. ``shadowed``: the
-    application has another command that is called ``process_queue``."""
+    The application's module may have a function ``postroom_programs`` that returns this.
+
+    Attributes:
+        name: The name of the application.
+        command: The command line before the subcommand, such as ``python -m postroom``.
+        app: The flag ``--app``, or nothing if the command needs none.
+        directory: The working directory.
+        environment: The variables that the programs need besides Postroom's.
+        written: The folders in which they write, as far as the settings say.
+        mail_server: The command that receives mails, if the application receives any.
+        shadowed: Whether the application has another command that is called ``process_queue``.
+    """
 
     name: str
     command: list[str]
@@ -66,17 +73,33 @@ class Programs(Struct, kw_only=True):
     shadowed: bool = False
 
 
-class Plan(Programs):
+class AuxiliaryService(Struct, frozen=True):
+    """A program that is deployed besides the consumers."""
+
+    name: str
+    description: str
+    command: list[str]
+
+
+class DeploymentPlan(Programs):
     """The facts from which all deployment files are generated. Paths are absolute.
 
-    ``name``: the beginning of all names, so that several applications can run on one server. ``user``: the owner of
-    the processes. ``shared``: whether there are queues that share a process. ``dedicated``: the queues that have
-    their own. ``outbox``: whether there is one. ``live``: whether browsers receive live events. ``pool``: the flags
-    that size the consumer of the shared queues. ``grace``: the grace period of all consumers. ``is_worker``:
-    whether they are ``postroom worker``, and not ``process_queue``. ``group``: the group whose worker is the only
-    service. ``excluded``: the groups and queues that are left to other services. ``ceiling``: the flag
-    ``--max-concurrency`` for all workers, if it is given. ``separate_programs``: whether supervisord's programs have
-    no common group. ``deploy_flags``: the flags that ``postroom deploy`` was given, each after a space."""
+    Attributes:
+        name: The prefix of all names, so that several applications can run on one server.
+        user: The owner of the processes.
+        shared: Whether any queues share a consumer.
+        dedicated: The queues that have a consumer of their own.
+        outbox: Whether the application uses an outbox.
+        live: Whether browsers receive live events.
+        pool: The flags that size the consumer of the shared queues.
+        ceiling: The flag ``--max-concurrency`` for all workers, if it is given.
+        grace: The grace period of all consumers.
+        is_worker: Whether the consumers run ``postroom worker``, and not ``process_queue``.
+        group: The group whose worker is the only service, if any.
+        excluded: The groups and queues that are left to other services.
+        separate_programs: Whether supervisord's programs have no common group.
+        deploy_flags: The flags that ``postroom deploy`` was given, each after a space.
+    """
 
     user: str
     shared: bool
@@ -105,47 +128,62 @@ class Plan(Programs):
         """Whether the relay is a service of its own. ``postroom worker`` is deployed without it."""
         return self.outbox and not self.is_worker
 
-    def verb(self, *words: str) -> list[str]:
+    def postroom_command(self, *words: str) -> list[str]:
         """Returns the command line that runs ``postroom`` with these words."""
-        return [*self.command, *([] if self.app else ["postroom"]), *words, *self.app]
+        if self.app:
+            return [*self.command, *words, *self.app]
+        return [*self.command, "postroom", *words]  # This is a management command of Django.
 
-    def consumer(self, which: str) -> list[str]:
-        """Returns the command line that runs a consumer. ``which`` is a group, or the flag that selects the queues.
-        A dedicated queue does not get the flags of ``pool``."""
+    def consumer_command(self, selector: str) -> list[str]:
+        """Returns the command line that runs a consumer. ``selector`` is a group, or the flag that selects the
+        queues. A dedicated queue does not get the flags of ``pool``."""
         grace = f"--grace={self.grace:g}"  # without it, Celery's tasks would run until the consumer is killed
-        verb = ["postroom", "process_queue"] if self.shadowed else ["process_queue"]
         if self.is_worker:
-            verb = ["worker"] if self.app else ["postroom", "worker"]
-        flags = [*self.exclude_flags, *self.pool] if which in ("--shared", self.group) else []
-        return [*self.command, *verb, *self.app, grace, *self.ceiling, which, *flags]
+            command = self.postroom_command("worker")
+        elif self.shadowed:
+            command = [*self.command, "postroom", "process_queue", *self.app]
+        else:
+            command = [*self.command, "process_queue", *self.app]
+        command += [grace, *self.ceiling, selector]
+        if selector in ("--shared", self.group):
+            command += [*self.exclude_flags, *self.pool]
+        return command
 
-    def services(self) -> dict[str, tuple[str, list[str]]]:
-        """Returns the description and command of each service besides the consumers, by name."""
-        services = {
-            "relay": ("the relay, from the outbox to the queues", self.verb("relay") if self.has_relay else []),
-            "live": ("live events for browsers", self.verb("live") if self.live else []),
-            "mail": ("receives mails from the mail server", self.mail_server),
-        }
-        return {name: (what, command) for name, (what, command) in services.items() if command}
+    def services(self) -> list[AuxiliaryService]:
+        """Returns the services that the application needs besides its consumers."""
+        services = []
+        if self.has_relay:
+            description = "the relay, from the outbox to the queues"
+            services.append(AuxiliaryService("relay", description, self.postroom_command("relay")))
+        if self.live:
+            services.append(AuxiliaryService("live", "live events for browsers", self.postroom_command("live")))
+        if self.mail_server:
+            services.append(AuxiliaryService("mail", "receives mails from the mail server", self.mail_server))
+        return services
 
     def checks(self) -> list[str]:
         """Returns the names of the checks that must run regularly, each an argument of ``postroom check``."""
-        optional = [*(["outbox"] if self.outbox else []), *(["live"] if self.live else [])]
-        return ["worker", "queues", "problems", *optional]
+        checks = ["worker", "queues", "problems"]
+        if self.outbox:
+            checks.append("outbox")
+        if self.live:
+            checks.append("live")
+        return checks
 
-    def results(self) -> str:
+    def results_folder(self) -> str:
         return f"/var/lib/{self.name}"
 
-    def within(self, *folders: str) -> bool:
+    def needs_path_in(self, *folders: str) -> bool:
         """Returns whether the commands need any path inside these folders."""
-        path = self.environment.get("PYTHONPATH", "").split(os.pathsep)
-        needed = [*self.command, self.directory, *self.written, sys.base_prefix, *filter(None, path)]
+        python_path = self.environment.get("PYTHONPATH", "").split(os.pathsep)
+        entries = [*self.command, self.directory, *self.written, sys.base_prefix, *filter(None, python_path)]
         if secrets := settings().secrets:
-            needed.append(secrets)
-        return any(Path(each).is_relative_to(folder) for each in needed for folder in folders)
+            entries.append(secrets)
+        paths = [Path(entry) for entry in entries]
+        return any(path.is_relative_to(folder) for path, folder in product(paths, folders))
 
 
-def plan(
+def build_plan(
     app: str,
     module: ModuleType,
     *,
@@ -156,25 +194,31 @@ def plan(
     grace: float | None = None,
     with_secrets: bool = False,
     is_worker: bool = False,
-) -> Plan:
-    """Reads the queues and settings of the imported ``module``. ``user``: the owner of the processes, by default the
-    current one. ``name``: what names begin with after ``postroom-``; by default the namespace, or the name of the
-    application: in Django of the folder with ``manage.py``. ``with_secrets``: secrets in the environment are not
-    refused, because the caller replaces them by references.
+) -> DeploymentPlan:
+    """Returns the plan for the queues and settings of an application that has been imported as ``module``.
 
-    Raises DeclarationError if no queue has a handler, and SettingsError if the settings do not fit into files."""
-    current = settings()
+    ``user`` defaults to the current user. ``name`` follows ``postroom-`` in all names, and defaults to the namespace
+    or the application's name. ``with_secrets`` allows secrets in the environment, because the caller replaces them by
+    references. The other options become attributes of the plan.
+
+    Raises DeclarationError if no queue has a handler, and SettingsError if the settings do not fit into files.
+    """
+    app_settings = settings()
     # The consumer of a flow's queue also serves its companions.
-    companions = {name for assignment in registry.assignments().values() for name in assignment.companions}
-    assignments = {queue: each for queue, each in registry.assignments().items() if queue not in companions}
+    companions: set[str] = set()
+    for assignment in registry.assignments().values():
+        companions.update(assignment.companions)
+    assignments = {
+        queue: assignment for queue, assignment in registry.assignments().items() if queue not in companions
+    }
     dedicated = [queue for queue, assignment in assignments.items() if assignment.options.dedicated]
     if not assignments:
         raise DeclarationError(
             f"there is nothing to deploy: no queue of {describe_app(app)} has a job or a handler. {NAME_THE_FACTORY}"
         )
     if not with_secrets:
-        _refuse_secrets(current)
-    broker = new_broker(current.broker, current.secrets)
+        _refuse_secrets(app_settings)
+    broker = new_broker(app_settings.broker, app_settings.secrets)
     if not broker.other_processes:
         raise SettingsError(
             f"{broker.url} lives in one process, so there is nothing to deploy: use sqlite://, postgresql:// or amqp://"
@@ -187,111 +231,119 @@ def plan(
     )
     if hasattr(module, "postroom_programs"):
         programs = module.postroom_programs()
-    name = name or current.namespace or programs.name
+    name = name or app_settings.namespace or programs.name
     programs.name = "postroom-" + re.sub(r"[^A-Za-z0-9_]+", "-", name)  # cron ignores files with a dot in their names
-    programs.environment |= _environment(current)
-    if broker.file is not None:
-        # The temporary folder has links to the sockets by which processes wake each other.
-        programs.written += [str(broker.file.parent), tempfile.gettempdir()]
-    if current.history is not None and current.history.startswith("sqlite:///"):
-        programs.written.append(str(Path(current.history.removeprefix("sqlite:///")).parent))
-    programs.written += [str(source.file.parent) for source in sources() if source.file is not None]
-    programs.written = sorted(set(programs.written))
-    made = Plan(
+    programs.environment |= _environment(app_settings)
+    programs.written = sorted({*programs.written, *_storage_folders(broker.file, app_settings.history)})
+    if grace is None:
+        grace = max(default_grace(is_worker), needed_grace())
+    plan = DeploymentPlan(
         **structs.asdict(programs),
         user=user or getpass.getuser(),
         shared=len(dedicated) < len(assignments),
         dedicated=dedicated,
         outbox=any(source.used for source in sources()),
-        live=current.live_secret is not None,
+        live=app_settings.live_secret is not None,
         pool=list(pool),
         ceiling=list(ceiling),
-        grace=max(default_grace(is_worker), needed_grace()) if grace is None else grace,
+        grace=grace,
         is_worker=is_worker,
     )
-    _refuse_quotes(made)
-    return made
+    _refuse_quotes(plan)
+    return plan
 
 
-def _refuse_quotes(made: Plan) -> None:
-    for value in [*made.command, *made.app, made.directory, made.user, *made.environment.values(), *made.written]:
+def _storage_folders(broker_file: Path | None, history_url: str | None) -> list[str]:
+    """Returns the folders that must be writable because the broker, the history or an outbox uses SQLite."""
+    folders = [str(source.file.parent) for source in sources() if source.file is not None]
+    if broker_file is not None:
+        # The temporary folder has links to the sockets by which processes wake each other.
+        folders += [str(broker_file.parent), tempfile.gettempdir()]
+    if history_url is not None and history_url.startswith("sqlite:///"):
+        folders.append(str(Path(history_url.removeprefix("sqlite:///")).parent))
+    return folders
+
+
+def _refuse_quotes(plan: DeploymentPlan) -> None:
+    for value in [*plan.command, *plan.app, plan.directory, plan.user, *plan.environment.values(), *plan.written]:
         if not value.isprintable() or '"' in value or "'" in value:
             raise SettingsError(
                 f"{value!r} has quotes or unprintable characters, which not every file can hold: rename it"
             )
 
 
-def through_release_link(resolved: Plan) -> Plan:
+def through_release_link(plan: DeploymentPlan) -> DeploymentPlan:
     """Returns the plan with paths that outlast a release, if a symbolic link points to the application's folder."""
-    folder = Path(resolved.directory)
+    folder = Path(plan.directory)
     # A deployment tool may start this command without a shell, so the usual name of the link is tried too.
     link = find_link(folder, also_try=[folder, *(parent / "current" for parent in folder.parents)])
     if link is None:
-        return resolved
+        return plan
 
-    def lasting(text: str) -> str:
+    def use_link(text: str) -> str:
         return with_folder_replaced(text, link.resolve(), link)
 
-    environment = {name: lasting(value) for name, value in resolved.environment.items()}
-    environment["PWD"] = lasting(resolved.directory)  # A worker finds the link there.
-    linked = structs.replace(
-        resolved,
-        command=[lasting(word) for word in resolved.command],
-        mail_server=[lasting(word) for word in resolved.mail_server],
-        directory=lasting(resolved.directory),
-        written=[lasting(path) for path in resolved.written],
+    environment = {name: use_link(value) for name, value in plan.environment.items()}
+    environment["PWD"] = use_link(plan.directory)  # A worker finds the link there.
+    linked_plan = structs.replace(
+        plan,
+        command=[use_link(word) for word in plan.command],
+        mail_server=[use_link(word) for word in plan.mail_server],
+        directory=use_link(plan.directory),
+        written=[use_link(path) for path in plan.written],
         environment=environment,
     )
-    _refuse_quotes(linked)
-    return linked
+    _refuse_quotes(linked_plan)
+    return linked_plan
 
 
-def narrowed(whole: Plan, group: str | None, excluded: Sequence[str]) -> Plan:
+def narrow_plan(plan: DeploymentPlan, group: str | None, excluded: Sequence[str]) -> DeploymentPlan:
     """Returns the plan with only the worker of ``group``, or without the ``excluded`` groups and queues. Raises
     UnknownQueue."""
     if group is not None:
         groups = list(declared_groups())
         if group not in groups:
             raise UnknownQueue(f"no job is declared with group={group!r}{did_you_mean(group, groups)}")
-        return structs.replace(whole, group=group, shared=False, dedicated=[], live=False, mail_server=[])
+        return structs.replace(plan, group=group, shared=False, dedicated=[], live=False, mail_server=[])
     consumers = queues_by_consumer(excluded)
     dedicated = [queues[0] for name, queues in consumers.items() if name != SHARED_CONSUMER]
-    return structs.replace(whole, excluded=list(excluded), shared=SHARED_CONSUMER in consumers, dedicated=dedicated)
+    return structs.replace(plan, excluded=list(excluded), shared=SHARED_CONSUMER in consumers, dedicated=dedicated)
 
 
-def _refuse_secrets(current: Settings) -> None:
+def _refuse_secrets(app_settings: Settings) -> None:
     for name in ("encryption_keys", "live_secret", "alerts"):
-        if current.sources[name].startswith("environment"):
+        if app_settings.sources[name].startswith("environment"):
             raise SettingsError(
                 f"{name} comes from the environment, and must not be in the files for production: let the"
                 f" application's settings read it from a file, as in configure({name}=Path(…).read_text().strip()),"
                 f" and unset POSTROOM_{name.upper()}"
             )
     urls = {
-        "broker": current.database or current.broker,
-        "management": current.management,
-        "history": current.history,
+        "broker": app_settings.database or app_settings.broker,
+        "management": app_settings.management,
+        "history": app_settings.history,
     }
     for name, url in urls.items():
-        copied = current.sources[name].startswith(("flag", "environment"))
-        if copied and url and masked(url) != url:
+        is_forwarded = app_settings.sources[name].startswith(("flag", "environment"))
+        if is_forwarded and url and masked(url) != url:
             raise SettingsError(
-                f"the setting {name}, from {current.sources[name]}, holds a password, which must not be in the files "
+                f"the setting {name}, from {app_settings.sources[name]}, holds a password, which "
+                "must not be in the files "
                 "for production: move it from the URL into a file, and name that file in the setting secrets "
                 "(POSTROOM_SECRETS)"
             )
 
 
-def _environment(current: Settings) -> dict[str, str]:
+def _environment(app_settings: Settings) -> dict[str, str]:
     """Returns environment variables for the settings that come from a flag or from the environment."""
     environment = {}
-    for name in PASSED_ON:
-        if current.sources[name].startswith(("flag", "environment")):
-            environment[f"POSTROOM_{name.upper()}"] = str(getattr(current, name))
-    if "POSTROOM_BROKER" in environment and current.database is not None:
-        environment["POSTROOM_BROKER"] = current.database
-    if current.sources["live_origins"].startswith("environment"):
-        environment["POSTROOM_LIVE_ORIGINS"] = " ".join(current.live_origins)
+    for name in FORWARDED_SETTINGS:
+        if app_settings.sources[name].startswith(("flag", "environment")):
+            environment[f"POSTROOM_{name.upper()}"] = str(getattr(app_settings, name))
+    if "POSTROOM_BROKER" in environment and app_settings.database is not None:
+        environment["POSTROOM_BROKER"] = app_settings.database
+    if app_settings.sources["live_origins"].startswith("environment"):
+        environment["POSTROOM_LIVE_ORIGINS"] = " ".join(app_settings.live_origins)
     if path := os.environ.get("PYTHONPATH"):
         environment["PYTHONPATH"] = os.pathsep.join(str(Path(entry).absolute()) for entry in path.split(os.pathsep))
     return environment

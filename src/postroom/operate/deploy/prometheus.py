@@ -4,10 +4,10 @@ from postroom.base.policy.checks import CheckState
 from postroom.operate.health.service_checks import OUTBOX_BOUNDS
 
 from . import grafana
-from .plan import Plan
-from .systemd import command_line, service
+from .plan import DeploymentPlan
+from .systemd import command_line, render_service
 
-_PROBLEMS = {
+_SUMMARIES = {
     CheckState.STUCK: "jobs wait, and none is finished",
     CheckState.FAILING: "every job fails",
     CheckState.NEEDS_NEWER_CODE: "jobs wait for newer code than its workers have",
@@ -53,31 +53,33 @@ _NO_PROBLEMS = (CheckState.FINE, CheckState.STARTING, CheckState.OLD_FILE)
 _WITH_OWN_RULES = (CheckState.NO_BROKER, CheckState.OUTBOX_LATE, CheckState.NO_RELAY)
 
 
-def text(plan: Plan) -> str:
+def render(plan: DeploymentPlan) -> str:
     """Returns the scrape job, the alerts, a systemd unit for ``postroom metrics``, and a dashboard for Grafana."""
-    job = f'{{job="{plan.name}"}}'
+    selector = f'{{job="{plan.name}"}}'
     alerts = [
-        _alert("NoMetrics", f"up{job} == 0", "postroom metrics does not answer", "no-metrics"),
-        _alert("NoBroker", f"postroom_broker_up{job} == 0", "the broker is unreachable", "no-broker"),
+        _render_alert("NoMetrics", f"up{selector} == 0", "postroom metrics does not answer", "no-metrics"),
+        _render_alert("NoBroker", f"postroom_broker_up{selector} == 0", "the broker is unreachable", "no-broker"),
     ]
     for state in CheckState:
         if state in (*_NO_PROBLEMS, *_WITH_OWN_RULES):
             continue
-        summary = _PROBLEMS.get(state, state.value)
+        summary = _SUMMARIES.get(state, state.value)
         name = state.value.title().replace("-", "")
         expression = f'postroom_problem{{job="{plan.name}",state="{state.value}"}} == 1'
-        alerts.append(_alert(name, expression, f"{{{{ $labels.queue }}}}: {summary}", state.value, ""))
-    crashes = f"increase(postroom_executors_died_total{job}[10m]) > 3"
-    what = "{{ $labels.queue }}: its executors crash again and again"
-    alerts.append(_alert("Crashes", crashes, what, "not-consuming"))
+        alerts.append(
+            _render_alert(name, expression, f"{{{{ $labels.queue }}}}: {summary}", state.value, severity="")
+        )
+    expression = f"increase(postroom_executors_died_total{selector}[10m]) > 3"
+    summary = "{{ $labels.queue }}: its executors crash again and again"
+    alerts.append(_render_alert("Crashes", expression, summary, "not-consuming"))
     if plan.outbox:
-        late = f"postroom_outbox_oldest_age_seconds{job} > {OUTBOX_BOUNDS[1]:g}"
-        what = "jobs wait in the outbox of {{ $labels.database }}"
-        alerts.append(_alert("OutboxLate", late, what, "outbox-late"))
-        relays = f"postroom_relays{job} == 0"
-        alerts.append(_alert("NoRelay", relays, "no relay runs for {{ $labels.database }}", "no-relay"))
-    command = command_line(plan.verb("metrics", "--serve"))
-    unit = service(plan, "metrics", "the numbers for Prometheus", command)
+        expression = f"postroom_outbox_oldest_age_seconds{selector} > {OUTBOX_BOUNDS[1]:g}"
+        summary = "jobs wait in the outbox of {{ $labels.database }}"
+        alerts.append(_render_alert("OutboxLate", expression, summary, "outbox-late"))
+        expression = f"postroom_relays{selector} == 0"
+        alerts.append(_render_alert("NoRelay", expression, "no relay runs for {{ $labels.database }}", "no-relay"))
+    command = command_line(plan.postroom_command("metrics", "--serve"))
+    unit = render_service(plan, "metrics", "the numbers for Prometheus", command)
     return f"""\
 # Postroom's numbers and alerts, printed by `postroom deploy prometheus`. A new queue changes nothing here.
 # Each file follows its name. To install and load them:
@@ -100,11 +102,11 @@ groups:
     rules:
 {"".join(alerts)}{unit}
 # file: /etc/prometheus/{plan.name}.grafana.json
-{grafana.dashboard(plan)}
+{grafana.render_dashboard(plan)}
 """
 
 
-def _alert(name: str, expression: str, summary: str, topic: str, severity: str = "critical") -> str:
+def _render_alert(name: str, expression: str, summary: str, topic: str, severity: str = "critical") -> str:
     """Returns an alerting rule as YAML. Its runbook is ``postroom help`` with ``topic``. Pass an empty ``severity``
     if the expression's result already has that label."""
     labels = f"        labels:\n          severity: {severity}\n" if severity else ""

@@ -6,20 +6,22 @@ from postroom.core.queues import registry
 from postroom.core.queues.grace import name_longer_jobs, times_to_finish
 from postroom.operate.health.backlog import SHARED_CONSUMER, queues_by_consumer, queues_by_group_consumer
 
-from .plan import Plan
+from .plan import DeploymentPlan
 
 
-def restart_warning(plan: Plan) -> str:
-    """Names the long jobs of the worker that several queues share, and the cure. Returns "" if there are none."""
+def restart_warning(plan: DeploymentPlan) -> str:
+    """Names the long jobs of the worker that several queues share, and a remedy. Returns "" if there are none."""
     if plan.group is None:
         queues = queues_by_consumer(plan.excluded).get(SHARED_CONSUMER, [])
-        cure = "declare long jobs dedicated=True"
+        remedy = "declare long jobs dedicated=True"
     else:
         (queues,) = queues_by_group_consumer([plan.group]).values()
-        cure = "move long jobs to a group of their own"
+        remedy = "move long jobs to a group of their own"
     assignments = registry.assignments()
-    times = {job: seconds for queue in queues for job, seconds in times_to_finish(assignments[queue]).items()}
-    jobs = name_longer_jobs(times, WORKER_GRACE)
+    seconds_by_job: dict[str, float] = {}
+    for queue in queues:
+        seconds_by_job.update(times_to_finish(assignments[queue]))
+    jobs = name_longer_jobs(seconds_by_job, WORKER_GRACE)
     if not jobs or plan.grace <= WORKER_GRACE:
         return ""
     warning = (
@@ -29,4 +31,4 @@ def restart_warning(plan: Plan) -> str:
     celery_queues = [queue for queue in queues if assignments[queue].declared_by is DeclaredBy.CELERY]
     if celery_queues:  # They have no such options, and would still hold up the restart.
         return warning
-    return f"{warning} To make restarts quick too, {cure} and print this again."
+    return f"{warning} To make restarts quick too, {remedy} and print this again."

@@ -10,19 +10,23 @@ def schema_statements(vendor: str, namespace: str | None, role: str | None) -> l
     """Returns idempotent statements that create or upgrade the tables, and that let ``role`` use them.
 
     On PostgreSQL they include the broker's schema for ``namespace``, unless that is None. SQLite has no roles."""
-    result = Dialect(vendor).create_statements()
-    broker = schema_of(namespace) if vendor == "postgresql" and namespace is not None else None
-    if broker is not None:
-        result.append(schema.upgrade(broker))
+    statements = Dialect(vendor).create_statements()
+    broker_schema = None
+    if vendor == "postgresql" and namespace is not None:
+        broker_schema = schema_of(namespace)
+        statements.append(schema.upgrade(broker_schema))
     if role is None or vendor == "sqlite":
-        return result
-    name = _quoted(role, '"') if vendor == "postgresql" else "@".join(_quoted(p, "`") for p in role.rsplit("@", 1))
-    result += [f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {name}" for table in TABLES]
-    if broker is not None:
-        result += schema.grants(broker, name)
+        return statements
+    if vendor == "postgresql":
+        grantee = _quote_identifier(role, '"')
+    else:  # MySQL quotes the two parts of user@host separately.
+        grantee = "@".join(_quote_identifier(part, "`") for part in role.rsplit("@", 1))
+    statements += [f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {grantee}" for table in TABLES]
+    if broker_schema is not None:
+        statements += schema.grants(broker_schema, grantee)
         # The broker advances its sequences after a move by logical replication.
-        result.append(f'GRANT SELECT, UPDATE ON ALL SEQUENCES IN SCHEMA "{broker}" TO {name}')
-    return result
+        statements.append(f'GRANT SELECT, UPDATE ON ALL SEQUENCES IN SCHEMA "{broker_schema}" TO {grantee}')
+    return statements
 
 
 def is_own_table(vendor: str, schema_name: str, name: str) -> bool:
@@ -30,5 +34,5 @@ def is_own_table(vendor: str, schema_name: str, name: str) -> bool:
     return name in TABLES or (vendor == "postgresql" and schema.is_table(schema_name, name))
 
 
-def _quoted(name: str, quote: str) -> str:
+def _quote_identifier(name: str, quote: str) -> str:
     return f"{quote}{name.replace(quote, quote * 2)}{quote}"

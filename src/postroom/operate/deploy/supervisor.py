@@ -3,33 +3,33 @@
 import pwd
 import shlex
 
-from .plan import Plan
-from .systemd import literal
+from .plan import DeploymentPlan
+from .systemd import escape_percent
 
 
-def text(plan: Plan) -> str:
+def render(plan: DeploymentPlan) -> str:
     """Returns a program for the shared queues, one for each dedicated queue, and one for
     each of ``plan.services()``."""
-    programs = {
-        **{f"{plan.name}-{name}": command for name, (_, command) in plan.services().items()},
-        **({f"{plan.name}-shared": plan.consumer("--shared")} if plan.shared else {}),
-        **{f"{plan.name}-queue@{queue}": plan.consumer(f"--queue={queue}") for queue in plan.dedicated},
-    }
+    programs = {f"{plan.name}-{service.name}": service.command for service in plan.services()}
+    if plan.shared:
+        programs[f"{plan.name}-shared"] = plan.consumer_command("--shared")
+    for queue in plan.dedicated:
+        programs[f"{plan.name}-queue@{queue}"] = plan.consumer_command(f"--queue={queue}")
     if plan.group is not None:
-        programs[f"{plan.name}-worker"] = plan.consumer(plan.group)
+        programs[f"{plan.name}-worker"] = plan.consumer_command(plan.group)
     # supervisord passes on its own HOME. PostgreSQL's client cannot use TLS if it may not read that folder.
-    variables = {**plan.environment, "HOME": _home(plan.user)}
+    variables = {**plan.environment, "HOME": _home_folder(plan.user)}
     environment = ",".join(f'{name}="{value}"' for name, value in variables.items())
-    printed = _instructions(plan, list(programs))
+    configuration = _render_instructions(plan, list(programs))
     if not plan.separate_programs:
-        printed += f"\n[group:{plan.name}]\nprograms={','.join(programs)}\n"
+        configuration += f"\n[group:{plan.name}]\nprograms={','.join(programs)}\n"
     for name, command in programs.items():
-        printed += f"""
+        configuration += f"""
 [program:{name}]
-command={literal(shlex.join(command))}
-directory={literal(plan.directory)}
+command={escape_percent(shlex.join(command))}
+directory={escape_percent(plan.directory)}
 user={plan.user}
-environment={literal(environment)}
+environment={escape_percent(environment)}
 autostart=true
 autorestart=true
 startsecs=3
@@ -40,27 +40,23 @@ killasgroup=true
 redirect_stderr=true
 stdout_logfile=/var/log/supervisor/{name}.log
 """
-    return printed
+    return configuration
 
 
-def _instructions(plan: Plan, programs: list[str]) -> str:
+def _render_instructions(plan: DeploymentPlan, programs: list[str]) -> str:
     if plan.separate_programs:
         # Each program is a group of its own. A signal to a bare name would fail if that program is not running.
         groups = " ".join(f"{name}:*" for name in programs)
-        about_update = (
-            "This restarts the changed programs. To add one and stop no other: supervisorctl update PROGRAM"
-        )
+        update_note = "This restarts the changed programs. To add one and stop no other: supervisorctl update PROGRAM"
     else:
         groups = f"{plan.name}:*"
-        about_update = (
-            "After a change, this stops all programs until the last job has ended. See --separate-programs."
-        )
+        update_note = "After a change, this stops all programs until the last job has ended. See --separate-programs."
     return f"""\
 ; Postroom's workers, printed by `postroom deploy supervisor{plan.deploy_flags}`.
 ; Print the file again after adding a queue that is dedicated=True, live events, or mails that are received.
 ; Its place: /etc/supervisor/conf.d/{plan.name}.conf (on some systems /etc/supervisord.d/{plan.name}.ini)
 ; To load it: supervisorctl update
-;   {about_update}
+;   {update_note}
 ; To run new code: supervisorctl signal HUP {groups}
 ;   Running jobs finish on the old code. Each worker logs "loaded the new code", or why it keeps the old.
 ; To restart fully, as after upgrading Postroom: supervisorctl signal TERM {groups} && supervisorctl start {groups}
@@ -70,7 +66,7 @@ def _instructions(plan: Plan, programs: list[str]) -> str:
 """
 
 
-def _home(user: str) -> str:
+def _home_folder(user: str) -> str:
     try:
         return pwd.getpwnam(user).pw_dir
     except KeyError:  # the file is for another host

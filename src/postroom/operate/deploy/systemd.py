@@ -2,9 +2,9 @@
 
 import re
 
-from .plan import Plan
+from .plan import DeploymentPlan
 
-_CONSUMER = """\
+_WORKER_DIRECTIVES = """\
 # The worker reports regularly that it works. If it hangs, systemd restarts it.
 Type=notify
 NotifyAccess=main
@@ -17,28 +17,36 @@ OOMPolicy=continue
 """
 
 
-def text(plan: Plan) -> str:
+def render(plan: DeploymentPlan) -> str:
     """Returns the systemd units: one for the shared queues, a template for dedicated queues, one for each of
     ``plan.services()``, and a target for all. Each file begins with a comment that gives its path."""
-    units, wants = [], []
+    units = []
+    unit_names = []
     if plan.shared:
-        what = "the queues that share a process"
-        units.append(service(plan, "shared", what, command_line(plan.consumer("--shared")), _CONSUMER))
-        wants.append("shared")
+        description = "the queues that share a process"
+        units.append(
+            render_service(
+                plan, "shared", description, command_line(plan.consumer_command("--shared")), _WORKER_DIRECTIVES
+            )
+        )
+        unit_names.append("shared")
     if plan.group is None:
-        command = f"{command_line(plan.consumer('--queue='))}%I"
-        units.append(service(plan, "queue@", "the queue %I", command, _CONSUMER))
+        command = f"{command_line(plan.consumer_command('--queue='))}%I"
+        units.append(render_service(plan, "queue@", "the queue %I", command, _WORKER_DIRECTIVES))
     else:
-        command = command_line(plan.consumer(plan.group))
-        units.append(service(plan, "worker", f"the group {plan.group}", command, _CONSUMER))
-        wants.append("worker")
-    for name, (what, words) in plan.services().items():
-        units.append(service(plan, name, what, command_line(words), "LimitNOFILE=65536\n" if name == "live" else ""))
-        wants.append(name)
-    wants += [f"queue@{_instance(queue)}" for queue in plan.dedicated]
-    lines = "".join(f"Wants={plan.name}-{each}.service\n" for each in wants)
+        command = command_line(plan.consumer_command(plan.group))
+        units.append(render_service(plan, "worker", f"the group {plan.group}", command, _WORKER_DIRECTIVES))
+        unit_names.append("worker")
+    for service in plan.services():
+        directives = "LimitNOFILE=65536\n" if service.name == "live" else ""
+        units.append(
+            render_service(plan, service.name, service.description, command_line(service.command), directives)
+        )
+        unit_names.append(service.name)
+    unit_names += [f"queue@{_escape_instance(queue)}" for queue in plan.dedicated]
+    dependencies = "".join(f"Wants={plan.name}-{name}.service\n" for name in unit_names)
     target = f"{plan.name}.target"
-    served = "all queues" if plan.group is None else f"the group {plan.group}"
+    scope = "all queues" if plan.group is None else f"the group {plan.group}"
     return f"""\
 # Postroom's workers, printed by `postroom deploy systemd`.
 # Print it again after adding a queue that is dedicated=True, live events, or mails that are received.
@@ -51,22 +59,24 @@ def text(plan: Plan) -> str:
 {"".join(units)}
 # file: /etc/systemd/system/{target}
 [Unit]
-Description=Postroom: the workers of {served}
-{lines}
+Description=Postroom: the workers of {scope}
+{dependencies}
 [Install]
 WantedBy=multi-user.target
 """
 
 
-def service(plan: Plan, name: str, what: str, command: str, more: str = "") -> str:
+def render_service(plan: DeploymentPlan, name: str, description: str, command: str, directives: str = "") -> str:
+    """Returns the unit file of a service. ``directives`` are further lines for its section ``[Service]``."""
     unit = f"{plan.name}-{name}.service"
-    environment = "".join(f"Environment={_quoted(f'{n}={v}')}\n" for n, v in plan.environment.items())
-    written = "".join(f"ReadWritePaths={_quoted(f'-{folder}')}\n" for folder in plan.written)
-    tmp = "no" if plan.within("/tmp", "/var/tmp") else "yes"  # noqa: S108 - the service must see the project
+    variables = [f"{variable}={value}" for variable, value in plan.environment.items()]
+    environment = "".join(f"Environment={_quote(variable)}\n" for variable in variables)
+    writable_paths = "".join(f"ReadWritePaths={_quote(f'-{folder}')}\n" for folder in plan.written)
+    private_tmp = "no" if plan.needs_path_in("/tmp", "/var/tmp") else "yes"  # noqa: S108 - the service must see the project
     return f"""
 # file: /etc/systemd/system/{unit}
 [Unit]
-Description=Postroom: {what}
+Description=Postroom: {description}
 Wants=network-online.target
 After=network-online.target
 PartOf={plan.name}.target
@@ -74,20 +84,20 @@ ReloadPropagatedFrom={plan.name}.target
 StartLimitIntervalSec=0
 
 [Service]
-{more}Restart=always
+{directives}Restart=always
 RestartSec=2
 TimeoutStopSec={plan.stop_timeout}
 # A worker reloads its code. Any other program exits, and is started again.
 ExecReload=/bin/kill -HUP $MAINPID
 ExecStart={command}
 User={plan.user}
-WorkingDirectory={literal(plan.directory)}
+WorkingDirectory={escape_percent(plan.directory)}
 {environment}NoNewPrivileges=yes
 ProtectSystem=strict
 # It may write only here. To add folders: systemctl edit {unit}
-{written}# PostgreSQL's client cannot use TLS if it is denied access to ~/.postgresql.
+{writable_paths}# PostgreSQL's client cannot use TLS if it is denied access to ~/.postgresql.
 ProtectHome=read-only
-PrivateTmp={tmp}
+PrivateTmp={private_tmp}
 ProtectKernelTunables=yes
 ProtectKernelModules=yes
 ProtectControlGroups=yes
@@ -97,19 +107,21 @@ LockPersonality=yes
 
 
 def command_line(words: list[str]) -> str:
-    return " ".join(_quoted(word).replace("$", "$$") for word in words)
+    return " ".join(_quote(word).replace("$", "$$") for word in words)
 
 
-def _instance(queue: str) -> str:
+def _escape_instance(queue: str) -> str:
     """Returns the queue's name as the instance name of a unit, escaped as ``systemd-escape`` does."""
     return re.sub(r"^\.|[^a-zA-Z0-9_.:]", lambda match: rf"\x{ord(match[0]):02x}", queue)
 
 
-def _quoted(word: str) -> str:
-    word = literal(word.replace("\\", "\\\\"))
-    return word if re.fullmatch(r"[\w@%+=:,./-]+", word, re.ASCII) else f'"{word}"'
+def _quote(word: str) -> str:
+    word = escape_percent(word.replace("\\", "\\\\"))
+    if re.fullmatch(r"[\w@%+=:,./-]+", word, re.ASCII):
+        return word
+    return f'"{word}"'
 
 
-def literal(value: str) -> str:
+def escape_percent(value: str) -> str:
     """Escapes ``%``: supervisord replaces ``%(name)s``, and systemd ``%n``."""
     return value.replace("%", "%%")
