@@ -196,7 +196,7 @@ def test_invalid_keep_results_is_refused() -> None:
         assign_queue("reports", keep_results=0)(lambda event: None)
 
 
-def test_ids_that_no_event_can_have(postroom: Room) -> None:
+def test_an_impossible_id_has_an_unknown_status(postroom: Room) -> None:
     exports = Queue("exports", int)
     assign_queue(exports, keep_results=60)(lambda customer: customer)
     for event_id in ("", "a\0", "a\ud800", "x" * 10_000):

@@ -198,7 +198,7 @@ def test_systemd_lets_the_programs_write_a_bound_sqlite_database(local: Project)
 
 
 @pytest.mark.medium
-def test_what_came_from_the_environment_is_in_the_file_and_what_the_application_says_is_not(local: Project) -> None:
+def test_files_repeat_settings_from_the_environment_but_not_from_the_application(local: Project) -> None:
     passed_on(local, POSTROOM_PUBLISH_TIMEOUT="2.5", POSTROOM_BROKER="sqlite:///one.db")
     where = f"sqlite:///{local.folder}/one.db"
     assert f'POSTROOM_BROKER="{where}",POSTROOM_PUBLISH_TIMEOUT="2.5"' in local.ok("deploy", "supervisor")
@@ -265,7 +265,7 @@ def test_what_cannot_be_deployed_is_an_error(local: Project) -> None:
 
 
 @pytest.mark.parametrize("project", [pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)
-def test_supervisord_runs_it_and_restarts_it_without_loss(project: Project, supervisor: None) -> None:
+def test_supervisord_restarts_the_workers_without_losing_a_job(project: Project, supervisor: None) -> None:
     secret = project.folder / "secret"
     secret.write_text("guest")
     passed_on(project, POSTROOM_BROKER=project.broker.replace("guest:guest@", "guest@"), POSTROOM_SECRETS=str(secret))
@@ -285,7 +285,7 @@ def test_supervisord_runs_it_and_restarts_it_without_loss(project: Project, supe
         assert "SIGKILL" not in its.log()
 
 
-def test_systemd_accepts_it(local: Project, systemd: None, tmp_path: Path) -> None:
+def test_systemd_accepts_the_printed_units(local: Project, systemd: None, tmp_path: Path) -> None:
     folder = tmp_path / "with space 100%$"
     folder.mkdir()
     (local.folder / "shop").rename(folder / "shop")
@@ -366,7 +366,7 @@ def test_cron_lines_write_the_state_files(local: Project, tmp_path: Path) -> Non
 
 
 @pytest.mark.medium
-def test_prometheus_accepts_it(local: Project, tmp_path: Path) -> None:
+def test_prometheus_accepts_the_printed_configuration(local: Project, tmp_path: Path) -> None:
     (local.folder / "shop" / "__init__.py").write_text(OUTBOX)
     printed = local.ok("deploy", "prometheus")
     files = dict(re.findall(r"^# file: /\S+/postroom-shop[.-](\S+)\n(.*?)(?=^# file|\Z)", printed, re.M | re.S))
@@ -384,7 +384,7 @@ def test_prometheus_accepts_it(local: Project, tmp_path: Path) -> None:
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_nagios_accepts_it(local: Project, nagios: None, tmp_path: Path) -> None:
+def test_nagios_accepts_the_printed_configuration(local: Project, nagios: None, tmp_path: Path) -> None:
     config = nagios_folder(local.ok("deploy", "nagios"), tmp_path)
     shutil.copytree(local.folder / "shop", local.folder / "cellar")
     with (tmp_path / "postroom.cfg").open("a") as file:

@@ -7,7 +7,7 @@ from postroom.core.runtime import runtime
 from postroom.operate.events.dead import replace_dead_letter
 
 
-def test_an_urgent_event_is_urgent_with_another_payload() -> None:
+def test_an_edited_dead_letter_keeps_its_priority() -> None:
     known = runtime.swap(runtime.current().copy())
     Queue("orders")
     configure(broker="memory://replaced")

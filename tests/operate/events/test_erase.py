@@ -111,7 +111,7 @@ def test_the_history_the_outbox_and_the_audit_log_forget_the_value(tmp_path: Pat
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("outage", "is_left"), [(0, False), (6, False), (60, True)])
-def test_it_waits_until_the_consumers_have_written_their_attempts(simulated, monkeypatch, outage, is_left):
+def test_erase_waits_until_the_consumers_have_written_their_attempts(simulated, monkeypatch, outage, is_left):
     append, down_until = HistoryStore.append, [0.0]
 
     def append_unless_down(*arguments):
@@ -147,7 +147,7 @@ def test_a_preview_finds_an_attempt_that_was_still_buffered(simulated, monkeypat
     assert report.counts == {"attempts in the history of orders": 1}
 
 
-def test_it_says_that_a_consumer_does_not_answer(simulated):
+def test_erase_says_that_a_consumer_does_not_answer(simulated):
     consumer = simulated.consumer("--queue", "orders", app="tests.apps.searched")
     simulated.until(lambda: simulated.broker.figures("orders").consumers == 1)
     consumer.send_signal(signal.SIGSTOP)
@@ -254,7 +254,7 @@ def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None
     assert (stored.count(b'"ada@'), stored.count(b'"nada@')) == (0, 3)
 
 
-def test_it_mentions_the_hash_that_a_stream_gets_of_an_event_that_a_consumer_held(simulated):
+def test_erase_mentions_the_hash_that_a_stream_gets_of_an_event_that_a_consumer_held(simulated):
     simulated.publish("orders", {"order": "other", "do": "gate"}, {"order": "ada-4711"})
     simulated.consumer("--queue", "orders", app="tests.apps.searched")
     simulated.until(lambda: simulated.broker.figures("orders").in_hand == 2)
@@ -282,7 +282,7 @@ def test_an_event_that_a_new_consumer_holds_leaves_nothing_in_the_history(simula
 
 
 @pytest.mark.medium
-def test_it_says_that_a_field_does_not_match_a_positional_argument(tmp_path: Path) -> None:
+def test_erase_says_that_a_field_does_not_match_a_positional_argument(tmp_path: Path) -> None:
     shop = Shop(tmp_path)
     shop.ok("relay", "--create-tables")
     with closing(connect(shop.broker)) as its:

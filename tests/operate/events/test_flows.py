@@ -70,7 +70,7 @@ def steps(event: str) -> dict[str, FlowStep]:
 
 
 @pytest.mark.medium
-def test_what_a_flow_has_done_and_what_it_waits_for(postroom: Room) -> None:
+def test_details_show_the_finished_steps_and_the_current_wait(postroom: Room) -> None:
     @flow("shop")
     def sell(run: Run, order: str) -> None:
         run.step(pay, order)
@@ -273,7 +273,7 @@ def test_a_flow_that_has_not_begun_is_not_taken_for_one_with_a_longer_id(
     assert inspect_flow(broker(), "shop", longer[:2]).flow.id == longer
 
 
-def test_what_cannot_be_rewound(postroom: Room) -> None:
+def test_an_impossible_rewind_is_refused(postroom: Room) -> None:
     @flow("shop")
     def sell(run: Run, order: str) -> None:
         run.step(pay, order)
@@ -318,7 +318,7 @@ def test_flows_are_listed_counted_and_found(stored: Broker) -> None:
     ]
     assert listed[0].error == "no \x1b money"
     assert listed[3].until == 5e9
-    assert flows.find_flow(stored, "shop", "order-d") == flows.find_flow(stored, "shop", "order-d")
+    assert flows.find_flow(stored, "shop", "order-d") == listed[0]
     assert flows.find_flow(stored, "other", "order-1") is None
     assert flows.find_flow(stored, "shop", "order-4") is None
     with pytest.raises(PostroomError, match=r"order-\w and order-\w among them"):

@@ -95,7 +95,7 @@ def test_waiting_delayed_and_dead_events_are_moved_as_they_are(brokers: tuple[Br
 
 
 @pytest.mark.parametrize("brokers", WAYS, indirect=True)
-def test_interrupted_it_loses_nothing_and_goes_on(brokers: tuple[Broker, Broker]) -> None:
+def test_an_interrupted_move_loses_nothing_and_can_be_resumed(brokers: tuple[Broker, Broker]) -> None:
     old, new = brokers
     old.publish("plain", [event(n) for n in range(1500)], 0, PATIENCE)
 
@@ -135,7 +135,7 @@ def test_flows_go_on_after_their_finished_steps(brokers: tuple[Broker, Broker]) 
 
 
 @pytest.mark.parametrize("brokers", WAYS[:1], indirect=True)
-def test_what_the_applications_database_remembers_stays(
+def test_a_move_keeps_the_rows_in_the_applications_database(
     brokers: tuple[Broker, Broker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two RabbitMQ brokers in Django share the table of its database, though it is a new object at each call."""

@@ -34,7 +34,7 @@ def sees(project: Project, *words: str) -> Result:
 
 
 @pytest.mark.medium
-def test_the_check_from_nothing_to_a_relay_and_back(shop: Shop) -> None:
+def test_the_check_notices_when_a_relay_starts_and_stops(shop: Shop) -> None:
     result = sees(shop)
     assert result.status == 1
     assert "nothing waits, but no relay runs" in result.out
@@ -124,7 +124,7 @@ def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
 
 
 @pytest.mark.medium
-def test_the_doctor_looks_at_it(shop: Shop) -> None:
+def test_the_doctor_checks_the_outbox(shop: Shop) -> None:
     assert "it is empty; no relay runs" in shop.ok("doctor")
     shop.commit(shop.invites, [70, 3])
     ill = shop.command("doctor")
@@ -155,7 +155,7 @@ def test_the_doctor_calls_a_problem_what_the_check_calls_critical(shop: Shop, ag
 
 
 @pytest.mark.medium
-def test_a_search_that_finds_nothing_points_to_it(shop: Shop) -> None:
+def test_a_search_that_finds_nothing_mentions_the_outbox(shop: Shop) -> None:
     def said(*words: str) -> str:
         result = shop.command(*words)
         return result.out + result.err
@@ -169,7 +169,7 @@ def test_a_search_that_finds_nothing_points_to_it(shop: Shop) -> None:
 
 
 @pytest.mark.medium
-def test_run_has_a_relay(shop: Shop) -> None:
+def test_postroom_run_starts_a_relay(shop: Shop) -> None:
     shop.commit(shop.invites, [45])
     process = shop.start("run")
     try:
@@ -201,7 +201,7 @@ def test_the_files_for_production_have_a_relay(shop: Shop) -> None:
 
 
 @pytest.mark.medium
-def test_an_application_without_one_has_nothing_of_it(local: Project) -> None:
+def test_no_command_mentions_an_outbox_that_is_not_configured(local: Project) -> None:
     for output in ("supervisor", "systemd", "cron", "nagios"):
         assert "relay" not in local.ok("deploy", output)
         assert "outbox" not in local.ok("deploy", output)
@@ -210,7 +210,7 @@ def test_an_application_without_one_has_nothing_of_it(local: Project) -> None:
     assert "outbox" not in local.ok("doctor")
 
 
-def test_an_outbox_that_cannot_be_looked_at(shop: Shop, tmp_path: Path) -> None:
+def test_the_check_says_why_an_outbox_cannot_be_read(shop: Shop, tmp_path: Path) -> None:
     state = tmp_path / "state"
     shop.file.unlink()
     result = sees(shop, "--cron", str(state))
@@ -230,7 +230,7 @@ def test_an_outbox_that_cannot_be_looked_at(shop: Shop, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_relay_ends_in_the_middle_of_a_publish(shop: Shop) -> None:
+def test_a_relay_stops_without_waiting_for_a_hanging_publish(shop: Shop) -> None:
     shop.commit(shop.invites, [1])
     with socket.create_server(("127.0.0.1", 0)) as silent:
         shop.environment["POSTROOM_BROKER"] = f"amqp://guest@127.0.0.1:{silent.getsockname()[1]}/"

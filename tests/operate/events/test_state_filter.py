@@ -52,6 +52,7 @@ def test_a_phase_finds_only_what_is_displayed_so_even_behind_the_limit(stored_jo
         assert [(hit.id, hit_phase(hit)) for hit in search(phase, text=text, limit=1)] == [(f"is-{phase}", phase)]
 
 
+@pytest.mark.medium
 def test_two_states_find_what_either_finds(stored_jobs):
     ids = {state: {hit.id for hit in search(state)} for state in STATE_CHOICES}
     for first, second in combinations(STATE_CHOICES, 2):
