@@ -147,11 +147,12 @@ def test_rabbitmq_refuses_what_it_cannot_enforce(options, is_refused):
     def work(key: int) -> None: ...
 
     declarations = [declaration_of(registry.assignments()["work"])]
+    broker = RabbitMQBroker("amqp://127.0.0.1/", secrets=None)  # It connects only on first use.
     if is_refused:
         with pytest.raises(DeclarationError, match=r"queue 'work': .* needs SQLite or PostgreSQL.*; on RabbitMQ, "):
-            require_support(declarations, RabbitMQBroker)
+            require_support(declarations, broker)
     else:
-        require_support(declarations, RabbitMQBroker)
+        require_support(declarations, broker)
 
 
 def test_the_only_argument_of_a_flow_can_be_its_tenant(postroom):
