@@ -97,7 +97,7 @@ def test_any_awaited_name_is_notified(root: Client, postroom: Any, offered: str)
 
 def test_a_flow_runs_again_from_a_step(staff: Client, root: Client, postroom: Any, offered: str, caplog: Any) -> None:
     page = get_html(root, offered)
-    assert f'<option value="partial">partial ({__name__}:quote)</option>' in page
+    assert '<option value="partial">partial (checks.sample_jobs:quote)</option>' in page
     (version,) = re.findall(r'name="version" value="([^"]+)"', page)
     given = {"flow": "offer-1", "do": "rewind", "step": "partial", "version": version}
     assert "Run again" not in get_html(staff, offered)
