@@ -17,6 +17,8 @@ CAUGHT = "caught"
 ERROR = re.compile(r"E  |[\w.]*(Error|Expired)\b")
 """Matches a line that describes the failure. That of a simulated test is a plain traceback."""
 GAVE_UP = re.compile(r"AssertionError: not .*within [\d.]+ s|Timeout(Error|Expired)\b|Failed: Timeout")
+STALE = re.compile(r"\b(NameError|ImportError|ModuleNotFoundError)\b|has no attribute|unexpected keyword argument")
+"""Matches the errors of a mutant that uses a name which has changed. Any test would fail on it."""
 
 
 def main() -> int:
@@ -65,6 +67,8 @@ def _try(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
         return "survived", evidence
     if not failed:
         return "its tests could not run", evidence + ended.stderr
+    if any(map(STALE.search, errors)):
+        return "it uses a name that does not exist", evidence
     if any(map(GAVE_UP.search, errors)):
         return "only a wait gave up", evidence
     return CAUGHT, evidence
