@@ -68,6 +68,18 @@ def test_shared_code_is_in_the_testbed(folder: str, forbidden: str) -> None:
     assert [str(file.relative_to(ROOT)) for file in files if imports.search(file.read_text("utf-8"))] == []
 
 
+def test_no_test_file_imports_another():
+    """What tests share belongs in a support module beside them."""
+    stems = {file.stem for pattern in ("test_*.py", "check_*.py") for file in TESTS.rglob(pattern)}
+    own_import = re.compile(r"^ *(?:from|import) (?:tests|checks|\.).*", re.MULTILINE)
+    offending_imports = []
+    for file in TESTS.rglob("*.py"):
+        for statement in own_import.findall(file.read_text("utf-8")):
+            if stems.intersection(re.findall(r"\w+", statement)):
+                offending_imports.append(f"{file.relative_to(ROOT)}: {statement}")
+    assert offending_imports == []
+
+
 MECHANISM = re.compile(
     r"(?<![a-z])(lines|order|ordered|throttle|throttling|orphans?|records_starts|start_intervals)(?![a-z])"
     r"|KeyOrder|RateLimits|TaskRates|Orphan|KeyedGate|BrokerLines|LocalKeys|AtMostOnce|Isolation"
