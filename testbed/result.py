@@ -36,12 +36,12 @@ class Result:
     def at_most(self, figure: str, value: float, bound: float) -> None:
         """The figure must not be larger."""
         self.figures[figure] = round(value, 4)
-        self.goals.append(Goal(figure, value, bound, True))
+        self.goals.append(Goal(figure, value, bound, at_most=True))
 
     def at_least(self, figure: str, value: float, bound: float) -> None:
         """The figure must not be smaller."""
         self.figures[figure] = round(value, 4)
-        self.goals.append(Goal(figure, value, bound, False))
+        self.goals.append(Goal(figure, value, bound, at_most=False))
 
     @property
     def held(self) -> bool:

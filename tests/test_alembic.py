@@ -165,7 +165,7 @@ def test_a_role_that_may_not_create_tables_works_after_a_revision(
         postgres_server.execute(f"CREATE SCHEMA postroom; {schema.TABLES}", name)
     with closing(connect(f"{postgres_server.address(name, name)}?namespace={namespace}")) as broker:
         with pytest.raises(BrokerError):
-            broker.declare("jobs", False)
+            broker.declare("jobs", keys=False)
         revise(tmp_path, f"role={name!r}, namespace={namespace!r}")
         url = postgres_server.address(name).replace(":", "+asyncpg:" if way == "asyncpg" else "+psycopg:", 1)
         status, said = alembic(tmp_path, url, "upgrade", "head", *(["--sql"] if way == "offline" else []))

@@ -26,10 +26,10 @@ def test_a_processor_gets_worker_num_and_is_set_up_before_it_starts(postroom, mo
     monkeypatch.setenv("POSTROOM_WORKER_NUM", "2")
     calls = []
 
-    @assign_queue("links", True, is_test_queue=True)
+    @assign_queue("links", enabled=True, is_test_queue=True)
     class Links(QueueProcessingWorker):
         def __init__(self, threaded, disable_timeout, worker_num):
-            super().__init__(threaded, disable_timeout, worker_num)
+            super().__init__(threaded=threaded, disable_timeout=disable_timeout, worker_num=worker_num)
             calls.append(worker_num)
 
         def setup(self):

@@ -40,7 +40,10 @@ def store_schedules(count: int, due_in: float) -> dict[str, float]:
 
     def add(customer: int) -> None:
         store.swap(
-            None, StoredSchedule(f"{due_in}-{customer}", "report", {"customer": customer}, 1, True, times, due)
+            None,
+            StoredSchedule(
+                f"{due_in}-{customer}", "report", {"customer": customer}, 1, is_call=True, times=times, next=due
+            ),
         )
 
     with ThreadPoolExecutor(100) as threads:

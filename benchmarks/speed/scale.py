@@ -36,9 +36,9 @@ IDLE = 10.0
 def run(broker: str = "postgresql", short: bool = False, row: str | None = None) -> Result:
     result = Result(f"scale-{broker}")
     if row != "consumers":
-        _queues(result, broker, short)
+        _queues(result, broker, short=short)
     if row != "queues" and broker == "postgresql":
-        _consumers(result, short)
+        _consumers(result, short=short)
     return result
 
 
@@ -117,9 +117,9 @@ class Consumers:
         """Measures jobs that are enqueued in one call while the queue is paused."""
 
         def enqueue() -> None:
-            own_broker().set_paused("job0", True)
+            own_broker().set_paused("job0", paused=True)
             self._jobs.fill(events, 1)
-            own_broker().set_paused("job0", False)
+            own_broker().set_paused("job0", paused=False)
 
         return self._cost(events, enqueue)[0]
 

@@ -44,7 +44,13 @@ class Plan(Struct):
     deploys: list[float]
 
 
-COMMANDS = (Command(True), Command(True), Command(False), Command(False, 1, 3), Command(False, 2, 2))
+COMMANDS = (
+    Command(is_worker=True),
+    Command(is_worker=True),
+    Command(is_worker=False),
+    Command(is_worker=False, processes=1, threads=3),
+    Command(is_worker=False, processes=2, threads=2),
+)
 
 
 def draw(seed: int, short: bool) -> Plan:

@@ -111,7 +111,7 @@ def test_a_question_about_an_event_wakes_only_its_holder(site, calls, fleet):
     queue, consumers = fleet
     broker = site.broker()
     broker.publish(queue, [event := message()], 0, 30)
-    progress = HeldEventReport(True, 1, "", None)
+    progress = HeldEventReport(running=True, attempt=1, error="", progress=None)
     for consumer in consumers:
         consumer.answers[queue, event.id] = progress
     eventually(lambda: any(consumer.rest() for consumer in consumers))

@@ -54,9 +54,9 @@ def blocks(page: Path) -> Iterator[Block]:
         comment = found[1] or ""
         line = text.count("\n", 0, found.start(2)) + 1
         if comment == _AFTER_INTERRUPT:
-            yield Block(found[2], f"^C\n{found[3]}", line, True)
+            yield Block(found[2], f"^C\n{found[3]}", line, run=True)
         else:
-            yield Block(found[2], found[3], line, _runs(comment))
+            yield Block(found[2], found[3], line, run=_runs(comment))
 
 
 def steps(page: Path) -> list[Block]:

@@ -9,7 +9,7 @@ from .story import Story, pattern
 
 
 def tell(folder: Path, *blocks: tuple[str, str]) -> None:
-    Story(folder).tell([Block(language, text, 1, True) for language, text in blocks])
+    Story(folder).tell([Block(language, text, 1, run=True) for language, text in blocks])
 
 
 def test_what_is_right_passes(tmp_path: Path) -> None:

@@ -201,9 +201,9 @@ def test_a_worker_may_wait_for_another_queue_but_not_for_its_own(postroom):
         inner = sibling if own else other
         return inner.result(inner.enqueue())
 
-    assert outer.result(outer.enqueue(False)) == 1
+    assert outer.result(outer.enqueue(own=False)) == 1
     with pytest.raises(JobFailed, match=r"a job of queue 'shared' cannot wait for .* job 'sibling'"):
-        outer.result(outer.enqueue(True))
+        outer.result(outer.enqueue(own=True))
 
 
 def test_a_flow_is_awaited_like_a_job(postroom):

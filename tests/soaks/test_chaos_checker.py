@@ -76,12 +76,14 @@ class Story:
         return self
 
     def cancel(self, event, at, answer):
-        self.records += [Cancel(at, event), Cancelled(at + 0.01, event, answer)]
+        self.records += [Cancel(at, event), Cancelled(at + 0.01, event, answer=answer)]
         return self
 
     def remove(self, action, at, found=(), count=None, complete=False):
         self.records.append(Remove(at, str(at), action, "" if action == "erase" else "jobs"))
-        self.records.append(Removed(at + 1, str(at), list(found), len(found) if count is None else count, complete))
+        self.records.append(
+            Removed(at + 1, str(at), list(found), len(found) if count is None else count, complete=complete)
+        )
         return self
 
     def set_limit(self, at, key, setting, value):

@@ -259,7 +259,7 @@ class Play(logging.Handler):
         self.observer.settle()
         warned = {name for name, its in self.ids.items() if any(its in line for line in self.warnings)}
         excused = self.request.has_outage and bool(unexpected or self.status >= 500)
-        self.model.expect_at_end(self.observer.stored(), warned, excused)
+        self.model.expect_at_end(self.observer.stored(), warned, excused=excused)
         self.model.problems = [each.replace(self.prefix, "#") for each in self.model.problems]
         self.history = [each.replace(self.prefix, "#") for each in self.history]
 
@@ -404,14 +404,14 @@ class Play(logging.Handler):
 
         def chunks() -> Iterator[bytes]:
             if in_context and not self.sessions:  # Flask has ended the view's session
-                self.sessions.append(Opened(self.model, self.scoped, True))
+                self.sessions.append(Opened(self.model, self.scoped, may_end_transaction=True))
                 statuses.clear()
             yield from self.chunks()
 
         @app.get("/")
         def view() -> Any:
             if in_context:
-                self.sessions.append(Opened(self.model, self.scoped, True))
+                self.sessions.append(Opened(self.model, self.scoped, may_end_transaction=True))
             with nullcontext() if in_context else self.opening():
                 self.take(self.endpoint)
             if request.status >= 400:
@@ -427,7 +427,7 @@ class Play(logging.Handler):
         @app.teardown_appcontext
         def remove_session(error: BaseException | None) -> None:
             if self.sessions:
-                self.closing(error is not None or any(status >= 400 for status in statuses))
+                self.closing(failed=error is not None or any(status >= 400 for status in statuses))
             if request.session == "scoped":
                 self.scoped.remove()
 
@@ -472,7 +472,7 @@ class Play(logging.Handler):
     def opening(self) -> Iterator[Any]:
         ended_by = self.request.ended_by
         session = (self.scoped or self.factory)()
-        self.sessions.append(opened := Opened(self.model, session, ended_by != "begin()"))
+        self.sessions.append(opened := Opened(self.model, session, may_end_transaction=ended_by != "begin()"))
         try:
             with nullcontext() if self.scoped else session, self.ending(opened):
                 with session.begin() if ended_by == "begin()" else nullcontext():
@@ -487,7 +487,7 @@ class Play(logging.Handler):
     async def async_opening(self) -> AsyncIterator[Any]:
         ended_by = self.request.ended_by
         session = (self.scoped or self.factory)()
-        self.sessions.append(opened := Opened(self.model, session, ended_by != "begin()"))
+        self.sessions.append(opened := Opened(self.model, session, may_end_transaction=ended_by != "begin()"))
         try:
             async with nullcontext() if self.scoped else session:
                 with self.ending(opened):
@@ -506,13 +506,13 @@ class Play(logging.Handler):
         except BaseException:
             if not opened.may_end_transaction:
                 opened.model.roll_back()
-            self.closing(True)
+            self.closing(failed=True)
             raise
-        self.closing(False)
+        self.closing(failed=False)
 
     def closing(self, failed: bool) -> None:
         self.history.append("close after a failure" if failed else "close")
-        self.sessions.pop().model.close(failed)
+        self.sessions.pop().model.close(failed=failed)
 
     def committed(self, session: Session) -> None:
         if not session.in_nested_transaction():
@@ -622,7 +622,7 @@ class Play(logging.Handler):
     @contextmanager
     def own_session(self, session: Any) -> Iterator[None]:
         self.history.append("open a session")
-        self.sessions.append(opened := Opened(self.model, session, True))
+        self.sessions.append(opened := Opened(self.model, session, may_end_transaction=True))
         opened.used_in_background = True
         with self.ending(opened):
             yield
@@ -675,7 +675,7 @@ class Play(logging.Handler):
         except PostroomError:
             self.history.append(f"enqueue {name} {how}".strip() + " raises")
             raise
-        self.enqueued(name, event_id, how, joins)
+        self.enqueued(name, event_id, how, joins=joins)
 
     def enqueued(self, name: str, event_id: str, how: str = "", joins: bool = True) -> None:
         self.history.append(f"enqueue {name} {how}".strip())

@@ -43,6 +43,6 @@ def test_a_process_that_has_waited_for_another_creates_nothing(postgres_server) 
 def test_the_file_of_the_broker_is_refused(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/shop.db"
     with closing(connect(url)) as broker:
-        broker.declare("jobs", False)
+        broker.declare("jobs", keys=False)
     with pytest.raises(PostroomError, match="a file of its own"):
         create_tables(create_engine(url, poolclass=NullPool))

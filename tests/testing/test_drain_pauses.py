@@ -86,7 +86,7 @@ def test_a_job_pauses_and_resumes_a_tenant_during_a_drain(postroom, options):
 
     sync.enqueue_many([(1, True), (1,), (1,), (2,)])
     assert (postroom.drain().left, calls) == (2, [1, 2])
-    sync.enqueue(3, False)
+    sync.enqueue(3, paused=False)
     assert (postroom.drain().left, calls) == (0, [1, 2, 3, 1, 1])
 
 

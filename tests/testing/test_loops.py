@@ -128,7 +128,7 @@ async def test_adrain_with_faults_stays_on_the_tests_loop(postroom: Room) -> Non
 @pytest.mark.asyncio
 async def test_workers_use_the_connections_of_an_async_test(postroom: Room, engine: AsyncEngine) -> None:
     await select_one(engine)
-    await aqueue_json_publish("queries", True)
+    await aqueue_json_publish("queries", payload=True)
     assert await postroom.adrain() == Drained(done=1)
 
 
@@ -137,7 +137,7 @@ def test_an_engine_survives_drains_and_tests(engine: AsyncEngine) -> None:
     for lasts in ((False, False), (True,)):
         with open_room() as room:
             for last in lasts:
-                queue_json_publish("queries", last)
+                queue_json_publish("queries", payload=last)
                 assert room.drain() == Drained(done=1)
 
 
@@ -159,7 +159,7 @@ def test_workers_share_the_loop_and_the_lifespan_of_a_test_client(postroom: Room
     @app.post("/")
     async def order() -> None:
         await select_one(engine)
-        await aqueue_json_publish("queries", False)
+        await aqueue_json_publish("queries", payload=False)
         await aqueue_json_publish("states", 0)
 
     with TestClient(app) as client:

@@ -60,7 +60,7 @@ def look_again_and_again(request: str = "") -> State:
             for queue in WORKLOADS if request == "read" else ():
                 for _, event in broker().peek_delayed(queue, 2):
                     broker().find(queue, event.id)
-            return look(request == "results")
+            return look(results=request == "results")
         except (database.Error, PostroomError, CommandFailedError) as error:
             if time.monotonic() > deadline:
                 return State(time.monotonic(), left={f"the state cannot be read: {error!r}": 1})

@@ -71,7 +71,9 @@ class Chord:
         A success replaces a failure, so the body of a failed chord runs when its dead letters have been requeued."""
         backend = self._backend
         part = ensure_bytes(backend.encode([request.id, state, backend.encode_result(result, state)]))
-        claimant = self._rows.add_part(request.id, request.group_index, part, state in states.PROPAGATE_STATES)
+        claimant = self._rows.add_part(
+            request.id, request.group_index, part, has_failed=state in states.PROPAGATE_STATES
+        )
         header = self._rows.ended_header()
         if header is None:
             return

@@ -142,11 +142,11 @@ def answer(app: Celery, command: Mapping[str, Any]) -> dict[str, Any]:
     if method in QUESTIONS:
         return {name: QUESTIONS[method](node, **arguments) for name, node in _nodes(app, command).items()}
     if method == "revoke":
-        reply = _revoke(app, maybe_list(arguments["task_id"]) or [], bool(arguments.get("terminate")))
+        reply = _revoke(app, maybe_list(arguments["task_id"]) or [], terminate=bool(arguments.get("terminate")))
     elif method == "revoke_by_stamped_headers":
         stamps = arguments["headers"]
         stamps = stamps if isinstance(stamps, Mapping) else dict(each.split("=", 1) for each in stamps)
-        revocations.revoke(revocations.stamp_keys(stamps), bool(arguments.get("terminate")))
+        revocations.revoke(revocations.stamp_keys(stamps), terminate=bool(arguments.get("terminate")))
         rest = "" if arguments.get("terminate") else ", but not terminated"
         reply = {"ok": f"headers {stamps} flagged as revoked{rest}"}
     else:
@@ -174,28 +174,28 @@ def _nodes(app: Celery, command: Mapping[str, Any]) -> dict[str, Node]:
     destination, pattern = command.get("destination"), command.get("pattern")
     chosen = [name for name in sorted(by_name) if not destination or name in destination]
     chosen = [name for name in chosen if not pattern or match(name, pattern, command.get("matcher"))]
-    return {name: Node(app, name, by_name[name], name == chosen[0]) for name in chosen}
+    return {name: Node(app, name, by_name[name], is_first=name == chosen[0]) for name in chosen}
 
 
 def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
     wanted = [str(each) for each in ids if each]
-    revocations.revoke(list(wanted), terminate)
+    revocations.revoke(list(wanted), terminate=terminate)
     for task_id in wanted:
         if (waiting := uncommitted_task(task_id)) is not None:
             queue, body = waiting
             send_task(queue, revocations.stand_in(body), 0, joins=True)
-            (current().database or broker()).cancel(queue, task_id, False)
+            (current().database or broker()).cancel(queue, task_id, running=False)
     for queue in queues(app):
         relay_of_process().settle(queue, settings().publish_timeout)  # the task may still be in the outbox
         for task in _due_far_ahead(queue, wanted):
             send_task(queue, revocations.stand_in(task.body), 0, joins=False)
-            broker().cancel(queue, task.id, False)
+            broker().cancel(queue, task.id, running=False)
     running = {each.event: report.queue for report in _reports(app) for each in report.running}
     for task_id in wanted:
         if task_id not in running:
             mark_as_revoked(app, task_id)
         elif terminate:  # its executor does this too, unless it hangs in C
-            broker().cancel(running[task_id], task_id, True)
+            broker().cancel(running[task_id], task_id, running=True)
     return {"ok": f"tasks {wanted} flagged as revoked"}
 
 

@@ -33,7 +33,7 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
     eta = headers.get("eta")
     delay = max(0.0, maybe_make_aware(maybe_iso8601(eta)).timestamp() - time.time()) if eta else 0.0
     joins = outbox and current().database is not None and _joins(app, headers, properties)
-    transactions.send_task(declared.name, event, delay_in_seconds(declared, delay), joins)
+    transactions.send_task(declared.name, event, delay_in_seconds(declared, delay), joins=joins)
 
 
 def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:

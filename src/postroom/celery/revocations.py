@@ -55,7 +55,7 @@ class Revocation(Struct, omit_defaults=True):
 def revoke(keys: list[Key], terminate: bool) -> None:
     """Revokes the tasks with these ids or stamps in all executors, also in those that start later. With
     ``terminate``, running tasks are stopped. Raises PublishError."""
-    revocation = Revocation(keys, terminate)
+    revocation = Revocation(keys, terminate=terminate)
     if broker().other_processes:
         TypedStream(broker(), STREAM, Revocation).append(revocation, settings().publish_timeout)
     if not broker().other_processes or current() in _known:

@@ -17,7 +17,7 @@ def send_task(queue: str, event: Message, delay: float, joins: bool) -> None:
     if joins and _is_django():
         _send_in_django(queue, event, delay)
     else:
-        send_messages(queue, [event], delay, joins, None, None)
+        send_messages(queue, [event], delay, outbox=joins, using=None, connection=None)
     if joins and (waiting := uncommitted(event.id)) is not None:
         _bodies[waiting] = event.body
 
@@ -35,7 +35,9 @@ def _send_in_django(queue: str, event: Message, delay: float) -> None:
 
     open_, with_outbox = transactions()
     joined = with_outbox[0] if with_outbox else None
-    send_messages(queue, [event], delay, bool(with_outbox or not open_), joined and joined.alias, None)
+    send_messages(
+        queue, [event], delay, outbox=bool(with_outbox or not open_), using=joined and joined.alias, connection=None
+    )
 
 
 def _is_django() -> bool:

@@ -205,7 +205,7 @@ def _figures(queue: str) -> Figures:
         try:
             return broker().figures(celery_queue(queue))
         except MissingQueue:
-            return Figures(0, 0, 0, 0, 0, None, False)
+            return Figures(0, 0, 0, 0, 0, None, paused=False)
 
 
 def _refuse_to_consume(queue: str) -> NoReturn:

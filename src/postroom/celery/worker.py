@@ -109,7 +109,7 @@ class TaskRunner:
     def _request(self, task: Task, message: TaskMessage, history: Headers) -> dict[str, Any]:
         """Returns the request as Celery's worker builds it. If the body is not allowed or unreadable, it stores the
         task's failure and raises Bury. ``history`` has the headers of the event."""
-        request = request_of(message, self._hostname, _is_redelivered(history))
+        request = request_of(message, self._hostname, redelivered=_is_redelivered(history))
         try:
             add_body(request, message, self._accept)
         except (ContentDisallowed, DecodeError) as error:

@@ -41,7 +41,7 @@ def add_consumer_options(parser: Any, is_worker: bool) -> None:
         "--grace",
         metavar="SECONDS",
         type=seconds,
-        help=f"time for running jobs to finish at shutdown; by default {default_grace(is_worker):g}, "
+        help=f"time for running jobs to finish at shutdown; by default {default_grace(is_worker=is_worker):g}, "
         "or unlimited while a Celery task runs",
     )
     parser.add_argument(
@@ -100,7 +100,7 @@ def celery_queues(names: str) -> list[str]:
 def run_consumer(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
     """Runs a consumer, and returns its exit status. With ``--json``, an error that ends it is logged as JSON too."""
     try:
-        return _run(args, queues, is_worker)
+        return _run(args, queues, is_worker=is_worker)
     except PostroomError as error:
         if not args.json:
             raise
@@ -127,7 +127,7 @@ def _run(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
     from .log import log_to_stderr
 
     reset_inherited_signals()
-    style = log_to_stderr(args.json, args.verbose)
+    style = log_to_stderr(as_json=args.json, verbose=args.verbose)
     each = args.each or sys.stdout.isatty()
     if args.in_process:
         from postroom.core.consumer import in_process
@@ -140,7 +140,7 @@ def _run(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
         current().extensions.awaits_startup = True
         load_application(app)
         handlers_log.imported()
-        return in_process.run(app, queues, flags, each, args.health, args.until_empty)
+        return in_process.run(app, queues, flags, prints=each, health=args.health, until_empty=args.until_empty)
     import asyncio
 
     from msgspec import structs

@@ -233,7 +233,7 @@ def _requeue_or_drop(broker: Broker, args: Any) -> int:
         with ProgressCounter("dead letters") as progress:
             choose, number = pin_dead_letters(broker, queues, choose, progress)
         which = pluralize(number, "dead letter") + (", all of them," if args.all else _with_text(args))
-        if number and not confirmed(f"{where}: {which} will be gone for good. Drop?", False):
+        if number and not confirmed(f"{where}: {which} will be gone for good. Drop?", yes=False):
             show("nothing was dropped", file=sys.stderr)
             return 1
     with ProgressCounter("dead letters") as progress:

@@ -41,7 +41,7 @@ def run(args: Any) -> None:
         raise PostroomError("which queues? Name the application with --app MODULE (or POSTROOM_APP), or the queues")
     with_keys = {queue.name for queue in registry.queues() if queue.has_keys}
     for name in names:
-        broker.declare(name, name in with_keys)
+        broker.declare(name, keys=name in with_keys)
         show(f"{name} is declared", flush=True)
     for stream in _streams(args.names, broker):
         broker.newest(stream)

@@ -41,7 +41,7 @@ def run(args: Any) -> int:
         if args.dry_run or not report.counts:
             return _show(report, args, "FOUND")
         show(_table(report, "FOUND"), file=sys.stderr)
-        if not confirmed(f"Erase {pluralize(report.counts.total(), 'item')}, for good?", False):
+        if not confirmed(f"Erase {pluralize(report.counts.total(), 'item')}, for good?", yes=False):
             show("nothing was erased", file=sys.stderr)
             return 1
     report = erase_value(broker, value, delete=True)

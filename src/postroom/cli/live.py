@@ -41,7 +41,7 @@ def run(args: Any) -> None:
 
     from .log import log_to_stderr
 
-    log_to_stderr(args.json)
+    log_to_stderr(as_json=args.json)
     try:
         from postroom.live.server import LiveServer
     except ImportError as error:

@@ -13,7 +13,7 @@ def log_to_stderr(as_json: bool = False, verbose: bool = False) -> LogStyle:
     """Sends Postroom's log to stderr, and returns the style of its lines. Lines begin with the time, and also the
     date if stderr is not a terminal. ``as_json`` writes one JSON object per line. ``verbose`` logs each finished
     event."""
-    style = LogStyle(as_json, "%H:%M:%S") if sys.stderr.isatty() else LogStyle(as_json)
+    style = LogStyle(as_json=as_json, clock="%H:%M:%S") if sys.stderr.isatty() else LogStyle(as_json=as_json)
     handler = logging.StreamHandler()
     handler.setFormatter(LineFormatter(style, _described))
     log = logging.getLogger("postroom")

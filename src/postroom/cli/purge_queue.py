@@ -54,7 +54,7 @@ def run(args: Any) -> int:
     noun = "dead letter" if args.dead else "job"
     there = sum(each.dead if args.dead else each.ready + (each.delayed or 0) for each in queues.values())
     which = pluralize(len(queues), "queue") if args.all else args.name
-    if not confirmed(f"Delete {pluralize(there, noun)} of {which}, for good?", args.yes):
+    if not confirmed(f"Delete {pluralize(there, noun)} of {which}, for good?", yes=args.yes):
         show("nothing was deleted", file=sys.stderr)
         return 1
     for name in queues:
@@ -73,7 +73,7 @@ def _remove(args: Any) -> int:
         raise UsageError("--remove deletes one whole queue, so it cannot be combined with --all or --dead")
     broker = broker_with_queue(args)
     leftovers = find_leftovers(broker, args.name)
-    if not confirmed(f"Remove {leftovers}, for good?", args.yes):
+    if not confirmed(f"Remove {leftovers}, for good?", yes=args.yes):
         show("nothing was deleted", file=sys.stderr)
         return 1
     try:

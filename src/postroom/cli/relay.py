@@ -36,7 +36,7 @@ def run(args: Any) -> None:
     from .log import log_to_stderr
 
     reset_inherited_signals()
-    log_to_stderr(args.json)
+    log_to_stderr(as_json=args.json)
     load_application(app)
     outboxes = sources()
     if not outboxes:

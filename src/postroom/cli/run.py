@@ -37,4 +37,13 @@ def run(args: Any) -> None:
     from .supervise import run as supervise
 
     reset_inherited_signals()
-    asyncio.run(supervise.run(app, asks_for_worker(args), args.grace, size_flags, args.reload, args.json))
+    asyncio.run(
+        supervise.run(
+            app,
+            is_worker=asks_for_worker(args),
+            grace=args.grace,
+            pool=size_flags,
+            reload=args.reload,
+            as_json=args.json,
+        )
+    )

@@ -157,7 +157,7 @@ def _act(broker: Broker, query: SearchQuery, args: Any) -> int:
         raise UsageError(
             f"{pluralize(selection.total, 'job')} would be {done}: without a terminal to ask on, add --yes"
         )
-    if not confirmed(f"{effect} {args.action.capitalize()} {pluralize(selection.total, 'job')}?", args.yes):
+    if not confirmed(f"{effect} {args.action.capitalize()} {pluralize(selection.total, 'job')}?", yes=args.yes):
         show(f"nothing was {done}", file=sys.stderr)
         return 1
     for queue, marks in selection.marks.items():

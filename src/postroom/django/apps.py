@@ -155,7 +155,7 @@ def _note_sqlite_lock(execute: Callable[..., Any], sql: str, params: object, man
         has_transaction = bool(is_in_transaction(driver))
         # The backend for Django's tasks holds the lock only for a moment, however long the task runs.
         is_own_write = not has_transaction and _TASK_RESULT_WRITE.match(sql)
-        if not is_own_write and blocks_writers(sql, driver, has_transaction):
+        if not is_own_write and blocks_writers(sql, driver, in_transaction=has_transaction):
             scope.note_database_use()
     return execute(sql, params, many, context)
 

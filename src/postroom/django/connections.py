@@ -186,7 +186,7 @@ def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[No
         yield from _on_this_thread() if asyncio._get_running_loop() is None else _in_this_task()
         succeeded = True
     finally:
-        thread.end(succeeded)
+        thread.end(succeeded=succeeded)
         try:  # noqa: SIM105 - this runs for each event, and ``suppress`` is slower
             SyncToAsync.thread_sensitive_context.reset(token)
         except ValueError:  # a generator that was interrupted is deleted in another context
@@ -293,7 +293,7 @@ class _EventThread:
     def end(self, succeeded: bool) -> None:
         self._late = {}
         if self._taken is not None:
-            self.release(succeeded)
+            self.release(succeeded=succeeded)
 
     def release(self, succeeded: bool) -> None:
         """Gives up the event's thread: queues the cleanup of its connections after its last call, without waiting,
@@ -301,7 +301,7 @@ class _EventThread:
         assert self._taken is not None
         (thread, use), calls = self._taken, self._calls
         self._taken, self._calls = None, []
-        cleaned = thread.release(lambda: use.result().end(succeeded))
+        cleaned = thread.release(lambda: use.result().end(succeeded=succeeded))
         if all(call.done() for call, _ in calls):
             _idle.append(thread)  # at once, or the next event would start another thread with another connection
         else:
@@ -420,7 +420,7 @@ class _ConnectionUse:
         self._end_watch()
         for each in _wrappers():
             if each.alias not in self._held:
-                _clean(each, self._states.get(each.alias), succeeded)
+                _clean(each, self._states.get(each.alias), succeeded=succeeded)
                 if each.alias in self._loans:
                     self._loans[each.alias].end()
         (uses := _unfinished.uses).pop(self, None)
@@ -480,7 +480,7 @@ def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
     def close() -> None:
         close_or_warn(alias, database.close)
 
-    idle_connections.release(database, succeeded)
+    idle_connections.release(database, succeeded=succeeded)
     if database.in_atomic_block:
         # A time limit can interrupt the end of a transaction. Such a transaction is never committed, so the next
         # event must not use it.
@@ -491,7 +491,7 @@ def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
         return
     if database.connection is not None:
         close_or_warn(alias, database.close_if_unusable_or_obsolete)
-    if database.connection is not None and not _is_ready(database, succeeded):
+    if database.connection is not None and not _is_ready(database, succeeded=succeeded):
         close()
     state.restore(close)
 

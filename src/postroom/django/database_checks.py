@@ -60,7 +60,7 @@ def _unrelayed(alias: str) -> Iterator[CheckMessage]:
     used = {source.name: source.used for source in databases()}
     if alias not in used:
         return
-    outbox = read_outbox(OutboxSource(alias, lambda: on_this_connection(alias), used[alias]))
+    outbox = read_outbox(OutboxSource(alias, lambda: on_this_connection(alias), used=used[alias]))
     if outbox is not None and is_unrelayed(outbox.age(), outbox.relays):
         waiting = sum(each.depth for each in outbox.waiting.values())
         yield Warning(

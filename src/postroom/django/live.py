@@ -90,7 +90,7 @@ def token_response(request: HttpRequest) -> HttpResponse:
     wants_grant = MEDIA_TYPE in request.headers.get("Accept", "")
     if wants_grant:
         bound = not from_another_host(request.method or "", request.headers.get("Origin", ""), request.get_host())
-        options = {**grant.options(bound), "url": live_url(), "since": position()}
+        options = {**grant.options(bound=bound), "url": live_url(), "since": position()}
         response = JsonResponse(options, content_type=MEDIA_TYPE, headers={"Cache-Control": "no-store"})
     else:
         response = HttpResponse(grant.rights, headers=plain)

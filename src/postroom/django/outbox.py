@@ -43,7 +43,9 @@ VENDORS = ("postgresql", "mysql", "sqlite")
 def databases() -> list[OutboxSource]:
     """Returns the project's databases that have an outbox, according to its routers."""
     return [
-        OutboxSource(alias, partial(opened, alias), not _is_broker(alias), f"manage.py migrate --database {alias}")
+        OutboxSource(
+            alias, partial(opened, alias), used=not _is_broker(alias), make=f"manage.py migrate --database {alias}"
+        )
         for alias in connections
         if connections[alias].vendor in VENDORS and _may_have_outbox(alias)
     ]
@@ -82,7 +84,7 @@ def publish_in_transaction(queue: str, messages: Sequence[Message], delay: float
 
 def cancel_in_transaction(queue: str, event_id: str, running: bool) -> CancelOutcome:
     """Cancels an event at once, or in a transaction at the commit."""
-    outcome = _carry_out(QueueOperation.cancellation(queue, event_id, running), None)
+    outcome = _carry_out(QueueOperation.cancellation(queue, event_id, running=running), None)
     return CancelOutcome.DEFERRED if outcome is None else outcome
 
 
@@ -146,7 +148,9 @@ def _order_of_preference(connection: Any) -> tuple[bool, bool]:
 def _may_write(connection: Any) -> bool:
     """Returns whether a connection can write. The default one is assumed to, which saves a query: if it cannot, the
     publish raises."""
-    return connection.alias == DEFAULT_DB_ALIAS or not is_read_only(connection, _may_have_outbox(connection.alias))
+    return connection.alias == DEFAULT_DB_ALIAS or not is_read_only(
+        connection, has_tables=_may_have_outbox(connection.alias)
+    )
 
 
 def in_transaction() -> bool:

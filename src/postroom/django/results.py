@@ -26,7 +26,7 @@ class DjangoResults:
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
         database = connections[self._alias]
         try:
-            return execute(database, translate_statement(database.vendor, statement), values, changes)
+            return execute(database, translate_statement(database.vendor, statement), values, changes=changes)
         except DatabaseError as error:
             if Dialect(database.vendor, error=DatabaseError).is_missing_table(error):
                 raise PostroomError(

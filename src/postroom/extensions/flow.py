@@ -226,7 +226,16 @@ class DeclareFlow(HandlerDecorator, frozen=True):
             if retention is None:
                 retention = DEFAULT_RETENTION
             steps = find_queue(steps_queue(name))
-            return Definition(job, steps, rules, self.using, retention, specification["timeout"], is_async, arguments)
+            return Definition(
+                job,
+                steps,
+                rules,
+                self.using,
+                retention,
+                specification["timeout"],
+                is_async=is_async,
+                arguments=arguments,
+            )
 
         def replay(call: Callable[..., Any], run: Any, event: Any) -> Any:
             if may_contain_sets(definition().queue.codec.type):
@@ -255,9 +264,11 @@ class DeclareFlow(HandlerDecorator, frozen=True):
             role=QueueRole.FLOW,
         )
         is_periodic = assignment.schedule is not None and arguments.by_name
-        job = JobDefinition(declared, arguments, assignment.route, True, is_periodic, is_flow=True)
+        job = JobDefinition(
+            declared, arguments, assignment.route, has_own_queue=True, is_periodic=is_periodic, is_flow=True
+        )
         register(structs.replace(assignment, calls=job))
-        _declare_steps(for_executor, name, is_async, definition)
+        _declare_steps(for_executor, name, is_async=is_async, definition=definition)
         _declare_signals(specification, name)
         add_methods(job)
 

@@ -39,6 +39,6 @@ def _delete_old_ids(database: OutboxDatabase) -> Batches:
 
 def _delete_results(database: OutboxDatabase) -> Batches:
     def table(statement: str, values: Sequence[Any], changes: bool) -> Any:
-        return database.execute(translate_statement(database.dialect.vendor, statement), values, changes)
+        return database.execute(translate_statement(database.dialect.vendor, statement), values, changes=changes)
 
     return delete_expired(table)

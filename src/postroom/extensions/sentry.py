@@ -75,7 +75,7 @@ class Sentry(Extension):
         try:
             declared = find_queue(queue)
             limits = RetryOptions(
-                declared.max_attempts, declared.backoff, declared.max_crashes, h.KEY in message.headers
+                declared.max_attempts, declared.backoff, declared.max_crashes, in_place=h.KEY in message.headers
             )
             verdict = after_failure(message, failed, limits, Moment(time.time(), "", 0.0))
             if isinstance(verdict, BuryVerdict) or (

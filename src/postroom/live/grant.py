@@ -50,7 +50,7 @@ class Grant(Struct, frozen=True):
     def options(self, bound: bool = True) -> dict[str, object]:
         """Returns the options for live.js. A ``bound`` token is valid only together with one of ``cookies``."""
         lease = min(LEASE, self.login_lasts)
-        return {"user": self.user, "rights": self.rights, "token": self._token(lease, bound), "lease": lease}
+        return {"user": self.user, "rights": self.rights, "token": self._token(lease, bound=bound), "lease": lease}
 
     def cookies(self, shared: bool = True) -> dict[str, str]:
         """Returns the HttpOnly cookies to set. ``shared`` includes the token for the whole browser, which is used by
@@ -60,7 +60,9 @@ class Grant(Struct, frozen=True):
         return {**cookies, name: value}
 
     def _token(self, lifetime: float, bound: bool) -> str:
-        return issue(self.secret, self.user, self.audiences, lifetime, self.since, self.queues, self.session, bound)
+        return issue(
+            self.secret, self.user, self.audiences, lifetime, self.since, self.queues, self.session, bound=bound
+        )
 
 
 def cookie_path(url: str) -> str:

@@ -60,7 +60,7 @@ def send_event(
     """
     refuse_async("send_event", "asend_event", connection)
     message = message_of(event, to, key, event_id)
-    send_messages(EVENTS, [message], 0, outbox, using, connection)
+    send_messages(EVENTS, [message], 0, outbox=outbox, using=using, connection=connection)
     return message.id
 
 
@@ -76,7 +76,7 @@ async def asend_event(
 ) -> str:
     """Sends an event like ``send_event``, with the connections of ``aqueue_json_publish``."""
     message = message_of(event, to, key, event_id)
-    await asend_messages(EVENTS, [message], 0, outbox, connection)
+    await asend_messages(EVENTS, [message], 0, outbox=outbox, connection=connection)
     return message.id
 
 
@@ -95,7 +95,12 @@ def revoke(user: object, *, outbox: bool = True, using: str | None = None, conne
         refuse_on_a_loop("revoke", "asyncio.to_thread(revoke, …)")
     bodies = [_codec(str).encode(REVOKED, name) for name in names_to_revoke(user)]
     send_messages(
-        REVOKED, [Message(new_id(), body, {}, time.time()) for body in bodies], 0, outbox, using, connection
+        REVOKED,
+        [Message(new_id(), body, {}, time.time()) for body in bodies],
+        0,
+        outbox=outbox,
+        using=using,
+        connection=connection,
     )
 
 

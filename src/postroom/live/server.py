@@ -96,7 +96,7 @@ class LiveServer:
             if streams:
                 return await self._stream(request, claims, position, headers)
             await asyncio.sleep(self._hub.haste(claims))
-            body = await self._hub.poll(_transport(request), claims, position, "now" not in request.query)
+            body = await self._hub.poll(_transport(request), claims, position, wait="now" not in request.query)
             return web.Response(body=body, content_type="application/json", headers=headers)
         except RequestRefused as refused:
             if refused.status != 503:

@@ -90,12 +90,12 @@ async def _answer(route: HttpRoute, request: requests.Request, began: float, use
         path,
         scope["query_string"].decode(errors="replace"),
         {**request.headers, "cookie": "; ".join(request.headers.getlist("cookie"))},
-        scope.get("scheme") == "https",
-        await _body(request),
-        copy_context(),
-        began,
-        user,
-        lambda result: asyncio.run_coroutine_threadsafe(awaited(result), loop).result(),
+        secure=scope.get("scheme") == "https",
+        body=await _body(request),
+        context=copy_context(),
+        began=began,
+        user=user,
+        wait_for=lambda result: asyncio.run_coroutine_threadsafe(awaited(result), loop).result(),
     )
     return _AsgiResponse(await asyncio.wrap_future(route.answer(ours)))
 

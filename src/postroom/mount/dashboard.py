@@ -74,10 +74,10 @@ class Dashboard:
         secret = request.cookie(COOKIE) or secrets.token_urlsafe(32)
         visitor = without_project.Visitor(
             request.call(name_of, request.user),
-            request.call(flag, request.user, "is_superuser"),
-            rule(self._payloads_visible_to),
-            rule(self._changed_by),
-            _token(secret, secrets.token_hex(8)),
+            is_superuser=request.call(flag, request.user, "is_superuser"),
+            sees_payloads=rule(self._payloads_visible_to),
+            changes=rule(self._changed_by),
+            csrf_token=_token(secret, secrets.token_hex(8)),
         )
         page = without_project.respond(
             visitor, request.method, request.base, request.path, request.query, request.body

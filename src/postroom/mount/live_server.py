@@ -147,7 +147,7 @@ async def _poll(hub: Hub, request: Request, claims: Claims, position: str, heade
         headers = {**headers, "Postroom-Pause": f"{pause:.2f}", "Access-Control-Expose-Headers": "Postroom-Pause"}
     else:
         await asyncio.sleep(hub.haste(claims))
-        body = await hub.poll(_Pipe(), claims, position, "now" not in request.parameters())
+        body = await hub.poll(_Pipe(), claims, position, wait="now" not in request.parameters())
     return _json(200, msgspec.Raw(body), headers)
 
 

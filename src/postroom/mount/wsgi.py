@@ -42,11 +42,11 @@ def answer(route: HttpRoute, environ: WSGIEnvironment, began: float, user: Any, 
         _text(environ.get("PATH_INFO", "")).removeprefix(route.prefix),
         _text(environ.get("QUERY_STRING", "")),
         {name[5:].lower().replace("_", "-"): value for name, value in environ.items() if name.startswith("HTTP_")},
-        environ.get("wsgi.url_scheme") == "https",
-        body,
-        copy_context(),
-        began,
-        user,
+        secure=environ.get("wsgi.url_scheme") == "https",
+        body=body,
+        context=copy_context(),
+        began=began,
+        user=user,
     )
     return route.answer(request).result()
 

@@ -43,7 +43,7 @@ class AppTables(Extension):
 
     def erase(self, erasure: Erasure) -> None:
         with erasure.place("The tables of Postroom's apps"):
-            erasure.counts.update(_erase(erasure.value, erasure.delete))
+            erasure.counts.update(_erase(erasure.value, delete=erasure.delete))
 
     def cleanups(self, broker: Broker) -> Iterator[tuple[str, Chore]]:
         if _has_tasks():

@@ -87,7 +87,7 @@ def _locks_sqlite(connection: Connection, statement: str) -> bool:
         return False
     proxy = connection.connection
     in_transaction = getattr(proxy.driver_connection, "in_transaction", False)
-    return blocks_writers(statement, proxy.dbapi_connection, in_transaction)
+    return blocks_writers(statement, proxy.dbapi_connection, in_transaction=in_transaction)
 
 
 def _watch(proxy: PoolProxiedConnection, driver: drivers.DriverConnection) -> None:

@@ -131,7 +131,7 @@ def _broker_is_bound_file() -> bool:
 
 def _dispose(close: bool) -> None:
     if isinstance(database := current().database, SQLAlchemyDatabase):
-        database.binding.dispose(close)
+        database.binding.dispose(close=close)
 
 
 register_at_fork(after_in_child=partial(_dispose, close=False))
@@ -174,7 +174,7 @@ class SQLAlchemyDatabase:
             self._hold(uses, operation)
 
     def cancel(self, queue: str, event_id: str, running: bool) -> CancelOutcome:
-        operation = QueueOperation.cancellation(queue, event_id, running)
+        operation = QueueOperation.cancellation(queue, event_id, running=running)
         if not (uses := self._candidates(operation.describe())):
             sessions.refuse_if_late(operation.describe())
             outcome = operation.run()

@@ -97,7 +97,7 @@ def hold(uses: list[SessionUse], held: HeldOperation) -> None:
     held.handling = id(sys.exception())
     held.outer = [(use, use.rollbacks) for use in uses[1:]]
     if held.scope is None:
-        unbound_app.warn_if_in_request(held.name, held.binding, joined.user.is_pooled)
+        unbound_app.warn_if_in_request(held.name, held.binding, is_pooled=joined.user.is_pooled)
     _add(joined, held)
 
 
@@ -291,7 +291,7 @@ def closed(use: SessionUse, error: BaseException | None = None, may_ask: bool = 
     holding = _held.get(use)
     if holding is None:
         return None
-    dependence = _dependence(holding, may_ask)
+    dependence = _dependence(holding, may_ask=may_ask)
     holding.events = [held for held, depends in dependence.items() if depends is False]
     for held, depends in dependence.items():
         if depends is not False:

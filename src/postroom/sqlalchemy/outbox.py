@@ -35,7 +35,7 @@ class EngineOutbox:
         """Returns the outbox, unless no other connection could read it."""
         with suppress(SettingsError):  # the application has no engine yet
             if not self._binding.is_in_memory and self._binding.url.get_backend_name() in SQLALCHEMY_VENDORS:
-                return [OutboxSource(NAME, self.open, not self._binding.is_broker, file=self._binding.file)]
+                return [OutboxSource(NAME, self.open, used=not self._binding.is_broker, file=self._binding.file)]
         return []
 
     def open(self) -> OutboxDatabase:

@@ -26,7 +26,7 @@ class SQLAlchemyResults:
         vendor = vendor_of(source.dialect.name)
 
         def run(connection: Connection) -> Any:
-            return execute(connection, translate_statement(vendor, statement), values, changes)
+            return execute(connection, translate_statement(vendor, statement), values, changes=changes)
 
         if shared is not None and shared.admits(source.engine):
             return run(shared.connection)

@@ -169,7 +169,7 @@ def candidates(binding: Binding) -> list[SessionUse]:
     if not found and chosen is None:
         if its_scope is None:
             if _unreachable and _of_database(set(_unreachable), binding):
-                unbound_app.refuse_publish_in_request(caller().is_pooled)
+                unbound_app.refuse_publish_in_request(is_pooled=caller().is_pooled)
         elif not its_scope.is_answered:  # only a scope would publish what a new session holds
             asked = next(moments)
             found = [use_of(session) for session in binding.sessions_in_scope(create=True)]
@@ -366,7 +366,7 @@ def forget_inherited() -> None:
 
 def caller() -> Caller:
     task = _task()
-    return Caller(threading.get_ident(), task, _sender.get(), task is None and _thread.is_pooled)
+    return Caller(threading.get_ident(), task, _sender.get(), is_pooled=task is None and _thread.is_pooled)
 
 
 class _Thread(threading.local):

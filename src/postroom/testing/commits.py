@@ -115,7 +115,7 @@ class Commits:
 
 def _publish(row: OutboxRow) -> None:
     if row.meta.cancel:
-        cancel_now(broker(), row.queue, row.message.id, row.meta.running)
+        cancel_now(broker(), row.queue, row.message.id, running=row.meta.running)
     else:
         delay = row.meta.due - row.message.published if row.meta.due else 0.0
         deliver(row.queue, [row.message], delay, is_forwarded=True)

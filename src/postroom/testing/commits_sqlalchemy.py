@@ -101,7 +101,7 @@ class SQLAlchemyWatcher:
     def _failed(self, context: Any) -> None:
         if (watched := self._connections.get(context.connection)) is not None:
             aborts = context.dialect.name == "postgresql" and isinstance(context.sqlalchemy_exception, DBAPIError)
-            watched.failed(aborts)
+            watched.failed(aborts=aborts)
 
 
 class _WatchedTransaction:

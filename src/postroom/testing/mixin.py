@@ -71,10 +71,10 @@ class PostroomMixin:
         return _room().revoked()
 
     def drain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
-        return _room().drain(raises, timeouts=timeouts)
+        return _room().drain(raises=raises, timeouts=timeouts)
 
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
-        return await _room().adrain(raises, timeouts=timeouts)
+        return await _room().adrain(raises=raises, timeouts=timeouts)
 
 
 def _run_in_setup_room(owner: Any, name: str) -> None:

@@ -168,7 +168,7 @@ class PostroomFixture:
         load_handlers()
         self._commit()
         self.commits.warn_of_held()
-        return self._drain(raises, timeouts=timeouts)
+        return self._drain(raises=raises, timeouts=timeouts)
 
     def _drain(
         self, raises: bool, only: str | None = None, timeouts: bool = True, *, is_eager: bool = False
@@ -176,7 +176,7 @@ class PostroomFixture:
         commit = self._commit_eagerly if is_eager else self._commit
         kind = FaultyDrain if Faults.active else Drain
         with self._workers.draining():
-            drain = kind(self._broker, raises, commit, only, timeouts, is_eager=is_eager)
+            drain = kind(self._broker, raises=raises, commit=commit, only=only, timeouts=timeouts, is_eager=is_eager)
             return handler_context().run(drain.drain)
 
     def _drain_eagerly(self) -> None:
@@ -193,7 +193,7 @@ class PostroomFixture:
         """Drains ``queue`` now, to answer the tested code's request with the id ``identity``. An exception of the
         handler is the answer. If no handler replies, fails the request with NoReply."""
         load_handlers()
-        self._drain(False, only=queue)
+        self._drain(raises=False, only=queue)
         self._broker.pending.fail(
             identity, NoReply(f"the queue {queue!r} has no handler in this test, or it is paused: nobody can reply")
         )

@@ -107,7 +107,7 @@ class ClassTransaction:
 
     def _register(self, connection: Any, func: Any, robust: bool = False) -> None:
         if connection.atomic_blocks and connection.atomic_blocks[0]._from_testcase:
-            _register_tracked(connection, func, robust, owner=self)
+            _register_tracked(connection, func, robust=robust, owner=self)
         else:
             type(connection).on_commit(connection, func, robust)
 

@@ -23,7 +23,7 @@ def in_one_batch(calls):
             query.error = ValueError() if query.statement == "wrong" else None
 
     async def call_all():
-        first = asyncio.create_task(table.call_async("first", (), False))
+        first = asyncio.create_task(table.call_async("first", (), changes=False))
         assert await asyncio.to_thread(busy.wait, PATIENCE)
         answers = asyncio.gather(*calls(table), return_exceptions=True)
         await asyncio.sleep(0)

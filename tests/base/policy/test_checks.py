@@ -314,7 +314,9 @@ def test_an_outbox_is_unrelayed_after_a_minute_without_a_relay() -> None:
 @pytest.mark.parametrize("consumers", [0, 1])
 def test_a_restart_does_not_make_an_old_backlog_fine(consumers: int) -> None:
     new = make_report(up=1.0, mean=None, quiet=None, emptied=None)
-    found = checks.judge_backlog(QueueObservation(40, consumers, 0, False, [new], oldest=600.0), CheckThresholds())
+    found = checks.judge_backlog(
+        QueueObservation(40, consumers, 0, paused=False, reports=[new], oldest=600.0), CheckThresholds()
+    )
     assert (found.level, found.state) == (Level.WARNING, CheckState.STARTING)
 
 

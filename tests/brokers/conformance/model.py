@@ -46,7 +46,7 @@ class Model:
     def published(self, messages: list[Message], delay: float, now: float) -> None:
         for message in messages:
             self._events[message.id] = Event(
-                message.headers, WAITING, now + delay, delay > 0, None if delay else self._next()
+                message.headers, WAITING, now + delay, delayed=delay > 0, place=None if delay else self._next()
             )
 
     def delivered(self, delivery: Delivery, now: float) -> None:
@@ -73,7 +73,7 @@ class Model:
         self.published([Message(delivery.message.id, b"", headers, 0)], delay, now)
 
     def buried(self, delivery: Delivery, headers: Headers) -> None:
-        self._events[delivery.message.id] = Event(headers, DEAD, 0, False, None)
+        self._events[delivery.message.id] = Event(headers, DEAD, 0, delayed=False, place=None)
         self.dead.append(delivery.message.id)
 
     def given_back(self, deliveries: list[Delivery]) -> None:

@@ -451,7 +451,7 @@ def test_an_event_is_found_wherever_it_is(site: Site, broker: Broker, queue: str
     assert broker.find(queue, "unknown") is None
     assert broker.find(new_queue(), held.id) is None
 
-    says = HeldEventReport(True, 2, "ValueError: no", Progress(3, 10, "page 3"))
+    says = HeldEventReport(running=True, attempt=2, error="ValueError: no", progress=Progress(3, 10, "page 3"))
     consumer.answers = {(queue, held.id): says}
     assert broker.look_in_hand(queue, held.id) == says
     assert broker.look_in_hand(queue, delayed.id) is None

@@ -22,9 +22,19 @@ def draw_rules(chance):
     counted_by = chance.choice(("queue", "tenant", "unique") if unique else ("queue", "tenant"))
     if counted_by == "unique":
         limit = limit or 1
-    throttle = Throttle(limit, interval, counted_by != "queue", counted_by == "unique") if limit or interval else None
+    throttle = (
+        Throttle(limit, interval, by_key=counted_by != "queue", unique=counted_by == "unique")
+        if limit or interval
+        else None
+    )
     is_fair = (throttle is None or counted_by != "tenant") and chance.random() < 0.6
-    return KeyRules(throttle, not unique and chance.random() < 0.5, is_fair, True, {"": uniqueness} if unique else {})
+    return KeyRules(
+        throttle,
+        ordered=not unique and chance.random() < 0.5,
+        fair=is_fair,
+        priorities=True,
+        unique={"": uniqueness} if unique else {},
+    )
 
 
 class World:

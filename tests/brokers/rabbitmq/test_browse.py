@@ -93,7 +93,7 @@ def test_a_delayed_event_is_cancelled_although_its_queue_answers_late(
     with closing(connect(rabbit_node.url)) as broker:
         broker.publish(queue, [event], 3600, PATIENCE)
         counted = suspend_for_next_count(rabbit_node, rung, monkeypatch)
-        assert broker.cancel(queue, event.id, False).answer is True
+        assert broker.cancel(queue, event.id, running=False).answer is True
     assert counted[0].message_count == 0
 
 
@@ -156,7 +156,7 @@ def test_a_move_deletes_cancelled_events_and_keeps_dead_letters(rabbit_vhost: st
     queue, sent, moved = new_queue(), messages(3), {False: [], True: []}
     with closing(connect(rabbit_vhost)) as broker:
         broker.publish(queue, sent, 0, PATIENCE)
-        assert broker.cancel(queue, sent[0].id, False).answer is None
+        assert broker.cancel(queue, sent[0].id, running=False).answer is None
         broker.add_dead(queue, sent[:1])
         broker.move_out(queue, lambda events, delay, dead: moved[dead].extend(ids(events)))
         assert moved == {False: ids(sent[1:]), True: ids(sent[:1])}

@@ -182,7 +182,7 @@ def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_
 @pytest.mark.usefixtures("quick_statistics")
 def test_the_doctor_names_policies_that_break_promises(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """A policy for all queues, as many companies have one, reaches the delay queues and the shards too."""
-    broker.declare("ledger", True)
+    broker.declare("ledger", keys=True)
     harmful: list[tuple[str, str, int | str, str]] = [
         ("ledger.16.3", "delivery-limit", 5, "queues"),
         ("postroom.delay.03", "dead-letter-routing-key", "elsewhere", "queues"),

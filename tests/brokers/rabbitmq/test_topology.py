@@ -105,7 +105,7 @@ def test_the_last_places_of_a_virtual_host_are_used_and_then_its_limit_is_named(
     limit = int(rabbit_node.evaluate(f'rabbit_amqqueue:count(<<"{queue}">>)')) + 2  # a queue and its dead letters
     rabbit_node.evaluate(f'ok = rabbit_vhost_limit:set(<<"{queue}">>, [{{<<"max-queues">>, {limit}}}], <<"tests">>)')
     broker.publish("last", [message()], 0, 30)
-    broker.set_paused("last", True)
+    broker.set_paused("last", paused=True)
     with pytest.raises(NotPublished, match=rf"'surplus' cannot be created.* limit of {limit} queues \(max-queues\)"):
         broker.publish("surplus", [message()], 0, 30)
     broker.close()

@@ -116,7 +116,7 @@ class TestMissingQueues:
         require_queue(broker, "old")  # so that commands accept its name, although the application does not declare it
         with pytest.raises(UnknownQueue):
             require_queue(broker, "new")
-        assert broker.cancel("old", sent[0].id, False)
+        assert broker.cancel("old", sent[0].id, running=False)
         consumer.subscribe("old", 100)
         came = consumer.next("old", MANY - 1)
         assert {each.message.id for each in came} == {each.id for each in sent[1:]}

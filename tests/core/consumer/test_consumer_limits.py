@@ -95,7 +95,7 @@ def test_an_event_starts_when_the_old_code_frees_its_limit(simulated: SimulatedS
         (running,) = (
             event for report in simulated.broker.reports({"pages": 0}, PATIENCE) for event in report.running
         )
-        assert simulated.broker.cancel("pages", running.event, True)
+        assert simulated.broker.cancel("pages", running.event, running=True)
     simulated.until(lambda: 1 in simulated.ns())
 
 

@@ -385,7 +385,7 @@ def test_running_relays_are_counted(outbox: OutboxDatabase, session: Any, off: f
 
 
 def test_relays_of_an_earlier_release_count_too(outbox: OutboxDatabase) -> None:
-    outbox.execute("INSERT INTO postroom_relay VALUES ('old:1', %s)", [time.time()], True)
+    outbox.execute("INSERT INTO postroom_relay VALUES ('old:1', %s)", [time.time()], changes=True)
     outbox.beat("new:2")
     assert outbox.relays() == 2
 

@@ -72,7 +72,7 @@ def test_a_flow_that_reaches_its_last_step_during_the_call_is_not_reported_as_ca
     @flow("shop")
     def sell(run):
         run.wait_for("paid")
-        run.step(lambda: effects.append(cancel_now(store, event, False, waiting).answer))
+        run.step(lambda: effects.append(cancel_now(store, event, running=False, stored=waiting).answer))
 
     event = queue_json_publish("shop", None)
     postroom.drain()

@@ -39,6 +39,6 @@ def test_only_the_parallel_steps_of_a_flow_are_decoded_on_the_event_loop() -> No
 def test_only_the_dead_letters_of_flows_and_steps_need_a_second_process() -> None:
     assign_queue("mails")(lambda event: None)
     flow("orders")(lambda run: None)
-    declared = start_up(Start("postroom", {}, [], False))
+    declared = start_up(Start("postroom", {}, [], foreground=False))
     assert ("orders" in declared.on_buried, "mails" in declared.on_buried) == (True, False)
     assert "postroom-step" in declared.on_buried_headers

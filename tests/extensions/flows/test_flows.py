@@ -282,10 +282,10 @@ def test_arguments_that_are_not_json_are_refused_where_they_must_be_stored(postr
     def sell(run: Run, together: bool) -> int | list[int]:
         return run.each(number_of, [Row()]) if together else run.step(number_of, Row())
 
-    event = queue_json_publish("shop", False)
+    event = queue_json_publish("shop", payload=False)
     postroom.drain()
     assert event_status("shop", event).result == 7
-    queue_json_publish("shop", True)
+    queue_json_publish("shop", payload=True)
     with pytest.raises(WrongPayload, match="is of type Row, which is not JSON: send its id"):
         postroom.drain()
     assert broker().figures("shop").dead == 1  # at once

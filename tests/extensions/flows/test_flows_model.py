@@ -45,7 +45,9 @@ REGRESSIONS = {
     "an async flow catches a timeout": (Program((Wait(seconds=60),), is_async=True), History()),
     "a failing step is left if the flow is cancelled at a step that a deploy has added": (
         Program((Added(), Added("other partial"), Step(behaviour="failing"), Added("mail"))),
-        History((Deploy(1), Notify(5, deadline=1, event_id="first"), Deploy(9), Requeue(3, 2, False), Cancel(2, 2))),
+        History(
+            (Deploy(1), Notify(5, deadline=1, event_id="first"), Deploy(9), Requeue(3, 2, repair=False), Cancel(2, 2))
+        ),
     ),
     "a flow that is done cannot be cancelled": (
         Program((Sleep(), Step())),
@@ -141,7 +143,7 @@ def test_programs_that_once_failed_agree_with_the_model(name):
 @pytest.mark.parametrize(("added", "is_async"), [("mail", True), ("sms", False)])
 def test_a_step_keeps_its_key_if_a_deploy_follows_a_crash_at_any_point(added, is_async):
     program, deploy = (
-        Program((Added(added), Step(behaviour="flaky"), Step()), is_async),
+        Program((Added(added), Step(behaviour="flaky"), Step()), is_async=is_async),
         Deploy(between_attempts=True),
     )
     ticks = play(program, History((deploy,))).ticks

@@ -144,8 +144,8 @@ def test_an_object_that_cannot_be_rebuilt_fails_only_the_flow_that_uses_it(postr
         result = run.step(child if is_child else unreadable, 0)
         return uses and bool(result)
 
-    assert sell.result(sell.enqueue(False)) is False
-    sell.enqueue(True)
+    assert sell.result(sell.enqueue(uses=False)) is False
+    sell.enqueue(uses=True)
     with pytest.raises(DeclarationError, match="would arrive as plain JSON"):
         postroom.drain()
 
@@ -248,8 +248,8 @@ def test_plain_json_never_stands_in_for_a_class(postroom, annotation, value):
         result = run.step(returning(annotation, value))
         return uses and bool(result)
 
-    assert sell.result(sell.enqueue(False)) is False
-    sell.enqueue(True)
+    assert sell.result(sell.enqueue(uses=False)) is False
+    sell.enqueue(uses=True)
     with pytest.raises(DeclarationError, match="is done, but its result cannot be used"):
         postroom.drain()
 

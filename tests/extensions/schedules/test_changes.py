@@ -39,7 +39,9 @@ def digest():
 
 
 def stored(name, to="ada"):
-    return StoredSchedule(name, "digest", {"to": to}, 1, True, cron("0 7 * * *"), datetime(2100, 1, 1, tzinfo=UTC))
+    return StoredSchedule(
+        name, "digest", {"to": to}, 1, is_call=True, times=cron("0 7 * * *"), next=datetime(2100, 1, 1, tzinfo=UTC)
+    )
 
 
 def change(action, name, published, to="ada"):

@@ -67,7 +67,7 @@ def test_waiting_delayed_and_dead_events_are_moved_as_they_are(brokers: tuple[Br
     waiting = [event(n, attempts=2) for n in range(1200)]
     keyed = [event(n, key=f"k{n % 3}") for n in range(60)]
     dead = [event(n, attempts=5, died=7, reason="why", traceback="t" * 3000) for n in range(700)]
-    old.declare("orders", True)
+    old.declare("orders", keys=True)
     old.publish("plain", waiting, 0, PATIENCE)
     old.publish("orders", keyed, 0, PATIENCE)
     old.publish("plain", [event(9000)], 600, PATIENCE)
@@ -121,7 +121,7 @@ def test_flows_go_on_after_their_finished_steps(brokers: tuple[Broker, Broker]) 
             old.add(f"e{n}", "pack", item, StepState.DONE, "called", b"%d" % item, retention=60)
     new.set_own("e0", FlowState.RUNNING, "", b"null")  # an earlier move was interrupted
     require_results(brokers[0], "empty").set_own("other", FlowState.DONE, "", b"1")
-    brokers[0].declare("orders", False)
+    brokers[0].declare("orders", keys=False)
 
     (moved,) = move_events(*brokers, ["orders"], PATIENCE, lambda _: None)
 
@@ -140,7 +140,7 @@ def test_a_move_keeps_the_rows_in_the_applications_database(
 ) -> None:
     """Two RabbitMQ brokers in Django share the table of its database, though it is a new object at each call."""
     require_results(brokers[0], "orders").set_own("e1", FlowState.DONE, "", b"1")
-    brokers[0].declare("orders", False)
+    brokers[0].declare("orders", keys=False)
     its = brokers[0].results
     assert its is not None
     django = SimpleNamespace(results=lambda using: partial(its))

@@ -15,7 +15,7 @@ def test_a_failing_queue_names_the_command_that_shows_its_errors(
 ) -> None:
     failures = FailureReport(9.0, [RecentFailure(event, 5.0, 1, "ValueError") for event in "abc"])
     report = ConsumerReport("c", "q", 60.0, 1, None, 0.0, 0, 0, None, None, failures=failures)
-    observation = QueueObservation(0, 1, dead, False, [report], delayed=delayed)
+    observation = QueueObservation(0, 1, dead, paused=False, reports=[report], delayed=delayed)
     assert (
         describe_state("q", observation, judge_backlog(observation, CheckThresholds()), CheckThresholds())[1]
         == command

@@ -39,7 +39,7 @@ def test_a_slow_collection_is_distinguished_from_a_silent_broker(broker, monkeyp
     def collect():
         calls.append(None)
         may_finish.acquire(timeout=PATIENCE)
-        return f"{format_broker_up(True)}complete"
+        return f"{format_broker_up(up=True)}complete"
 
     scrape = Exporter(broker, collect).scrape
 

@@ -20,7 +20,10 @@ pytestmark = pytest.mark.usefixtures("own_registry")
 @pytest.mark.medium
 @pytest.mark.parametrize(
     "operation",
-    [lambda broker: ProblemFinder(broker).find(), lambda broker: erase_value(broker, Value("ada@example.com"), True)],
+    [
+        lambda broker: ProblemFinder(broker).find(),
+        lambda broker: erase_value(broker, Value("ada@example.com"), delete=True),
+    ],
     ids=["problems", "erase"],
 )
 def test_idle_queues_cost_no_statements(operation, tmp_path, monkeypatch):

@@ -64,10 +64,10 @@ class Administration(ABC):
 
     def pause(self, queue: str) -> None:
         """Stops the consumption of a queue on all machines within 2 seconds, until ``resume``."""
-        self.set_paused(queue, True)
+        self.set_paused(queue, paused=True)
 
     def resume(self, queue: str) -> None:
-        self.set_paused(queue, False)
+        self.set_paused(queue, paused=False)
 
     @abstractmethod
     def move_out(self, queue: str, receive: MoveCallback) -> None:

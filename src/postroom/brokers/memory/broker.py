@@ -264,7 +264,9 @@ class MemoryBroker(Broker):
             if self._delete_waiting(queue, lambda message: message.id == event_id, on_deleted):
                 return CancelOutcome.CANCELLED
         deadline = time.monotonic() + ANSWER_TIMEOUT
-        outcome = self._cancel_held(queue, event_id, running, lambda: self._delete_held(queue, event_id))
+        outcome = self._cancel_held(
+            queue, event_id, running=running, delete=lambda: self._delete_held(queue, event_id)
+        )
         if outcome is CancelOutcome.CANCELLED and event is not None:
             on_deleted([event.message])
         if outcome is not CancelOutcome.UNCONFIRMED:

@@ -126,7 +126,7 @@ def _server(connection: PostgreSQLConnection, took: float) -> Generator[Finding,
         ),
     )
     yield from (Finding.warning("server", what, remedy) for found, what, remedy in risks if found)
-    return (yield from _tables(connection, user, may_create))
+    return (yield from _tables(connection, user, may_create=may_create))
 
 
 def _tables(connection: PostgreSQLConnection, user: str, may_create: bool) -> Generator[Finding, None, bool]:

@@ -40,7 +40,7 @@ def missing(connection: PostgreSQLConnection) -> list[MissingIndex]:
     for name, is_ours in connection.execute(_MISSING, (schema, list(OPTIONAL_INDEXES))):
         drop = f"DROP INDEX CONCURRENTLY IF EXISTS postroom.{name}"
         create = f"CREATE INDEX CONCURRENTLY {name} ON {OPTIONAL_INDEXES[name]}"
-        found.append(MissingIndex(name, [within(drop, schema), within(create, schema)], is_ours))
+        found.append(MissingIndex(name, [within(drop, schema), within(create, schema)], is_ours=is_ours))
     return found
 
 

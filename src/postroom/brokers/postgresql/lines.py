@@ -84,11 +84,11 @@ class PostgreSQLLines(LineStore):
     def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
         self._returned_claims.clear()
         self._filed_lanes = []
-        standing = self._standing(known_version, is_urgent)
+        standing = self._standing(known_version, is_urgent=is_urgent)
         is_taking = self.holder in standing.subscribers and not standing.has_foreign
         if is_taking and (self._is_discarded or not self._is_fenced):
             self._put_up_fence()
-            standing = self._standing(known_version, is_urgent)
+            standing = self._standing(known_version, is_urgent=is_urgent)
         return standing
 
     def _standing(self, known_version: int | None, is_urgent: bool) -> RoundStart:
@@ -112,8 +112,8 @@ class PostgreSQLLines(LineStore):
             self._version,
             head,
             frozenset(subscribers),
-            is_closed,
-            foreign,
+            is_paused=is_closed,
+            has_foreign=foreign,
             controls_version=controls_version,
         )
 
@@ -254,7 +254,7 @@ class PostgreSQLLines(LineStore):
     ) -> tuple[int | None, dict[int, Delivery]]:
         version, deliveries = self._version, dict[int, Delivery]()
         if rows or self._returned_claims or self._is_reserved:
-            version, deliveries = self._write(rows, replaces_all, taken)
+            version, deliveries = self._write(rows, replaces_all=replaces_all, taken=taken)
         for name in self._filed_lanes:
             self._subscription.lanes[name].empty = True
         return version, deliveries

@@ -86,7 +86,7 @@ class ListeningLink(Link):
         self.listening = False
         if self.can_listen:
             self.can_listen = notifications.can_listen(connection)
-        self.set_listening(connection, self.can_listen)
+        self.set_listening(connection, listening=self.can_listen)
 
     def set_listening(self, connection: PostgreSQLConnection, listening: bool) -> None:
         if listening != self.listening:

@@ -133,7 +133,7 @@ def register(connection: PostgreSQLConnection, name: str, previous: int = 0) -> 
         for number, keys_in, its_epoch, database, started, found in rows:
             session = 1 << 30 | (its_epoch.int % (1 << 29) + number) % (1 << 30)
             trip.execute(_RENUMBER, (number, session))
-            return PostgreSQLRegistration(session, keys_in, (its_epoch, database), started, found)
+            return PostgreSQLRegistration(session, keys_in, (its_epoch, database), started, found_previous=found)
     raise EpochEnded(f"{connection.server.shown} has just crashed, failed over or been restored: try again")
 
 

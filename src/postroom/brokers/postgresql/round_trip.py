@@ -61,7 +61,7 @@ class RoundTrip:
             self._open = True
             for each in self._begin:
                 self._add(*each)
-        return self._add(within(statement, self._schema), values, binary)
+        return self._add(within(statement, self._schema), values, binary=binary)
 
     def commit(self) -> "PendingResult | None":
         """Ends and sends the current transaction, if there is one. The returned result arrives after the commit."""

@@ -159,7 +159,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         listening = not self._flood.prefers_polling(now)
         if listening != self._link.listening:
             self._set_deadline(connection)
-            self._link.set_listening(connection, listening)
+            self._link.set_listening(connection, listening=listening)
             self._poll_at = 0.0  # The poll finds what was not announced.
             self._fleet = None
 

@@ -309,7 +309,7 @@ class PostgreSQLTurn:
         for subscription in self._subscriptions.active():
             postponed, subscription.postponed = subscription.postponed, {}
             for seq, change in postponed.items():
-                subscription.claimed(1, 0, self._in_hand[seq].lane.endswith(URGENT))
+                subscription.claimed(1, 0, urgent=self._in_hand[seq].lane.endswith(URGENT))
                 if change is None:
                     self.acknowledge({subscription.queue: [seq]})
                 else:
@@ -439,7 +439,7 @@ class PostgreSQLTurn:
             if is_ordered and (key := h.key(message.headers)) is not None:
                 claim.keys[seq] = key
             self.deliveries.append(Delivery(subscription.queue, message, returns, seq, epoch=self._epoch))
-        subscription.claimed(claim.left, size, lane.urgent)
+        subscription.claimed(claim.left, size, urgent=lane.urgent)
         if not claim.left:
             self._empty.append(claim)
 
@@ -531,7 +531,7 @@ class PostgreSQLTurn:
                     log.warning("a change to a job or a reply was not stored: %s", change.error)
                 else:
                     lane = self._keep_claimed(change.moves)
-                    self._subscriptions[queue_of(lane.name)].claimed(1, 0, lane.urgent)
+                    self._subscriptions[queue_of(lane.name)].claimed(1, 0, urgent=lane.urgent)
         with self._connection.round_trip() as trip:
             return self._settle(trip, [])
 

@@ -168,7 +168,7 @@ class RabbitMQBroker(Broker):
         if samples and age >= SAMPLE_INTERVAL:
             paused = self._ask_management(lambda management: management.paused()) or set()
             for queue in queues:
-                if (known := control.sampled(samples, queue, queue in paused)) is not None:
+                if (known := control.sampled(samples, queue, paused=queue in paused)) is not None:
                     answers[queue] = known
         if left := [queue for queue in queues if queue not in answers]:
             answers |= self._inspect(left, control.all_figures, left, self._declared)

@@ -176,7 +176,7 @@ async def visit(
         left, consumers = await connection.counts(queue) or (0, 0)
         first = await QueueBrowser.on(connection, queue, PREFETCH) if left else None
     else:
-        (left, first), consumers = await _subscribe_alone(connection, queue, bool(awaited)), 0
+        (left, first), consumers = await _subscribe_alone(connection, queue, also_if_empty=bool(awaited)), 0
     if first is None:
         return
     browsers = [first]

@@ -70,7 +70,9 @@ async def connect(address: Address, password: str, name: str, check_node: NodeCh
                 if not isinstance(failure, UnsuitableNode):
                     endpoints.remove((host, port))
     reason = "; ".join(f"RabbitMQ at {endpoint}: {failure}" for endpoint, failure in failures.items())
-    raise CannotConnect(f"cannot connect to {reason}", all(failure.permanent for failure in failures.values()))
+    raise CannotConnect(
+        f"cannot connect to {reason}", permanent=all(failure.permanent for failure in failures.values())
+    )
 
 
 async def reach(
@@ -116,7 +118,7 @@ async def _resolve(host: str, port: int) -> list[str]:
             answer.set_result(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         except (OSError, UnicodeError) as error:
             permanent = isinstance(error, UnicodeError) or error.errno in _NO_SUCH_HOST
-            answer.set_exception(CannotConnect(f"the host's address cannot be found ({error})", permanent))
+            answer.set_exception(CannotConnect(f"the host's address cannot be found ({error})", permanent=permanent))
 
     start(ask, "postroom-resolve")
     try:

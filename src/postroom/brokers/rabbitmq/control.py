@@ -81,7 +81,7 @@ async def _ask(connection: AMQPConnection, queue: str, declared: set[str]) -> Fi
         if queue not in declared:
             await topology.dead_queue(queue).check(connection)
             declared.add(queue)
-    return _figures(queue, found, await notices.is_paused(connection, queue) or False)
+    return _figures(queue, found, paused=await notices.is_paused(connection, queue) or False)
 
 
 async def _check_main_queue(connection: AMQPConnection, queue: str) -> None:
@@ -123,7 +123,7 @@ def sampled(samples: "Mapping[str, QueueSample]", queue: str, paused: bool) -> F
         return None
     found = {name: (each.ready or 0, each.consumers or 0) for name, each in own.items()}
     found[topology.dead(queue)] = own[topology.dead(queue)].total, 0
-    return _figures(queue, found, paused)
+    return _figures(queue, found, paused=paused)
 
 
 def with_activity(figures: Figures, samples: "Mapping[str, QueueSample]", queue: str) -> Figures:

@@ -116,7 +116,15 @@ def _call(queue: str, window: Sequence[Message], delay: float, timeout: float) -
         raise Unsupported(f"a payload is {largest:,} bytes, and RabbitMQ takes {MAX_BODY_BYTES:,} at most")
     with_headers = [message.headers for message in window if message.headers]
     keys = any(KEY in headers or LIMIT_KEY in headers for headers in with_headers)
-    call = PublishBatch(queue, delay > 0, keys, timeout, time.monotonic() + timeout, len(window), gate())
+    call = PublishBatch(
+        queue,
+        delayed=delay > 0,
+        keys=keys,
+        timeout=timeout,
+        deadline=time.monotonic() + timeout,
+        left=len(window),
+        settled=gate(),
+    )
     exchange, key = delays.route(queue, delay) if delay > 0 else (topology.EXCHANGE, queue)
     encode = messages.encode
     due = {messages.DUE: time.time() + delay} if delay > 0 else None

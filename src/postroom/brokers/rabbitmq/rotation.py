@@ -75,7 +75,7 @@ class CarefulReader:
             await rotate(connection, queue, exchange, judge, copy)
             return
         if has_limit:
-            raise BrokerError(_risk(queue, obstacle, has_limit))
+            raise BrokerError(_risk(queue, obstacle, has_limit=has_limit))
         returns = 0
 
         async def counting(page: list[BrowsedEvent]) -> Sequence[SweepAction]:
@@ -87,7 +87,7 @@ class CarefulReader:
             await visit(connection, queue, counting, copy)
         finally:
             if returns and obstacle:
-                log.warning("%s (deliveries so far: %d)", _risk(queue, obstacle, has_limit), returns + 1)
+                log.warning("%s (deliveries so far: %d)", _risk(queue, obstacle, has_limit=has_limit), returns + 1)
         if returns > MAX_RETURNS and not await self.obstacle(queue, exchange):
             await rotate(connection, queue, exchange, _keep, copy)
 
@@ -95,7 +95,7 @@ class CarefulReader:
         """Returns why reading the queue could delete its events, or None if it is harmless."""
         has_limit = await asyncio.to_thread(self._has_limit, queue)
         obstacle = None if has_limit is False else await self.obstacle(queue, exchange)
-        return obstacle and _risk(queue, obstacle, has_limit)
+        return obstacle and _risk(queue, obstacle, has_limit=has_limit)
 
     async def obstacle(self, queue: str, exchange: str) -> str | None:
         """Returns why no copies can be published to the queue (an alarm or a missing permission), or None. It tries a

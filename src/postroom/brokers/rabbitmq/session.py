@@ -292,7 +292,7 @@ class RabbitMQSession(Session):
     def wait_again(self, delivery: Delivery, due: float, is_crowded_out: bool) -> None:
         """Returns an event that has arrived early to the delay queues: see ``due_times``."""
         if not self._closing and self._without_cancelled([delivery]):
-            self._withhold(self._copying.start(self._wait_again(delivery, due, is_crowded_out)))
+            self._withhold(self._copying.start(self._wait_again(delivery, due, is_crowded_out=is_crowded_out)))
 
     async def _wait_again(self, delivery: Delivery, due: float, is_crowded_out: bool) -> None:
         if is_crowded_out:  # its copy will push out another event, which must not become a busy loop
@@ -377,7 +377,7 @@ class RabbitMQSession(Session):
             if fresh:
                 subscription.paused = None
             subscription.wanted = limit
-            self.realign(subscription, fresh)
+            self.realign(subscription, fresh=fresh)
 
     def _add(self, subscription: RabbitMQSubscription) -> None:
         subscription.position = len(self._subscriptions)
@@ -398,7 +398,7 @@ class RabbitMQSession(Session):
             self.taken_back(subscription, channel, "it delivered nothing although jobs waited")
 
     def realign(self, subscription: RabbitMQSubscription, fresh: bool = False) -> None:
-        self._background.start(self._align(subscription, fresh))
+        self._background.start(self._align(subscription, fresh=fresh))
 
     async def _align(self, subscription: RabbitMQSubscription, fresh: bool) -> None:
         """Applies ``subscription.wanted`` in RabbitMQ. With ``fresh``, also looks for a pause and for new parts. If
@@ -481,7 +481,7 @@ class RabbitMQSession(Session):
             why,
             TIMEOUT_ADVICE if outlasted else "",
         )
-        self.listener.on_subscription_lost(queue, why, outlasted)
+        self.listener.on_subscription_lost(queue, why, outlasted=outlasted)
         # The listener sees a queue and its shards as one queue, so the deliveries of all of them are invalid now.
         for other in self._parts(queue):
             left = channel if other is subscription else other.lose()

@@ -323,9 +323,9 @@ class RabbitMQSubscription:
         deliveries = []
         for tag, properties, body, key, redelivered in taken:
             message, returns, named = messages.decode(properties, body)
-            delivery = Delivery(self.events_of, message, returns, Tag(self, channel, tag), named)
+            delivery = Delivery(self.events_of, message, returns, Tag(self, channel, tag), named=named)
             if len(key) > 2 * delays.RUNGS and (due := due_times.if_early(key, properties, message)):
-                self._session.wait_again(delivery, due, "maxlen" in messages.death_reasons(properties))
+                self._session.wait_again(delivery, due, is_crowded_out="maxlen" in messages.death_reasons(properties))
                 continue
             if self.is_near_limit(delivery):
                 self._session.count_return(delivery)

@@ -189,12 +189,12 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
             # Only settlements must be durable. If a power cut undoes a claim, its events are ready again, which is
             # correct. If it undoes a reply, the request has not been acknowledged either.
             durable = any(command.durable for command in commands)
-            with self._handle.transaction(durable) as connection:
+            with self._handle.transaction(durable=durable) as connection:
                 turn = self._new_turn(connection)
                 results = turn.settle(commands)
                 turn.claim()
                 renew = self._renewal_due() and (bool(turn.deliveries) or self._holds_events())
-                turn.write_state(renew)
+                turn.write_state(renew=renew)
         except SessionLost as error:
             self._lose(str(error))
             return
@@ -228,7 +228,7 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
             if (self._handle.openings, changes) != self._version or time.monotonic() >= self._hold_ends:
                 self._read_changes(connection)
                 self._version = (self._handle.openings, changes)
-            dead = self._registration.dead(connection, everyone)
+            dead = self._registration.dead(connection, everyone=everyone)
             mend = time.monotonic() >= self._mended + liveness.RENEW_INTERVAL
             needed = mend and (not self._registration.complete() or replies.expired(connection))
             needed = needed or clock_was_set_back(connection)

@@ -286,7 +286,7 @@ class SQLiteTurn:
             subscription.limit = limit // 2
             return limit
         subscription.ordered = subscription.ordered or any(KEY in each.message.headers for each in deliveries)
-        subscription.claimed(len(deliveries), size, places is URGENT)
+        subscription.claimed(len(deliveries), size, urgent=places is URGENT)
         self.deliveries += deliveries
         return len(deliveries)
 

@@ -299,7 +299,9 @@ class TableBroker(Broker):
         found = None if on_deleted is ignore_deleted else self.find(queue, event_id)
         deadline = time.monotonic() + ANSWER_TIMEOUT
         while (outcome := self._delete_waiting(queue, event_id)) is CancelOutcome.UNCONFIRMED:
-            outcome = self._cancel_held(queue, event_id, running, lambda: self._delete_even_if_held(queue, event_id))
+            outcome = self._cancel_held(
+                queue, event_id, running=running, delete=lambda: self._delete_even_if_held(queue, event_id)
+            )
             if outcome is not CancelOutcome.UNCONFIRMED or time.monotonic() > deadline:
                 break
         if outcome is CancelOutcome.CANCELLED and found is not None:
@@ -311,7 +313,7 @@ class TableBroker(Broker):
     ) -> int:
         def delete(page: Iterable[Stored], delayed: bool) -> int:
             chosen = [(number, event) for number, event in page if which(event)]
-            deleted = self._delete_unheld(queue, chosen, delayed) if chosen else []
+            deleted = self._delete_unheld(queue, chosen, delayed=delayed) if chosen else []
             on_deleted(deleted)
             return len(deleted)
 

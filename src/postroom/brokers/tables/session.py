@@ -86,7 +86,9 @@ class TableSession(HoldingSession):
         tags = self._let_go(deliveries)
         if tags:
             urgent = any(self._counts[queue] * 2 <= self._prefetch.get(queue, 0) for queue in tags)
-            self._thread.commands.put(SessionCommand(lambda turn: turn.acknowledge(tags), self._generation), urgent)
+            self._thread.commands.put(
+                SessionCommand(lambda turn: turn.acknowledge(tags), self._generation), urgent=urgent
+            )
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         queue, tag = delivery.queue, delivery.tag

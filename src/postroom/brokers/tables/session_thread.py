@@ -232,7 +232,7 @@ class SessionThread(ABC, Generic[S]):
             generation = self._generation
             why, locked = self._failed(error)
             self._backoff = self._trouble.failed(
-                why, locked, reported=self._generation != generation
+                why, locked=locked, reported=self._generation != generation
             )  # the consumer logs a loss
         else:
             self._backoff = 0.0

@@ -47,7 +47,7 @@ async def ask(app: str) -> Application:
 
     with closing(ApplicationProcess[Application](__name__, Application)) as process:
         try:
-            return await asyncio.to_thread(process.call, Start(app, {}, sys.path, False), TIMEOUT)
+            return await asyncio.to_thread(process.call, Start(app, {}, sys.path, foreground=False), TIMEOUT)
         except NoAnswer as error:
             raise DeclarationError(f"{describe_app(app)} cannot be imported: {error}") from None
 
@@ -60,9 +60,9 @@ def _describe(app: str) -> Application:
         answer = Application(
             current.programs,
             len(registry.assignments()),
-            any(source.used for source in sources()),
-            current.live_secret is not None,
-            needed_grace(),
+            outbox=any(source.used for source in sources()),
+            live=current.live_secret is not None,
+            needed_grace=needed_grace(),
             has_jobs=registry.has_jobs(),
         )
         if current.sources["worker"] != "default":

@@ -30,10 +30,12 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
     has_chosen = is_worker or pool or application.is_worker is not None
     is_worker = is_worker or bool(application.is_worker)
     if grace is None:
-        grace = max(default_grace(is_worker), application.needed_grace)
+        grace = max(default_grace(is_worker=is_worker), application.needed_grace)
     consumer = [*(["worker"] if is_worker else ["process_queue", "--all"]), "--each", "--app", app]
-    programs = _programs(app, application, is_worker, [*consumer, "--grace", f"{grace:g}", *pool], as_json)
-    output = ProgramOutput([program.name for program in programs], as_json)
+    programs = _programs(
+        app, application, is_worker=is_worker, consumer=[*consumer, "--grace", f"{grace:g}", *pool], as_json=as_json
+    )
+    output = ProgramOutput([program.name for program in programs], as_json=as_json)
     if application.has_jobs and not has_chosen:
         output.line(WORKERS, WORKER_ADVICE.encode())
     supervisor = Supervisor(programs, grace, output)

@@ -268,7 +268,7 @@ class InlineConsumer:
             consume_batch(report, items, slot)
         else:
             for item in items:
-                consume_one(report, item, slot, True)
+                consume_one(report, item, slot, idle=True)
         report.flush()
         for maintain in runner.maintenance:
             maintain()

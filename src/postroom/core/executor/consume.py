@@ -54,7 +54,7 @@ def _consume_one(report: OutcomeReport, item: Item, slot: Slot, idle: bool) -> N
     if report.runner.has_database:
         slot.begin()
     reply, error = _attempt(slot, item.place, report.runner.run, item, slot.restart)
-    report.settle(item, error, reply, slot.started, idle)
+    report.settle(item, error, reply, slot.started, idle=idle)
     slot.vacate()
 
 
@@ -129,7 +129,7 @@ def end_part(
     places = [item.place for item, _, _ in part]
     if error is None:
         report.scoreboard.mark_all(places, FINISHED)
-        report.done(places, time.monotonic() - started, idle)
+        report.done(places, time.monotonic() - started, idle=idle)
         return []
     done = {place for place in places if report.scoreboard.states[place] == FINISHED}
     done_in_order = [place for place in places if place in done]
@@ -138,7 +138,7 @@ def end_part(
         if done:
             report.done(done_in_order, time.monotonic() - started, idle=True)
         for item, _, _ in unfinished:
-            report.settle(item, error, None, started, idle)
+            report.settle(item, error, None, started, idle=idle)
         return []
     report.scoreboard.mark_all([item.place for item, _, _ in unfinished], SENT)
     if not unfinished:

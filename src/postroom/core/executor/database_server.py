@@ -76,7 +76,7 @@ class _Counter:
             return self._answer.result(COUNT_TIMEOUT)
         except Exception as error:  # noqa: BLE001 - the application's code runs when it connects
             log.debug("the database's connections could not be counted: %r", error)
-            return ConnectionCount(0, 0, self._is_pooled)
+            return ConnectionCount(0, 0, is_pooled=self._is_pooled)
 
     def _ask(self) -> ConnectionCount:
         database = current().database
@@ -90,7 +90,7 @@ class _Counter:
             # A pooler tells its clients an invented process id.
             self._is_pooled = server.backend_pid() not in (None, backend_pid)
             busy = server.do(_BUSY)[0][0] if self._is_pooled else 0
-        return ConnectionCount(limit, free, self._is_pooled, busy)
+        return ConnectionCount(limit, free, is_pooled=self._is_pooled, busy=busy)
 
 
 def _admits_writer(sqlite: "OutboxDatabase") -> bool:

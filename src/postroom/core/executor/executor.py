@@ -197,7 +197,7 @@ def _forked(channel: ConsumerChannel, request: Fork, declared: Declared, start: 
         from . import async_handlers  # noqa: F401 - the copies share it
     signal_handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
     try:
-        is_copy = len(channel.received) == 2 and fork.fork(request.template, start.foreground)
+        is_copy = len(channel.received) == 2 and fork.fork(template=request.template, foreground=start.foreground)
     except OSError as error:
         print(f"postroom: cannot fork an executor: {error}", file=sys.stderr)
         is_copy = False
@@ -280,10 +280,10 @@ def _declare(startup: Startup) -> Declared:
         configured.secrets,
         [queue.name for queue in registry.queues() if queue.name not in assignments],
         [name for name in assignments if burial.recorders(name, {})],
-        bool(burial.observers(Interest.CRASHES)),
-        configured.alerts,
-        project.packages(),
-        sorted(extensions.headers),
+        on_crash=bool(burial.observers(Interest.CRASHES)),
+        alerts=configured.alerts,
+        project=project.packages(),
+        on_buried_headers=sorted(extensions.headers),
         broker_warning=unused_broker.warning(configured),
         startup=startup,
         release=configured.release or "",
@@ -371,7 +371,7 @@ def _started(
             if isinstance(message, RecordBurial):
                 errors = burial.record(message.queue, message.item)
             else:
-                errors = burial.notify(message.queue, message.item, lifespans, message.crashed)
+                errors = burial.notify(message.queue, message.item, lifespans, crashed=message.crashed)
             channel.send(HooksDone([exception_text.startup_traceback(error) for error in errors]))
             continue
         assert isinstance(message, Serve)

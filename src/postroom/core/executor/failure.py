@@ -75,7 +75,7 @@ def failure(
             seconds,
             rule.max_attempts,
             rule.backoff,
-            checkpointed,
+            checkpointed=checkpointed,
             queue=queue,
             places=[place],
         )

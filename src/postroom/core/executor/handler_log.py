@@ -113,7 +113,7 @@ class HandlerLog(logging.StreamHandler[Any]):
             text = f"{record.msg} (its arguments {record.args!r} do not fit: {error})"
         text = text.encode("utf-8", "backslashreplace").decode()
         ours = record.name.partition(".")[0] == "postroom"  # these lines name their event themselves
-        queue, ids = self._place(not ours)
+        queue, ids = self._place(of_handler=not ours)
         fields: dict[str, Any] = {"queue": queue} if queue else {}
         if ids:
             fields["event"] = ids[0]

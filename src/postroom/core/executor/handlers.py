@@ -92,7 +92,7 @@ class Handlers:
         """Returns the events that the synchronous handlers are consuming."""
         recycles = any(runner.options.recycle_memory for runner, _ in started)
         for runner, thread in started:
-            report = OutcomeReport(runner, scoreboard, send, self._waiting, recycles)
+            report = OutcomeReport(runner, scoreboard, send, self._waiting, measures_memory=recycles)
             self._reports[runner.name] = report
             if runner.kind.is_async:
                 from . import async_handlers
@@ -136,7 +136,7 @@ class Handlers:
         for report in self._reports.values():
             report.flush()
         self._failure_log.finish()
-        self._housekeeping.stop(self._is_shutdown)
+        self._housekeeping.stop(is_shutdown=self._is_shutdown)
 
     def interrupt_main_thread(self) -> None:
         """Raises TimeLimitReached or EventCancelled in the event on the main thread, if the consumer has asked for

@@ -119,7 +119,7 @@ class OutcomeReport:
                 self._send(self._outcome([place], seconds, reply, steps))
         else:
             self.scoreboard.states[place] = FINISHED
-            self.done([place], seconds, idle, steps)
+            self.done([place], seconds, idle=idle, steps=steps)
 
     def used_database(self) -> None:
         """Tells the consumer, once, that the handler uses the application's database."""

@@ -170,7 +170,7 @@ class QueueRunner:
             attempt = None  # The running attempt is that of another event.
         rules = self._assignment.for_event(item.headers).retry_rules
         checkpointed = attempt is not None and bool(attempt.checkpointed)
-        failed = failure(self.name, item.place, error, seconds, rules, checkpointed)
+        failed = failure(self.name, item.place, error, seconds, rules, checkpointed=checkpointed)
         if attempt is not None:
             failed.steps = attempt.steps
             if failed.steps is not None and failed.step and isinstance(error, StepFailed):
@@ -183,7 +183,7 @@ class QueueRunner:
                 extension.on_failure(self.name, item, error, failed)
             self._report_if_ended(item, failed)
         except Retry as retry:
-            return failure(self.name, item.place, retry, seconds, {}, failed.checkpointed)
+            return failure(self.name, item.place, retry, seconds, {}, checkpointed=failed.checkpointed)
         return failed
 
     def _close_output(self, attempt: Attempt, item: Item, failed: Failed) -> None:

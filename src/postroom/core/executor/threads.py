@@ -240,7 +240,7 @@ class QueueThreads:
                     thread = self._own
                 else:
                     on_main_thread = work.on_main_thread and index == 0
-                    thread = self._pool.acquire(self, on_main_thread)
+                    thread = self._pool.acquire(self, on_main_thread=on_main_thread)
                 if thread is not None:
                     self.begin(thread)
 

@@ -33,8 +33,8 @@ def pack(attempts: Sequence[RecordedAttempt], mergeable: bool = True) -> Iterato
         part = attempts[start : start + MAX_ATTEMPTS]
         encoded = _encode(part)
         if len(encoded) > MAX_BYTES and len(part) > 1:
-            yield from pack(part[: len(part) // 2], False)
-            yield from pack(part[len(part) // 2 :], False)
+            yield from pack(part[: len(part) // 2], mergeable=False)
+            yield from pack(part[len(part) // 2 :], mergeable=False)
             continue
         ended = list(map(attrgetter("ended"), part))
         is_small = mergeable and len(part) < MAX_ATTEMPTS // 2 and len(encoded) < MAX_BYTES // 2

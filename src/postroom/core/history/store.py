@@ -201,7 +201,7 @@ class HistoryStore:
             for start in range(0, len(ids) if is_over or len(ids) >= MERGE_FROM else 0, MAX_MERGED):
                 parts = dict(self._unpacked(ids[start : start + MAX_MERGED]))
                 attempts = sorted((each for its in parts.values() for each in its or ()), key=attrgetter("ended"))
-                self._tables.replace(list(parts), list(packing.pack(attempts, not is_over)))
+                self._tables.replace(list(parts), list(packing.pack(attempts, mergeable=not is_over)))
 
     def _horizon(self) -> float:
         return max(0.0, time.time() - self.options.days * 86400)

@@ -194,10 +194,10 @@ class OutboxDatabase:
         hours to notice that a machine has disappeared.
         """
         if self.dialect.vendor == "postgresql":
-            return self._locked_in_transaction(queue, wait, silence)
+            return self._locked_in_transaction(queue, wait=wait, silence=silence)
         if self.dialect.vendor == "mysql":
-            return self._locked_by_name(queue, wait, silence)
-        return self._locked_by_file(queue, wait)
+            return self._locked_by_name(queue, wait=wait, silence=silence)
+        return self._locked_by_file(queue, wait=wait)
 
     def oldest(self, queue: str, limit: int) -> list[OutboxRow]:
         """Returns the queue's first rows in order: up to ``limit``, and no more once they reach
@@ -331,7 +331,7 @@ class OutboxDatabase:
         with ExitStack() as stack:
             stack.callback(mine.release)
             try:
-                locked = not database or _take(_open(database), place, wait)
+                locked = not database or _take(_open(database), place, wait=wait)
             except OSError as error:
                 raise OutboxError(f"the lock of the outbox in {database}: {error}") from error
             if database and locked:

@@ -120,7 +120,7 @@ def insert_cancellation(transaction: Transaction, queue: str, event_id: str, run
     broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
     transaction.written.append(described_cancellation(queue, event_id))
     if broker is not None:
-        found = broker.cancel(transaction.place, transaction.execute, queue, event_id, running)
+        found = broker.cancel(transaction.place, transaction.execute, queue, event_id, running=running)
         if found:
             transaction.wakes.append(partial(_report_deletion, queue, event_id, running))
         if found is not None:  # None means that the cancellation belongs in the outbox.

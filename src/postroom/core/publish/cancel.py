@@ -56,7 +56,9 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     declared = registry.find_route(queue)
     if not may_be_id(declared.name, event_id):
         return False
-    request = CancelRequest(declared.name, id_for_job(declared.job, event_id), running, connection, declared.job)
+    request = CancelRequest(
+        declared.name, id_for_job(declared.job, event_id), running=running, connection=connection, job=declared.job
+    )
     if connection is None and (database := current().database) is not None and database.can_wait():
         return database.call_blocking(database.for_thread(partial(cancel, request))).answer
     return cancel(request).answer
@@ -91,11 +93,11 @@ def _delete(request: CancelRequest) -> CancelOutcome:
         from postroom.core.outbox.rows import insert_cancellation
 
         join_transaction(
-            request.connection, lambda transaction: insert_cancellation(transaction, queue, event_id, running)
+            request.connection, lambda transaction: insert_cancellation(transaction, queue, event_id, running=running)
         )
         return CancelOutcome.DEFERRED
     if request.broker is None and (database := current().database) is not None:
-        return database.cancel(queue, event_id, running)
+        return database.cancel(queue, event_id, running=running)
     if request.erasure is not None and request.erasure.value.in_text(event_id):
-        return request.erasure.broker.cancel(queue, event_id, running)  # A report would store the id.
-    return cancel_now(request.broker or broker(), queue, event_id, running)
+        return request.erasure.broker.cancel(queue, event_id, running=running)  # A report would store the id.
+    return cancel_now(request.broker or broker(), queue, event_id, running=running)

@@ -200,7 +200,7 @@ def _headers_of(route: Route[Any], options: PublishOptions) -> Headers:
     Raises PostroomError."""
     headers: Headers = {h.VERSION: route.version} if route.version > 1 else {}
     if options.urgent or options.priority is not None:
-        headers |= _priority(route, options.urgent, options.priority)
+        headers |= _priority(route, urgent=options.urgent, priority=options.priority)
     if options.expires is not None:
         headers[h.DEADLINE] = time.time() + _seconds("expires", options.expires, route)
     elif route.expires:

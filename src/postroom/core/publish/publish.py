@@ -281,13 +281,15 @@ def send(route: Route[Any], messages: Sequence[Message], options: PublishOptions
     """Sends the messages with the delay and in the transaction that the options name. Raises as
     ``queue_json_publish`` does."""
     delay = _delay_in_broker(route, messages, options)
-    send_messages(route.name, messages, delay, options.outbox, options.using, options.connection)
+    send_messages(
+        route.name, messages, delay, outbox=options.outbox, using=options.using, connection=options.connection
+    )
 
 
 async def asend(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> None:
     """Does what ``send`` does, without blocking the event loop."""
     delay = _delay_in_broker(route, messages, options)
-    await asend_messages(route.name, messages, delay, options.outbox, options.connection)
+    await asend_messages(route.name, messages, delay, outbox=options.outbox, connection=options.connection)
 
 
 def _delay_in_broker(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> float:
@@ -309,7 +311,7 @@ async def asend_messages(
     if connection is None and outbox and (database := current().database) is not None:
         await database.apublish(queue, messages, delay)
     else:
-        await in_thread(partial(_send_messages, queue, messages, delay, outbox, None), connection, outbox)
+        await in_thread(partial(_send_messages, queue, messages, delay, outbox, None), connection, outbox=outbox)
     await current().workers.after_enqueue_async()
 
 
@@ -340,7 +342,7 @@ def send_messages(
     """Sends the messages through the transaction of ``connection`` or of the application's database, or at once if
     there is none or ``outbox`` is false. Raises PostroomError if ``using``, ``outbox`` and ``connection``
     conflict."""
-    _send_messages(queue, messages, delay, outbox, using, connection)
+    _send_messages(queue, messages, delay, outbox=outbox, using=using, connection=connection)
     current().workers.after_enqueue()
 
 
@@ -349,7 +351,10 @@ def _send_messages(
 ) -> None:
     if is_service_thread() and connection is None:
         # A destructor calls this, and garbage was collected on the thread that publishes: it cannot wait for itself.
-        start(lambda: send_messages(queue, messages, delay, outbox, using, None), "postroom-destructor")
+        start(
+            lambda: send_messages(queue, messages, delay, outbox=outbox, using=using, connection=None),
+            "postroom-destructor",
+        )
         raise PublishUnknown(
             f"{len(messages)} jobs for queue {queue!r} are on their way, but a destructor on Postroom's own thread "
             "cannot wait until the broker has them: enqueue outside __del__ and weakref callbacks",
@@ -397,7 +402,7 @@ def deliver(
         timeout = max(timeout - waited, timeout / 10)
     broker.publish(queue, messages, delay, timeout)
     if queue in runtime.extensions.by_queue:
-        runtime.extensions.of_queue(queue).on_published(messages, is_forwarded)
+        runtime.extensions.of_queue(queue).on_published(messages, is_forwarded=is_forwarded)
 
 
 def surrounded(queue: str, messages: Sequence[Message], publish: Callable[[], None]) -> None:

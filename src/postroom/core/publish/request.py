@@ -49,7 +49,7 @@ def queue_json_request(
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
     timeout = in_seconds(timeout)
-    declared, message = _request(queue, payload, timeout, urgent, headers)
+    declared, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     # The broker comes first: a signal handler that publishes during the next import could not import it.
     current().broker_for([message])
     from concurrent.futures import Future
@@ -95,7 +95,7 @@ async def aqueue_json_request(
     from postroom.core.runtime.handler_loop import awaited_here
 
     timeout = in_seconds(timeout)
-    declared, message = _request(queue, payload, timeout, urgent, headers)
+    declared, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     reply: Future[Reply] = Future()
     outcome: Reply | None = None
     try:

@@ -64,7 +64,7 @@ class DeletedEvents:
 def cancel_now(broker: "Broker", queue: str, event_id: str, running: bool) -> CancelOutcome:
     """Cancels an event in the broker, and reports that. Raises BrokerError."""
     deleted = DeletedEvents(broker, queue)
-    outcome = broker.cancel(queue, event_id, running, deleted.add)
+    outcome = broker.cancel(queue, event_id, running=running, on_deleted=deleted.add)
     if outcome in (CancelOutcome.CANCELLED, CancelOutcome.MARKED):
         event = deleted.events.get(event_id) or _unread(event_id)
         report_cancelled(broker, queue, [event], Cause.DELETED if outcome else Cause.MARKED)

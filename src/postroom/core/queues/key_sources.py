@@ -22,7 +22,15 @@ def key_rules_of(queue: Queue[Any], routes: Mapping[Route[Any], Mapping[str, Any
         fields |= key_sources(route, defaults)
     is_ordered = queue.order is not None
     is_fair = queue.fair_by is not None or (queue.inherits_tenants and keeps_lines(settings().broker))
-    rules = KeyRules(queue.throttle, is_ordered, is_fair, queue.priorities, unique, fields, total=queue.total)
+    rules = KeyRules(
+        queue.throttle,
+        ordered=is_ordered,
+        fair=is_fair,
+        priorities=queue.priorities,
+        unique=unique,
+        fields=fields,
+        total=queue.total,
+    )
     return None if rules == KeyRules() else rules
 
 

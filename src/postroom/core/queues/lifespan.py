@@ -126,9 +126,9 @@ def lifespan(source: Callable[..., Any], /, *, timeout: Duration = START_TIMEOUT
         is_plain = is_a(inspect.isgeneratorfunction, source) or (
             hasattr(source, "__enter__") and not hasattr(source, "__aenter__")
         )
-        declared = Lifespan(name, create, not is_plain, timeout)
+        declared = Lifespan(name, create, is_async=not is_plain, timeout=timeout)
     elif _takes(source, 3):
-        declared = Lifespan(name, partial(asgi_lifespan.run, source), True, timeout)
+        declared = Lifespan(name, partial(asgi_lifespan.run, source), is_async=True, timeout=timeout)
         asgi_lifespan.observe(source, declared._running)
     else:
         raise DeclarationError(

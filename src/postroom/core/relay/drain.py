@@ -41,7 +41,7 @@ def drain(database: OutboxDatabase, queue: str, wait: bool) -> DrainOutcome:
     Raises BrokerError and OutboxError. A row is deleted only after the broker has confirmed it. So a crash, or a
     publish with an unknown outcome, can send an event twice, with the same id.
     """
-    with database.locked(queue, wait, 2 * publish_timeout() + LOCK_GRACE) as has_lock:
+    with database.locked(queue, wait=wait, silence=2 * publish_timeout() + LOCK_GRACE) as has_lock:
         if not has_lock:
             return DrainOutcome.LOCKED
         rows = database.oldest(queue, PUBLISH_WINDOW)
@@ -85,7 +85,7 @@ def publish_rows(database: OutboxDatabase, rows: list[OutboxRow]) -> tuple[int, 
 def _cancel(rows: list[OutboxRow]) -> None:
     for row in rows:
         try:
-            cancel_now(broker(), row.queue, row.message.id, row.meta.running)
+            cancel_now(broker(), row.queue, row.message.id, running=row.meta.running)
         except Unsupported as error:  # a retry cannot help, and would block the later rows
             log.error("%s: %s is not cancelled, and runs when it is due: %s", row.queue, row.message.id, error)
 

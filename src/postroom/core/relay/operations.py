@@ -36,7 +36,7 @@ class QueueOperation(ABC):
     def cancellation(queue: str, event_id: str, running: bool) -> "QueueOperation":
         """Returns the operation that cancels an event as ``cancel_now`` does."""
         refuse_windows()
-        return _CancelOperation(queue, event_id, running)
+        return _CancelOperation(queue, event_id, running=running)
 
     @abstractmethod
     def describe(self) -> str:
@@ -121,7 +121,7 @@ class _CancelOperation(QueueOperation):
                 f"{self.queue}: {self._event_id} cannot be cancelled now, because jobs of this queue still wait in "
                 "the outbox: try again, or cancel it in a transaction"
             )
-        return cancel_now(broker(), self.queue, self._event_id, self._running)
+        return cancel_now(broker(), self.queue, self._event_id, running=self._running)
 
     def write(self, transaction: Transaction) -> bool:
-        return insert_cancellation(transaction, self.queue, self._event_id, self._running)
+        return insert_cancellation(transaction, self.queue, self._event_id, running=self._running)

@@ -31,7 +31,7 @@ class LoopThreads(ThreadPoolExecutor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         super().shutdown(wait, cancel_futures=cancel_futures)
         for threads in list(self._of_queues.values()):
-            threads.shutdown(wait, cancel_futures=cancel_futures)
+            threads.shutdown(wait=wait, cancel_futures=cancel_futures)
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         managers = [each.around_thread() for each in current().extensions.select(Extension.around_thread)]

@@ -47,7 +47,7 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], CancelOutcome]) -
     # The cancellation takes effect at the commit, so a worker carries it out.
     outcome = proceed()
     if _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT):
-        signal = message_for(FlowCancellation(event_id, request.running, repeat=True))
+        signal = message_for(FlowCancellation(event_id, running=request.running, repeat=True))
         send_messages(signals_queue(queue), [signal], connection=request.connection)
     return outcome
 
@@ -62,7 +62,7 @@ def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelO
     store = FlowStore(queue, broker)
     row = results.one(event_id)
     if row is not None and row.state in NOT_ENDED:
-        return signals.cancel_now(store, event_id, request.running, stored_in(row))
+        return signals.cancel_now(store, event_id, running=request.running, stored=stored_in(row))
     if row is not None and _is_flow(broker, queue):
         return CancelOutcome.TOO_LATE  # An event that is left may still have to pass on the flow's result.
     outcome = proceed()
@@ -72,7 +72,7 @@ def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelO
         store.leave_tombstone(event_id)
     if (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
         # The flow has begun just now, and the broker may have deleted the event that it needs.
-        signal = message_for(FlowCancellation(event_id, request.running, repeat=True))
+        signal = message_for(FlowCancellation(event_id, running=request.running, repeat=True))
         store.publish(store.signals, lambda: [signal])
         store.apply(event_id, stored_in(row), CancelInput(signal.id))  # The flow could end before the signal arrives.
     return outcome

@@ -95,7 +95,7 @@ def check_step(function: Callable[..., Any], may_be_async: bool, once: bool) -> 
     inner = function.func if isinstance(function, partial) else function
     if once and callable(inner) and is_async(inner):
         _bridge(inner)
-    check(function, may_be_async)
+    check(function, may_be_async=may_be_async)
 
 
 def _bridge(function: Callable[..., Any]) -> AsyncBridge:

@@ -257,7 +257,7 @@ class Execution:
     ) -> Step:
         """Checks a step's function, and returns the ``Step`` for this call, with its checkpoint if it has one. It
         advances the replay, and does no I/O."""
-        check_step(function, self.definition.is_async, once)
+        check_step(function, may_be_async=self.definition.is_async, once=once)
         self.journal.has_transactions |= once
         call = _call_in_place(function, args, kwargs, options)
         name, row = self._history.next_step(call)
@@ -265,7 +265,7 @@ class Execution:
             name, row = self._history.next_step(call)  # since a deploy, the cancellation is raised elsewhere
         self._latest_operation = name
         _step_name.set(name)
-        step = Step(name, call, result_type(function), options, once, row)
+        step = Step(name, call, result_type(function), options, once=once, row=row)
         if row is not None and row.state == StepState.BEGUN:
             step.row, step.source, step.key, step.has_begun = None, source_in(row.source), row.body.decode(), True
         return step
@@ -347,7 +347,7 @@ class Execution:
 
     def run_once(self, step: Step, act: Callable[[], Any]) -> Encoded:
         using, is_old = self.definition.using, not self.journal.record.instance
-        return in_transaction(using, self._key(step), step.key, lambda: self.encode(step, act()), is_old)
+        return in_transaction(using, self._key(step), step.key, lambda: self.encode(step, act()), is_old=is_old)
 
     def _key(self, step: Step) -> StepKey:
         return StepKey(self.definition.queue.name, self.journal.id, step.name, 0, 1)
@@ -440,7 +440,7 @@ class Execution:
             if row is None:
                 raise
             name = row.step
-        return self._collect(items, call, name, row, return_exceptions)
+        return self._collect(items, call, name, row, return_exceptions=return_exceptions)
 
     def _corrected(self, items: ParallelItems, call: StepCall) -> ResultRow | None:
         """Gives the next checkpoint to this call and returns it, if the call only corrects items that have failed."""
@@ -479,7 +479,7 @@ class Execution:
                 if events is None:
                     events = items.events(self._attempt)
                     drop_dead_letters(events, key.seed, missing)
-                publish(items, events, key, missing, not journal.record.instance)
+                publish(items, events, key, missing, is_old=not journal.record.instance)
                 journal.advance(row, StepState.STARTED, row.body)
             journal.suspend(Suspension(name, count))
         rows = [self._history.rows[name, item] for item in range(1, count + 1)]
@@ -571,7 +571,9 @@ class Execution:
         row = journal.advance(row, StepState.DONE, body)
         store = journal.store
         if taken.until is not None and store.broker.deletes_events:  # otherwise the timer arrives and is ignored
-            store.call(lambda: store.broker.cancel(store.signals, timer_id(journal.id, journal.record, name), False))
+            store.call(
+                lambda: store.broker.cancel(store.signals, timer_id(journal.id, journal.record, name), running=False)
+            )
         return row
 
     def _deadline(self, row: ResultRow | None, timeout: Pause | None) -> float | None:

@@ -378,7 +378,7 @@ class Journal:
         if key is not None:
             FlowStore(key.queue, epoch=self.event.epoch).fail_item(key, CANCELLED)
         if self.store.broker.deletes_events:  # the timer of a sleep, or a retry, may be left
-            self.store.call(lambda: self.store.broker.cancel(self.store.queue, self.id, False))
+            self.store.call(lambda: self.store.broker.cancel(self.store.queue, self.id, running=False))
         raise LeaveFunction(Drop("the flow was cancelled"))
 
     def _pass_on(self, key: StepKey, result: StoredValue) -> None:

@@ -73,7 +73,7 @@ class Lookahead(Execution):
     def find_step(
         self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions, once: bool
     ) -> Step:
-        step = super().find_step(function, args, kwargs, options, once)
+        step = super().find_step(function, args, kwargs, options, once=once)
         self._count(step.row)
         step.row = step.row or _GUESSED
         return step
@@ -91,7 +91,7 @@ class Lookahead(Execution):
     ) -> list[Any]:
         self._count(row)
         if row is not None:
-            return super()._collect(items, call, name, row, return_exceptions)
+            return super()._collect(items, call, name, row, return_exceptions=return_exceptions)
         self.has_guessed = True
         return [self._guess] * len(items.payloads)
 

@@ -79,21 +79,21 @@ class _Operations:
 
     def _each(self, function: Any, values: list[Any], once: bool, return_exceptions: bool) -> list[Any]:
         if isinstance(function, Queue):
-            items = steps.in_queue(function, values, once, self._options)
+            items = steps.in_queue(function, values, once=once, options=self._options)
         else:
             check(function, may_be_async=True)
             calls = [partial(function, value) for value in values]
-            items = steps.of_function(self._execution.definition, function, calls, once, self._options)
-        return self._execution.parallel(items, return_exceptions)
+            items = steps.of_function(self._execution.definition, function, calls, once=once, options=self._options)
+        return self._execution.parallel(items, return_exceptions=return_exceptions)
 
     def _all(self, calls: Sequence[Callable[[], Any]], once: bool, return_exceptions: bool) -> list[Any]:
-        items = steps.of_calls(self._execution.definition, calls, once, self._options)
-        return self._execution.parallel(items, return_exceptions)
+        items = steps.of_calls(self._execution.definition, calls, once=once, options=self._options)
+        return self._execution.parallel(items, return_exceptions=return_exceptions)
 
     def _job(self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], once: bool) -> Any:
         """Returns the result of a job or a flow that runs in its own queue."""
         call = partial(function, *args, **kwargs)
-        items = steps.of_function(self._execution.definition, function, [call], once, self._options)
+        items = steps.of_function(self._execution.definition, function, [call], once=once, options=self._options)
         return self._execution.parallel(items, return_exceptions=False)[0]
 
     def _sleep(self, seconds: Pause, parts: dict[str, float]) -> None:
@@ -153,8 +153,8 @@ class Run(_Operations):
         execution = self._execution
         with execution:
             if not execution.runs_in_place(function, args, kwargs, self._options):
-                return self._job(function, args, kwargs, once)
-            step = execution.find_step(function, args, kwargs, self._options, once)
+                return self._job(function, args, kwargs, once=once)
+            step = execution.find_step(function, args, kwargs, self._options, once=once)
             if step.row is None:
                 if reason := execution.why_to_pause():
                     execution.pause(step, reason)
@@ -208,7 +208,7 @@ class Run(_Operations):
         """
         values = steps.listed(items)  # a generator may run steps of its own
         with self._execution:
-            return self._each(function, values, once, return_exceptions)
+            return self._each(function, values, once=once, return_exceptions=return_exceptions)
 
     def all(self, *calls: Callable[[], Any], once: bool = False, return_exceptions: bool = False) -> list[Any]:
         """Calls different functions in parallel, like ``each``: ``run.all(partial(resize, a), partial(scan, a))``.
@@ -217,7 +217,7 @@ class Run(_Operations):
             *calls: The functions, with their arguments bound by ``functools.partial``.
         """
         with self._execution:
-            return self._all(calls, once, return_exceptions)
+            return self._all(calls, once=once, return_exceptions=return_exceptions)
 
     def sleep(self, /, seconds: Pause = 0, **parts: float) -> None:
         """Suspends the flow for up to a year, as in ``run.sleep(days=1)``. The flow occupies no worker meanwhile.
@@ -308,14 +308,14 @@ class AsyncRun(_Operations):
             return await self._blocking(self._job, function, args, kwargs, once)
         with execution:
             await self._refuse_overlap()
-            step = execution.find_step(function, args, kwargs, self._options, once)
+            step = execution.find_step(function, args, kwargs, self._options, once=once)
             if step.row is None:
                 if reason := execution.why_to_pause():
                     await call_in_thread(partial(execution.pause, step, reason))
                 await (call_in_thread if once else self._unless_cancelled)(partial(execution.start, step))
                 try:
                     check_attempts(execution.journal.event.headers, self._options.max_attempts)
-                    result = await self._call(step, partial(function, *args, **kwargs), once)
+                    result = await self._call(step, partial(function, *args, **kwargs), once=once)
                 except FAILURES as error:
                     await call_to_the_end(current_attempt(), partial(execution.fail, step, error))
                 else:

@@ -72,7 +72,7 @@ def _reports(broker: Broker, queues: Collection[str]) -> list[ConsumerReport]:
             consumers[queue] = broker.figures(queue).consumers
         except MissingQueue:
             continue
-    return broker.reports(consumers, ANSWER_TIMEOUT, True)
+    return broker.reports(consumers, ANSWER_TIMEOUT, everyone=True)
 
 
 def _may_run(report: ConsumerReport, prefix: str, waited: float) -> bool:

@@ -254,7 +254,7 @@ def cancel(store: FlowStore, signal: FlowCancellation, request: str, stored: Sto
                     raise Retry("the flow compensates when its interrupted step has ended", after=1)
                 stored = store.load(flow)
                 take_over = None if stored is None else stored.record.lease
-    stored, action = store.apply(flow, stored, CancelInput(request, take_over, signal.child))
+    stored, action = store.apply(flow, stored, CancelInput(request, take_over, unborn=signal.child))
     if stored is not None and signal.running:
         _interrupt_parallel_step(store, flow, stored)
     if stored is not None and action is FollowUp.ARM:
@@ -298,7 +298,7 @@ def cancel_now(store: FlowStore, flow: str, running: bool, stored: StoredFlow) -
     goes_on = stored.state is FlowState.RUNNING and not running and is_executing(store, flow)
     # The signal comes first, so that a worker completes the cancellation if this process dies. It also does the
     # interrupting, which must not happen twice.
-    event = message_for(FlowCancellation(flow, running))
+    event = message_for(FlowCancellation(flow, running=running))
     started = stored.record.event
     event.published = max(time.time(), 0.0 if started is None else started.published)
     store.publish(store.signals, lambda: [event])

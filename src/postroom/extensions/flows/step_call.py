@@ -103,12 +103,12 @@ class StepCall:
             self.fields,
             self._function,
             self.names,
-            findable,
-            seed,
-            children,
-            list(calls),
-            children_by_item or {},
-            jobs,
+            findable=findable,
+            seed=seed,
+            children=children,
+            calls=list(calls),
+            children_by_item=children_by_item or {},
+            jobs=jobs,
             queue=queue,
         )
         path = self.location if findable and "<" not in self.location else ""

@@ -134,7 +134,9 @@ class StepHandler(Struct):
 
     def _in_transaction(self, function: Callable[..., Any], act: Callable[[], Any]) -> Encoded:
         key = step_key_in(self.event)
-        return in_transaction(self.using, key, self._unique(), lambda: self._store(function, act()), not key.seed)
+        return in_transaction(
+            self.using, key, self._unique(), lambda: self._store(function, act()), is_old=not key.seed
+        )
 
     def _unique(self) -> str:
         key = step_key_in(self.event)
@@ -168,7 +170,15 @@ async def run_call_async(
 
 def _for_call(definition: Definition, attempt: Attempt, call: ParallelCall) -> StepHandler:
     queue, own_attempts = definition.steps, call.max_attempts or None
-    return StepHandler(attempt, queue, definition.rules, call.function, call.once, definition.using, own_attempts)
+    return StepHandler(
+        attempt,
+        queue,
+        definition.rules,
+        call.function,
+        once=call.once,
+        using=definition.using,
+        max_attempts=own_attempts,
+    )
 
 
 def _prepare(attempt: Attempt, call: ParallelCall) -> Prepared:
@@ -208,7 +218,15 @@ def _for_job(function: Callable[..., Any]) -> StepHandler:
     call = msgspec.json.decode(h.text(headers, h.STEP_OPTIONS), type=JobCall)
     once = job.options.once or call.once
     using = job.options.using if job.options.once else call.using
-    return StepHandler(attempt, job.route, job.retry_rules, location_of(function), once, using, call.max_attempts)
+    return StepHandler(
+        attempt,
+        job.route,
+        job.retry_rules,
+        location_of(function),
+        once=once,
+        using=using,
+        max_attempts=call.max_attempts,
+    )
 
 
 def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:

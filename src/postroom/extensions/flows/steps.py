@@ -160,12 +160,12 @@ class ParallelItems(Struct):
         headers = inherited | content.headers
         if not job.is_flow:
             body = job.route.check_size(with_shapes(job.function, job.arguments.payload(args, call.kwargs), body))
-            headers |= self._job_headers(call.once)
+            headers |= self._job_headers(once=call.once)
         options = PublishOptions(event_id=_NO_ID, priority=nearest_priority(job.route, priority))
         return job.message(Content(body, headers), options)
 
     def _job_headers(self, once: bool) -> Headers:
-        call = JobCall(once, self.using if once else None, self.options.max_attempts)
+        call = JobCall(once=once, using=self.using if once else None, max_attempts=self.options.max_attempts)
         headers: Headers = {h.STEP_OPTIONS: msgspec.json.encode(call).decode()}
         if self.options.timeout is not None:
             headers[h.TIMEOUT] = float(self.options.timeout)
@@ -187,7 +187,15 @@ class ParallelItems(Struct):
                 shape = shape_of(arguments) or UNSET
             except RecursionError:
                 raise DeclarationError(f"an argument of the step {payload.function} {TOO_DEEP}") from None
-            return ParallelCall(payload.function, args, kwargs, payload.once, shape, max_attempts, timeout)
+            return ParallelCall(
+                payload.function,
+                args,
+                kwargs,
+                once=payload.once,
+                shape=shape,
+                max_attempts=max_attempts,
+                timeout=timeout,
+            )
         return payload
 
 
@@ -217,7 +225,7 @@ def of_function(
     options: StepOptions,
 ) -> ParallelItems:
     """Returns a step that makes these calls of one function."""
-    _check(definition, function, once, options)
+    _check(definition, function, once=once, options=options)
     return _of_calls(definition, *_describe(function, calls), calls, once, options)
 
 
@@ -240,10 +248,10 @@ def of_calls(
 ) -> ParallelItems:
     """Returns a step that calls each of these functions."""
     for function in functions:
-        _check(definition, function, once, options)
+        _check(definition, function, once=once, options=options)
     calls = [partial(function) for function in functions]
     arguments = [(location_of(call.func), call.args, call.keywords) for call in calls]
-    return _of_calls(definition, "all", "all", arguments, calls, once, options)
+    return _of_calls(definition, "all", "all", arguments, calls, once=once, options=options)
 
 
 def job_in(function: object) -> JobDefinition | None:
@@ -260,7 +268,7 @@ def _check(definition: Definition, function: Callable[..., Any], once: bool, opt
             "with run.step, and leave out max_attempts and timeout"
         )
     has_own_handler = job is not None and job.has_own_queue
-    check_step(function, definition.is_async or has_own_handler, once)
+    check_step(function, may_be_async=definition.is_async or has_own_handler, once=once)
 
 
 def _of_calls(
@@ -284,7 +292,7 @@ def _of_calls(
             raise DeclarationError(
                 f"{name_of(function)} cannot be a step on other machines: give a function at the top of a module"
             )
-    payloads = [ParallelCall(paths[call.func], list(call.args), call.keywords, once) for call in calls]
+    payloads = [ParallelCall(paths[call.func], list(call.args), call.keywords, once=once) for call in calls]
     types = [result_type(call.func) for call in calls]
     jobs = {item: own_queues[call.func] for item, call in enumerate(calls, 1) if call.func in own_queues}
     queue = definition.steps

@@ -110,7 +110,7 @@ def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_de
             ended = max(row.at, notification.at if notification else 0.0)
             step = RecordedStep(row.step, "done", ended, result=_beginning(notification), notification=taken.name)
         elif row.step in parallel:
-            step = _parallel(stored, flow, row, items.pop(row.step, []), is_dead)
+            step = _parallel(stored, flow, row, items.pop(row.step, []), is_dead=is_dead)
             if row.step in parallel[-MAX_EXPANDED:]:
                 step = structs.replace(step, parts=_parts(stored, flow, row, step))
         else:

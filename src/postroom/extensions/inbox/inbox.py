@@ -108,7 +108,7 @@ class SQLInbox(ABC):
         optimistic = self._dialect.vendor == "postgresql" and len(ids) > 1
         while True:
             try:
-                return self._in_transaction(lambda execute: self._record(execute, ids, begin, optimistic))  # noqa: B023
+                return self._in_transaction(lambda execute: self._record(execute, ids, begin, optimistic=optimistic))  # noqa: B023
             except self._dialect.error as error:
                 code = error_code(error)
                 if code == _DUPLICATE_KEY and optimistic and not begun:
@@ -129,7 +129,7 @@ class SQLInbox(ABC):
 
     def _record(self, execute: Execute, ids: Sequence[str], do: Callable[[list[int]], Any], optimistic: bool) -> Any:
         run = f"?{secrets.token_hex(8)}"  # unlike any key
-        fresh = self._begin(execute, run, ids, optimistic)
+        fresh = self._begin(execute, run, ids, optimistic=optimistic)
         locked = time.monotonic()  # on SQLite, no other connection can write now
         try:
             done = do(fresh)
@@ -148,12 +148,12 @@ class SQLInbox(ABC):
             places.setdefault(key(each, _PLAIN_ID), place)
         # Always in the same order, so that batches that share events cannot cause a deadlock.
         keys = sorted(places)
-        if self._insert(execute, run, [*keys, run], optimistic) <= len(keys):
+        if self._insert(execute, run, [*keys, run], optimistic=optimistic) <= len(keys):
             keys = self._unfinished(execute, run, keys)
         return sorted(places[each] for each in keys)
 
     def _record_as_done(self, execute: Execute, event_id: str) -> None:
-        self._insert(execute, "", [key(event_id, _PLAIN_ID)], False)
+        self._insert(execute, "", [key(event_id, _PLAIN_ID)], optimistic=False)
 
     def _insert(self, execute: Execute, run: str, rows: list[str], optimistic: bool) -> int:
         vendor = self._dialect.vendor

@@ -248,7 +248,9 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
         assignment = assignment_on_shared(shared, name, payload, handler, specification)
     if codec is not None:
         assignment.route.codec = codec
-    definition = JobDefinition(declared, arguments, assignment.route, bool(options), is_periodic)
+    definition = JobDefinition(
+        declared, arguments, assignment.route, has_own_queue=bool(options), is_periodic=is_periodic
+    )
     assignment = structs.replace(assignment, calls=definition)
     if shared is None:
         register(assignment)

@@ -105,7 +105,7 @@ class FlowRows(Results):
 
     async def add_step_async(self, table: ResultsThread, event: str, version: float, row: ResultRow) -> bool:
         """Inserts a checkpoint like ``add_step``, into a broker's own table. It uses no thread and no retries."""
-        return bool(await table.call_async(_ADD_IF_VERSION, self._step_values(event, version, row), WRITE))
+        return bool(await table.call_async(_ADD_IF_VERSION, self._step_values(event, version, row), changes=WRITE))
 
     def _step_values(self, event: str, version: float, row: ResultRow) -> tuple[object, ...]:
         key = self._queue, event

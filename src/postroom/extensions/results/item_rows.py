@@ -79,7 +79,7 @@ class ItemRows:
         return self._is_awaited(table(_NEIGHBOURS, self._neighbour_values(), READ))
 
     async def is_awaited_async(self, table: ResultsThread) -> bool:
-        return self._is_awaited(await table.call_async(_NEIGHBOURS, self._neighbour_values(), READ))
+        return self._is_awaited(await table.call_async(_NEIGHBOURS, self._neighbour_values(), changes=READ))
 
     def _neighbour_values(self) -> tuple[object, ...]:
         """Returns the values for ``_NEIGHBOURS``, which are the same for a whole block of items."""

@@ -113,7 +113,7 @@ class OutputRows:
         import asyncio
 
         if isinstance(self._table, ResultsThread):
-            return _decode_entries(await self._table.call_async(_PAGE, (*self._key, first), READ))
+            return _decode_entries(await self._table.call_async(_PAGE, (*self._key, first), changes=READ))
         return await asyncio.to_thread(self.page, first)
 
     def restarts(self) -> list[Entry]:

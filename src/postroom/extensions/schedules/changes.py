@@ -64,7 +64,7 @@ def marked(marks: Marks, event: ScheduleEvent, made_at: float, exists: bool) -> 
     """Returns the marks after a change that was made at ``made_at``. ``exists`` says whether the schedule does."""
     if event.action in ("set", "delete") and made_at >= marks.defined_at:
         marks = replace(marks, defined_at=made_at, is_deleted=event.action == "delete")
-    is_paused = _requested_pause(event, exists)
+    is_paused = _requested_pause(event, exists=exists)
     if is_paused is not None and made_at >= marks.paused_at:
         marks = replace(marks, paused_at=made_at, is_paused=is_paused)
     return marks

@@ -70,7 +70,10 @@ def _enqueue_batch(
     messages: defaultdict[str, list[Message]] = defaultdict(list)
     runs = {schedule.name: _previous_run(schedule) for schedule, _ in batch}
     blocking = previous.blocking(runs.values())
-    advanced = [_advance(schedule, now, runs[schedule.name] in blocking, messages) for schedule, _ in batch]
+    advanced = [
+        _advance(schedule, now, is_blocked=runs[schedule.name] in blocking, messages=messages)
+        for schedule, _ in batch
+    ]
     for queue, outgoing in messages.items():
         send_messages(queue, outgoing, outbox=False)
     for (before, version), after in zip(batch, advanced, strict=True):

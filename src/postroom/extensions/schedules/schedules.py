@@ -111,7 +111,7 @@ class Schedules:
             DeclarationError: ``every`` or its time zone is invalid, or it is due more often than ``min_interval``.
             WrongPayload: The arguments do not fit the job.
         """
-        _publish(_set_event(name, job, arguments, self._times(every, missed), paused), connection)
+        _publish(_set_event(name, job, arguments, self._times(every, missed), paused=paused), connection)
 
     def pause(self, name: str, *, connection: Any = None) -> None:
         """Stops a schedule until ``resume``. An unknown name is ignored."""
@@ -138,7 +138,7 @@ class Schedules:
         connection: Any = None,
     ) -> None:
         """Does what ``set`` does, from async code."""
-        event = _set_event(name, job, arguments, self._times(every, missed), paused)
+        event = _set_event(name, job, arguments, self._times(every, missed), paused=paused)
         remember(event, await aqueue_json_publish(SCHEDULES, event, connection=connection))
 
     @joins_at_call
@@ -261,13 +261,13 @@ def _set_event(
         route.label,
         parse(content.body),
         route.version,
-        h.CALL in content.headers,
-        times,
+        is_call=h.CALL in content.headers,
+        times=times,
         details=h.text(content.headers, h.CALL_DETAILS),
     )
     # A trial message refuses a missing key, and a name that is too long for an id.
     message_for(schedule, tick_id(name, datetime.now(UTC).replace(microsecond=0)))
-    return ScheduleEvent("set", name, schedule, paused)
+    return ScheduleEvent("set", name, schedule, paused=paused)
 
 
 def _info(schedule: StoredSchedule) -> ScheduleInfo:

@@ -89,7 +89,7 @@ class ScheduleStore:
         """Stores a change, except for what later ones have replaced. With ``is_latest``, its caller is still waiting,
         so it follows all stored changes, even those from a machine whose clock is ahead."""
         self._apply_pending(event.name)
-        self._apply(event, published, is_latest)
+        self._apply(event, published, is_latest=is_latest)
 
     def _apply_all_pending(self, prefix: str) -> None:
         while True:
@@ -108,7 +108,7 @@ class ScheduleStore:
         # A time that has passed while the change was waiting counts as missed.
         now = datetime.fromtimestamp(min(published, current().clock()), UTC)
         row = self._rows.get(event.name)
-        made_at, marks = self._mark(event, published, is_latest, exists=row is not None)
+        made_at, marks = self._mark(event, published, is_latest=is_latest, exists=row is not None)
         while True:
             is_written = self._write(event.name, row, changed(_schedule_in(row), event, made_at, marks, now))
             # The row is read before the marks. So a change that the marks lack makes the next write fail, unless it
@@ -127,7 +127,7 @@ class ScheduleStore:
             made_at = published
             if is_latest:
                 made_at = max(published, math.nextafter(max(before.defined_at, before.paused_at), math.inf))
-            after = marked(before, event, made_at, exists)
+            after = marked(before, event, made_at, exists=exists)
             if after == before or self._rows.swap_marks(event.name, _version_of(row), to_json(after)):
                 return made_at, after
 

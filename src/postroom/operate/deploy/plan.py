@@ -236,7 +236,7 @@ def build_plan(
     programs.environment |= _environment(app_settings)
     programs.written = sorted({*programs.written, *_storage_folders(broker.file, app_settings.history)})
     if grace is None:
-        grace = max(default_grace(is_worker), needed_grace())
+        grace = max(default_grace(is_worker=is_worker), needed_grace())
     plan = DeploymentPlan(
         **structs.asdict(programs),
         user=user or getpass.getuser(),

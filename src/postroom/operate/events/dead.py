@@ -77,7 +77,7 @@ def choose_dead_letters(
     if error is not None:
         choosers.append(_choose_by_error(error))
     if payload is not None:
-        choosers.append(_choose_by_payload(payload, whole))
+        choosers.append(_choose_by_payload(payload, whole=whole))
     if group is not None:
         choosers.append(_choose_by_group(group))
 

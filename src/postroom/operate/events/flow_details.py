@@ -177,7 +177,7 @@ def _read_steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[Flo
     flow_rows = require_flow_rows(broker, flow.queue)
     row = flow_rows.one(flow.id)
     record = FlowRecord() if row is None else stored_in(row).record
-    steps = list(map(_to_flow_step, timeline(flow_rows, flow.id, record, flow.state == Phase.DEAD.value)))
+    steps = list(map(_to_flow_step, timeline(flow_rows, flow.id, record, is_dead=flow.state == Phase.DEAD.value)))
     if event is None or not event.step:
         return steps
     error = extract_exception(event.error, event.step)

@@ -82,7 +82,7 @@ def move_events(
             total += len(messages)
             progress(total)
 
-        target.declare(name, name in keyed_queues)
+        target.declare(name, keys=name in keyed_queues)
         if figures.paused:
             target.pause(name)
         _copy_controls(source, target, summary)

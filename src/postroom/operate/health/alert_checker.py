@@ -53,7 +53,7 @@ class AlertChecker:
         configuration = runtime.current().configuration
         try:
             answer = self._process.call(
-                Start(configuration.app() or "", configuration.flags(), sys.path, False), TIMEOUT
+                Start(configuration.app() or "", configuration.flags(), sys.path, foreground=False), TIMEOUT
             )
         except NoAnswer as error:
             answer = str(error)

@@ -42,9 +42,9 @@ class Exporter:
             return metrics.result()
         is_up = _has_succeeded(ping)
         previous_text = self._metrics.recent_result()
-        if is_up and previous_text and previous_text.startswith(format_broker_up(True)):
+        if is_up and previous_text and previous_text.startswith(format_broker_up(up=True)):
             return previous_text
-        return incomplete_text(is_up, outboxes.result() if _has_succeeded(outboxes) else [])
+        return incomplete_text(up=is_up, outboxes=outboxes.result() if _has_succeeded(outboxes) else [])
 
 
 class _SharedCall(Generic[T]):

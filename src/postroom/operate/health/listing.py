@@ -161,7 +161,7 @@ def list_queues(
     """
     outbox_backlogs = waiting_by_queue(outboxes)
     try:
-        listing = _list_from_broker(broker, queues, outbox_backlogs, age, everyone, unlisted)
+        listing = _list_from_broker(broker, queues, outbox_backlogs, age, everyone=everyone, unlisted=unlisted)
     except BrokerError as error:
         if not outbox_backlogs:
             raise
@@ -248,7 +248,7 @@ def list_queues_in_broker(
     reports_by_queue: defaultdict[str, list[ConsumerReport]] = defaultdict(list)
     report_error = ""
     try:
-        for report in broker.reports(expected_consumers, REPORT_TIMEOUT, everyone):
+        for report in broker.reports(expected_consumers, REPORT_TIMEOUT, everyone=everyone):
             reports_by_queue[report.queue].append(report)
     except BrokerError as error:
         report_error = str(error)

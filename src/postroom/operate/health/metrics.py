@@ -193,7 +193,7 @@ class MetricsReader:
 
     def __init__(self, broker: Broker, *, only_today: bool = False) -> None:
         self._lock = new_lock()
-        self._follower = _StreamFollower(broker, self._lock, only_today)
+        self._follower = _StreamFollower(broker, self._lock, only_today=only_today)
         # The thread is native, because under gevent all greenlets would see its event loop.
         self._thread_lock = new_lock()
         loop_ready = new_lock()
@@ -535,7 +535,7 @@ class _StreamFollower:
 
     async def run(self) -> None:
         while True:
-            summary = _MetricsSummary(self._only_today)
+            summary = _MetricsSummary(only_today=self._only_today)
             try:
                 if not (self.has_last_hour or self._only_today):
                     await self._read_last_hour()

@@ -50,7 +50,7 @@ def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinde
     except BrokerError:
         listing = QueueListing([], delayed=None)
     up = listing.delayed is not None or any(state.figures for state in listing.queues)
-    parts = [format_broker_up(up)]
+    parts = [format_broker_up(up=up)]
     if up:
         parts += _format_gauges(listing)
     if up and history.wait(COUNTS_TIMEOUT):  # Prometheus would take incomplete counts for a reset
@@ -82,7 +82,7 @@ def incomplete_text(up: bool, outboxes: list[OutboxState]) -> str:
         problem = Problem(
             level=Level.CRITICAL, state=CheckState.NO_BROKER, subject="broker", what="it does not answer"
         )
-    return "".join([format_broker_up(up), format_problems([problem]), *_format_outboxes(outboxes)])
+    return "".join([format_broker_up(up=up), format_problems([problem]), *_format_outboxes(outboxes)])
 
 
 def format_broker_up(up: bool) -> str:

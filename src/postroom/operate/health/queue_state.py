@@ -56,7 +56,7 @@ def list_checked_queues(broker: Broker, queues: list[str]) -> QueueListing:
 def is_abandoned(figures: Figures | BrokerError | None) -> bool:
     """Returns whether old events wait for no consumer, which is a problem even if the queue has no known handler."""
     return isinstance(figures, Figures) and checks.is_abandoned(
-        figures.ready, figures.oldest, figures.consumers, figures.paused
+        figures.ready, figures.oldest, figures.consumers, paused=figures.paused
     )
 
 

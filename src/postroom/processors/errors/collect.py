@@ -57,7 +57,11 @@ class _ErrorCollector(BackgroundPublisher[ErrorOccurrences]):
                 return False
             report = report_of(event, MAX_PUBLIC_CHARACTERS) if self._public else report_of(event)
             same = kind_of(event, mask=False)
-            self._count(key, 1, ErrorOccurrences(legacy_kind_of(event), report, 0, 0, self._public, same, kind))
+            self._count(
+                key,
+                1,
+                ErrorOccurrences(legacy_kind_of(event), report, 0, 0, public=self._public, same=same, masked=kind),
+            )
         return True
 
     def add_lost(self, number: int, reason: str) -> None:
@@ -65,7 +69,9 @@ class _ErrorCollector(BackgroundPublisher[ErrorOccurrences]):
         message = f"Errors were not reported: {reason}"
         event = {"message": message}
         kind, report = kind_of(event), Report(uuid4().hex, time.time(), "", message, [])
-        self._count((kind, ""), number, ErrorOccurrences(legacy_kind_of(event), report, 0, 0, self._public, kind))
+        self._count(
+            (kind, ""), number, ErrorOccurrences(legacy_kind_of(event), report, 0, 0, public=self._public, same=kind)
+        )
 
     def _count(self, key: tuple[str, str], number: int, new: ErrorOccurrences | None = None) -> bool:
         """Adds ``number`` to the count of a kind and release. Returns False if the key is unknown and ``new``, its

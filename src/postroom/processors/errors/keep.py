@@ -21,7 +21,7 @@ def forget(user: Any) -> None:
     ErrorSample.objects.filter(user=id_of(user)).delete()
     field = getattr(user, "get_email_field_name", None)
     if address := str(getattr(user, field(), "") or "") if field else "":
-        erase(Value(address), True)
+        erase(Value(address), delete=True)
 
 
 def erase(value: Value, delete: bool) -> int:
@@ -38,7 +38,7 @@ def erase(value: Value, delete: bool) -> int:
         ErrorKind.objects.filter(pk=kind).update(
             **{name: value.removed_from(text, REMOVED)[:limit] for (name, limit), text in changes}
         )
-    return len(kinds) + erase_rows(ErrorSample, "report", value, delete)
+    return len(kinds) + erase_rows(ErrorSample, "report", value, delete=delete)
 
 
 def expired() -> Iterator[QuerySet[Any]]:

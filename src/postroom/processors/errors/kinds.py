@@ -35,7 +35,7 @@ def kind_of(event: Json, *, mask: bool = True) -> str:
 
     With ``mask=False``, most identifiers in a message are significant, as in the kinds that release 0.2
     stores."""
-    return digest(fingerprint_parts(event, lambda event: _default_parts(event, mask)), level_of(event))
+    return digest(fingerprint_parts(event, lambda event: _default_parts(event, mask=mask)), level_of(event))
 
 
 def fingerprint_parts(event: Json, default_parts: Callable[[Json], list[str]]) -> list[str]:
@@ -56,7 +56,7 @@ def kind_of_report(report: Report, *, mask: bool = True) -> str:
     """Returns the kind of a report, ignoring any fingerprint. It is used when the original event is no longer
     available: for stored reports, and after source maps have been applied. ``mask`` is as for ``kind_of``."""
     if not report.exceptions:
-        return digest([report.details.get("logger", ""), *_message_parts(report.message, mask)], report.level)
+        return digest([report.details.get("logger", ""), *_message_parts(report.message, mask=mask)], report.level)
     raised = []
     for each in report.exceptions:
         frame = innermost(each.frames, lambda frame: frame.in_app) or Frame("", "", 0)
@@ -64,7 +64,9 @@ def kind_of_report(report: Report, *, mask: bool = True) -> str:
         if report.platform in _WITHOUT_TRACEBACKS:
             function = " ".join([frame.function for frame in each.frames if frame.in_app][-2:])
         line = frame.failing_line
-        raised.append(_exception_parts(each.type, each.message, frame.file, function, line, report.platform, mask))
+        raised.append(
+            _exception_parts(each.type, each.message, frame.file, function, line, report.platform, mask=mask)
+        )
     return digest(_with_causes(raised), report.level)
 
 
@@ -97,7 +99,7 @@ def _default_parts(event: Json, mask: bool) -> list[str]:
             text = message_of(event)
         elif log.get("params"):  # the parameters are separate, so the text is a constant format string
             return [str(event.get("logger")), normalize.mask_numbers(text)]
-        return [str(event.get("logger")), *_message_parts(text, mask)]
+        return [str(event.get("logger")), *_message_parts(text, mask=mask)]
     raised = []
     for each in exceptions:
         frames = frames_of(each)
@@ -109,7 +111,7 @@ def _default_parts(event: Json, mask: bool) -> list[str]:
         if platform in _WITHOUT_TRACEBACKS:
             function = " ".join([function_of(event, frame) for frame in frames if is_in_app(frame)][-2:])
         raised.append(
-            _exception_parts(str(each.get("type")), str(each.get("value")), file, function, line, platform, mask)
+            _exception_parts(str(each.get("type")), str(each.get("value")), file, function, line, platform, mask=mask)
         )
     return _with_causes(raised)
 
@@ -157,12 +159,12 @@ def _exception_parts(
     place = [exception, f"{re.sub('[0-9]', '', normalize.file_name(folder))}/{name}"]
     if exception in _RUNTIME_ERRORS.get(platform, ()):
         mask = mask and is_script and not normalize.reports_missing_name(message[: normalize.MAX_MESSAGE_LENGTH])
-        return [*place, function, *_message_parts(message, mask, normalize.runtime_message)]
+        return [*place, function, *_message_parts(message, mask=mask, simplify=normalize.runtime_message)]
     if function in ("", "?", "<unknown>"):
-        return [*place, *_message_parts(message, mask)]
+        return [*place, *_message_parts(message, mask=mask)]
     if not has_traceback:
-        return [*place, function, *_message_parts(message, mask)]
-    normalized, *codes = _message_parts(message, mask) if mask else [message]
+        return [*place, function, *_message_parts(message, mask=mask)]
+    normalized, *codes = _message_parts(message, mask=mask) if mask else [message]
     return [*place, function, normalize.failure_keywords(normalized), *codes]
 
 

@@ -52,7 +52,7 @@ def send_mails(about: About) -> None:
     errors_reported.send_robust(None, errors=errors, digest=digest)
     recipients = getattr(settings, "ERRORS_MAIL_TO", [])
     if recipients:
-        send_mail(_subject(errors, digest), _body(errors), None, recipients)
+        send_mail(_subject(errors, digest=digest), _body(errors), None, recipients)
     ErrorKind.objects.filter(pk__in=[error.pk for error in errors]).update(news="", told=F("count"))
 
 

@@ -142,7 +142,7 @@ def _look_up(script: Script, line: int, column: int) -> OriginalPosition | None:
     first = max(line - CONTEXT_LINES, 0)
     around = [without_literals(each) for each in script.lines[source][first : line + CONTEXT_LINES + 1]]
     in_app = "node_modules/" not in file
-    frame = Frame(file.lstrip("./")[:300], "", line + 1, column + 1, in_app, first + 1, around)
+    frame = Frame(file.lstrip("./")[:300], "", line + 1, column + 1, in_app=in_app, first=first + 1, source=around)
     return frame, script.names[name]
 
 

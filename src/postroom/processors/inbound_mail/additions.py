@@ -33,7 +33,7 @@ def strip_additions(
 
     ``is_top`` says whether they begin the mail. ``is_below_reply`` says whether they follow the last quote, and the
     sender has written above it."""
-    lines = _strip_footers(_strip_list_footer(strip_trailing_blanks(lines)), sender, is_below_reply)
+    lines = _strip_footers(_strip_list_footer(strip_trailing_blanks(lines)), sender, is_below_reply=is_below_reply)
     if is_top:
         others = (block.start for block in _blocks(lines) if not boilerplate.is_external_sender_warning(block.text))
         start = next(others, len(lines))

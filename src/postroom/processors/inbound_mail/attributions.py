@@ -121,7 +121,7 @@ def find_attribution(lines: list[str], last: int, *, quoted: bool) -> tuple[int,
         _OLD_GMAIL.match(end) and not any(lines[last + 1 : last + 2])
     ):
         return None
-    if (opening := _find_short_opening(lines, last, quoted)) is not None:
+    if (opening := _find_short_opening(lines, last, quoted=quoted)) is not None:
         return opening, ""
     text = ""
     found = None
@@ -139,7 +139,7 @@ def find_attribution(lines: list[str], last: int, *, quoted: bool) -> tuple[int,
         # Some phones do not start a new line for the attribution, so the sender's text may precede it.
         start = max((each.start() for each in _ATTRIBUTION_START.finditer(line)), default=0)
         whole = first == last or len(line) >= _MIN_WRAPPED_LENGTH or line.endswith(" <")
-        if whole and _is_attribution(text[start:] if line[:start].strip("- ") else text, quoted):
+        if whole and _is_attribution(text[start:] if line[:start].strip("- ") else text, quoted=quoted):
             found = first, lines[first][: lines[first].rfind(line[start : start + 6])].rstrip("*- ") if start else ""
     return found
 
@@ -159,7 +159,7 @@ def _find_short_opening(lines: list[str], last: int, quoted: bool) -> int | None
     if dates and not (all(date.endswith(",") for date in dates) and re.search(r"\d:\d\d", dates[-1])):
         return None
     has_prose = re.search(r"\s[a-z]{4,}\s(?!\d)", opening) or len(rest.partition(">")[2].split()) > 3
-    return first if not has_prose and _is_attribution(" ".join(texts), quoted) else None
+    return first if not has_prose and _is_attribution(" ".join(texts), quoted=quoted) else None
 
 
 def _begins_with_date(line: str, rest: str) -> bool:

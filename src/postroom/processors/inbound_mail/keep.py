@@ -22,7 +22,7 @@ def forget(user: Any) -> None:
 
 def erase(value: Value, delete: bool) -> int:
     """Returns the number of bounces whose address matches the value, and deletes them if ``delete`` is true."""
-    return erase_rows(Bounced, "address", Value(value.plain), delete)
+    return erase_rows(Bounced, "address", Value(value.plain), delete=delete)
 
 
 def delete_old() -> None:

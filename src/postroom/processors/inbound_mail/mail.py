@@ -71,7 +71,9 @@ def read_mail(mail: MimePart) -> ReceivedMail:
         TextLine(text, line.mark) for text, line in zip(whole[:MAX_TEXT_LENGTH].split("\n"), lines, strict=False)
     ]
     subject, author = (decode_encoded_words(mail.headers.get(name, "")) for name in ("subject", "from"))
-    replying = is_reply(subject, "in-reply-to" in mail.headers or "references" in mail.headers, whole)
+    replying = is_reply(
+        subject, has_references="in-reply-to" in mail.headers or "references" in mail.headers, text=whole
+    )
     written = extract_new_text(lines, subject, author, is_reply=replying)
     kept = {ElementMark.NONE} | {line.mark for line in written if line.text}
     dropped = set().union(*reader.images.values()).difference(*(reader.images[mark] for mark in kept))
@@ -148,7 +150,7 @@ class _PartReader:
         if part.type == "text/html":
             return to_lines(text, self.images)
         if part.parameter("format").lower() == "flowed":
-            text = _unflow(text, part.parameter("delsp").lower() == "yes")
+            text = _unflow(text, delete_space=part.parameter("delsp").lower() == "yes")
         return [TextLine(line.rstrip()) for line in text.split("\n", MAX_TEXT_LENGTH + 1)]
 
 

@@ -33,14 +33,16 @@ def extract_new_text(lines: list[TextLine], subject: str, sender: str, *, is_rep
     lines = _repair_wrapping(lines)
     texts = [line.text for line in lines]
     start, end = _find_earlier_mail(lines, texts, subject)
-    forwarded = _find_forwarded_mail(texts, start, is_reply)
+    forwarded = _find_forwarded_mail(texts, start, is_reply=is_reply)
     if forwarded is not None:
         return [
-            *_strip_quotes_and_signatures(lines[:forwarded], subject, sender, is_reply),
+            *_strip_quotes_and_signatures(lines[:forwarded], subject, sender, is_reply=is_reply),
             TextLine(""),
             *_unquote(lines[forwarded:]),
         ]
-    written = _strip_quotes_and_signatures([*lines[:start], TextLine(""), *lines[end:]], subject, sender, is_reply)
+    written = _strip_quotes_and_signatures(
+        [*lines[:start], TextLine(""), *lines[end:]], subject, sender, is_reply=is_reply
+    )
     said = [line.text for line in written if line.text]
     last = next(filter(None, reversed(texts)), "")
     announces_answers = ANSWERS_BELOW.search(" ".join(said)[:2000]) and (start < len(lines) or last.startswith(">"))

@@ -48,7 +48,7 @@ def render(text: str, *, people: Links = _no_links, channels: Links = _no_links,
                 f"Markdown needs further packages: pip install 'postroom[markdown]' ({error})"
             ) from None
 
-        tokens, html, mentions = parse(text, people, channels, images)
+        tokens, html, mentions = parse(text, people, channels, images=images)
         if len(html) <= MAX_HTML_LENGTH:
             return Rendered(SafeString(html), plain_text(tokens), mentions)
     return Rendered(SafeString(linebreaks(text, autoescape=True)), text, [])

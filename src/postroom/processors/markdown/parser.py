@@ -149,7 +149,7 @@ def _postprocess(state: StateCore) -> None:
         if block.type in ("th_open", "td_open") and (style := block.attrs.pop("style", None)):
             block.attrs["align"] = str(style).removeprefix("text-align:")  # many sites forbid inline styles
         if block.children:
-            block.children = list(_rewrite_inline(block.children, state.env["images"]))
+            block.children = list(_rewrite_inline(block.children, images=state.env["images"]))
 
 
 def _rewrite_inline(tokens: list[Token], images: bool) -> Iterator[Token]:

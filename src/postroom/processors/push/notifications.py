@@ -108,7 +108,9 @@ def _publish(users: Any, identity: str, notification: Notification | None, has_t
     several = isinstance(users, Iterable) and not isinstance(users, str) and not hasattr(users, "pk")
     names = [id_of(user) for user in (users if several else [users])]
     groups = [names[start : start + MAX_USERS_PER_EVENT] for start in range(0, len(names), MAX_USERS_PER_EVENT)]
-    queue_json_publish_many(pushes, [Push(group, identity, notification, has_tag, time.time()) for group in groups])
+    queue_json_publish_many(
+        pushes, [Push(group, identity, notification, has_tag=has_tag, sent=time.time()) for group in groups]
+    )
 
 
 def _notification_id(tag: str) -> str:

@@ -49,7 +49,7 @@ def find_devices(event: Push) -> None:
     keys = devices.values_list("pk", "user")
     queue_json_publish_many(
         device_pushes,
-        [DevicePush(key, user, event.id, sent, event.notification, event.has_tag) for key, user in keys],
+        [DevicePush(key, user, event.id, sent, event.notification, has_tag=event.has_tag) for key, user in keys],
     )
 
 

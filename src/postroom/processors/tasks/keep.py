@@ -15,7 +15,7 @@ from .models import StoredResult
 def erase(value: Value, delete: bool) -> int:
     """Returns the number of results whose arguments, return value or errors contain the value, and deletes them if
     ``delete`` is true."""
-    return erase_rows(StoredResult, "data", value, delete)
+    return erase_rows(StoredResult, "data", value, delete=delete)
 
 
 def expired() -> Iterator[QuerySet[Any]]:

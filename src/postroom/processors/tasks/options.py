@@ -159,4 +159,4 @@ class TaskRetryRules(Mapping[Any, RetryRule]):
 def _with_defaults(rule: RetryRule, task: PostroomTask) -> RetryRule:
     """Returns the rule, with the task's ``max_attempts`` and ``backoff`` where it sets none."""
     backoff = task.backoff if rule.backoff is None else rule.backoff
-    return RetryRule(rule.max_attempts or task.max_attempts, backoff, rule.drop)
+    return RetryRule(rule.max_attempts or task.max_attempts, backoff, drop=rule.drop)

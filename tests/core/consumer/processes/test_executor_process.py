@@ -34,7 +34,7 @@ def test_the_consumer_does_not_spin_while_an_executor_ends_without_grace(monkeyp
 
     async def end() -> int:
         executor = ExecutorProcess(0.0, asyncio.get_running_loop())
-        executor.spawn(Start("", {}, [], False))
+        executor.spawn(Start("", {}, [], foreground=False))
         looked = executor.workload.events = Looked()
         executor.end()
         await asyncio.sleep(0.3)
@@ -52,7 +52,7 @@ def test_an_event_keeps_its_place_however_many_pass_it(monkeypatch: pytest.Monke
 
     async def pass_by() -> None:
         executor = ExecutorProcess(1.0, asyncio.get_running_loop())
-        executor.spawn(Start("", {}, [], False))
+        executor.spawn(Start("", {}, [], foreground=False))
         executor.serve([DECLARED], 1)
         slow, *others = [InFlightEvent(Delivery("q", Message(new_id(), b"", {}, 0.0), 0, None)) for _ in range(30)]
         executor.workload.assign("q", [slow])
@@ -72,7 +72,7 @@ def test_an_event_that_is_held_back_does_not_start(monkeypatch: pytest.MonkeyPat
 
     async def hold_back() -> None:
         executor = ExecutorProcess(1.0, asyncio.get_running_loop())
-        executor.spawn(Start("", {}, [], False))
+        executor.spawn(Start("", {}, [], foreground=False))
         executor.serve([DECLARED], 1)
         started, held = (InFlightEvent(Delivery("q", Message(new_id(), b"1", {}, 0.0), 0, tag)) for tag in (1, 2))
         executor.workload.assign("q", [started, held])

@@ -253,10 +253,10 @@ def test_async_code_hands_its_transactions_to_a_thread(postroom: Room) -> None:
             raise KeyError
 
     async def view() -> None:
-        await sync_to_async(work)("a@x", False)
+        await sync_to_async(work)("a@x", fail=False)
         with pytest.raises(KeyError):
-            await sync_to_async(work)("no@x", True)
-        await sync_to_async(work, thread_sensitive=False)("b@x", False)
+            await sync_to_async(work)("no@x", fail=True)
+        await sync_to_async(work, thread_sensitive=False)("b@x", fail=False)
         await sync_to_async(connections.close_all, thread_sensitive=False)()
 
     asyncio.run(view())

@@ -170,7 +170,7 @@ def test_a_time_limit_at_any_call_keeps_effect_and_record_together(
         before = sys.gettrace()
         sys.settrace(trace if strike else None)
         try:
-            consume_one(OutcomeReport(lane, page, said.append), item, guard, True)
+            consume_one(OutcomeReport(lane, page, said.append), item, guard, idle=True)
         finally:
             sys.settrace(before)
         return calls

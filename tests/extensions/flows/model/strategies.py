@@ -71,7 +71,7 @@ class Drawer:
         if self.incidents.get(Deploy, 0) > 1 and self.one(False, True):
             # A deploy adds a step just before one that is between two attempts.
             step = Step(self.one("mail", self.favourite), self.one("flaky", "failing", "broken", "works"))
-            added = Added(self.one("mail", LOOK_ALIKES[step.function]), self.one(False, False, True))
+            added = Added(self.one("mail", LOOK_ALIKES[step.function]), patched=self.one(False, False, True))
             program = replace(program, body=(added, step, *program.body))
             history = replace(history, incidents=(Deploy(between_attempts=True), *history.incidents))
         return program, history
@@ -79,7 +79,7 @@ class Drawer:
     def program(self, depth):
         """Draws a program whose children are nested at most ``depth`` deep."""
         statements = self.statements if depth else _without(self.statements, Children)
-        return Program(self.block(statements, 1, 2 + depth, depth), self.one(False, True))
+        return Program(self.block(statements, 1, 2 + depth, depth), is_async=self.one(False, True))
 
     def block(self, statements, least, most, depth):
         found = []
@@ -96,22 +96,29 @@ class Drawer:
         if kind is Added:
             return Added(
                 self.one(LOOK_ALIKES[self.favourite], self.one(*LOOK_ALIKES.values(), "mail")),
-                self.one(False, False, True),
+                patched=self.one(False, False, True),
             )
         if kind is Wait:
             names = self.one(NAMES[:1], NAMES[1:], self.one(NAMES[:1], NAMES))
-            return Wait(names, self.one(None, 60, HOUR, MONTH, 0), self.one(False, False, True))
+            return Wait(names, self.one(None, 60, HOUR, MONTH, 0), date=self.one(False, False, True))
         if kind is Sleep:
-            return Sleep(self.one(60, HOUR, MONTH, 0), self.one(False, False, True))
+            return Sleep(self.one(60, HOUR, MONTH, 0), date=self.one(False, False, True))
         if kind is Parallel:
             behaviours = self.several(self.behaviour, 1, 3)
-            return Parallel(behaviours, self.one("each", "all", "queue", "job"), self.one(False, False, True))
+            return Parallel(
+                behaviours, self.one("each", "all", "queue", "job"), return_exceptions=self.one(False, False, True)
+            )
         if kind is Children:
             return Children(self.several(lambda: self.program(depth - 1), 1, depth))
         if kind is Try:
             inner = _without(statements, Restart, Nested) | {Try: statements[Try] // 4}
             body, handler = self.block(inner, 1, 2, depth), self.block(_without(inner, Added), 0, 2, depth)
-            return Try(body, handler, self.one(False, True), Cancel in self.incidents and self.one(False, True))
+            return Try(
+                body,
+                handler,
+                reraise=self.one(False, True),
+                cancellation=Cancel in self.incidents and self.one(False, True),
+            )
         return kind()
 
     def behaviour(self, drops=0):
@@ -120,12 +127,12 @@ class Drawer:
 
     def history(self):
         incidents = self.several(self.incident, 1, MAX_INCIDENTS)
-        return History(incidents, self.integer(0, 1000), self.one(False, True))
+        return History(incidents, self.integer(0, 1000), blind=self.one(False, True))
 
     def incident(self):
         kind, after = self.weighted(self.incidents), self.one(*range(10), *range(30))
         if kind is Crash:
-            return Crash(after, self.one(False, False, True))
+            return Crash(after, executor=self.one(False, False, True))
         if kind is Twice:
             return Twice(after, self.one(0, 0, 0, 100, 2 * HOUR, MONTH))
         if kind in (Late, Pause):
@@ -136,7 +143,7 @@ class Drawer:
         if kind is Cancel:
             return Cancel(after, self.one(0, 0, 1, 2))
         if kind is Requeue:
-            return Requeue(after, self.one(0, 1, 2), self.one(True, False))
+            return Requeue(after, self.one(0, 1, 2), repair=self.one(True, False))
         if kind is Deploy and self.one(False, True):
             return Deploy(self.one(0, after), between_attempts=True)
         return kind(after)

@@ -258,7 +258,7 @@ class World:
         """Returns a new task, which must be resumed at once."""
         self.started += 1
         self.deployed |= self.deploy_after is not None and self.journal.steps_started > self.deploy_after
-        task = Task(Actor(f"#{self.started}", time.time(), self.deployed), offer)
+        task = Task(Actor(f"#{self.started}", time.time(), deployed=self.deployed), offer)
         task.process = Process(self.kernel, task.actor.name, act, None, current().process.environment)
         task.process.on_exit.append(self.turn_over.wake)
         self.tasks.append(task)

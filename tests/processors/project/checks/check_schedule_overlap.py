@@ -70,7 +70,12 @@ class AtRunTime:
     def __init__(self, queue, latest, is_flow):
         self.latest = latest
         self.previous_id = tick_id("report", latest)
-        ScheduleStore().swap(None, StoredSchedule("report", queue, {}, 1, True, TIMES, TIMES.after(latest), latest))
+        ScheduleStore().swap(
+            None,
+            StoredSchedule(
+                "report", queue, {}, 1, is_call=True, times=TIMES, next=TIMES.after(latest), latest=latest
+            ),
+        )
 
     def starts_a_run(self):
         store = ScheduleStore()
@@ -156,7 +161,7 @@ class Previous:
 
     def cancelled(self):
         self.ready()
-        broker().cancel(self.queue, self.id, False)
+        broker().cancel(self.queue, self.id, running=False)
 
     def expired_or_lost(self):
         """The broker has deleted it, and nothing is recorded."""

@@ -184,7 +184,7 @@ def test_composed_queries_are_read_and_long_ones_truncated(caplog: pytest.LogCap
     name = composed.SQL("SELECT {}").format(composed.Identifier("name"))
     for sql in (name, "x" * 1_000_000):
         for _ in range(measure.REPEAT_THRESHOLD):
-            measure.measure(lambda *_: None, sql, (), False, context)
+            measure.measure(lambda *_: None, sql, (), many=False, context=context)
     measure.request_queries.reset(before)
     assert [each.sql for each in queries.slow_or_repeated()] == ['SELECT "name"', "x" * measure.MAX_SQL_LENGTH]
     assert caplog.text == ""

@@ -91,7 +91,9 @@ class _ComparedPart(Struct, frozen=True):
             field = f"{self.field}[{step}]"
         else:
             field = f"{self.field}.{step}"
-        return _ComparedPart((*self.path, step), field, self.expected.child(step), self.is_in_record, self.owner)
+        return _ComparedPart(
+            (*self.path, step), field, self.expected.child(step), is_in_record=self.is_in_record, owner=self.owner
+        )
 
 
 class _ValueComparison:
@@ -145,7 +147,9 @@ class _ValueComparison:
                 continue
             first_change = len(self.changes)
             expected = fields.get(name, ANYTHING)
-            field_place = _ComparedPart((*place.path, name), f"{place.field}.{name}", expected, is_in_record, owner)
+            field_place = _ComparedPart(
+                (*place.path, name), f"{place.field}.{name}", expected, is_in_record=is_in_record, owner=owner
+            )
             self.visit(sent_values[name], value, field_place)
             field_changes = self.changes[first_change:]
             if any(map(_may_come_from_serializer, field_changes)) and _is_written_alike(sent, arriving, name):

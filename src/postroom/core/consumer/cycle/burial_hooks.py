@@ -88,7 +88,9 @@ class BurialHooks:
         self._waiting_count += 1
         try:
             async with self._notifier.lock:
-                await self._notify(event, CallHooks(event.queue, _dead_letter_item(event, headers), has_crashed))
+                await self._notify(
+                    event, CallHooks(event.queue, _dead_letter_item(event, headers), crashed=has_crashed)
+                )
         finally:
             self._waiting_count -= 1
 

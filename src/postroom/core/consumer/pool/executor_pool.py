@@ -225,7 +225,7 @@ class ExecutorPool:
             case GaveBack(places):
                 events = executor.workload.take(places)
                 events = self._holds.without_recalled(self._queues, events)
-                for queue in self._settlement.take_back(events, executor.is_quarantine):
+                for queue in self._settlement.take_back(events, alone=executor.is_quarantine):
                     self._subscriptions.share(queue)
                     queue.feed()
             case Stacks(stacks):
@@ -488,7 +488,7 @@ class ExecutorPool:
                     if not self._members.can_run(queue):
                         self._subscriptions.unsubscribe(queue)
         elif not _ended_as_asked(executor):
-            self._log.executor_died(self.names, cause, executor.is_quarantine)
+            self._log.executor_died(self.names, cause, is_quarantine=executor.is_quarantine)
             if was_unused:
                 self._members.note_unused_death()
         if executor.is_quarantine:

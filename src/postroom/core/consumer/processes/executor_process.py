@@ -97,7 +97,7 @@ class ExecutorProcess:
         """Asks ``parent`` to fork the process for this executor, or for a template if ``is_template``. Returns False
         if the request cannot be sent."""
         try:
-            parent._socket.send_with_descriptors(Fork(is_template), self._get_inherited_descriptors())
+            parent._socket.send_with_descriptors(Fork(template=is_template), self._get_inherited_descriptors())
         except OSError:
             return False
         self._socket.child_end.close()
@@ -250,7 +250,7 @@ class ExecutorProcess:
         self.stopping = True
         if not shutdown:
             self._grace = min(self._grace, MAX_EXIT_SECONDS)
-        self.send(Stop(shutdown))
+        self.send(Stop(shutdown=shutdown))
         self._schedule_kill()
 
     def _schedule_kill(self) -> None:

@@ -35,7 +35,7 @@ class BudgetAccount:
         self.held_slots += slots
         for charge in self.charges:
             change = max(0, self.held_slots - charge.exempt) - max(0, previous_slots - charge.exempt)
-            charge.budget.charge(change * charge.cost, self.is_long)
+            charge.budget.charge(change * charge.cost, is_long=self.is_long)
 
     def room(self, purpose: SlotPurpose) -> float:
         """Returns for how many more slots all budgets have room. It is negative if the queue holds too many."""
@@ -60,7 +60,7 @@ class BudgetAccount:
         """Keeps room for the queue's first slot in all its budgets."""
         for charge in self.charges:
             if not charge.exempt:
-                charge.budget.book(Booking(self._queue_name, charge.cost, self.is_long))
+                charge.budget.book(Booking(self._queue_name, charge.cost, is_long=self.is_long))
                 self._booked_budgets.append(charge.budget)
 
     def cancel_booking(self) -> None:

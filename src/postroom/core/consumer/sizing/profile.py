@@ -101,7 +101,7 @@ class QueueProfile:
             jobs = len(outcome.places)
             if self.account.held_slots >= self.concurrency.slots(now):
                 self.concurrency.filled()
-            self.concurrency.ended(now, outcome.seconds / jobs, jobs, succeeded)
+            self.concurrency.ended(now, outcome.seconds / jobs, jobs, succeeded=succeeded)
 
     def classify(self, now: float, *, is_exclusive: bool) -> None:
         """Derives from the measurements how the jobs use the CPU, and whether they are long."""
