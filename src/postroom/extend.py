@@ -41,7 +41,7 @@ To use the broker
 To connect an ORM
     Implement ``ApplicationDatabase``, with its ``InboxStore``, ``AsyncBridge`` and ``UncommittedPublish``. A
     ``QueueOperation`` is a publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that
-    for a connection. Each outbox is a ``OutboxSource`` that opens an ``OutboxDatabase``, and ``sources`` lists them.
+    for a connection. Each outbox is an ``OutboxSource`` that opens an ``OutboxDatabase``, and ``sources`` lists them.
     ``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and
     ``StatementWatch`` let a time limit cancel a statement.
 To work in batches

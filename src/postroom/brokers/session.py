@@ -106,7 +106,8 @@ class Listener(Protocol):
         """Called when the queue's pause or hold has ended. Deliveries continue automatically."""
 
     def on_question(self, question: Question) -> Answer:
-        """Returns this consumer's answer to ``Broker.ask``. For a ``Cancel``, it first tries to cancel the event."""
+        """Returns this consumer's answer to ``Broker.ask``. For a ``CancelQuestion``, it first tries to cancel the
+        event."""
 
 
 class Session(ABC):

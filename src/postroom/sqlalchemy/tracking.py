@@ -138,8 +138,9 @@ def _after_soft_rollback(session: Session, transaction: SessionTransaction) -> N
 
 
 def _after_transaction(session: Session, transaction: SessionTransaction) -> None:
-    """Updates a session's ``Use`` when its outermost transaction ends. After a commit it publishes the events that
-    are still held, and after a rollback it discards them. SQLAlchemy calls this even if the rollback has failed."""
+    """Updates a session's ``SessionUse`` when its outermost transaction ends. After a commit it publishes the events
+    that are still held, and after a rollback it discards them. SQLAlchemy calls this even if the rollback has
+    failed."""
     if transaction.parent is not None:
         return
     is_committed, closing = session.info.pop(_COMMITTED, False), session.info.get(_CLOSING)

@@ -77,4 +77,4 @@ SELECT found.*, CAST(%s AS text) FROM (
     SELECT NULL, published, lane, id FROM postroom.delayed WHERE lane = ANY (string_to_array(%s, ' ')) AND id = %s
 ) found
 """  # noqa: S608
-"""Parameters: a ``Cancelling``, then twice the queue's lanes, separated by spaces, and the event's id."""
+"""Parameters: a ``CancelMode``, then twice the queue's lanes, separated by spaces, and the event's id."""

@@ -85,7 +85,8 @@ def _of_sessions(query: Query) -> Iterator[Problem]:
             Level.CRITICAL if blocked else Level.WARNING,
             CheckState.OPEN_TRANSACTION,
             f"database session {pid}",
-            f"{what}: until it ends, {_effects(tables, holds_rows=holds_rows, blocked=blocked)} ({'; '.join(details)})",
+            f"{what}: until it ends, {_effects(tables, holds_rows=holds_rows, blocked=blocked)} "
+            f"({'; '.join(details)})",
             f"SELECT pg_terminate_backend({pid})",
             since=None if age is None else time.time() - age,
         )

@@ -1,1 +1,2 @@
-"""The history of attempts: consumers write it with a ``Recorder``, and everything else reads a ``HistoryStore``."""
+"""The history of attempts: consumers write it with a ``HistoryRecorder``, and everything else reads a
+``HistoryStore``."""

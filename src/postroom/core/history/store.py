@@ -169,7 +169,7 @@ class HistoryStore:
         return self._tables.size()
 
     def add(self, attempts: Sequence[RecordedAttempt]) -> None:
-        """Stores attempts at once, for a process that has no ``Recorder``."""
+        """Stores attempts at once, for a process that has no ``HistoryRecorder``."""
         segments = [] if self.options.url == HISTORY_OFF else self.pack(attempts)
         for start in range(0, len(segments), SEGMENTS_AT_ONCE):
             now = time.time()

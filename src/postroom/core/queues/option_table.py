@@ -29,7 +29,7 @@ class Scope(StrEnum):
     QUEUE = auto()
     """Every process, including the publishers. The option is one of ``Queue``."""
     HANDLER = auto()
-    """The consumer and its executors. The option is a field of ``Options``."""
+    """The consumer and its executors. The option is a field of ``HandlerOptions``."""
     ASSIGNMENT = auto()
     """The code that builds the ``Assignment``."""
 
@@ -168,7 +168,7 @@ _TABLE: Final = (
         Merge.OWN,
         refusals={Api.TASK_BACKEND: "Django names queues by a backend's QUEUES and a task's queue_name"},
     ),
-    # Schedules. ``schedule_of`` parses the two options together.
+    # Schedules. ``parse_schedule`` parses the two options together.
     Option(
         "every", None, parse.unchanged, Scope.ASSIGNMENT, Merge.OWN, refusals=_NO_SCHEDULE, also_for=(Api.CELERY,)
     ),

@@ -55,7 +55,7 @@ class StepState(IntEnum):
     DONE = 2
     """``body`` is the step's result, the value of a notification, or which notification has ended a wait."""
     FAILED = 3
-    """``body`` is a ``Failure``, or the deadline of a wait that has timed out."""
+    """``body`` is a ``FinalFailure``, or the deadline of a wait that has timed out."""
     STARTED = 4
     """``body`` is the end of a sleep or a wait, or the number of a parallel step's items. For ``Run.once`` it is the
     result, as the step's own transaction has committed it."""

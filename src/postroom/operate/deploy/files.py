@@ -31,8 +31,8 @@ def deployment_files(
     deploy_flags: str,
 ) -> tuple[str, str]:
     """Returns the files for ``program``, which is the name of a module of this package, and a warning or "".
-    ``image`` and ``namespace`` are only for Kubernetes. ``Plan``, ``build_plan`` and ``narrow_plan`` explain the
-    other arguments, and what is raised."""
+    ``image`` and ``namespace`` are only for Kubernetes. ``DeploymentPlan``, ``build_plan`` and ``narrow_plan``
+    explain the other arguments, and what is raised."""
     is_kubernetes = program == "kubernetes"
     if is_kubernetes:
         user = "nobody"  # A container's user may have no name, which getpass would refuse.

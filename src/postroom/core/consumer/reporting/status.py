@@ -339,9 +339,9 @@ class StatusReporter:
             return "jobs wait for it, and none has come to it for a minute"
         if queue.subscription.executors:
             return ""
-        error_lines = queue.cannot_start.strip().splitlines()
-        if error_lines:
-            exception_line = error_lines[-1]
+        error_rows = queue.cannot_start.strip().splitlines()
+        if error_rows:
+            exception_line = error_rows[-1]
             return f"its executor does not start: {exception_line[:MAX_REASON_LENGTH]}"
         seconds = now - queue.subscription.unserved_since
         if seconds > START_TIMEOUT:

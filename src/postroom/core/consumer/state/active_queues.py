@@ -21,7 +21,7 @@ Q = TypeVar("Q", bound=LocalQueue)
 
 class ActiveQueues(Generic[Q]):
     """The queues that have had events or changes recently. A consumer may serve a thousand queues, most of which are
-    empty. ``Status`` removes a queue when it has found it empty."""
+    empty. ``StatusReporter`` removes a queue when it has found it empty."""
 
     def __init__(self) -> None:
         self._queues: dict[str, Q] = {}
