@@ -48,7 +48,7 @@ def _is_label_taken(label: str, app_name: str) -> bool:
         return False
     _inspecting_apps = True
     try:
-        return any(each.label == label and each.name != app_name for each in _project_app_configs())
+        return any(config.label == label and config.name != app_name for config in _project_app_configs())
     finally:
         _inspecting_apps = False
 
@@ -79,30 +79,33 @@ def check_names(databases: Sequence[str] | None = None, **kwargs: Any) -> list[c
     tables were created in one of the databases. This is the system check postroom.E011."""
     return [
         checks.Error(
-            f"Database {alias!r} has tables of {config.name}, and your project now uses {what}.",
+            f"Database {alias!r} has tables of {config.name}, and your project now uses {description}.",
             hint="Give your app another label in its AppConfig, or your model another db_table.",
             id="postroom.E011",
         )
         for alias in databases or ()
-        for config, what in _name_conflicts(alias)
+        for config, description in _name_conflicts(alias)
     ]
 
 
 def _name_conflicts(alias: str) -> Iterator[tuple[AppConfig, str]]:
     """Yields each processor that was migrated in this database under a label or table name that the project now uses,
     with a description of that name."""
-    ours = [each for each in apps.get_app_configs() if isinstance(each, ProcessorConfig)]
-    names = {each: [str(model._meta.db_table) for model in each.get_models()] for each in ours}
-    renamed = {each: [name for name in its if name.startswith("postroom_")] for each, its in names.items()}
-    if not any(renamed.values()) and all(each.label == type(each).label for each in ours):
+    processors = [config for config in apps.get_app_configs() if isinstance(config, ProcessorConfig)]
+    names = {config: [str(model._meta.db_table) for model in config.get_models()] for config in processors}
+    renamed = {
+        config: [name for name in table_names if name.startswith("postroom_")]
+        for config, table_names in names.items()
+    }
+    if not any(renamed.values()) and all(config.label == type(config).label for config in processors):
         return
     applied = {app for app, _ in MigrationRecorder(connections[alias]).applied_migrations()}
     with connections[alias].cursor() as cursor:
         tables = set(connections[alias].introspection.table_names(cursor))
-    for each in ours:
-        usual = type(each).label
-        known = each.label in applied
-        if not known and usual in applied and not tables.isdisjoint(names[each]):
-            yield each, f"their label {usual!r}"
-        elif known and not tables.issuperset(renamed[each]):
-            yield each, f"the name of their table {renamed[each][0].removeprefix('postroom_')!r}"
+    for config in processors:
+        default_label = type(config).label
+        is_migrated = config.label in applied
+        if not is_migrated and default_label in applied and not tables.isdisjoint(names[config]):
+            yield config, f"their label {default_label!r}"
+        elif is_migrated and not tables.issuperset(renamed[config]):
+            yield config, f"the name of their table {renamed[config][0].removeprefix('postroom_')!r}"

@@ -23,9 +23,9 @@ def render(request: HttpRequest, name: str, context: Mapping[str, Any]) -> HttpR
     engine = page.backend.engine
     if not any(isinstance(loader, OldLoader) for loader in engine.template_loaders):
         engine.template_loaders.append(OldLoader(engine))
-    found = engine.get_template(name)
-    replaced = not isinstance(found.origin.loader, OldLoader) and _is_override(name, found.source, context)
-    return shortcuts.render(request, name if replaced else f"postroom/{name}", context, using=page.backend.name)
+    template = engine.get_template(name)
+    is_overridden = not isinstance(template.origin.loader, OldLoader) and _is_override(name, template.source, context)
+    return shortcuts.render(request, name if is_overridden else f"postroom/{name}", context, using=page.backend.name)
 
 
 def _is_override(name: str, source: str, context: Mapping[str, Any]) -> bool:

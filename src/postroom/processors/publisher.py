@@ -68,12 +68,12 @@ class BackgroundPublisher(ABC, Generic[T]):
         retries for ``EXIT_RETRY_TIMEOUT`` seconds, unless the error is permanent."""
         main = threading.main_thread()
         failing = False
-        ended = None
-        while ended is None or (failing and time.monotonic() < ended + EXIT_RETRY_TIMEOUT):
-            if ended is None:
+        ended_at = None
+        while ended_at is None or (failing and time.monotonic() < ended_at + EXIT_RETRY_TIMEOUT):
+            if ended_at is None:
                 main.join(self.period)
                 if not main.is_alive():
-                    ended = time.monotonic()
+                    ended_at = time.monotonic()
             else:
                 time.sleep(EXIT_RETRY_INTERVAL)
             try:
@@ -82,7 +82,7 @@ class BackgroundPublisher(ABC, Generic[T]):
                 if not failing:
                     log.warning("%s wait in memory until they can be enqueued", self.what, exc_info=True)
                 failing = True
-                if ended is not None and isinstance(error, BrokerError) and error.permanent:
+                if ended_at is not None and isinstance(error, BrokerError) and error.permanent:
                     break
             else:
                 failing = False

@@ -28,14 +28,16 @@ def erase_rows(model: type[M], column: str, value: Value, delete: bool) -> int:
     rows = model._default_manager.all()
     if not isinstance(model._meta.get_field(column), BinaryField):
         rows = rows.filter(**{f"{column}__icontains": value.clue})
-    found = [
+    keys = [
         key
         for key, content in rows.values_list("pk", column).iterator(100)
         if value.in_json(content.encode(errors="replace") if isinstance(content, str) else bytes(content))
     ]
-    for first in range(0, len(found) if delete else 0, 500):
-        model._default_manager.filter(pk__in=found[first : first + 500]).delete()
-    return len(found)
+    if delete:
+        batch_size = 500  # databases limit the number of parameters in a statement
+        for first in range(0, len(keys), batch_size):
+            model._default_manager.filter(pk__in=keys[first : first + batch_size]).delete()
+    return len(keys)
 
 
 def delete_rows(rows: QuerySet[Any]) -> Iterator[None]:

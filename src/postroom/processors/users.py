@@ -16,15 +16,17 @@ def id_of(user: Any) -> str:
 def email_of(user: Any) -> str:
     """Returns the user's email address in lower case, or "" if there is none. ``user`` may also be the address
     itself."""
-    return str(user if isinstance(user, str) else getattr(user, user.get_email_field_name(), None) or "").lower()
+    if isinstance(user, str):
+        return str(user).lower()
+    return str(getattr(user, user.get_email_field_name(), None) or "").lower()
 
 
 def find_users(ids: Iterable[str]) -> dict[str, Any]:
     """Returns the users with these ids, keyed by id. Ids that are unknown, or invalid for the user model's primary
     key, are left out, because applications may pass any id."""
     model = get_user_model()
-    possible = []
-    for name in ids:
+    valid_keys = []
+    for user_id in ids:
         with suppress(ValidationError):
-            possible.append(model._meta.pk.clean(name, None))
-    return {str(pk): user for pk, user in model._base_manager.in_bulk(possible).items()}
+            valid_keys.append(model._meta.pk.clean(user_id, None))
+    return {str(pk): user for pk, user in model._base_manager.in_bulk(valid_keys).items()}

@@ -5,7 +5,7 @@ from datetime import date, datetime, time, timedelta, tzinfo
 from itertools import count
 
 WIDTH, HEIGHT = 720, 220
-LEFT, RIGHT, TOP, BOTTOM = 56, 28, 18, 34
+LEFT, RIGHT, TOP, BOTTOM = 56, 28, 18, 34  # the margins around the bars
 DATE_WIDTH, ROW_HEIGHT = 84, 24  # of a timeline's column of dates, and of each day's row
 
 
@@ -48,36 +48,50 @@ def bar_chart(columns: list[tuple[str, int]], every: int) -> Chart:
     the axis."""
     top = _round_up(max((number for _, number in columns), default=0))
     floor = HEIGHT - BOTTOM
-    step = (WIDTH - LEFT - RIGHT) / max(1, len(columns))
+    column_width = (WIDTH - LEFT - RIGHT) / max(1, len(columns))
     scale = (floor - TOP) / top
-    bars, across = [], []
-    for place, (label, number) in enumerate(columns):
-        x, height = LEFT + place * step, number * scale
-        bars.append(Bar(f"{label}: {number}", *_rounded(x + step * 0.14, floor - height, step * 0.72, height)))
-        if (len(columns) - 1 - place) % every == 0:
-            across.append(AxisLabel(label, round(x + step / 2, 1), HEIGHT - 8))
-    up = [AxisLabel(str(top * part // 4), LEFT - 8, round(floor - top * part / 4 * scale, 1)) for part in range(5)]
+    bars = []
+    across = []
+    for index, (label, number) in enumerate(columns):
+        x = LEFT + index * column_width
+        height = number * scale
+        # A bar fills the middle 72% of its column.
+        bars.append(
+            Bar(f"{label}: {number}", *_rounded(x + column_width * 0.14, floor - height, column_width * 0.72, height))
+        )
+        if (len(columns) - 1 - index) % every == 0:
+            across.append(AxisLabel(label, round(x + column_width / 2, 1), HEIGHT - 8))
+    up = [
+        AxisLabel(str(top * quarter // 4), LEFT - 8, round(floor - top * quarter / 4 * scale, 1))
+        for quarter in range(5)
+    ]
     return Chart(bars, across, up, HEIGHT)
 
 
 def timeline(spans: list[tuple[datetime, datetime]], days: list[date], zone: tzinfo | None) -> Chart:
     """Returns a chart with a row for each day, the hours from left to right, and a bar for each time span."""
-    hour = (WIDTH - DATE_WIDTH - RIGHT) / 24
+    hour_width = (WIDTH - DATE_WIDTH - RIGHT) / 24
     bars = []
     for start, end in spans:
         for row, day in enumerate(days):
             midnight = datetime.combine(day, time(), zone)
-            first, last = ((at - midnight) / timedelta(hours=1) for at in (start, end))
+            first, last = ((moment - midnight) / timedelta(hours=1) for moment in (start, end))
             if first < 24 and last >= 0:
-                first, last = max(first, 0), min(last, 24)
+                first = max(first, 0)
+                last = min(last, 24)
                 label = f"{start:%H:%M} to {end:%H:%M}"
                 # The minimum width keeps a single page view visible.
-                place = _rounded(
-                    DATE_WIDTH + first * hour, row * ROW_HEIGHT + 4, max((last - first) * hour, 4), ROW_HEIGHT - 8
+                rectangle = _rounded(
+                    DATE_WIDTH + first * hour_width,
+                    row * ROW_HEIGHT + 4,
+                    max((last - first) * hour_width, 4),
+                    ROW_HEIGHT - 8,
                 )
-                bars.append(Bar(label, *place))
+                bars.append(Bar(label, *rectangle))
     height = len(days) * ROW_HEIGHT + BOTTOM
-    across = [AxisLabel(f"{at}:00", round(DATE_WIDTH + at * hour, 1), height - 8) for at in (0, 6, 12, 18)]
+    across = [
+        AxisLabel(f"{hour}:00", round(DATE_WIDTH + hour * hour_width, 1), height - 8) for hour in (0, 6, 12, 18)
+    ]
     up = [AxisLabel(f"{day.day} {day:%b}", DATE_WIDTH - 8, (row + 0.5) * ROW_HEIGHT) for row, day in enumerate(days)]
     return Chart(bars, across, up, height, left=DATE_WIDTH)
 

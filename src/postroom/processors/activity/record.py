@@ -5,7 +5,7 @@ broker is unavailable, views are buffered up to a limit."""
 
 import time
 from collections import deque
-from typing import Any
+from typing import Any, NamedTuple
 
 from postroom.processors.publisher import BackgroundPublisher
 from postroom.processors.users import id_of
@@ -15,16 +15,45 @@ from .queues import Views, user_activity
 MAX_BUFFERED = 100_000
 """The number of views that are buffered while the broker is unavailable. Beyond it, the oldest are dropped."""
 MAX_PER_EVENT = 100
+"""The number of totals in one event. Further ones go into further events, so that each stays small."""
+
+# Longer texts are truncated, because these are the widths of the columns of ``models.UserActivity``.
+_USER_WIDTH = 64
+_PAGE_WIDTH = 200
+_CLIENT_WIDTH = 50
+
+
+class _View(NamedTuple):
+    """One page view. ``user`` is the user's id, or "" if nobody is signed in."""
+
+    user: str
+    page: str
+    client: str
+    viewed_at: float
+
+
+class _Group(NamedTuple):
+    """What views must have in common to be counted in one total.
+
+    A total keeps only the time of its last view. Grouping by minute preserves when a user was active, even if the
+    views were buffered for a long time."""
+
+    minute: int
+    user: str
+    page: str
+    client: str
 
 
 class _ViewRecorder(BackgroundPublisher[list[Views]]):
     """Buffers page views, and publishes them aggregated by minute, user, page and client."""
 
-    what, period, queue = "page views", 5.0, user_activity
+    what = "page views"
+    period = 5.0  # seconds between two publishes
+    queue = user_activity
 
     def reset(self) -> None:
         super().reset()
-        self._waiting: deque[tuple[str, str, str, float]] = deque(maxlen=MAX_BUFFERED)
+        self._waiting: deque[_View] = deque(maxlen=MAX_BUFFERED)
 
     def add(self, page: str, user: Any = None, client: str = "") -> None:
         """Records a page view. The middleware calls this for HTML pages; call it yourself for other screens, such as
@@ -33,20 +62,28 @@ class _ViewRecorder(BackgroundPublisher[list[Views]]):
         ``page`` is a name or a route such as ``/orders/<id>/``, not a URL, because each distinct text is a row of the
         report. ``user`` is the user or the id; None and AnonymousUser mean that nobody is signed in. ``client`` is a
         type of client, such as ``phone``."""
-        name = "" if getattr(user, "pk", user) is None else id_of(user)  # Django's AnonymousUser has no id
-        self._waiting.append((name[:64], page[:200], client[:50], time.time()))
+        is_anonymous = getattr(user, "pk", user) is None  # true of None, and of AnonymousUser, whose pk is None
+        user_id = "" if is_anonymous else id_of(user)
+        self._waiting.append(_View(user_id[:_USER_WIDTH], page[:_PAGE_WIDTH], client[:_CLIENT_WIDTH], time.time()))
         self.start()
 
     def take(self) -> list[list[Views]]:
-        counted: dict[tuple[int, str, str, str], Views] = {}
+        """Removes the buffered views, and returns their totals, split into one list for each event."""
+        by_group: dict[_Group, Views] = {}
+        # Requests keep appending, so this takes only as many views as there are now.
         for _ in range(len(self._waiting)):
-            user, page, client, at = self._waiting.popleft()
-            same = counted.setdefault((int(at // 60), user, page, client), Views(user, page, client, 0, at))
-            same.count += 1
-            same.last = max(same.last, at)
-        views = list(counted.values())
-        return [views[at : at + MAX_PER_EVENT] for at in range(0, len(views), MAX_PER_EVENT)]
+            user, page, client, viewed_at = self._waiting.popleft()
+            minute = int(viewed_at // 60)
+            group = _Group(minute, user, page, client)
+            if group not in by_group:
+                by_group[group] = Views(user, page, client, count=0, last=viewed_at)
+            total = by_group[group]
+            total.count += 1
+            total.last = max(total.last, viewed_at)
+        totals = list(by_group.values())
+        return [totals[start : start + MAX_PER_EVENT] for start in range(0, len(totals), MAX_PER_EVENT)]
 
 
 _recorder = _ViewRecorder()
-record_view, publish_views = _recorder.add, _recorder.publish
+record_view = _recorder.add
+publish_views = _recorder.publish

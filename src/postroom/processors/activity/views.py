@@ -48,7 +48,7 @@ def report(request: HttpRequest) -> HttpResponse:
         "root": request.path,
         "period": period,
         "periods": Period.values,
-        "figures": [(name, before, *_current_and_previous(each)) for each, name, before in FIGURES],
+        "figures": [(name, before, *_current_and_previous(unit)) for unit, name, before in FIGURES],
         "chart": bar_chart(columns, every),
         "table": columns[::-1],
         "pages": _with_bar_widths(busiest_pages(active[0][0], MAX_ROWS)),
@@ -90,9 +90,9 @@ def person(request: HttpRequest, user: str) -> HttpResponse:
     pages = UserActivity.objects.filter(user=user).values_list("page").annotate(views=Sum("count"))
     context = {
         "seen": next(person_rows([row])),
-        "chart": timeline([(local(each.start), local(each.end)) for each in spans], days, last.tzinfo),
+        "chart": timeline([(local(span.start), local(span.end)) for span in spans], days, last.tzinfo),
         "pages": _with_bar_widths(pages.order_by("-views", "page")[:MAX_ROWS]),
-        "root": urljoin(request.path, "../" * (2 + user.count("/"))),
+        "root": urljoin(request.path, "../" * (2 + user.count("/"))),  # a slash in the id adds a level
     }
     return render(request, "activity/person.html", context)
 
@@ -135,9 +135,7 @@ def _people_rows() -> Iterator[tuple[Any, ...]]:
     yield "user", "name", "last seen", "active days"
     people = last_seen().iterator(chunk_size=CHUNK_SIZE)
     while chunk := list(islice(people, CHUNK_SIZE)):
-        yield from (
-            (each.user, each.name, each.last.isoformat(" ", "seconds"), each.days) for each in person_rows(chunk)
-        )
+        yield from ((row.user, row.name, row.last.isoformat(" ", "seconds"), row.days) for row in person_rows(chunk))
 
 
 EXPORTS = {"active-users": _active_rows, "pages": _page_rows, "people": _people_rows}
@@ -197,7 +195,7 @@ def person_rows(people: Iterable[Any]) -> Iterator[PersonRow]:
     """Yields a ``PersonRow`` for each result of ``last_seen``. Its name is ``str(user)``, or "user <id>" if the user
     does not exist."""
     people = list(people)
-    users = find_users([each.user for each in people])
-    for each in people:
-        name = str(users.get(each.user, f"user {each.user}"))
-        yield PersonRow(each.user, name, local(each.last_seen), each.days)
+    users = find_users([record.user for record in people])
+    for record in people:
+        name = str(users.get(record.user, f"user {record.user}"))
+        yield PersonRow(record.user, name, local(record.last_seen), record.days)

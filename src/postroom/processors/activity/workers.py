@@ -32,8 +32,8 @@ class ActivityWorker(BatchWorker[list[Views]]):
 
     def consume_batch(self, events: list[list[Views]]) -> None:
         oldest = retention_cutoff()
-        views = [each for views in events for each in views if each.last >= oldest]
-        _record_users([each for each in views if each.user])
+        views = [view for views in events for view in views if view.last >= oldest]
+        _record_users([view for view in views if view.user])
         _update_page_counts(views)
 
 
@@ -41,37 +41,39 @@ def _record_users(views: list[Views]) -> None:
     """Updates all per-user tables from the views of signed-in users. Views from before a user was forgotten are
     ignored."""
     # The lock on a Person row guards all other rows of that user.
-    locked = lock(Person, [Person(user=user, last_seen=0) for user in {each.user for each in views}])
+    locked = lock(Person, [Person(user=user, last_seen=0) for user in {view.user for view in views}])
     people = {person.user: person for person in locked}
-    views = [each for each in views if each.last > people[each.user].forgotten]
+    views = [view for view in views if view.last > people[view.user].forgotten]
     _update_user_counts(views)
     _update_intervals(views)
-    days = {(date_of(each.last), each.user) for each in views}
+    days = {(date_of(view.last), view.user) for view in views}
     active = {(period, start_of(period, day), user) for day, user in days for period in Period}
     ActiveUser.objects.bulk_create(
         [ActiveUser(period=period, start=start, user=user) for period, start, user in sorted(active)],
         ignore_conflicts=True,
     )
-    for each in views:
-        person = people[each.user]
-        person.last_seen = max(person.last_seen, each.last)
+    for view in views:
+        person = people[view.user]
+        person.last_seen = max(person.last_seen, view.last)
     _upsert(Person, people.values(), ["user"], ["last_seen"])
 
 
 def _update_user_counts(views: list[Views]) -> None:
     """Adds the views to the UserActivity row of each user, page and client."""
-    known = UserActivity.objects.filter(
-        user__in={each.user for each in views}, page__in={each.page for each in views}
+    stored_rows = UserActivity.objects.filter(
+        user__in={view.user for view in views}, page__in={view.page for view in views}
     )
     stored = {
         (user, page, client): (count, last)
-        for user, page, client, count, last in known.values_list("user", "page", "client", "count", "last_visit")
+        for user, page, client, count, last in stored_rows.values_list(
+            "user", "page", "client", "count", "last_visit"
+        )
     }
     totals: dict[tuple[str, str, str], tuple[int, float]] = {}
-    for each in views:
-        key = (each.user, each.page, each.client)
+    for view in views:
+        key = (view.user, view.page, view.client)
         count, last = totals.get(key) or stored.get(key, (0, 0.0))
-        totals[key] = (count + each.count, max(last, each.last))
+        totals[key] = (count + view.count, max(last, view.last))
     rows = [
         UserActivity(user=user, page=page, client=client, count=count, last_visit=last)
         for (user, page, client), (count, last) in totals.items()
@@ -83,21 +85,24 @@ def _update_intervals(views: list[Views]) -> None:
     """Merges the times of the views into each user's stored intervals of activity."""
     if not views:
         return
-    seen: defaultdict[str, set[Span]] = defaultdict(set)
-    for each in views:
-        seen[each.user].add((each.last, each.last))
-    times = [each.last for each in views]
-    near = UserActivityInterval.objects.filter(
-        user__in=seen, end__gte=min(times) - MAX_IDLE, start__lte=max(times) + MAX_IDLE
+    new_spans: defaultdict[str, set[Span]] = defaultdict(set)
+    for view in views:
+        new_spans[view.user].add((view.last, view.last))
+    times = [view.last for view in views]
+    nearby_rows = UserActivityInterval.objects.filter(
+        user__in=new_spans, end__gte=min(times) - MAX_IDLE, start__lte=max(times) + MAX_IDLE
     )
-    known: defaultdict[str, dict[Span, int]] = defaultdict(dict)
-    for pk, user, start, end in near.values_list("pk", "user", "start", "end"):
-        known[user][start, end] = pk
-    obsolete, new = [], []
-    for user, spans in seen.items():
-        merged = set(_merged(spans | known[user].keys()))
-        obsolete += [pk for span, pk in known[user].items() if span not in merged]
-        new += [UserActivityInterval(user=user, start=start, end=end) for start, end in merged - known[user].keys()]
+    stored_spans: defaultdict[str, dict[Span, int]] = defaultdict(dict)
+    for pk, user, start, end in nearby_rows.values_list("pk", "user", "start", "end"):
+        stored_spans[user][start, end] = pk
+    obsolete = []
+    new = []
+    for user, spans in new_spans.items():
+        merged = set(_merged(spans | stored_spans[user].keys()))
+        obsolete += [pk for span, pk in stored_spans[user].items() if span not in merged]
+        new += [
+            UserActivityInterval(user=user, start=start, end=end) for start, end in merged - stored_spans[user].keys()
+        ]
     UserActivityInterval.objects.filter(pk__in=obsolete).delete()
     UserActivityInterval.objects.bulk_create(new)
 
@@ -116,13 +121,13 @@ def _merged(spans: Iterable[Span]) -> list[Span]:
 def _update_page_counts(views: list[Views]) -> None:
     """Adds the views to each page's daily total."""
     counts: Counter[tuple[Any, str]] = Counter()
-    for each in views:
-        counts[date_of(each.last), each.page] += each.count
+    for view in views:
+        counts[date_of(view.last), view.page] += view.count
     keys = sorted(counts)
     PageDay.objects.bulk_create([PageDay(day=day, page=page, views=0) for day, page in keys], ignore_conflicts=True)
     rows = PageDay.objects.select_for_update().order_by("day", "page")
-    known = rows.filter(day__in={day for day, _ in keys}, page__in={page for _, page in keys})
-    changed = [row for row in known if (row.day, row.page) in counts]
+    locked_rows = rows.filter(day__in={day for day, _ in keys}, page__in={page for _, page in keys})
+    changed = [row for row in locked_rows if (row.day, row.page) in counts]
     for row in changed:
         row.views += counts[row.day, row.page]
     _upsert(PageDay, changed, ["day", "page"], ["views"])

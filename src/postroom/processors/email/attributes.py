@@ -7,7 +7,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cache
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from django.core.mail import EmailMessage, EmailMultiAlternatives
@@ -15,21 +15,34 @@ from django.utils.functional import Promise
 
 from postroom.errors import WrongPayload
 
-# For each type tag: the type, a function that encodes a value as JSON, and one that decodes it.
-_TYPES: Final[dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]]] = {
-    "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
-    "date": (date, date.isoformat, date.fromisoformat),
-    "time": (time, time.isoformat, time.fromisoformat),
-    "timedelta": (timedelta, lambda each: [each.days, each.seconds, each.microseconds], lambda its: timedelta(*its)),
-    "decimal": (Decimal, str, Decimal),
-    "uuid": (UUID, str, UUID),
-    "bytes": (bytes, lambda each: base64.b64encode(each).decode(), base64.b64decode),
-    "tuple": (tuple, lambda each: [pack(item) for item in each], lambda its: tuple(map(unpack, its))),
-    "set": (set | frozenset, lambda each: [pack(item) for item in each], lambda its: set(map(unpack, its))),  # type: ignore[dict-item]
-    "dict": (
+
+class _Codec(NamedTuple):
+    """A type that JSON lacks, with the functions that convert its values to JSON data and back."""
+
+    value_type: Any
+    encode: Callable[[Any], Any]
+    decode: Callable[[Any], Any]
+
+
+# The keys are the type tags. The first matching type is used, so datetime must precede its base class, date.
+_CODECS: Final[dict[str, _Codec]] = {
+    "datetime": _Codec(datetime, datetime.isoformat, datetime.fromisoformat),
+    "date": _Codec(date, date.isoformat, date.fromisoformat),
+    "time": _Codec(time, time.isoformat, time.fromisoformat),
+    "timedelta": _Codec(
+        timedelta, lambda delta: [delta.days, delta.seconds, delta.microseconds], lambda parts: timedelta(*parts)
+    ),
+    "decimal": _Codec(Decimal, str, Decimal),
+    "uuid": _Codec(UUID, str, UUID),
+    "bytes": _Codec(bytes, lambda data: base64.b64encode(data).decode(), base64.b64decode),
+    "tuple": _Codec(tuple, lambda items: [pack(item) for item in items], lambda items: tuple(map(unpack, items))),
+    "set": _Codec(
+        set | frozenset, lambda items: [pack(item) for item in items], lambda items: set(map(unpack, items))
+    ),
+    "dict": _Codec(
         Mapping,
-        lambda each: [[pack(key), pack(value)] for key, value in each.items()],
-        lambda its: {unpack(key): unpack(value) for key, value in its},
+        lambda mapping: [[pack(key), pack(value)] for key, value in mapping.items()],
+        lambda pairs: {unpack(key): unpack(value) for key, value in pairs},
     ),
 }
 _JSON_TYPES: Final = (NoneType, bool, int, float, str, list, dict)
@@ -43,12 +56,12 @@ def extra_attributes(message: EmailMessage) -> dict[str, Any]:
     given = {
         name: value for name, value in vars(message).items() if name not in _django_attributes() and name[0] != "_"
     }
-    kind: Any = type(message)
-    defaults = _default_attribute_types(kind)
-    found = {}
+    message_class: Any = type(message)
+    defaults = _default_attribute_types(message_class)
+    packed = {}
     for name in given.keys() | defaults.keys():
         try:
-            found[name] = pack(getattr(message, name))
+            packed[name] = pack(getattr(message, name))
         except Exception as error:  # noqa: BLE001 - a property may raise anything
             # Only values that a provider may need are required. The others are sentinels for "not set", placeholders
             # for the provider's response, and the class's own working data, such as the request.
@@ -57,7 +70,7 @@ def extra_attributes(message: EmailMessage) -> dict[str, Any]:
                     f"the mail {str(message.subject)!r} cannot go into a queue, because its attribute {name!r} has"
                     f" {error}: use text, numbers, times, lists and dictionaries"
                 ) from None
-    return found
+    return packed
 
 
 @cache
@@ -69,16 +82,18 @@ def _django_attributes() -> frozenset[str]:
 @cache
 def _default_attribute_types(kind: type) -> dict[str, type]:
     """Returns the public attributes that a message class adds to Django's, with the types of their default values."""
-    found: dict[str, type] = {}
+    types: dict[str, type] = {}
     for base in reversed(kind.__mro__):
         if issubclass(EmailMultiAlternatives, base):
             continue
-        found |= {name: type(value) for name, value in vars(base).items() if not inspect.isroutine(value)}
+        types |= {name: type(value) for name, value in vars(base).items() if not inspect.isroutine(value)}
         try:
-            found |= {name: type(value) for name, value in vars(base()).items()}
+            types |= {name: type(value) for name, value in vars(base()).items()}
         except Exception:  # noqa: BLE001, S112 - it may need arguments that its bases do not need
             continue
-    return {name: each for name, each in found.items() if name not in _django_attributes() and name[0] != "_"}
+    return {
+        name: value_type for name, value_type in types.items() if name not in _django_attributes() and name[0] != "_"
+    }
 
 
 def pack(value: Any) -> Any:
@@ -92,40 +107,38 @@ def pack(value: Any) -> Any:
         case str() | Promise():  # exactly str, and no subclass such as Django's SafeString
             return str.__str__(value if isinstance(value, str) else str(value))
         case list():
-            return [pack(each) for each in value]
+            return [pack(item) for item in value]
         case dict() if all(isinstance(key, str) and not key.startswith(_TAG_PREFIX) for key in value):
-            return {str.__str__(key): pack(each) for key, each in value.items()}
-    for name, (kind, write, _) in _TYPES.items():
-        if isinstance(value, kind):
-            return {f"{_TAG_PREFIX}{name}": write(value)}
+            return {str.__str__(key): pack(item) for key, item in value.items()}
+    for name, codec in _CODECS.items():
+        if isinstance(value, codec.value_type):
+            return {f"{_TAG_PREFIX}{name}": codec.encode(value)}
     raise TypeError(f"an object of the type {type(value).__name__}")
 
 
 def unpack(packed: Any) -> Any:
     """Decodes a value that ``pack`` has encoded."""
     if isinstance(packed, list):
-        return [unpack(each) for each in packed]
+        return [unpack(item) for item in packed]
     if not isinstance(packed, dict):
         return packed
     name = next(iter(packed), "")
     if name.startswith(_TAG_PREFIX):
-        _, _, read = _TYPES[name.removeprefix(_TAG_PREFIX)]
-        return read(packed[name])
-    return {key: unpack(each) for key, each in packed.items()}
+        codec = _CODECS[name.removeprefix(_TAG_PREFIX)]
+        return codec.decode(packed[name])
+    return {key: unpack(item) for key, item in packed.items()}
 
 
 def strip_type_tags(packed: Any) -> Any:
     """Returns a value that ``pack`` has encoded, without its type tags. Workers of release 0.1 do not understand
     the tags, and read only this form."""
     if isinstance(packed, list):
-        return [strip_type_tags(each) for each in packed]
+        return [strip_type_tags(item) for item in packed]
     if not isinstance(packed, dict):
         return packed
     name = next(iter(packed), "")
     if name == f"{_TAG_PREFIX}dict":
-        return {str(strip_type_tags(key)): strip_type_tags(each) for key, each in packed[name]}
-    return (
-        strip_type_tags(packed[name])
-        if name.startswith(_TAG_PREFIX)
-        else {key: strip_type_tags(each) for key, each in packed.items()}
-    )
+        return {str(strip_type_tags(key)): strip_type_tags(item) for key, item in packed[name]}
+    if name.startswith(_TAG_PREFIX):
+        return strip_type_tags(packed[name])
+    return {key: strip_type_tags(item) for key, item in packed.items()}

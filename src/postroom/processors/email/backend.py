@@ -26,7 +26,7 @@ from .queues import Mail, OutgoingAttachment, bulk_emails, emails
 from .sending import backend_class, is_plain_smtp
 from .smtp import address_of, render_for_smtp
 
-MAX_INLINE_BYTES = emails.max_bytes - 1000
+MAX_INLINE_BYTES = emails.max_bytes - 1000  # with a safety margin
 """The largest mail, as JSON, that is sent in its event. Larger mails are stored in the database."""
 
 BULK_THRESHOLD = 10
@@ -86,6 +86,7 @@ def publish(mails: list[Mail], outbox: bool = True) -> None:
                 to = [*mail.to, *mail.cc, *mail.bcc]
                 recipient = address_of(to[0]) if len(to) == 1 else ""
                 stored = StoredMail.objects.create(content=msgspec.json.encode(mail), recipient=recipient)
+                # The event keeps just enough for a person to recognize it as a dead letter.
                 mails[number] = Mail(mail.message_id, subject=mail.subject[:200], to=to[:10], stored=stored.pk)
         queue_json_publish_many(queue, mails)
 
@@ -94,21 +95,21 @@ def _to_payload(message: EmailMessage, mailer: str) -> Mail:
     """Converts a Django message to the payload of its event, and assigns its Message-ID and date."""
     headers = {name: _to_str(value) for name, value in message.extra_headers.items()}
     addresses = (message.to, message.cc, message.bcc, message.reply_to)
-    to, cc, bcc, reply_to = ([_to_str(address) for address in each if address] for each in addresses)
+    to, cc, bcc, reply_to = ([_to_str(address) for address in field if address] for field in addresses)
+    given_id = next((value for name, value in headers.items() if name.lower() == "message-id"), "")
     mail = Mail(
-        next((value for name, value in headers.items() if name.lower() == "message-id"), "")
-        or make_msgid(domain=str(DNS_NAME)),
-        formatdate(localtime=settings.EMAIL_USE_LOCALTIME),
-        _to_str(message.subject),
-        _to_str(message.body),
-        _to_str(message.from_email),
-        to,
-        cc,
-        bcc,
-        reply_to,
-        headers,
-        [(_to_str(content), kind) for content, kind in getattr(message, "alternatives", ())],
-        [_to_attachment(each) for each in message.attachments],
+        message_id=given_id or make_msgid(domain=str(DNS_NAME)),
+        date=formatdate(localtime=settings.EMAIL_USE_LOCALTIME),
+        subject=_to_str(message.subject),
+        body=_to_str(message.body),
+        sender=_to_str(message.from_email),
+        to=to,
+        cc=cc,
+        bcc=bcc,
+        reply_to=reply_to,
+        headers=headers,
+        alternatives=[(_to_str(content), kind) for content, kind in getattr(message, "alternatives", ())],
+        attachments=[_to_attachment(attached) for attached in message.attachments],
         mailer=mailer,
     )
     if _LINE_BREAK.search("".join((mail.subject, mail.sender, *to, *cc, *reply_to, *headers.values()))):
@@ -120,7 +121,7 @@ def _to_payload(message: EmailMessage, mailer: str) -> Mail:
     mail.options = {name: strip_type_tags(value) for name, value in packed.items()}
     mail.typed = {name: value for name, value in packed.items() if value != mail.options[name]}
     if any(isinstance(content, bytes) for content, _ in getattr(message, "alternatives", ())):
-        mail.typed["alternatives"] = pack([tuple(each) for each in message.alternatives])  # type: ignore[attr-defined]
+        mail.typed["alternatives"] = pack([tuple(pair) for pair in message.alternatives])  # type: ignore[attr-defined]
     return mail
 
 

@@ -22,7 +22,7 @@ def check_backends(app_configs: Any = None, **kwargs: Any) -> list[checks.CheckM
         if has_mailers()
         else "EMAIL_QUEUE_BACKEND names the backend that really sends the mails. Correct it, or remove it."
     )
-    return [checks.Error(what, hint=hint, id="postroom.E010") for what in dict.fromkeys(_backend_errors())]
+    return [checks.Error(message, hint=hint, id="postroom.E010") for message in dict.fromkeys(_backend_errors())]
 
 
 def _backend_errors() -> Iterator[str]:

@@ -30,9 +30,9 @@ def forget(user: Any) -> None:
 def erase(value: Value, delete: bool) -> int:
     """Returns the number of stored large mails and unsubscriptions that contain the value, and deletes them if
     ``delete`` is true."""
-    return erase_rows(StoredMail, "content", value, delete=delete) + erase_rows(
-        Unsubscribed, "address", Value(value.plain), delete=delete
-    )
+    mails = erase_rows(StoredMail, "content", value, delete=delete)
+    unsubscriptions = erase_rows(Unsubscribed, "address", Value(value.plain), delete=delete)
+    return mails + unsubscriptions
 
 
 def delete_old() -> None:

@@ -39,5 +39,5 @@ def is_plain_smtp(kind: type) -> bool:
     """Returns whether a backend class sends with the unchanged methods of Django's SMTP backend.
 
     If so, the handler talks to the server itself. Any other backend is given the message with all its attributes."""
-    own = (getattr(kind, name, None) for name in ("send_messages", "_send"))
-    return tuple(own) == (SMTPBackend.send_messages, SMTPBackend._send)  # type: ignore[attr-defined]
+    methods = (getattr(kind, name, None) for name in ("send_messages", "_send"))
+    return tuple(methods) == (SMTPBackend.send_messages, SMTPBackend._send)  # type: ignore[attr-defined]

@@ -22,8 +22,12 @@ def unsubscribe_page(request: HttpRequest) -> HttpResponse:
         return render(request, "postroom/unsubscribe.html", {"damaged": True, "kind": ""}, status=400)
     state = "asked"
     if request.method == "POST":
-        state = "subscribed" if "subscribe" in request.POST else "unsubscribed"
-        (subscribe if state == "subscribed" else unsubscribe)(address, kind)
+        if "subscribe" in request.POST:
+            subscribe(address, kind)
+            state = "subscribed"
+        else:
+            unsubscribe(address, kind)
+            state = "unsubscribed"
     context = {"damaged": False, "address": address, "kind": kind, "state": state}
     page = render(request, "postroom/unsubscribe.html", context)
     page["Referrer-Policy"] = "no-referrer"  # the URL contains the token

@@ -145,13 +145,15 @@ class _QueuedMessage(EmailMultiAlternatives):
             headers=mail.headers,
             alternatives=[*mail.alternatives],
         )
-        for each in mail.attachments:
-            if each.part:
-                self.attach(_parse_mime(each.part))
+        for attachment in mail.attachments:
+            if attachment.part:
+                self.attach(_parse_mime(attachment.part))
             else:
-                self.attach(each.name, each.data if each.text is None else each.text, each.type)
+                self.attach(
+                    attachment.name, attachment.data if attachment.text is None else attachment.text, attachment.type
+                )
         vars(self).update(mail.options | {name: unpack(value) for name, value in mail.typed.items()})
-        self.alternatives = [EmailAlternative(*each) for each in self.alternatives]
+        self.alternatives = [EmailAlternative(*pair) for pair in self.alternatives]
         self._mail = mail
 
     def message(self, **kwargs: Any) -> Any:
@@ -160,16 +162,16 @@ class _QueuedMessage(EmailMultiAlternatives):
         Providers' backends do not call this, so they get only the headers that the application has set."""
         if self._mail.whole:
             return _parse_mime(self._mail.whole)
-        given = self.extra_headers
+        original_headers = self.extra_headers
         headers = {"Date": self._mail.date, "Message-ID": self._mail.message_id}
-        for name in given:
+        for name in original_headers:
             headers = {other: value for other, value in headers.items() if other.lower() != name.lower()}
-            headers[name] = (_UnfoldedHeader if name == _UnfoldedHeader.name else str)(given[name])
+            headers[name] = (_UnfoldedHeader if name == _UnfoldedHeader.name else str)(original_headers[name])
         self.extra_headers = headers
         try:
             return super().message(**kwargs)
         finally:
-            self.extra_headers = given
+            self.extra_headers = original_headers
 
 
 class _UnfoldedHeader(str):

@@ -32,7 +32,8 @@ def publish_errors() -> None:
 class _ErrorCollector(BackgroundPublisher[ErrorOccurrences]):
     """Counts errors by kind and release, and publishes the counts to one queue every second."""
 
-    what, period = "errors", 1.0
+    what = "errors"
+    period = 1.0  # seconds between two publishes
 
     def __init__(self, queue: Queue[ErrorOccurrences]) -> None:
         self.queue = queue
@@ -50,38 +51,37 @@ class _ErrorCollector(BackgroundPublisher[ErrorOccurrences]):
         if tags_of(event).get("queue") in (errors.name, browser_errors.name):
             return True  # reporting a failure of the error handlers themselves would loop forever
         kind = kind_of(event)
-        key = kind, str(event.get("release"))[:100]
+        key = kind, str(event.get("release"))[:100]  # a report truncates its release to the same length
         if not self._count(key, 1):
             if len(self._kinds) >= MAX_KINDS:
                 self.add_lost(1, "too many different errors at the same time")
                 return False
             report = report_of(event, MAX_PUBLIC_CHARACTERS) if self._public else report_of(event)
-            same = kind_of(event, mask=False)
-            self._count(
-                key,
-                1,
-                ErrorOccurrences(legacy_kind_of(event), report, 0, 0, public=self._public, same=same, masked=kind),
+            unmasked_kind = kind_of(event, mask=False)
+            occurrences = ErrorOccurrences(
+                legacy_kind_of(event), report, count=0, last=0, public=self._public, same=unmasked_kind, masked=kind
             )
+            self._count(key, 1, occurrences)
         return True
 
     def add_lost(self, number: int, reason: str) -> None:
         """Counts ``number`` dropped errors as occurrences of a placeholder error whose message gives the reason."""
         message = f"Errors were not reported: {reason}"
         event = {"message": message}
-        kind, report = kind_of(event), Report(uuid4().hex, time.time(), "", message, [])
-        self._count(
-            (kind, ""), number, ErrorOccurrences(legacy_kind_of(event), report, 0, 0, public=self._public, same=kind)
-        )
+        kind = kind_of(event)
+        report = Report(id=uuid4().hex, at=time.time(), platform="", message=message, exceptions=[])
+        occurrences = ErrorOccurrences(legacy_kind_of(event), report, count=0, last=0, public=self._public, same=kind)
+        self._count((kind, ""), number, occurrences)
 
     def _count(self, key: tuple[str, str], number: int, new: ErrorOccurrences | None = None) -> bool:
         """Adds ``number`` to the count of a kind and release. Returns False if the key is unknown and ``new``, its
         initial entry, is not given."""
         with self._lock:
-            counted = self._kinds.setdefault(key, new) if new else self._kinds.get(key)
-            if counted is None:
+            occurrences = self._kinds.setdefault(key, new) if new else self._kinds.get(key)
+            if occurrences is None:
                 return False
-            counted.count += number
-            counted.last = time.time()
+            occurrences.count += number
+            occurrences.last = time.time()
         self.start()
         return True
 

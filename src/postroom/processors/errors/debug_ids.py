@@ -29,44 +29,49 @@ def with_debug_id(code: str, source_map: dict[str, Any]) -> tuple[str, str, bool
     debug_id = _existing_id(code, source_map) or str(
         UUID(bytes=hashlib.sha256(code.encode()).digest()[:16], version=4)
     )
-    registered = {each.lower() for each in _REGISTERED.findall(code)}
+    registered = {registered_id.lower() for registered_id in _REGISTERED.findall(code)}
     for other in registered - {debug_id}:
         # A bundled library's id would apply to the whole script. The replacement has the same length, so the
         # source map stays valid.
         code = re.sub(other, debug_id, code, flags=re.IGNORECASE)
     if debug_id not in _trailing_ids(code)[-1:]:
-        code = f"{code}{'' if code.endswith(chr(10)) else chr(10)}//# debugId={debug_id}\n"
+        if not code.endswith("\n"):
+            code += "\n"
+        code += f"//# debugId={debug_id}\n"
     if debug_id in registered:
         return code, debug_id, False
-    first = re.match(r"\ufeff?(?:#![^\n]*\n)?", code)
-    at = first.end() if first else 0
-    return f"{code[:at]}{_directives(code, at)}{_REGISTER % debug_id}{code[at:]}", debug_id, True
+    preamble = re.match(r"\ufeff?(?:#![^\n]*\n)?", code)  # a byte order mark and a shebang must stay first
+    offset = preamble.end() if preamble else 0
+    return f"{code[:offset]}{_directives(code, offset)}{_REGISTER % debug_id}{code[offset:]}", debug_id, True
 
 
 def _existing_id(code: str, source_map: dict[str, Any]) -> str | None:
     """Returns the debug id that the script or its source map already has, or None. An id that appears in one of the
     original sources belongs to a bundled library, and is ignored."""
-    known = source_map.get("debugId") or source_map.get("debug_id")
-    if isinstance(known, str) and re.fullmatch(_ID, known, re.IGNORECASE):
-        return known.lower()
+    map_id = source_map.get("debugId") or source_map.get("debug_id")
+    if isinstance(map_id, str) and re.fullmatch(_ID, map_id, re.IGNORECASE):
+        return map_id.lower()
     sources = [text.lower() for text in source_map.get("sourcesContent") or [] if text]
     # Without the sources, the script's registered id cannot be told from a library's.
     ids = [*(_REGISTERED.findall(code) if sources else []), *_trailing_ids(code)]
-    return next((each.lower() for each in reversed(ids) if not any(each.lower() in text for text in sources)), None)
+    return next(
+        (debug_id.lower() for debug_id in reversed(ids) if not any(debug_id.lower() in text for text in sources)),
+        None,
+    )
 
 
 def _trailing_ids(code: str) -> list[str]:
     """Returns the ids in the script's trailing ``//# debugId=`` comments, in order. Bundlers keep such comments of
     libraries too, but not at the end."""
-    last = takewhile(lambda line: line.startswith("//"), reversed(code.rstrip().splitlines()))
-    return [found[1].lower() for line in last if (found := _COMMENT.fullmatch(line))][::-1]
+    comments = takewhile(lambda line: line.startswith("//"), reversed(code.rstrip().splitlines()))
+    return [match[1].lower() for line in comments if (match := _COMMENT.fullmatch(line))][::-1]
 
 
-def _directives(code: str, at: int) -> str:
-    """Returns the directives, such as "use strict", that start at offset ``at``. They only take effect at the top of
-    a script, so an inserted first line must repeat them."""
+def _directives(code: str, start: int) -> str:
+    """Returns the directives, such as "use strict", that start at offset ``start``. They only take effect at the top
+    of a script, so an inserted first line must repeat them."""
     directives = ""
-    while found := _DIRECTIVE.match(code, at):
-        directives += f"{found[1]};"
-        at = found.end()
+    while match := _DIRECTIVE.match(code, start):
+        directives += f"{match[1]};"
+        start = match.end()
     return directives

@@ -124,7 +124,7 @@ def _request_key(request: HttpRequest) -> str:
 
 
 def _check_key(key: str) -> None:
-    """Raises Refused with status 403 unless the key equals the setting ERRORS_KEY."""
+    """Raises EnvelopeRefused with status 403 unless the key equals the setting ERRORS_KEY."""
     if not constant_time_compare(key.encode("utf-8", "replace"), settings.ERRORS_KEY):
         raise EnvelopeRefused(403, "the key in the DSN is not ERRORS_KEY")
 

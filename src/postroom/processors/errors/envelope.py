@@ -29,8 +29,8 @@ class EnvelopeRefused(ValueError):
 def decompressed(read: Callable[[int], bytes], encoding: str) -> BufferedReader:
     """Returns a stream that decompresses the output of ``read`` incrementally, so that it needs little memory.
 
-    ``encoding`` is the request's Content-Encoding. Raises Refused if it is unknown. Reading raises ValueError if the
-    data are corrupt."""
+    ``encoding`` is the request's Content-Encoding. Raises EnvelopeRefused if it is unknown. Reading raises ValueError
+    if the data are corrupt."""
     chunks: Iterator[bytes] = iter(lambda: read(_CHUNK_SIZE), b"")
     if encoding in ("gzip", "x-gzip", "deflate"):
         chunks = _decompress_zlib(chunks, encoding)
@@ -77,8 +77,8 @@ def _decompress_zlib(chunks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
 
 
 def _decompress_brotli(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Yields the decompressed pieces of Brotli data. Raises ValueError if the data are corrupt, and Refused if the
-    package ``brotli`` is not installed."""
+    """Yields the decompressed pieces of Brotli data. Raises ValueError if the data are corrupt, and EnvelopeRefused
+    if the package ``brotli`` is not installed."""
     try:
         import brotli  # optional: only some SDKs use it
     except ModuleNotFoundError:
@@ -112,7 +112,8 @@ class Envelope:
     def items(self) -> list[Item]:
         """Reads and returns the events and client reports, and skips all other items, such as screenshots.
 
-        If a limit is exceeded, it raises Refused, unless an event has already been read; then it ignores the rest."""
+        If a limit is exceeded, it raises EnvelopeRefused, unless an event has already been read; then it ignores the
+        rest."""
         items: list[Item] = []
         try:
             for _ in range(MAX_ITEMS):
@@ -140,7 +141,8 @@ class Envelope:
         return items
 
     def _read(self, read: Callable[[int], bytes], length: int = MAX_BYTES) -> bytes:
-        """Reads up to ``length`` bytes with ``read``. Raises Refused if the envelope exceeds ``MAX_BYTES``."""
+        """Reads up to ``length`` bytes with ``read``. Raises EnvelopeRefused if the envelope exceeds
+        ``MAX_BYTES``."""
         data = read(min(length, self._left + 1))
         self._left -= len(data)
         if self._left < 0:
@@ -148,7 +150,7 @@ class Envelope:
         return data
 
     def _skip(self, length: int | None) -> None:
-        """Discards ``length`` bytes, or the rest of the line if it is None. Raises Refused if more than
+        """Discards ``length`` bytes, or the rest of the line if it is None. Raises EnvelopeRefused if more than
         ``MAX_SKIPPED_BYTES`` have been skipped in all."""
         while length != 0:
             part = self._data.readline(_CHUNK_SIZE) if length is None else self._data.read(min(length, _CHUNK_SIZE))
@@ -208,13 +210,13 @@ def discarded_errors(report: dict[str, Any]) -> list[tuple[int, str]]:
     the application filtered out on purpose are left out."""
     discarded = report.get("discarded_events")
     return [
-        (min(each["quantity"], 1_000_000), _REASONS.get(str(each.get("reason")), "the library has dropped them"))
-        for each in (discarded[:MAX_ITEMS] if isinstance(discarded, list) else [])
-        if isinstance(each, dict)
-        and each.get("category") == "error"
-        and isinstance(each.get("quantity"), int)
-        and each["quantity"] > 0
-        and each.get("reason") not in ("sample_rate", "before_send", "event_processor", "ignored")
+        (min(entry["quantity"], 1_000_000), _REASONS.get(str(entry.get("reason")), "the library has dropped them"))
+        for entry in (discarded[:MAX_ITEMS] if isinstance(discarded, list) else [])
+        if isinstance(entry, dict)
+        and entry.get("category") == "error"
+        and isinstance(entry.get("quantity"), int)
+        and entry["quantity"] > 0
+        and entry.get("reason") not in ("sample_rate", "before_send", "event_processor", "ignored")
     ]
 
 

@@ -19,15 +19,18 @@ def forget(user: Any) -> None:
     """Deletes the reports of this user's errors, and those that contain the user's e-mail address. The counts stay.
     Pass the user object, because the address cannot be read from an id."""
     ErrorSample.objects.filter(user=id_of(user)).delete()
-    field = getattr(user, "get_email_field_name", None)
-    if address := str(getattr(user, field(), "") or "") if field else "":
+    get_field_name = getattr(user, "get_email_field_name", None)
+    if not get_field_name:
+        return
+    address = str(getattr(user, get_field_name(), "") or "")
+    if address:
         erase(Value(address), delete=True)
 
 
 def erase(value: Value, delete: bool) -> int:
     """Returns the number of reports and error kinds that contain the value. With ``delete``, it also deletes those
     reports, and removes the value from the texts of those kinds."""
-    limits = {"title": 200, "message": 500, "place": 300}
+    limits = {"title": 200, "message": 500, "place": 300}  # the widths of the columns
     kinds = [
         (kind, texts)
         for kind, *texts in ErrorKind.objects.values_list("pk", *limits)

@@ -58,14 +58,16 @@ def kind_of_report(report: Report, *, mask: bool = True) -> str:
     if not report.exceptions:
         return digest([report.details.get("logger", ""), *_message_parts(report.message, mask=mask)], report.level)
     raised = []
-    for each in report.exceptions:
-        frame = innermost(each.frames, lambda frame: frame.in_app) or Frame("", "", 0)
+    for exception in report.exceptions:
+        frame = innermost(exception.frames, lambda frame: frame.in_app) or Frame("", "", 0)
         function = frame.function
         if report.platform in _WITHOUT_TRACEBACKS:
-            function = " ".join([frame.function for frame in each.frames if frame.in_app][-2:])
+            function = " ".join([frame.function for frame in exception.frames if frame.in_app][-2:])
         line = frame.failing_line
         raised.append(
-            _exception_parts(each.type, each.message, frame.file, function, line, report.platform, mask=mask)
+            _exception_parts(
+                exception.type, exception.message, frame.file, function, line, report.platform, mask=mask
+            )
         )
     return digest(_with_causes(raised), report.level)
 
@@ -101,8 +103,8 @@ def _default_parts(event: Json, mask: bool) -> list[str]:
             return [str(event.get("logger")), normalize.mask_numbers(text)]
         return [str(event.get("logger")), *_message_parts(text, mask=mask)]
     raised = []
-    for each in exceptions:
-        frames = frames_of(each)
+    for exception in exceptions:
+        frames = frames_of(exception)
         frame = innermost(frames, is_in_app) or {}
         file = str(frame.get("module") or frame.get("filename") or frame.get("abs_path") or frame.get("package"))
         line = str(frame.get("context_line") or "")
@@ -111,7 +113,9 @@ def _default_parts(event: Json, mask: bool) -> list[str]:
         if platform in _WITHOUT_TRACEBACKS:
             function = " ".join([function_of(event, frame) for frame in frames if is_in_app(frame)][-2:])
         raised.append(
-            _exception_parts(str(each.get("type")), str(each.get("value")), file, function, line, platform, mask=mask)
+            _exception_parts(
+                str(exception.get("type")), str(exception.get("value")), file, function, line, platform, mask=mask
+            )
         )
     return _with_causes(raised)
 
@@ -119,7 +123,7 @@ def _default_parts(event: Json, mask: bool) -> list[str]:
 def _with_causes(raised: list[list[str]]) -> list[str]:
     """Returns the parts of the reported exception, which is the last of ``raised``, followed by those of its distinct
     causes. Repeated causes count once, because a program may have retried."""
-    causes = {tuple(each) for each in raised[:-1]} - {tuple(raised[-1])}
+    causes = {tuple(cause) for cause in raised[:-1]} - {tuple(raised[-1])}
     return [*raised[-1], *(part for cause in sorted(causes) for part in cause)]
 
 
@@ -141,7 +145,8 @@ def _exception_parts(
 ) -> list[str]:
     """Returns the strings that identify one exception: its type, its normalized location, and its source line. If
     there is no usable source line, all or part of the normalized message takes its place."""
-    is_script, has_traceback = platform in _JAVASCRIPT_PLATFORMS, platform not in _WITHOUT_TRACEBACKS
+    is_script = platform in _JAVASCRIPT_PLATFORMS
+    has_traceback = platform not in _WITHOUT_TRACEBACKS
     function = normalize.symbol_name(function[:300])
     folder, _, name = file.partition("?")[0][-300:].replace("\\", "/").rpartition("/")
     is_file = is_script or re.search(r"\.\w{1,4}$", name)
@@ -149,6 +154,7 @@ def _exception_parts(
     if is_script:
         # A minifier turns Cart.checkout into t.checkout, so only the last part is stable.
         function = re.split(r"[. ]", function.partition(" [as ")[0].removesuffix(" code"))[-1]
+        # Ignore placeholders, and names that a minifier (under four characters) or an obfuscator (_0x…) has chosen.
         function = function if re.fullmatch(r"(?!(?:anonymous|global|module|eval)$|_0x)\w{4,}", function) else ""
         line = "" if "{snip}" in line or len(line) >= 200 else line  # minified code
     if line.strip() and has_traceback:

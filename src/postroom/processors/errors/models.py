@@ -6,7 +6,7 @@ from django.urls import reverse
 
 
 class ErrorKind(models.Model):
-    """A group of errors for which ``kinds.classify_row`` returns the same hash, with their count and status."""
+    """A group of errors for which ``kinds.kind_of`` returns the same hash, with their count and status."""
 
     kind = models.CharField(max_length=32, primary_key=True)
     title = models.CharField(max_length=200)

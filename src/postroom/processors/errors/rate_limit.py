@@ -19,14 +19,15 @@ _buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
 
 def may_send(request: HttpRequest) -> bool:
     """Counts one error against the client's rate limit, and returns whether it is allowed."""
-    address, now = _client_address(request), time.monotonic()
+    address = _client_address(request)
+    now = time.monotonic()
     with _lock:
-        left, at = _buckets.pop(address, (MAX_PER_MINUTE, now))
-        left = min(MAX_PER_MINUTE, left + (now - at) * MAX_PER_MINUTE / 60)
-        _buckets[address] = (left - 1 if left >= 1 else left, now)
+        tokens, updated_at = _buckets.pop(address, (MAX_PER_MINUTE, now))
+        tokens = min(MAX_PER_MINUTE, tokens + (now - updated_at) * MAX_PER_MINUTE / 60)
+        _buckets[address] = (tokens - 1 if tokens >= 1 else tokens, now)
         if len(_buckets) > MAX_ADDRESSES:
             _buckets.popitem(last=False)
-    return left >= 1
+    return tokens >= 1
 
 
 def _client_address(request: HttpRequest) -> str:

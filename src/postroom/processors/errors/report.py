@@ -41,11 +41,12 @@ MAX_EXCEPTIONS, MAX_FRAMES, MAX_VARIABLES = 5, 60, 20
 def report_of(event: Json, limit: int = MAX_CHARACTERS) -> Report:
     """Converts a Sentry event into a report without secrets, of about ``limit`` characters at most."""
     sanitizer = _Sanitizer(secrets_of(event), limit)
-    request, user = as_dict(event.get("request")), as_dict(event.get("user"))
+    request = as_dict(event.get("request"))
+    user = as_dict(event.get("user"))
     ids = _debug_ids(event)
-    exceptions = [
-        _exception(sanitizer, each, ids) for each in reversed(exceptions_of(event)[-MAX_EXCEPTIONS:])
-    ]  # the last one first, because there may not be room for all
+    # The last exception is converted first, because there may not be room for all.
+    last_first = reversed(exceptions_of(event)[-MAX_EXCEPTIONS:])
+    exceptions = [_exception(sanitizer, exception, ids) for exception in last_first]
     url = str(request.get("url") or "")[:2000]
     query = request.get("query_string")
     if isinstance(query, str) and query and "?" not in url:
@@ -114,17 +115,18 @@ class _Sanitizer:
 def _debug_ids(event: Json) -> dict[str, str]:
     """Returns the event's valid debug ids, keyed by the URLs of their scripts."""
     images = dicts(as_dict(event.get("debug_meta")).get("images"))
-    ids = ((str(each.get("code_file")), str(each.get("debug_id")).lower()) for each in images)
+    ids = ((str(image.get("code_file")), str(image.get("debug_id")).lower()) for image in images)
     return {file: debug_id for file, debug_id in ids if re.fullmatch(r"[0-9a-f-]{36}", debug_id)}
 
 
 def _exception(sanitizer: _Sanitizer, exception: Json, debug_ids: dict[str, str]) -> RaisedException:
     """Converts one exception of a Sentry event. Of a very long traceback, only the two ends are kept."""
-    kind, message = sanitizer.cut(exception.get("type"), 200), sanitizer.cut(exception.get("value"), 2000)
+    kind = sanitizer.cut(exception.get("type"), 200)
+    message = sanitizer.cut(exception.get("value"), 2000)
     frames = frames_of(exception)
     if len(frames) > MAX_FRAMES:  # probably infinite recursion, where the middle only repeats
         frames = frames[: MAX_FRAMES // 3] + frames[-2 * MAX_FRAMES // 3 :]
-    innermost_first = [_frame(sanitizer, each, debug_ids) for each in reversed(frames) if sanitizer.begin_frame()]
+    innermost_first = [_frame(sanitizer, frame, debug_ids) for frame in reversed(frames) if sanitizer.begin_frame()]
     return RaisedException(kind, message, innermost_first[::-1])
 
 
@@ -144,7 +146,7 @@ def _frame(sanitizer: _Sanitizer, frame: Json, debug_ids: dict[str, str]) -> Fra
         column=_number(frame.get("colno")),
         in_app=in_app,
         first=line - len(above),
-        source=[sanitizer.code(each) for each in source] if in_app else [],
+        source=[sanitizer.code(source_line) for source_line in source] if in_app else [],
         variables={
             sanitizer.cut(name, 50): sanitizer.named(str(name), value, 200)
             for name, value in islice(as_dict(frame.get("vars")).items(), MAX_VARIABLES if in_app else 0)
@@ -173,8 +175,8 @@ def _breadcrumbs(event: Json) -> list[str]:
     crumbs = event.get("breadcrumbs")
     crumbs = as_list(crumbs.get("values") if isinstance(crumbs, dict) else crumbs)
     return [
-        f"{each.get('category') or ''}: {each.get('message') or _as_json(each.get('data'))}"
-        for each in dicts(crumbs)[-20:]
+        f"{crumb.get('category') or ''}: {crumb.get('message') or _as_json(crumb.get('data'))}"
+        for crumb in dicts(crumbs)[-20:]
     ]
 
 

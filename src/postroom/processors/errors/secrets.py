@@ -87,15 +87,16 @@ def _redact_unnamed(text: str, known: Iterable[str]) -> str:
 def _redact_named(text: str, name: re.Pattern[str], value: re.Pattern[str]) -> str:
     """Replaces each value that follows a secret name with ``REMOVED``. The two patterns match a name with its
     separator, and a value."""
-    parts, done = [], 0
+    parts = []
+    copied_up_to = 0
     for name_match in name.finditer(text):
-        at = name_match.end()
-        if name_match.start() < done or text.startswith(REMOVED, at) or not is_secret(name_match[1]):
+        value_start = name_match.end()
+        if name_match.start() < copied_up_to or text.startswith(REMOVED, value_start) or not is_secret(name_match[1]):
             continue
-        if value_match := value.match(text, at):
-            parts += [text[done:at], REMOVED]
-            done = value_match.end()
-    return "".join([*parts, text[done:]])
+        if value_match := value.match(text, value_start):
+            parts += [text[copied_up_to:value_start], REMOVED]
+            copied_up_to = value_match.end()
+    return "".join([*parts, text[copied_up_to:]])
 
 
 def without_tokens(url: str) -> str:

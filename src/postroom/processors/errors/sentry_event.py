@@ -30,14 +30,14 @@ def frames_of(exception: Json) -> list[Json]:
 def function_of(event: Json, frame: Json) -> str:
     """Returns the name of a frame's function. For a compiled program without symbols, returns the offset in its
     binary instead, because the absolute address changes with each run."""
-    name, at = str(frame.get("function") or ""), _parse_address(frame.get("instruction_addr"))
-    if at is None or name not in ("", "<redacted>"):
+    name = str(frame.get("function") or "")
+    address = _parse_address(frame.get("instruction_addr"))
+    if address is None or name not in ("", "<redacted>"):
         return name
     images = [frame, *dicts(as_dict(event.get("debug_meta")).get("images"))]
-    starts = [
-        start for image in images if (start := _parse_address(image.get("image_addr"))) is not None and start <= at
-    ]
-    return f"at {at - max(starts):x}" if starts else ""
+    image_addresses = [_parse_address(image.get("image_addr")) for image in images]
+    starts = [start for start in image_addresses if start is not None and start <= address]
+    return f"at {address - max(starts):x}" if starts else ""
 
 
 def _parse_address(value: Any) -> int | None:
@@ -107,16 +107,17 @@ def _format_message(text: str, parameters: Any) -> str:
     if isinstance(parameters, list):
         named = {str(number): value for number, value in enumerate(parameters)}
     elif isinstance(parameters, dict):
-        named, parameters = parameters, []
+        named = parameters
+        parameters = []
     else:
         return text
-    left = iter(parameters)
+    positional = iter(parameters)
 
     def fill(match: re.Match[str]) -> str:
         if match[2] == "%":
             return "%"
         name = match[1] or match[3]
-        return str(named[name] if name in named else next(left, match[0]))[:MAX_PARAMETER_LENGTH]
+        return str(named[name] if name in named else next(positional, match[0]))[:MAX_PARAMETER_LENGTH]
 
     return _PLACEHOLDER.sub(fill, text[:MAX_LINE_LENGTH])
 
@@ -142,4 +143,4 @@ def as_list(value: Any) -> list[Any]:
 
 def dicts(value: Any) -> list[Json]:
     """Returns the dicts in a list, or an empty list if the value is not a list."""
-    return [each for each in as_list(value) if isinstance(each, dict)]
+    return [item for item in as_list(value) if isinstance(item, dict)]

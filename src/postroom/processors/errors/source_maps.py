@@ -66,7 +66,8 @@ def _parse(content: dict[str, Any]) -> Script:
 
     sources: dict[str, int] = {}
     names: dict[str, int] = {"": 0}
-    starts, places = array("Q"), array("I")
+    starts = array("Q")
+    places = array("I")
     try:
         pieces = ecma426.decode(content)
         for piece in sorted(pieces, key=lambda piece: (piece.generated_line, piece.generated_column)):
@@ -80,7 +81,9 @@ def _parse(content: dict[str, Any]) -> Script:
     for part in [content, *(section["map"] for section in content.get("sections", []))]:
         texts.update(zip(part.get("sources", []), part.get("sourcesContent") or [], strict=False))
     lines = [[line[:200] for line in (texts.get(source) or "").splitlines()] for source in sources]
-    return Script(starts.tobytes(), places.tobytes(), list(sources), lines, list(names))
+    return Script(
+        starts=starts.tobytes(), places=places.tobytes(), sources=list(sources), lines=lines, names=list(names)
+    )
 
 
 def with_sources(event: ErrorOccurrences) -> ErrorOccurrences:
@@ -88,17 +91,20 @@ def with_sources(event: ErrorOccurrences) -> ErrorOccurrences:
     recomputed, unless it has a custom fingerprint."""
     report = event.report
     # Innermost frames first, because they matter most and the number of scripts is limited.
-    places = _resolve_positions([frame for each in reversed(report.exceptions) for frame in reversed(each.frames)])
+    places = _resolve_positions(
+        [frame for exception in reversed(report.exceptions) for frame in reversed(exception.frames)]
+    )
     if not places:
         return event
     exceptions = _limit_source(
-        [replace(each, frames=_original_frames(each.frames, places)) for each in report.exceptions]
+        [replace(exception, frames=_original_frames(exception.frames, places)) for exception in report.exceptions]
     )
     report = replace(report, exceptions=exceptions)
     if report.has_fingerprint:
         return replace(event, report=report)
-    same, masked = kind_of_report(report, mask=False), kind_of_report(report)
-    return replace(event, report=report, kind=legacy_kind_of_report(report), same=same, masked=masked)
+    unmasked = kind_of_report(report, mask=False)
+    masked = kind_of_report(report)
+    return replace(event, report=report, kind=legacy_kind_of_report(report), same=unmasked, masked=masked)
 
 
 GeneratedPosition = tuple[str, int, int]
@@ -110,10 +116,10 @@ OriginalPosition = tuple[Frame, str]
 def _resolve_positions(frames: list[Frame]) -> dict[GeneratedPosition, OriginalPosition]:
     """Returns the original position of each frame that a stored source map covers. It loads each map only once,
     because an untrusted report can alternate between scripts."""
-    named = list(dict.fromkeys(frame.debug_id for frame in frames if frame.debug_id))
-    stored = dict(SourceMap.objects.filter(debug_id__in=named).values_list("debug_id", "stored"))
+    debug_ids = list(dict.fromkeys(frame.debug_id for frame in frames if frame.debug_id))
+    stored = dict(SourceMap.objects.filter(debug_id__in=debug_ids).values_list("debug_id", "stored"))
     places = {}
-    for debug_id in [each for each in named if each in stored][:MAX_SCRIPTS]:
+    for debug_id in [candidate for candidate in debug_ids if candidate in stored][:MAX_SCRIPTS]:
         script = _load(debug_id, stored[debug_id])
         for line, column in {(frame.line, frame.column) for frame in frames if frame.debug_id == debug_id}:
             if place := _look_up(script, line, column):
@@ -140,9 +146,17 @@ def _look_up(script: Script, line: int, column: int) -> OriginalPosition | None:
     if not file:
         return None
     first = max(line - CONTEXT_LINES, 0)
-    around = [without_literals(each) for each in script.lines[source][first : line + CONTEXT_LINES + 1]]
+    context = [without_literals(text) for text in script.lines[source][first : line + CONTEXT_LINES + 1]]
     in_app = "node_modules/" not in file
-    frame = Frame(file.lstrip("./")[:300], "", line + 1, column + 1, in_app=in_app, first=first + 1, source=around)
+    frame = Frame(
+        file=file.lstrip("./")[:300],
+        function="",
+        line=line + 1,
+        column=column + 1,
+        in_app=in_app,
+        first=first + 1,
+        source=context,
+    )
     return frame, script.names[name]
 
 
@@ -164,12 +178,12 @@ def _original_frames(frames: list[Frame], places: dict[GeneratedPosition, Origin
 def _limit_source(exceptions: list[RaisedException]) -> list[RaisedException]:
     """Returns the exceptions without the source code that exceeds ``MAX_SOURCE_CHARACTERS``. The innermost frames of
     the reported exception have priority."""
-    left = MAX_SOURCE_CHARACTERS
+    characters_left = MAX_SOURCE_CHARACTERS
     kept = []
     for exception in reversed(exceptions):
         frames = []
         for frame in reversed(exception.frames):
-            left -= sum(map(len, frame.source))
-            frames.append(frame if left > 0 else replace(frame, source=[]))
+            characters_left -= sum(map(len, frame.source))
+            frames.append(frame if characters_left > 0 else replace(frame, source=[]))
         kept.append(replace(exception, frames=frames[::-1]))
     return kept[::-1]

@@ -29,7 +29,8 @@ PAGE_SIZE = 50
 def overview(request: HttpRequest) -> HttpResponse:
     """Lists the open or the resolved errors, latest first. POST resolves, reopens or deletes the selected ones, or
     all that are listed."""
-    resolved, source = "resolved" in request.GET, request.GET.get("from")
+    resolved = "resolved" in request.GET
+    source = request.GET.get("from")
     kinds = ErrorKind.objects.filter(resolved__isnull=not resolved)
     if source in ("site", "public"):
         kinds = kinds.filter(public=source == "public")
@@ -78,8 +79,8 @@ def error(request: HttpRequest, kind: str) -> HttpResponse:
         _apply_action(ErrorKind.objects.filter(kind=kind), request.POST)
         return redirect(root)
     samples = list(ErrorSample.objects.filter(kind=error_kind).order_by("-pk"))
-    wanted = request.GET.get("report")
-    sample = next((each for each in samples if str(each.pk) == wanted), samples[0] if samples else None)
+    wanted_id = request.GET.get("report")
+    sample = next((row for row in samples if str(row.pk) == wanted_id), samples[0] if samples else None)
     report = msgspec.json.decode(sample.report, type=Report) if sample else None
     context = {
         "root": root,
@@ -87,12 +88,12 @@ def error(request: HttpRequest, kind: str) -> HttpResponse:
         "first_seen": local(error_kind.first_seen),
         "last_seen": local(error_kind.last_seen),
         "releases": [(name, count) for name, (count, _) in error_kind.releases.items() if name],
-        "samples": [(each.pk, local(each.at)) for each in samples],
+        "samples": [(row.pk, local(row.at)) for row in samples],
         "sample": sample,
         "report": report,
         "exceptions": [
-            (each, [(frame, list(enumerate(frame.source, frame.first))) for frame in each.frames[::-1]])
-            for each in (report.exceptions[::-1] if report else ())
+            (exception, [(frame, list(enumerate(frame.source, frame.first))) for frame in exception.frames[::-1]])
+            for exception in (report.exceptions[::-1] if report else ())
         ],
     }
     return render(request, "errors/error.html", context)

@@ -51,13 +51,13 @@ class ErrorWorker(BatchWorker[ErrorOccurrences]):
     def consume_batch(self, events: list[ErrorOccurrences]) -> None:
         by_kind = _group_by_kind(events)
         _evict_kinds(by_kind)
-        kinds = lock(ErrorKind, [_new_kind(kind, same[0]) for kind, same in by_kind.items()])
+        kinds = lock(ErrorKind, [_new_kind(kind, group[0]) for kind, group in by_kind.items()])
         for kind in kinds:
             _add_occurrences(kind, by_kind[kind.kind])
             kind.save(update_fields=UPDATED_FIELDS)  # bulk_update takes five times as long
         _add_samples(by_kind)
-        for about in sorted({_mail_category(kind) for kind in kinds}):
-            schedule_mail(about)
+        for category in sorted({_mail_category(kind) for kind in kinds}):
+            schedule_mail(category)
 
 
 UPDATED_FIELDS = ("message", "place", "count", "first_seen", "last_seen", "resolved", "news", "told", "releases")
@@ -66,11 +66,13 @@ UPDATED_FIELDS = ("message", "place", "count", "first_seen", "last_seen", "resol
 def _group_by_kind(events: list[ErrorOccurrences]) -> dict[str, list[ErrorOccurrences]]:
     """Returns the events grouped by the key of the ErrorKind that counts them. An error that release 0.1 or
     0.2 has stored keeps that release's key."""
+    # Each event has three keys: the current one, that of release 0.2, and that of 0.1. An older event lacks the
+    # newer kinds, and repeats the newest that it has.
     keys = [
         [_key(event, kind or event.kind) for kind in (event.masked or event.same, event.same, event.kind)]
         for event in events
     ]
-    changed = {key for each in keys if len(set(each)) > 1 for key in each}
+    changed = {key for event_keys in keys if len(set(event_keys)) > 1 for key in event_keys}
     stored = set(ErrorKind.objects.filter(kind__in=changed).values_list("kind", flat=True))
     by_kind: defaultdict[str, list[ErrorOccurrences]] = defaultdict(list)
     for event, (key, key_0_2, key_0_1) in zip(events, keys, strict=True):
@@ -103,7 +105,10 @@ def _matches_latest_sample(kind: str, event: ErrorOccurrences) -> bool:
 
 def _call_stacks(report: Report) -> list[tuple[str, list[tuple[str, str]]]]:
     """Returns the type of each exception in a report, with the file and function of each of its frames."""
-    return [(each.type, [(frame.file, frame.function) for frame in each.frames]) for each in report.exceptions]
+    return [
+        (exception.type, [(frame.file, frame.function) for frame in exception.frames])
+        for exception in report.exceptions
+    ]
 
 
 def _evict_kinds(by_kind: dict[str, list[ErrorOccurrences]]) -> None:
@@ -111,13 +116,13 @@ def _evict_kinds(by_kind: dict[str, list[ErrorOccurrences]]) -> None:
     starting with the oldest of those that occurred only once."""
     known = set(ErrorKind.objects.filter(kind__in=by_kind).values_list("kind", flat=True))
     for public, limit in ((False, MAX_KINDS), (True, MAX_PUBLIC_KINDS)):
-        new = sum(events[0].public == public for kind, events in by_kind.items() if kind not in known)
+        new_count = sum(events[0].public == public for kind, events in by_kind.items() if kind not in known)
         stored = ErrorKind.objects.filter(public=public)
-        if new and stored.count() + new > limit:
+        if new_count and stored.count() + new_count > limit:
             once_first = stored.exclude(kind__in=known).order_by(GreaterThan(F("count"), 1), "last_seen")
-            old = list(once_first.values_list("kind", flat=True)[: max(new, limit // 10)])
-            ErrorKind.objects.filter(kind__in=old).delete()
-            log.warning("%d kinds of errors were deleted, because there are more than %d", len(old), limit)
+            evicted = list(once_first.values_list("kind", flat=True)[: max(new_count, limit // 10)])
+            ErrorKind.objects.filter(kind__in=evicted).delete()
+            log.warning("%d kinds of errors were deleted, because there are more than %d", len(evicted), limit)
 
 
 def _new_kind(kind: str, event: ErrorOccurrences) -> ErrorKind:
@@ -181,7 +186,8 @@ def _message(report: Report) -> str:
     Without an exception, returns the level if it is informational, and otherwise ""."""
     if not report.exceptions:
         return report.level if report.level in INFO_LEVELS else ""
-    first, last = report.exceptions[0], report.exceptions[-1]
+    first = report.exceptions[0]
+    last = report.exceptions[-1]
     if first is last:
         return last.message
     return f"{last.message[:300]} ({first.type}: {first.message})"  # only the cause tells some errors apart

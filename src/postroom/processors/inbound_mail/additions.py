@@ -45,7 +45,7 @@ def strip_additions(
 def _strip_list_footer(lines: list[TextLine]) -> list[TextLine]:
     """Removes a mailing list's footer, which is the last paragraph and directly below a horizontal rule."""
     texts = [line.text for line in lines[-MAX_SIGNATURE_LINES:]]
-    rule = max((at for at, text in enumerate(texts) if _is_gap(text)), default=None)
+    rule = max((index for index, text in enumerate(texts) if _is_gap(text)), default=None)
     if rule is None or not texts[rule] or is_announced(texts, rule):
         return lines
     return lines[: rule - len(texts)] if boilerplate.is_list_footer(texts[rule + 1 :]) else lines
@@ -72,7 +72,8 @@ def _strip_footers(lines: list[TextLine], sender: str, is_below_reply: bool) -> 
         if is_announced(texts, start) or is_only_greeting(texts[:start]):
             break
         if not needs_boundary or ends_with_signature(lines[:start], sender):
-            end, needs_boundary = start, False
+            end = start
+            needs_boundary = False
     return lines[:end]
 
 
@@ -84,7 +85,8 @@ def _strip_client_signatures(lines: list[TextLine]) -> list[TextLine]:
     for number, text in enumerate(texts):
         if not boilerplate.is_client_signature(text) or is_announced(texts, number):
             continue
-        above, below = texts[number - 1], texts[number + 1]
+        above = texts[number - 1]
+        below = texts[number + 1]
         if boilerplate.is_client_link(below, text):
             added |= {number, number + 1}
         elif not _is_one_sentence(above, text) and not _is_one_sentence(text, below):
@@ -99,16 +101,16 @@ def _is_one_sentence(above: str, below: str) -> bool:
 
 def _blocks(lines: list[TextLine]) -> list[_Block]:
     """Splits the lines into blocks. The sender's words may touch an addition, so a paragraph can have several."""
-    found: list[tuple[int, list[str]]] = []
+    blocks: list[tuple[int, list[str]]] = []
     above = ""
     for number, line in enumerate(lines):
         text = "" if _is_gap(line.text) else line.text
         if text and above and boilerplate.continues_block(above, text):
-            found[-1][1].append(text)
+            blocks[-1][1].append(text)
         elif text:
-            found.append((number, [text]))
+            blocks.append((number, [text]))
         above = text
-    return [_Block(start, " ".join(texts)) for start, texts in found]
+    return [_Block(start, " ".join(texts)) for start, texts in blocks]
 
 
 def _is_gap(text: str) -> bool:

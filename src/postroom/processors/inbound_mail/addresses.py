@@ -66,7 +66,8 @@ def read(address: str) -> Target | None:
         return None
     number = int(text, 36)
     packed = number.to_bytes((number.bit_length() + 7) // 8)
-    signature, keys = packed[1 : 1 + SIGNATURE_BYTES], packed[:1] + packed[1 + SIGNATURE_BYTES :]
+    signature = packed[1 : 1 + SIGNATURE_BYTES]
+    keys = packed[:1] + packed[1 + SIGNATURE_BYTES :]
     for model in ("", *receivers()):
         for secret in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS):
             if constant_time_compare(signature, _signature(model, keys, secret)):
@@ -81,8 +82,9 @@ def _build_address(model: str, key: Any, user: Any) -> str:
         raise ImproperlyConfigured(
             'set INBOUND_MAIL_DOMAIN, such as "reply.example.com": the domain whose mails come to this application'
         )
-    about, person = _encode_key(key), _encode_key(user)
-    keys = bytes([min(len(about), 15) << 4 | min(len(person), 15)]) + person + about
+    object_key = _encode_key(key)
+    user_key = _encode_key(user)
+    keys = bytes([min(len(object_key), 15) << 4 | min(len(user_key), 15)]) + user_key + object_key
     number = int.from_bytes(keys[:1] + _signature(model, keys, settings.SECRET_KEY) + keys[1:])
     return f"{int_to_base36(number)}@{domain}"
 

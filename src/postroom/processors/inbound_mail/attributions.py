@@ -37,15 +37,15 @@ def is_header_block(lines: list[str], first: int, subject: str) -> bool:
 
 @lru_cache(maxsize=64)  # overlapping ranges of lines are examined one after the other
 def _parse_labels(line: str) -> list[tuple[HeaderLabel | None, str]]:
-    """Splits a line into (label, value) pairs, such as ``(Label.FROM, "Ada")``. The label is None for a part without
-    a known one."""
-    found: list[tuple[HeaderLabel | None, str]] = []
+    """Splits a line into (label, value) pairs, such as ``(HeaderLabel.FROM, "Ada")``. The label is None for a part
+    without a known one."""
+    pairs: list[tuple[HeaderLabel | None, str]] = []
     for part in NEXT_LABEL.split(line) if line.count(":") > 1 else [line]:
         match = LABEL.match(part)
         # Mail clients capitalize labels.
         label = LABELS.get(match[1].lower().strip()) if match and not match[1][0].islower() else None
-        found.append((label, match[2].strip("* ")) if match and label else (None, part.strip()))
-    return found
+        pairs.append((label, match[2].strip("* ")) if match and label else (None, part.strip()))
+    return pairs
 
 
 def _describes_mail(labels: list[tuple[HeaderLabel, list[str]]], subject: str) -> bool:
@@ -55,14 +55,16 @@ def _describes_mail(labels: list[tuple[HeaderLabel, list[str]]], subject: str) -
     ``subject``, among at least three labels."""
     kinds = {label for label, _ in labels}
     people = kinds & {HeaderLabel.FROM, HeaderLabel.TO}
-    timed = any(label in (HeaderLabel.DATE, HeaderLabel.SENT) and _has_time(value) for label, value in labels)
-    sent = {HeaderLabel.SENT, HeaderLabel.SUBJECT} <= kinds or any(
+    has_time = any(label in (HeaderLabel.DATE, HeaderLabel.SENT) and _has_time(value) for label, value in labels)
+    looks_sent = {HeaderLabel.SENT, HeaderLabel.SUBJECT} <= kinds or any(
         label in people and "@" in " ".join(value) for label, value in labels
     )
-    answered = any(
+    has_same_topic = any(
         label is HeaderLabel.SUBJECT and topic(value[0]) == topic(subject) != "" for label, value in labels
     )
-    return people != set() and ((timed and sent) or (answered and (timed or sent) and len(kinds) > 2))
+    return people != set() and (
+        (has_time and looks_sent) or (has_same_topic and (has_time or looks_sent) and len(kinds) > 2)
+    )
 
 
 def _has_time(value: list[str]) -> bool:
@@ -83,14 +85,14 @@ def is_notes_header(lines: list[str], first: int) -> bool:
 def names_other_subject(lines: list[str], subject: str) -> bool:
     """Returns whether the lines are a header block whose subject differs from ``subject``, so that they introduce
     another mail than the one being answered."""
-    named = [
+    topics = [
         topic(value)
         for line in lines
         for label, value in _parse_labels(normalize_line(line))
         if label is HeaderLabel.SUBJECT
     ]
-    is_named = named != [] and any(LABEL.match(line) for line in lines[:3])
-    return is_named and named[0] not in topic(subject.replace(":", "")) and topic(subject) not in named[0]
+    is_named = topics != [] and any(LABEL.match(line) for line in lines[:3])
+    return is_named and topics[0] not in topic(subject.replace(":", "")) and topic(subject) not in topics[0]
 
 
 # The forms of an attribution, such as "On 17 December 2026 at 16:37, Ada <ada@example.com> wrote:".
@@ -124,31 +126,36 @@ def find_attribution(lines: list[str], last: int, *, quoted: bool) -> tuple[int,
     if (opening := _find_short_opening(lines, last, quoted=quoted)) is not None:
         return opening, ""
     text = ""
-    found = None
+    attribution = None
     for first in range(last, max(-1, last - 6), -1):
         line = normalize_line(lines[first])
         if not line and text.startswith("<"):
             continue  # as Polymail writes it
         if not line.strip("-") or line[0] == ">" or (text and _ENDS_SENTENCE.search(line)):
             break
-        if found is not None and not _begins_with_date(line, text):
+        if attribution is not None and not _begins_with_date(line, text):
             break
         text = f"{line} {text}".strip()
         if text.count(">") > text.count("<"):
             continue  # wrapped within an address
         # Some phones do not start a new line for the attribution, so the sender's text may precede it.
-        start = max((each.start() for each in _ATTRIBUTION_START.finditer(line)), default=0)
-        whole = first == last or len(line) >= _MIN_WRAPPED_LENGTH or line.endswith(" <")
-        if whole and _is_attribution(text[start:] if line[:start].strip("- ") else text, quoted=quoted):
-            found = first, lines[first][: lines[first].rfind(line[start : start + 6])].rstrip("*- ") if start else ""
-    return found
+        start = max((match.start() for match in _ATTRIBUTION_START.finditer(line)), default=0)
+        may_start_here = first == last or len(line) >= _MIN_WRAPPED_LENGTH or line.endswith(" <")
+        if may_start_here and _is_attribution(text[start:] if line[:start].strip("- ") else text, quoted=quoted):
+            text_before = ""
+            if start:
+                # Normalizing has shifted the offsets, so search the original line for the attribution's beginning.
+                offset = lines[first].rfind(line[start : start + 6])
+                text_before = lines[first][:offset].rstrip("*- ")
+            attribution = first, text_before
+    return attribution
 
 
 def _find_short_opening(lines: list[str], last: int, quoted: bool) -> int | None:
     """Returns the first line of an attribution that ends at line ``last`` and is broken where no answer ends: before
     the address, or at the commas around the time. Such lines can be short, but hold only one date and a name."""
     above = range(last, max(-1, last - 4), -1)
-    first = next((at for at in above if _ATTRIBUTION_START.match(lines[at][:50])), last)
+    first = next((index for index in above if _ATTRIBUTION_START.match(lines[index][:50])), last)
     if first == last:
         return None
     texts = [normalize_line(line) for line in lines[first : last + 1]]
@@ -167,7 +174,7 @@ def _begins_with_date(line: str, rest: str) -> bool:
     lacks."""
     if not _YEAR.search(line) or _YEAR.search(rest):
         return False
-    ends = line[-1].isdigit() or len(line) + len(rest.split()[0]) > 70
+    ends = line[-1].isdigit() or len(line) + len(rest.split()[0]) > 70  # the next word did not fit
     return rest.startswith("<") or (ends and _ATTRIBUTION_START.match(line) is not None)
 
 
@@ -176,9 +183,9 @@ def _is_attribution(text: str, quoted: bool) -> bool:
     quote follows."""
     if _PERSONAL_WORDING.search(text):
         return False
-    wrote = WROTE.search(text) is not None
+    has_verb = WROTE.search(text) is not None
     if text.startswith("--") and text.endswith("--"):
-        return wrote  # Android's "---- Ada wrote ----", and Zoho's with a date
+        return has_verb  # Android's "---- Ada wrote ----", and Zoho's with a date
     if _OLD_GMAIL.fullmatch(text):
         return True
     name = _NAME_FIRST.match(text)
@@ -190,10 +197,13 @@ def _is_attribution(text: str, quoted: bool) -> bool:
     if not _DATE_FIRST.match(text):
         return quoted and QUOTING.match(text) is not None
     numbers = len(re.findall(r"\d+", re.sub(r"[^\s<(]+@\S+", "", text)))
-    dated = _YEAR.search(text) is not None
-    if not wrote:
-        return bool(dated and re.search(r"\d:\d\d|\.\d\d, \"", text) and _ENDS_WITH_MAILBOX.search(text))
-    return (quoted or numbers > 2) if "@" in text else numbers > 3 or (quoted and dated)
+    has_year = _YEAR.search(text) is not None
+    if not has_verb:
+        return bool(has_year and re.search(r"\d:\d\d|\.\d\d, \"", text) and _ENDS_WITH_MAILBOX.search(text))
+    if "@" in text:
+        return quoted or numbers > 2
+    # Without an address, it takes a date with a time (four numbers), or a year and a quote.
+    return numbers > 3 or (quoted and has_year)
 
 
 def normalize_line(line: str) -> str:

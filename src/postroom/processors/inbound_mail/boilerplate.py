@@ -173,6 +173,7 @@ _CONTINUATION = re.compile(rf"{_UNKNOWN_READER.pattern}|{_ADVICE}|(?:https?://)?
 def continues_block(above: str, line: str) -> bool:
     """Returns whether ``line`` belongs to the same block as the line above it: it continues a wrapped sentence, or
     begins the second half of a disclaimer, a warning or a scanner's notice."""
+    # Mail clients wrap at 70 to 80 columns, so a much shorter or longer line was not wrapped.
     is_wrapped = 55 < len(above) <= 100 and above[-1] not in ".!?:]" and not _OPENING.match(line[:100])
     return is_wrapped or _CONTINUATION.match(line[:200]) is not None
 

@@ -61,11 +61,11 @@ def record_bounce(report: MimePart, user: Any) -> str:
         return f"it does not report that a mail to {address} has failed"
     # Words within addresses and host names are no evidence. A failed DNS lookup of another host may concern our own
     # relay.
-    said, context = (_ADDRESS.sub("@", " ".join(text.lower().split())) for text in (reason, context))
+    masked_reason, context = (_ADDRESS.sub("@", " ".join(text.lower().split())) for text in (reason, context))
     context = re.sub(r"(?<!\S)\S+ ?\[\d+(?:\.\d+){3}\]", "", context)
     is_about_domain = {*_LOOKED_UP_HOST.findall(context)} <= {address.rpartition("@")[2]}
     reason = " ".join(reason.split())[:300]
-    if not _NO_SUCH_MAILBOX.search(said) or _OTHER_CAUSE.search(context) or not is_about_domain:
+    if not _NO_SUCH_MAILBOX.search(masked_reason) or _OTHER_CAUSE.search(context) or not is_about_domain:
         return f"a mail to {address} came back, which may work later: {reason}"
     Bounced.objects.update_or_create(address=address, defaults={"reason": reason, "at": timezone.now()})
     return f"{address} does not exist: {reason}"
@@ -76,18 +76,20 @@ def _find_failure(report: MimePart, address: str) -> tuple[str, str]:
     search for other causes. Both are "" if it reports no such failure."""
     parts = list(takewhile(lambda part: "rfc822" not in part.type, report.leaves()))
     text = next((part.text()[:20_000] for part in parts if part.type == "text/plain"), "")
-    notice, passage, is_ours = _QUOTED.sub("", _RETURNED_MAIL_START.split(text, maxsplit=1)[0]), "", False
+    notice = _QUOTED.sub("", _RETURNED_MAIL_START.split(text, maxsplit=1)[0])
+    passage = ""
+    is_ours = False
     for line in notice.splitlines(keepends=True):
-        if named := _ADDRESS.findall(line.lower()):
-            is_ours = address in named
+        if addresses := _ADDRESS.findall(line.lower()):
+            is_ours = address in addresses
         passage += line if is_ours else ""
     statuses = [part for part in parts if part.type.endswith("delivery-status")]  # RFC 3464 and RFC 6533
-    for fields in (read_headers(each) for part in statuses for each in part.content()[:100_000].split(b"\n\n")):
+    for fields in (read_headers(block) for part in statuses for block in part.content()[:100_000].split(b"\n\n")):
         # If the user forwards mail, the final recipient is unknown to us, and the user's address is the original one.
         recipients = _ADDRESS.findall(f"{fields['original-recipient']} {fields['final-recipient']}".lower())
         if address in recipients and fields.get("action", "").lower().startswith(("fail", "error")):
             reason = f"{fields.get('status', '')} {fields.get('diagnostic-code') or passage}"
             return reason, reason
     is_from_server = "x-failed-recipients" in report.headers or _MAILER_DAEMON.search(report.headers.get("from", ""))
-    context = [each for each in notice.lower().split("\n\n") if address in each or not _ADDRESS.search(each)]
+    context = [block for block in notice.lower().split("\n\n") if address in block or not _ADDRESS.search(block)]
     return (passage, " ".join([passage, *context])) if is_from_server and not statuses else ("", "")

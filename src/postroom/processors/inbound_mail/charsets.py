@@ -88,7 +88,8 @@ def _codec_name(charset: str) -> str:
     "unknown-8bit"."""
     label = charset.partition("*")[0].strip(" \t\n\"'").lower()  # RFC 2231 allows a language behind a "*"
     iso = _ISO_8859.fullmatch(label)
-    for name in (f"iso8859-{iso[1]}" if iso else _EXTRA_ALIASES.get(label, label), label.removeprefix("x-")):
+    alias = f"iso8859-{iso[1]}" if iso else _EXTRA_ALIASES.get(label, label)
+    for name in (alias, label.removeprefix("x-")):
         with suppress(LookupError, ValueError):
             codec = codecs.lookup(name).name
             b" ".decode(codec, "replace")  # raises for codecs that are not text encodings
@@ -102,9 +103,9 @@ def _decode_iso_2022_jp(content: bytes) -> str:
     first, *others = re.split(rb"\x1b(\$[@B]|\$\([A-Z]|\([A-Z])", content)
     text = [first]
     for escape, part in zip(others[::2], others[1::2], strict=True):
-        if escape in (b"$B", b"$@"):
+        if escape in (b"$B", b"$@"):  # two-byte characters follow
             part = re.sub(rb"[!-~]{2}", _to_shift_jis, part)
-        elif escape == b"(I":
+        elif escape == b"(I":  # half-width katakana follow
             part = bytes(byte | 0x80 if byte > 32 else byte for byte in part)
         text.append(part)
     return b"".join(text).decode("cp932", "replace")
@@ -119,9 +120,12 @@ def _decode_euc_jp(content: bytes) -> str:
 
 def _to_shift_jis(match: "re.Match[bytes]") -> bytes:
     """Returns the Shift JIS bytes of one matched character of ISO-2022-JP or EUC-JP."""
-    if match[0][0] == 0x8E:
+    if match[0][0] == 0x8E:  # the prefix of a half-width katakana, whose second byte is the same in Shift JIS
         return match[0][1:]
-    row, cell = match[0][0] & 0x7F, match[0][1] & 0x7F
+    row = match[0][0] & 0x7F
+    cell = match[0][1] & 0x7F
+    # Shift JIS packs two rows of the JIS X 0208 table into one lead byte. Lead bytes skip 0xA0 to 0xDF, and trail
+    # bytes skip 0x7F.
     lead = ((row - 0x21) >> 1) + 0x81
     trail = cell + 0x7E if row % 2 == 0 else cell + 0x1F + (cell >= 0x60)
     return bytes((lead if lead < 0xA0 else lead + 0x40, trail))

@@ -121,7 +121,8 @@ class _LineBuilder:
             return
         if self._marked_tag == "p" and _BLOCK_TAGS.fullmatch(name):  # </p> may be missing
             self._end_mark()
-        self._marked_depth += name == self._marked_tag
+        if name == self._marked_tag:
+            self._marked_depth += 1
         if (attributes and name not in ("a", "img")) or name == "signature":
             self._start_mark(name, attributes)
         if name == "br":
@@ -138,7 +139,8 @@ class _LineBuilder:
             self._line.append(" ")
         elif name == "a":
             self._link, self._link_text = unescape(attributes.get("href", "")), []
-        self._pre_depth += name == "pre"
+        if name == "pre":
+            self._pre_depth += 1
 
     def _start_mark(self, name: str, attributes: dict[str, str]) -> None:
         """Starts a marked section if the element's name or attributes identify a signature or an earlier mail. Marks
@@ -151,11 +153,9 @@ class _LineBuilder:
         is_old = is_header or _OLD_MAIL.search(marks)
         if name != "hr" and not self._marked_tag and (is_old or _SIGNATURE.search(f"{name} {marks}")):
             self.end_block()
-            self._marked_tag, self._marked_depth, self._mark = (
-                name,
-                1,
-                ElementMark.OLD_MAIL if is_old else ElementMark.SIGNATURE,
-            )
+            self._marked_tag = name
+            self._marked_depth = 1
+            self._mark = ElementMark.OLD_MAIL if is_old else ElementMark.SIGNATURE
 
     def _end_mark(self) -> None:
         self.end_block()
@@ -198,7 +198,9 @@ class _LineBuilder:
 
     def _end_link(self) -> None:
         """Appends the link's URL in parentheses, unless the link's text is empty or part of the URL."""
-        text, link, self._link = unescape("".join(self._link_text)).strip(), self._link, ""
+        text = unescape("".join(self._link_text)).strip()
+        link = self._link
+        self._link = ""
         if link.startswith(("http://", "https://")) and text and text.rstrip("/") not in link:
             self._line.append(f" ({link})")
 

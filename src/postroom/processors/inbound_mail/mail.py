@@ -101,7 +101,7 @@ def sender_address(headers: "Message[str, str]") -> str:
     lines = headers.get_all("from", [])
     match = _SENDER.fullmatch(lines[0]) if len(lines) == 1 else None
     address = str(match[match.lastindex or 0]).lower() if match else ""
-    return address if len(address) <= 254 else ""
+    return address if len(address) <= 254 else ""  # the longest address that SMTP allows
 
 
 def _clean_text(text: str) -> str:
@@ -130,21 +130,22 @@ class _PartReader:
         parts = part.parts
         if part.type == "multipart/alternative":
             # Gmail adds alternatives in formats that only it reads.
-            parts = [each for each in parts if not each.type.startswith(("text/x-", "text/vnd."))] or parts
-        texts = [each for each in map(self.lines, parts) if any(line.text for line in each[0])]
+            parts = [child for child in parts if not child.type.startswith(("text/x-", "text/vnd."))] or parts
+        texts = [(lines, is_html) for lines, is_html in map(self.lines, parts) if any(line.text for line in lines)]
         if part.type == "multipart/alternative" and texts:
             # HTML is preferred, because it shows where lines really end and what is quoted.
-            texts = [next((each for each in texts if each[1]), texts[0])]
+            html_texts = [(lines, is_html) for lines, is_html in texts if is_html]
+            texts = html_texts[:1] or texts[:1]
         return [line for lines, _ in texts for line in lines], any(is_html for _, is_html in texts)
 
     def _lines_of_leaf(self, part: MimePart) -> list[TextLine]:
         """Returns the lines of a text part. Any other part gives no lines, and is added to ``files`` unless it is a
         digital signature."""
-        is_attached = part.headers.get("content-disposition", "").lower().startswith("attachment") or _filename(
-            part, ""
-        )
+        disposition = part.headers.get("content-disposition", "").lower()
+        is_attached = disposition.startswith("attachment") or _filename(part, "")
         if part.type not in ("text/plain", "text/html") or is_attached:
-            self.files += [part] * (part.type not in _DIGITAL_SIGNATURE_TYPES)
+            if part.type not in _DIGITAL_SIGNATURE_TYPES:
+                self.files.append(part)
             return []
         text = part.text()
         if part.type == "text/html":
@@ -161,7 +162,9 @@ def _unflow(text: str, delete_space: bool) -> str:
     paragraph: list[str] = []
     for line in text.split("\n"):
         if line.startswith(">"):
-            lines += ["".join(paragraph)] * bool(paragraph) + [line]
+            if paragraph:
+                lines.append("".join(paragraph))
+            lines.append(line)
             paragraph = []
             continue
         line = line.removeprefix(" ")

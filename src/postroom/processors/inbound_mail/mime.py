@@ -97,7 +97,8 @@ def _parse(data: bytes, depth: int, numbers: Iterator[int], charset: str) -> Mim
             f"it has more than {MAX_PARTS} parts, or its parts are nested more than {MAX_DEPTH} levels deep"
         )
     if data.startswith(b"\n"):
-        head, body = b"", data[1:]
+        head = b""
+        body = data[1:]
     else:
         head, _, body = data.partition(b"\n\n")
     if len(head) > MAX_HEADERS_BYTES and depth == 0:
@@ -106,7 +107,9 @@ def _parse(data: bytes, depth: int, numbers: Iterator[int], charset: str) -> Mim
     part = MimePart(read_headers(head if depth == 0 else head[:MAX_PART_HEADERS_BYTES], charset), body)
     boundary = part.parameter("boundary") if part.headers.get_content_maintype() == "multipart" else ""
     if boundary:
-        part.parts = [_parse(each, depth + 1, numbers, charset) for each in _split_multipart(body, boundary.encode())]
+        part.parts = [
+            _parse(subpart, depth + 1, numbers, charset) for subpart in _split_multipart(body, boundary.encode())
+        ]
     return part
 
 
@@ -127,8 +130,8 @@ def read_headers(head: bytes, charset: str = "") -> "Message[str, str]":
 
 def _first_charset(data: bytes) -> str:
     """Returns the value of the first ``charset=`` in the data, or ""."""
-    found = _CHARSET.search(data)
-    return found[1].decode() if found else ""
+    match = _CHARSET.search(data)
+    return match[1].decode() if match else ""
 
 
 def _split_multipart(body: bytes, boundary: bytes) -> list[bytes]:
@@ -136,8 +139,8 @@ def _split_multipart(body: bytes, boundary: bytes) -> list[bytes]:
     line = rb"\n--" + re.escape(boundary) + rb"(--)?[ \t]*(?=\n|\Z)"
     pieces = re.split(line, b"\n" + body, maxsplit=MAX_PARTS + 1)  # enough to detect too many parts
     parts = []
-    for last, part in zip(pieces[1::2], pieces[2::2], strict=True):
-        if last:
+    for closing_dashes, part in zip(pieces[1::2], pieces[2::2], strict=True):
+        if closing_dashes:
             break
         parts.append(part[1:])
     return parts

@@ -43,17 +43,21 @@ def extract_new_text(lines: list[TextLine], subject: str, sender: str, *, is_rep
     written = _strip_quotes_and_signatures(
         [*lines[:start], TextLine(""), *lines[end:]], subject, sender, is_reply=is_reply
     )
-    said = [line.text for line in written if line.text]
+    own_texts = [line.text for line in written if line.text]
     last = next(filter(None, reversed(texts)), "")
-    announces_answers = ANSWERS_BELOW.search(" ".join(said)[:2000]) and (start < len(lines) or last.startswith(">"))
+    announces_answers = ANSWERS_BELOW.search(" ".join(own_texts)[:2000]) and (
+        start < len(lines) or last.startswith(">")
+    )
     if announces_answers or any(
         (tag := _AUTHOR_TAG.match(text)) and is_name_of(sender, tag[1]) for text in texts[start:end]
     ):
         return lines  # the answers are inside the earlier mail
-    greets = len(said) == 1 and GREETING.fullmatch(said[0][:60]) and re.search(",$| .*!$", said[0])
+    only_greets = (
+        len(own_texts) == 1 and GREETING.fullmatch(own_texts[0][:60]) and re.search(",$| .*!$", own_texts[0])
+    )
     # If the text still begins with an attribution, the end of that earlier mail is unknown.
-    is_cut_in_part = said and find_attribution(said, 0, quoted=False) == (0, "")
-    keeps_all = (not said or greets) if start < len(lines) else is_cut_in_part
+    is_cut_in_part = own_texts and find_attribution(own_texts, 0, quoted=False) == (0, "")
+    keeps_all = (not own_texts or only_greets) if start < len(lines) else is_cut_in_part
     return strip_additions(lines, sender) if keeps_all else written
 
 
@@ -82,32 +86,38 @@ def _find_earlier_mail(lines: list[TextLine], texts: list[str], subject: str) ->
     People also paste such mails on purpose. So one is not reported if the sender announces it, if it has another
     subject, or if it has none and a quote or a header block follows."""
     candidate = None
-    footer = max((at for at, text in enumerate(texts) if _UNSUBSCRIBE_FOOTER.match(text)), default=0)
+    footer = max((index for index, text in enumerate(texts) if _UNSUBSCRIBE_FOOTER.match(text)), default=0)
     skips = False  # whether the rest of this paragraph is skipped
     for number, text in enumerate(texts):
         skips = skips and text != ""
         if text.startswith(">") and not text.endswith(" >>>"):
-            candidate = candidate if number < footer else None
+            if number >= footer:
+                candidate = None
         elif not text or skips:
             continue
         elif is_forwarded_message(normalize_line(text)):
             return candidate or (number, len(lines))
         elif _starts_earlier_mail(lines, texts, number, subject):
-            first, skips = _include_separator(texts, number), True
+            first = _include_separator(texts, number)
+            skips = True
             rest = texts[number : number + 10]
             if not is_announced(texts, first) and not names_other_subject(rest, subject):
-                place = first, _end_of_earlier_mail(lines, number)
-                about = topic(subject) in topic("".join(rest).replace(":", ""))
-                if about or lines[number].mark is ElementMark.OLD_MAIL or not all(map(LABEL.match, rest[:3])):
-                    return place
-                candidate = candidate or place
+                span = first, _end_of_earlier_mail(lines, number)
+                has_same_topic = topic(subject) in topic("".join(rest).replace(":", ""))
+                if (
+                    has_same_topic
+                    or lines[number].mark is ElementMark.OLD_MAIL
+                    or not all(map(LABEL.match, rest[:3]))
+                ):
+                    return span
+                candidate = candidate or span
         elif not "".join(texts[number + 1 : number + 4]).startswith(">"):
-            found = find_attribution(texts, number, quoted=False)
-            if found and not found[1] and not is_announced(texts, found[0]):
-                place = _include_separator(texts, found[0]), _end_of_earlier_mail(lines, number)
+            attribution = find_attribution(texts, number, quoted=False)
+            if attribution and not attribution[1] and not is_announced(texts, attribution[0]):
+                span = _include_separator(texts, attribution[0]), _end_of_earlier_mail(lines, number)
                 if candidate or lines[number].mark is ElementMark.OLD_MAIL:
-                    return candidate or place  # two attributions show a thread
-                candidate = place
+                    return candidate or span  # two attributions show a thread
+                candidate = span
     return candidate or (len(lines), len(lines))
 
 
@@ -116,7 +126,7 @@ def _starts_earlier_mail(lines: list[TextLine], texts: list[str], number: int, s
     if is_original_message(normalize_line(texts[number])) or is_notes_header(texts, number):
         return True
     if is_header_block(texts, number, subject):
-        below = next((each for each in range(number, number + 14) if not any(texts[each : each + 1])), number)
+        below = next((index for index in range(number, number + 14) if not any(texts[index : index + 1])), number)
         # If another block follows the blank line, this one is the sender's own text, such as "Date: Monday".
         return not is_header_block(texts, below + 1, subject)
     # For an unknown language, the mail client's mark and three labeled lines must suffice.
@@ -132,19 +142,25 @@ def _include_separator(texts: list[str], number: int) -> int:
     and a title such as "Original Message" directly above it."""
     if number and _TITLE_BETWEEN_RULES.fullmatch(texts[number - 1]):
         number -= 1
-    above = (at for at in range(number - 1, -1, -1) if texts[at] and not HORIZONTAL_RULE.fullmatch(texts[at][:100]))
-    return next((at + 1 for at in above if normalize_line(texts[at]) != "Original Message"), 0)
+    above = (
+        index
+        for index in range(number - 1, -1, -1)
+        if texts[index] and not HORIZONTAL_RULE.fullmatch(texts[index][:100])
+    )
+    return next((index + 1 for index in above if normalize_line(texts[index]) != "Original Message"), 0)
 
 
 def _end_of_earlier_mail(lines: list[TextLine], start: int) -> int:
     """Returns the index after the earlier mail that begins at ``start``. It ends with the marked element that
     contains its text, or with the quote below its header, or else with the whole mail."""
     rest = range(start + 1 + any(WROTE.search(line.text) for line in lines[start + 1 : start + 2]), len(lines))
-    body = next((at for at in rest if lines[at].text and not LABEL.match(lines[at].text)), -1)
+    body = next((index for index in rest if lines[index].text and not LABEL.match(lines[index].text)), -1)
     if lines[body].mark is ElementMark.OLD_MAIL:
-        return next((at for at in rest if at > body > 0 and lines[at].mark is ElementMark.NONE), len(lines))
+        return next(
+            (index for index in rest if index > body > 0 and lines[index].mark is ElementMark.NONE), len(lines)
+        )
     if lines[body].text.startswith("> "):
-        return next((at for at in rest if at > body and lines[at].text[:1] not in ("", ">")), len(lines))
+        return next((index for index in rest if index > body and lines[index].text[:1] not in ("", ">")), len(lines))
     return len(lines)
 
 
@@ -153,7 +169,7 @@ def _strip_quotes_and_signatures(lines: list[TextLine], subject: str, sender: st
     attributions. Quotes that the sender has typed or announced are kept."""
     runs = [list(run) for _, run in groupby(lines, lambda line: line.text.startswith(">") and line.mark)]
     parts: list[list[TextLine]] = [[]]  # the text between the removed quotes
-    shown = None  # the mark of the last quote that was removed
+    removed_mark = None  # the mark of the last quote that was removed
     is_top_posted = False
     for number, run in enumerate(runs):
         part = parts[-1]
@@ -165,30 +181,35 @@ def _strip_quotes_and_signatures(lines: list[TextLine], subject: str, sender: st
             continue
         above = [line.text for line in part[-12:]]
         quoted = [line.text.lstrip("> ") for line in run]
-        last = max((at for at, text in enumerate(above) if text), default=None)
-        if last is not None and (found := find_attribution(above[: last + 1], last, quoted=True)):
-            part[found[0] - len(above) :] = [TextLine(found[1])]
+        last = max((index for index, text in enumerate(above) if text), default=None)
+        if last is not None and (attribution := find_attribution(above[: last + 1], last, quoted=True)):
+            first_line, text_before = attribution
+            part[first_line - len(above) :] = [TextLine(text_before)]
         elif is_announced(above, len(above)):
             part += run
             continue
-        elif shown is not run[0].mark and (own := _find_quoted_attribution(quoted, subject)) is not None:
-            part += run[:own] if any(quoted[:own]) else []
-        elif not (above or shown) or not _is_quote(run, runs[number + 1 : number + 4], shown):
+        elif (
+            removed_mark is not run[0].mark and (quote_start := _find_quoted_attribution(quoted, subject)) is not None
+        ):
+            if any(quoted[:quote_start]):
+                part += run[:quote_start]
+        elif not (above or removed_mark) or not _is_quote(run, runs[number + 1 : number + 4], removed_mark):
             part += run
             continue
-        if shown is None:
+        if removed_mark is None:
             top = [line.text for line in part]
             is_top_posted = not is_only_greeting(top) and not ANSWERS_BELOW.search(" ".join(top)[:2000])
-        shown = run[0].mark
+        removed_mark = run[0].mark
         parts.append([])
     has_written = any(not is_only_greeting([line.text for line in part]) for part in parts[:-1])
     parts = [
         strip_additions(part, sender, is_top=part is parts[0], is_below_reply=has_written and part is parts[-1])
         for part in parts
     ]
-    written = [
-        line for part in parts if (own_part := strip_signature(part, sender)) for line in (*own_part, TextLine(""))
-    ]
+    written: list[TextLine] = []
+    for part in parts:
+        if own_part := strip_signature(part, sender):
+            written += [*own_part, TextLine("")]
     rest = [line for part in parts for line in part if line.text]
     is_signature = len(rest) > 2 or any(is_name_of(sender, line.text) for line in rest)
     return written if written or is_signature else rest
@@ -202,6 +223,7 @@ def _is_wrapped_quote(above: TextLine, run: list[TextLine], below: TextLine) -> 
     texts = [above.text, *(line.text for line in run)]
     if above.mark is not ElementMark.NONE or below.text.lstrip("> ")[:1].islower():
         return False
+    # A line is full if it fits in 80 columns, and the next word would have passed column 72.
     return texts[-1].endswith((".", "!", "?", '"', "”")) and all(
         len(full) <= 80
         and rest[:1].islower()
@@ -211,36 +233,43 @@ def _is_wrapped_quote(above: TextLine, run: list[TextLine], below: TextLine) -> 
     )
 
 
-def _is_quote(run: list[TextLine], following: list[list[TextLine]], shown: ElementMark | None) -> bool:
+def _is_quote(run: list[TextLine], following: list[list[TextLine]], removed_mark: ElementMark | None) -> bool:
     """Returns whether a run of lines without an attribution continues a removed quote, or is a blockquote that ends
-    the mail. ``shown`` is the mark of the last removed quote."""
+    the mail. ``removed_mark`` is the mark of the last removed quote."""
     if run[0].mark is ElementMark.QUOTE:
-        return shown is ElementMark.QUOTE or not any(line.text for each in following for line in each)
-    return shown is run[0].mark and not _LITERAL_GREATER_THAN.match(run[0].text)
+        return removed_mark is ElementMark.QUOTE or not any(
+            line.text for later_run in following for line in later_run
+        )
+    return removed_mark is run[0].mark and not _LITERAL_GREATER_THAN.match(run[0].text)
 
 
 def _find_quoted_attribution(quoted: list[str], subject: str) -> int | None:
     """Returns the index of the attribution or header block within quoted lines, or None if there is none. Apple Mail
     and others quote the line "On … wrote:" too."""
     for number, text in enumerate(quoted):
-        if text and (found := find_attribution(quoted, number, quoted=True)) and not found[1]:
-            return found[0]
+        if text and (attribution := find_attribution(quoted, number, quoted=True)) and not attribution[1]:
+            return attribution[0]
         if text and (is_header_block(quoted, number, subject) or is_original_message(text)):
             return number
     return None
 
 
-def _find_forwarded_mail(texts: list[str], old: int, is_reply: bool) -> int | None:
+def _find_forwarded_mail(texts: list[str], earlier_start: int, is_reply: bool) -> int | None:
     """Returns the index at which a forwarded mail begins, or None if there is none outside the mail being answered.
-    ``old`` is the start of the unquoted earlier mail."""
-    first = next((at for at, text in enumerate(texts[:old]) if text.startswith(">") and text.strip("> ")), old)
+    ``earlier_start`` is the start of the unquoted earlier mail."""
+    first = next(
+        (index for index, text in enumerate(texts[:earlier_start]) if text.startswith(">") and text.strip("> ")),
+        earlier_start,
+    )
     text = normalize_line("".join(texts[first : first + 1]).lstrip("> "))
-    if is_forwarded_message(text) or (not is_reply and first < old and LABEL.match(text) and "@" in text):
-        above = max((at for at in range(first) if texts[at]), default=None)
+    if is_forwarded_message(text) or (not is_reply and first < earlier_start and LABEL.match(text) and "@" in text):
+        above = max((index for index in range(first) if texts[index]), default=None)
         if above is None or not find_attribution(texts, above, quoted=True):
             return first
-    is_forwarded = old < len(texts) and (not is_reply or is_forwarded_message(normalize_line(texts[old])))
-    return old if is_forwarded else None
+    is_forwarded = earlier_start < len(texts) and (
+        not is_reply or is_forwarded_message(normalize_line(texts[earlier_start]))
+    )
+    return earlier_start if is_forwarded else None
 
 
 def _unquote(lines: list[TextLine]) -> list[TextLine]:

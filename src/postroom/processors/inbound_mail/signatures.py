@@ -84,7 +84,8 @@ def strip_signature(lines: list[TextLine], sender: str) -> list[TextLine]:
     if tail and not _can_end_signature([texts[number] for number in tail], sender):
         return lines
     for place, number in enumerate(tail):
-        text, below = texts[number], [texts[each] for each in tail[place + 1 :]]
+        text = texts[number]
+        below = [texts[index] for index in tail[place + 1 :]]
         if is_announced(texts, number):
             break
         has_contact = any(map(_CONTACT.search, below))
@@ -92,10 +93,10 @@ def strip_signature(lines: list[TextLine], sender: str) -> list[TextLine]:
             if texts.count(text) == 1 and _is_signature_below_rule(texts[number - 1 : number], text, below, sender):
                 return strip_trailing_blanks(lines[:number])
         elif lines[number].mark is ElementMark.SIGNATURE:
-            is_name = " " in text and text.istitle() and not any(is_name_of(sender, each) for each in below)
+            is_name = " " in text and text.istitle() and not any(is_name_of(sender, later) for later in below)
             if is_name_of(sender, text) or (has_contact and is_name):
                 return strip_trailing_blanks(lines[:number])
-        elif has_contact and _is_sign_off(text, [texts[each] for each in written if each < number], sender):
+        elif has_contact and _is_sign_off(text, [texts[index] for index in written if index < number], sender):
             return lines[: number + 1]
     return lines
 
@@ -110,9 +111,9 @@ def _is_signature_line(text: str, sender: str) -> bool:
     if _SENTENCE.search(_ABBREVIATION.sub("", text)) or not any(map(str.isalnum, text)):
         return False
     words = [word for word in _PARTICLES.sub("", text).replace(",", " ").split() if word.isalpha()]
-    small = sum(not word[0].isupper() and not _CONTACT.fullmatch(word) for word in words)
+    lowercase_words = sum(not word[0].isupper() and not _CONTACT.fullmatch(word) for word in words)
     is_short = len(text.split()) <= (2 if _CONTACT.search(text) or text.upper() == text else 1)
-    return 4 * small <= len(words) or (is_short and (len(text) < 16 or small < 2))
+    return 4 * lowercase_words <= len(words) or (is_short and (len(text) < 16 or lowercase_words < 2))
 
 
 def _is_only_closing(text: str) -> bool:
@@ -134,7 +135,10 @@ def _can_end_signature(tail: list[str], sender: str) -> bool:
         or _CLOSING.fullmatch(tail[-2:][0])
     ):
         return True
-    return bool(re.search(r"\d.* | .*\d|, ", text)) if re.search(r"[@\d]", "".join(tail)) else len(tail) > 1
+    if re.search(r"[@\d]", "".join(tail)):
+        # Below contact details, the line must resemble a postal address: words with a number, or with a comma.
+        return bool(re.search(r"\d.* | .*\d|, ", text))
+    return len(tail) > 1
 
 
 def _is_signature_below_rule(above: list[str], rule: str, below: list[str], sender: str) -> bool:
@@ -166,8 +170,8 @@ def is_only_greeting(texts: list[str]) -> bool:
 
 def _is_somebody_else(name: str, sender: str) -> bool:
     """Returns whether the From header ``sender`` has a full name that shares no word with ``name``."""
-    known = set(re.findall(r"\w{2,}", sender.rpartition("<")[0].lower()))
-    return len(known) > 1 and known.isdisjoint(re.findall(r"\w+", name.lower()))
+    sender_words = set(re.findall(r"\w{2,}", sender.rpartition("<")[0].lower()))
+    return len(sender_words) > 1 and sender_words.isdisjoint(re.findall(r"\w+", name.lower()))
 
 
 def is_name_of(sender: str, line: str) -> bool:

@@ -81,7 +81,8 @@ def _count_reply(recipient: str) -> int:
 def receive(event: ParsedMail) -> None:
     """Calls the function that INBOUND_MAIL names for the target's model, with the object and the mail. Drops the mail
     if the object no longer exists."""
-    target, mail = event.target, event.mail
+    target = event.target
+    mail = event.mail
     model = apps.get_model(target.model)
     row = model._default_manager.filter(pk=target.key).first()
     if row is None:
@@ -118,12 +119,12 @@ def may_be_forged(headers: "Message[str, str]") -> bool:
 
     If ``INBOUND_MAIL_AUTHSERV_ID`` names your mail server, only its headers count, and the mail is also suspect
     unless they report "pass", "bestguesspass" or "none"."""
-    ours = getattr(settings, "INBOUND_MAIL_AUTHSERV_ID", None)
+    trusted_server = getattr(settings, "INBOUND_MAIL_AUTHSERV_ID", None)
     results: set[str] = set()
     for result in headers.get_all("authentication-results", []):
         server = re.split(r"[\s;]", result, maxsplit=1)[0]
-        if ours is None or server.lower() == ours.lower():
+        if trusted_server is None or server.lower() == trusted_server.lower():
             # A search, not a parser: the sender controls part of the text, and could use it to hide the result from a
             # parser.
             results.update(re.findall(r"\bdmarc\s*=\s*([a-z]+)", result.lower()))
-    return "fail" in results or (ours is not None and results.isdisjoint({"pass", "bestguesspass", "none"}))
+    return "fail" in results or (trusted_server is not None and results.isdisjoint({"pass", "bestguesspass", "none"}))

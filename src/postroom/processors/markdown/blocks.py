@@ -19,6 +19,8 @@ _EMPTY_HEADING = re.compile(r"#+[\s#]*")
 
 def install_block_rules(markdown: MarkdownIt) -> None:
     """Replaces the parser's block rules with those of this module, and disables setext headings."""
+    # A rule's "alt" lists the blocks that it can interrupt. To ask whether it does, the parser calls the rule with
+    # ``silent``, and the rule then produces no tokens.
     ends = ["paragraph", "reference", "blockquote"]
     rules = markdown.block.ruler
     rules.at("table", _table, {"alt": ["paragraph", "reference"]})
@@ -42,8 +44,10 @@ def _ends_container(state: StateBlock, start: int, end: int, silent: bool) -> bo
 def _fence(state: StateBlock, start: int, end: int, silent: bool) -> bool:
     """Parses a fenced code block. Text after the opening fence is code too, unless it names a language, and so is
     text before the closing fence on the same line. An unclosed fence without code stays text."""
-    if silent or not fence(state, start, end, False):
-        return silent and fence(state, start, end, True)
+    if silent:
+        return fence(state, start, end, True)
+    if not fence(state, start, end, False):
+        return False
     token = state.tokens[-1]
     closed = state.line > start + 1 and _line_text(state, state.line - 1).startswith(token.markup)
     if not closed and not token.content.strip() and (not token.info.strip() or _is_language(token.info.strip())):
@@ -119,8 +123,8 @@ def _table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
     The extra cells of a long row would disappear. Short rows are padded, so a short text could produce 65,000
     cells."""
     columns = _count_cells(_line_text(state, start))
-    refused = state.env.get("no_table_before", 0)
-    if start < refused or columns * (end - start) > MAX_CELLS or not table(state, start, end, True):
+    first_allowed_line = state.env.get("no_table_before", 0)
+    if start < first_allowed_line or columns * (end - start) > MAX_CELLS or not table(state, start, end, True):
         return False
     for line in range(start + 2, end):
         if state.isEmpty(line):

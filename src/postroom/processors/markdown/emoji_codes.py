@@ -19,20 +19,23 @@ def with_emoji(text: str) -> str:
 def _replace_in_word(word: str) -> str:
     """Replaces the emoji codes in a text without whitespace, except those that are part of a technical notation."""
     runs: list[tuple[int, int]] = []  # of codes that touch each other
-    for found in _CANDIDATE.finditer(word):
-        start, end = found.span(1)
-        if found[1] in _CODES and (not runs or start >= runs[-1][1]):
-            runs.append((runs.pop()[0] if runs and runs[-1][1] == start else start, end))
-    pieces, done = [], 0
+    for match in _CANDIDATE.finditer(word):
+        start, end = match.span(1)
+        if match[1] in _CODES and (not runs or start >= runs[-1][1]):
+            if runs and runs[-1][1] == start:
+                start, _ = runs.pop()  # this code extends the previous run
+            runs.append((start, end))
+    pieces = []
+    copied_up_to = 0
     for number, (start, end) in enumerate(runs):
-        last = runs[number - 1][1] if number else 0
-        following = runs[number + 1][0] if number + 1 < len(runs) else len(word)
-        before = _BEFORE.search(word, max(last, start - _CONTEXT), start)
-        after = _AFTER.match(word, end, min(following, end + _CONTEXT))
+        previous_end = runs[number - 1][1] if number else 0
+        next_start = runs[number + 1][0] if number + 1 < len(runs) else len(word)
+        before = _BEFORE.search(word, max(previous_end, start - _CONTEXT), start)
+        after = _AFTER.match(word, end, min(next_start, end + _CONTEXT))
         if before and after and not _is_technical(before[0], word[start + 1 : end - 1], after[0]):
-            pieces += [word[done:start], emojize(word[start:end], language="alias")]
-            done = end
-    return "".join([*pieces, word[done:]])
+            pieces += [word[copied_up_to:start], emojize(word[start:end], language="alias")]
+            copied_up_to = end
+    return "".join([*pieces, word[copied_up_to:]])
 
 
 def _is_technical(before: str, name: str, after: str) -> bool:

@@ -7,7 +7,7 @@ import re
 from markdown_it import MarkdownIt
 from markdown_it.rules_inline import StateInline, emphasis, escape, newline
 
-_DUNDER_NAMES = {name.strip("_") for each in vars(builtins).values() for name in dir(each) if name.startswith("__")}
+_DUNDER_NAMES = {name.strip("_") for value in vars(builtins).values() for name in dir(value) if name.startswith("__")}
 """The names of Python's special attributes, such as ``init`` for ``__init__``."""
 
 _LITERAL = re.compile(
@@ -46,12 +46,12 @@ def install_inline_rules(markdown: MarkdownIt) -> None:
 
 def _literal(state: StateInline, silent: bool) -> bool:
     """Consumes text that matches ``_LITERAL`` as plain text, so that it starts no emphasis or link."""
-    found = _LITERAL.match(state.src, state.pos, state.posMax)
-    if found is None:
+    match = _LITERAL.match(state.src, state.pos, state.posMax)
+    if match is None:
         return False
     if not silent:
-        state.append_pending(found[0])
-    state.pos = found.end()
+        state.append_pending(match[0])
+    state.pos = match.end()
     return True
 
 
@@ -64,10 +64,10 @@ def _escape(state: StateInline, silent: bool) -> bool:
     if state.src[start] != "\\" or not sign or sign.isalnum() or sign.isspace():
         return False
     escaped: set[str] = state.env.setdefault("escaped", set())  # closing markers whose opening one was escaped
-    found = _ESCAPE.match(state.src, start)
-    end = {"[": "]"}.get(sign, sign)
-    if found and (not found[1] or state.src.find(end, start + 2) > 0):
-        escaped.add(end)
+    match = _ESCAPE.match(state.src, start)
+    closing_sign = {"[": "]"}.get(sign, sign)
+    if match and (not match[1] or state.src.find(closing_sign, start + 2) > 0):
+        escaped.add(closing_sign)
     elif sign not in escaped and not (sign in ".)" and _ESCAPED_NUMBER.search(state.src, max(0, start - 10), start)):
         if not silent:
             state.append_pending(f"\\{sign}")
@@ -81,10 +81,12 @@ def _emphasis(state: StateInline, silent: bool) -> bool:
     opening one.
 
     Asterisks next to Chinese, Japanese or Korean text need no spaces around them, as in ``**「…」**``."""
-    start, count = state.pos, len(state.delimiters)
+    start = state.pos
+    count = len(state.delimiters)
     if not emphasis.tokenize(state, silent):
         return False
-    before, after = state.src[max(0, start - 1) : start], state.src[state.pos : state.pos + 1]
+    before = state.src[max(0, start - 1) : start]
+    after = state.src[state.pos : state.pos + 1]
     for delimiter in state.delimiters[count:]:
         delimiter.open &= before not in _CLOSING and after not in _ENDING
         delimiter.close &= before not in _OPENING

@@ -60,7 +60,8 @@ def _inline_text(children: Iterable[Token]) -> str:
     """Returns inline tokens as plain text. Emphasis markers are dropped, except inside a word."""
     tokens = list(children)
     parts: list[str] = []
-    address, begun = "", 0
+    address = ""
+    link_start = 0
     marks: list[int] = []  # where emphasis began
     for index, token in enumerate(tokens):
         match token.type:
@@ -68,21 +69,21 @@ def _inline_text(children: Iterable[Token]) -> str:
                 parts.append("\n")
             case "link_open":
                 address = "" if token.markup == "autolink" else str(token.attrs["href"])
-                begun = len(parts)
+                link_start = len(parts)
             case "link_close":
-                if address and address != "".join(parts[begun:]):
+                if address and address != "".join(parts[link_start:]):
                     parts.append(f" ({address})")
             case "em_open" | "strong_open":
                 marks.append(len(parts))
                 parts.append("")
             case "em_close" | "strong_close":
-                begin = marks.pop()
-                neighbours = (parts[begin - 1][-1:] if begin else "") + (
-                    tokens[index + 1].content[:1] if index + 1 < len(tokens) else ""
-                )
+                emphasis_start = marks.pop()
+                before = parts[emphasis_start - 1][-1:] if emphasis_start else ""
+                after = tokens[index + 1].content[:1] if index + 1 < len(tokens) else ""
                 # Inside a word the markers may be literal, as in a*b*c. Chinese has no spaces between words.
-                parts[begin] = token.markup if any(each.isalnum() and each < "\u2e80" for each in neighbours) else ""
-                parts.append(parts[begin])
+                is_in_word = any(character.isalnum() and character < "\u2e80" for character in before + after)
+                parts[emphasis_start] = token.markup if is_in_word else ""
+                parts.append(parts[emphasis_start])
             case "s_open" | "s_close":
                 parts.append(token.markup)  # without the marker, struck-out text would read as valid
             case "image":

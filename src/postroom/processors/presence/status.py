@@ -56,8 +56,8 @@ def announce(came: set[str], left: set[str]) -> None:
     for audience, users in _audiences_function()(sorted(came | left)).items():
         names = sorted(str(user) for user in users)
         for start in range(0, len(names), MAX_USERS_PER_EVENT):
-            some = names[start : start + MAX_USERS_PER_EVENT]
-            online, offline = ([name for name in some if name in group] for group in (came, left))
+            batch = names[start : start + MAX_USERS_PER_EVENT]
+            online, offline = ([name for name in batch if name in group] for group in (came, left))
             send_event({"type": "presence", "online": online, "offline": offline}, to=audience)
 
 

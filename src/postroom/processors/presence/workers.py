@@ -15,17 +15,17 @@ def note_changes(event: Changes) -> None:
     repeated event changes nothing."""
     with transaction.atomic():
         now = current_event().published  # not the current time: the report may have waited in the queue
-        old = Connected.objects.filter(seen__lt=now - OFFLINE_AFTER)
-        changed = {*event.came, *event.left, *old.values_list("user", flat=True)}
+        stale = Connected.objects.filter(seen__lt=now - OFFLINE_AFTER)
+        changed = {*event.came, *event.left, *stale.values_list("user", flat=True)}
         before = _connected(changed)
-        old.delete()
+        stale.delete()
         Connected.objects.filter(server=event.server, user__in=[*event.came, *event.left]).delete()
         Connected.objects.bulk_create(
             [Connected(server=event.server, user=user, seen=now) for user in event.came], ignore_conflicts=True
         )
         after = _connected(changed)
-        unseen = hidden(changed)
-        announce(after - before - unseen, before - after - unseen)
+        hidden_users = hidden(changed)
+        announce(after - before - hidden_users, before - after - hidden_users)
 
 
 def _connected(users: set[str]) -> set[str]:

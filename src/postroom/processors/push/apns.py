@@ -58,14 +58,16 @@ class APNs:
         the device is offline. Raises Gone, Refused, Bury, and what ``PushClient.post`` raises."""
         url = f"https://{HOSTS[device.kind]}/3/device/{device.address}"
         body = json.dumps(payload(push), ensure_ascii=False).encode()
-        fixed = {"apns-topic": self._topic, **headers(push, lifetime)}
+        push_headers = {"apns-topic": self._topic, **headers(push, lifetime)}
         token = self._current_token()
-        answer = await self._client.post(url, {"authorization": f"bearer {token}", **fixed}, body, device.pk)
+        answer = await self._client.post(url, {"authorization": f"bearer {token}", **push_headers}, body, device.pk)
         if answer.json.get("reason") == "ExpiredProviderToken":
             if token == self._token:  # else another request has renewed it
                 self._signed = 0.0
             token = self._current_token()
-            answer = await self._client.post(url, {"authorization": f"bearer {token}", **fixed}, body, device.pk)
+            answer = await self._client.post(
+                url, {"authorization": f"bearer {token}", **push_headers}, body, device.pk
+            )
         if answer.status == 410 or answer.json.get("reason") == "BadDeviceToken":
             since = answer.json.get("timestamp")  # in milliseconds
             raise Gone(time.time() if since is None else since / 1000, str(answer))
@@ -99,9 +101,9 @@ def headers(push: DevicePush, lifetime: int) -> dict[str, str]:
 def payload(push: DevicePush) -> dict[str, Any]:
     """Returns the APNs payload. A withdrawal is a background notification, because only the app itself can remove a
     notification."""
-    shown = push.notification
-    if shown is None:
+    notification = push.notification
+    if notification is None:
         return {"aps": {"content-available": 1}, "withdraw": push.id}
-    badge = {} if shown.badge is None else {"badge": shown.badge}
-    aps = {"alert": {"title": shown.title, "body": shown.body}, "sound": "default", **badge}
-    return {**shown.data, "aps": aps, "url": shown.url}
+    badge = {} if notification.badge is None else {"badge": notification.badge}
+    aps = {"alert": {"title": notification.title, "body": notification.body}, "sound": "default", **badge}
+    return {**notification.data, "aps": aps, "url": notification.url}

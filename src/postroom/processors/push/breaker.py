@@ -34,8 +34,8 @@ class Breaker:
     @asynccontextmanager
     async def admit(self, host: str, device: int | None) -> AsyncIterator[None]:
         """Surrounds a request and the recording of its result. Raises Later if the service is paused."""
-        if 0 < (left := self.paused_until - time.time()) <= MAX_PAUSE_WAIT:
-            await asyncio.sleep(left + 0.01)  # the event loop has another clock
+        if 0 < (seconds_left := self.paused_until - time.time()) <= MAX_PAUSE_WAIT:
+            await asyncio.sleep(seconds_left + 0.01)  # the event loop has another clock
         if self._probe is not None:
             await self._probe.wait()
         if self.paused_until > time.time():

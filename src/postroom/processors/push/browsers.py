@@ -31,12 +31,18 @@ class Browsers:
         """Encrypts a notification and sends it to the browser's push service, which stores it for ``lifetime``
         seconds if the browser is offline. Raises Gone, Refused, Bury, and what ``PushClient.post`` raises."""
         assert push.notification is not None
-        shown = push.notification
-        content = {"title": shown.title, "body": shown.body, "url": shown.url, "tag": shown.tag, "sent": push.sent}
-        if shown.badge is not None:
-            content["badge"] = shown.badge
-        if shown.data:
-            content["data"] = shown.data
+        notification = push.notification
+        content = {
+            "title": notification.title,
+            "body": notification.body,
+            "url": notification.url,
+            "tag": notification.tag,
+            "sent": push.sent,
+        }
+        if notification.badge is not None:
+            content["badge"] = notification.badge
+        if notification.data:
+            content["data"] = notification.data
         started = time.time()
         signature = authorization(device.address, device.server_key)
         if signature is None:
@@ -70,10 +76,11 @@ def encrypt(content: bytes, receiver: bytes, auth: bytes) -> bytes:
     subscription's public key and authentication secret. Raises ValueError if ``receiver`` is not a public key."""
     salt = os.urandom(16)
     sender = ec.generate_private_key(ec.SECP256R1())
-    ours = public_key_bytes(sender)
-    shared = sender.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), receiver))
-    secret = HKDF(SHA256(), 32, auth, b"WebPush: info\0" + receiver + ours).derive(shared)
+    sender_key = public_key_bytes(sender)
+    shared_secret = sender.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), receiver))
+    secret = HKDF(SHA256(), 32, auth, b"WebPush: info\0" + receiver + sender_key).derive(shared_secret)
     key = HKDF(SHA256(), 16, salt, b"Content-Encoding: aes128gcm\0").derive(secret)
     nonce = HKDF(SHA256(), 12, salt, b"Content-Encoding: nonce\0").derive(secret)
-    header = salt + (4096).to_bytes(4) + bytes([len(ours)]) + ours
+    # RFC 8188: the header has the salt, the record size and our key. The byte 2 ends the last record.
+    header = salt + (4096).to_bytes(4) + bytes([len(sender_key)]) + sender_key
     return header + AESGCM(key).encrypt(nonce, content + b"\x02", None)

@@ -89,15 +89,15 @@ class PushClient:
             if not is_rate_limited and answer.status < 500:
                 breaker.record_success(device)
                 return answer
-            after = _retry_after(answer.headers.get("retry-after", ""))
+            retry_after = _retry_after(answer.headers.get("retry-after", ""))
             reason = answer.json.get("reason")
             if reason != "TooManyRequests":  # that is Apple's limit for one device
-                breaker.record_failure(None if reason == "TooManyProviderTokenUpdates" else device, after)
-        if after is None and is_rate_limited:
-            after = RATE_LIMIT_DELAY
-        if after:
+                breaker.record_failure(None if reason == "TooManyProviderTokenUpdates" else device, retry_after)
+        if retry_after is None and is_rate_limited:
+            retry_after = RATE_LIMIT_DELAY
+        if retry_after:
             # The jitter spreads the retries of many devices.
-            raise Retry(f"{host} answered {answer}", after=min(after, MAX_DELAY) * random.uniform(1, 1.2))
+            raise Retry(f"{host} answered {answer}", after=min(retry_after, MAX_DELAY) * random.uniform(1, 1.2))
         raise Later(f"{host} answered {answer}")
 
     async def _request(
@@ -114,8 +114,10 @@ class PushClient:
             if is_first and isinstance(error, _DISCONNECT_ERRORS):  # services close connections that were idle
                 return await self._request(url, headers, body, is_first=False)
             raise
-        given = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers}
-        return ServiceResponse(response.status, given, response.content)
+        response_headers = {
+            name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers
+        }
+        return ServiceResponse(response.status, response_headers, response.content)
 
 
 _DISCONNECT_ERRORS = (httpcore2.ReadError, httpcore2.WriteError, httpcore2.ProtocolError)
@@ -131,10 +133,10 @@ def _new_pool() -> httpcore2.AsyncConnectionPool:
 
 def _proxy() -> httpcore2.Proxy | None:
     """Returns the HTTPS proxy that the environment names, or None."""
-    given = getproxies().get("https")
-    if not given:
+    url = getproxies().get("https")
+    if not url:
         return None
-    parts = urlsplit(given)
+    parts = urlsplit(url)
     auth = (parts.username, parts.password or "") if parts.username else None
     return httpcore2.Proxy(f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}", auth=auth)
 

@@ -38,7 +38,8 @@ def register_browser(user: Any, subscription: Mapping[str, Any]) -> None:
 
     Raises ValueError if that is malformed, or if its push service is not in the setting PUSH_BROWSER_SERVICES. Raises
     PermissionDenied if the endpoint is already registered with other keys, which means that it was stolen."""
-    endpoint, keys = subscription.get("endpoint"), subscription.get("keys")
+    endpoint = subscription.get("endpoint")
+    keys = subscription.get("keys")
     if not isinstance(endpoint, str) or not isinstance(keys, dict) or len(endpoint) > 2000:
         raise ValueError("a subscription has an endpoint and keys")
     check_endpoint(endpoint)
@@ -102,8 +103,10 @@ def check_endpoint(endpoint: str) -> None:
     host = parts.netloc
     services = getattr(settings, "PUSH_BROWSER_SERVICES", DEFAULT_BROWSER_SERVICES)
     is_name = re.fullmatch(r"[a-z0-9.-]+", host)  # no port, no password, and no IP address in brackets
-    known = is_name and any(host == each or (each.startswith(".") and host.endswith(each)) for each in services)
-    if parts.scheme != "https" or not known or not endpoint.isascii() or not endpoint.isprintable():
+    is_known = is_name and any(
+        host == service or (service.startswith(".") and host.endswith(service)) for service in services
+    )
+    if parts.scheme != "https" or not is_known or not endpoint.isascii() or not endpoint.isprintable():
         raise ValueError(f"{parts.scheme}://{host[:100]} is not a known push service: see PUSH_BROWSER_SERVICES")
 
 
@@ -114,13 +117,13 @@ def deliverable_devices(keys: Iterable[int]) -> dict[int, Device]:
     has ended."""
     devices = Device.objects.in_bulk(list(keys))
     owners = {device.user for device in devices.values()}
-    off = set(SwitchedOff.objects.filter(user__in=owners).values_list("user", flat=True))
-    users = find_users(owners - off)
+    switched_off = set(SwitchedOff.objects.filter(user__in=owners).values_list("user", flat=True))
+    users = find_users(owners - switched_off)
     ended = ended_logins(device.digest for device in devices.values() if device.kind == Kind.BROWSER)
 
     def is_deliverable(device: Device) -> bool:
         user = users.get(device.user)
-        if device.user in off:
+        if device.user in switched_off:
             return False
         if user is not None and not user.is_active:
             reason = "the user is inactive"
@@ -156,15 +159,16 @@ def _register(user: Any, kind: Kind, address: str, auth: str = "", **keys: str) 
     PermissionDenied if the device is registered with another ``auth``.
 
     A device belongs to the user who registered it last, because several people may share a phone."""
-    name, now = id_of(user), time.time()
-    fresh = {"user": name, "kind": kind, "address": address, "registered": now, **keys}
+    user_id = id_of(user)
+    now = time.time()
+    fields = {"user": user_id, "kind": kind, "address": address, "registered": now, **keys}
     with transaction.atomic():
         rows = Device.objects.select_for_update()
-        device, is_new = rows.get_or_create(digest=address_digest(address), defaults={**fresh, "auth": auth})
+        device, is_new = rows.get_or_create(digest=address_digest(address), defaults={**fields, "auth": auth})
         if not is_new:
             # ``auth`` is a secret that only the browser and this server know.
             if not constant_time_compare(device.auth, auth):
                 raise PermissionDenied("this browser is registered with other keys")
-            rows.filter(pk=device.pk).update(**fresh)
-        newest = Device.objects.filter(user=name).order_by("-registered", "-pk").values_list("pk", flat=True)
+            rows.filter(pk=device.pk).update(**fields)
+        newest = Device.objects.filter(user=user_id).order_by("-registered", "-pk").values_list("pk", flat=True)
         Device.objects.filter(pk__in=list(newest[MAX_DEVICES : 2 * MAX_DEVICES])).delete()

@@ -57,7 +57,7 @@ class FCM:
         if answer.status == 200:
             return
         error = answer.json.get("error", {})
-        code = next((each["errorCode"] for each in error.get("details", ()) if "errorCode" in each), "")
+        code = next((detail["errorCode"] for detail in error.get("details", ()) if "errorCode" in detail), "")
         is_unknown = code == "INVALID_ARGUMENT" and "token" in error.get("message", "").lower()
         if code == "UNREGISTERED" or is_unknown:
             raise Gone(started, str(answer))
@@ -91,7 +91,9 @@ class FCM:
             raise Refused(f"Google does not accept the service account in PUSH_FCM_ACCOUNT: it answered {answer}")
         granted = answer.json
         self._token = granted["access_token"]
-        self._expires = now + granted["expires_in"] - 300
+        self._expires = (
+            now + granted["expires_in"] - 300
+        )  # renewed five minutes early, so that none expires in transit
 
 
 def build_message(address: str, push: DevicePush, lifetime: int) -> dict[str, Any]:
@@ -99,16 +101,16 @@ def build_message(address: str, push: DevicePush, lifetime: int) -> dict[str, An
     installation id, which replaces those tokens."""
     target = {"token" if ":" in address else "fid": address}
     apple = {"headers": apns.headers(push, lifetime), "payload": apns.payload(push)}
-    shown = push.notification
-    if shown is None:
+    notification = push.notification
+    if notification is None:
         # Google reserves high priority for messages that the user sees at once.
         android = {"priority": "normal", "ttl": f"{lifetime}s"}
         return {**target, "data": {"withdraw": push.id}, "android": android, "apns": apple}
-    badge = {} if shown.badge is None else {"notification_count": shown.badge}
+    badge = {} if notification.badge is None else {"notification_count": notification.badge}
     return {
         **target,
-        "notification": {"title": shown.title, "body": shown.body},
-        "data": {**shown.data, "url": shown.url},
+        "notification": {"title": notification.title, "body": notification.body},
+        "data": {**notification.data, "url": notification.url},
         "android": {
             "priority": "high",
             "ttl": f"{lifetime}s",

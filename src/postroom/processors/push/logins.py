@@ -62,7 +62,8 @@ def ended_logins(digests: Iterable[str]) -> set[str]:
     logins = list(Login.objects.filter(digest__in=list(digests)))
     if not logins or not _are_sessions_shared():
         return {login.digest for login in logins if login.expires <= time.time()}
-    store, keys = _store(), {login.session for login in logins}
+    store = _store()
+    keys = {login.session for login in logins}
     if isinstance(store, db.SessionStore):  # this includes cached_db, whose cache may be stale in this process
         rows = store.get_model_class()._default_manager.filter(session_key__in=keys, expire_date__gt=timezone.now())
         sessions = {row.session_key: store.decode(row.session_data) for row in rows}

@@ -53,13 +53,13 @@ def push(users: Any, notification: Notification) -> None:
     _check_badge_and_data(notification)
     if len(notification.url.encode()) > MAX_URL_BYTES or len(notification.tag) > MAX_TAG_LENGTH:
         raise ValueError(f"url can have {MAX_URL_BYTES} bytes, and tag {MAX_TAG_LENGTH} characters")
-    hidden = getattr(settings, "PUSH_HIDE_CONTENT", None)
-    title, body = (str(hidden), "") if hidden else (notification.title, notification.body)
+    placeholder = getattr(settings, "PUSH_HIDE_CONTENT", None)
+    title, body = (str(placeholder), "") if placeholder else (notification.title, notification.body)
     tag = notification.tag or secrets.token_urlsafe(12)
-    shown = replace(
+    truncated = replace(
         notification, title=_truncate(title, MAX_TITLE_LENGTH), body=_truncate(body, MAX_BODY_LENGTH), tag=tag
     )
-    _publish(users, _notification_id(tag), _fit(shown), has_tag=bool(notification.tag))
+    _publish(users, _notification_id(tag), _fit(truncated), has_tag=bool(notification.tag))
 
 
 def withdraw(users: Any, tag: str) -> None:
@@ -79,7 +79,7 @@ def _check_badge_and_data(notification: Notification) -> None:
     if not isinstance(notification.data, dict):
         raise ValueError(f"data must be a dict of strings, not {type(notification.data).__name__}")
     for key, value in notification.data.items():
-        if not all(isinstance(each, str) for each in (key, value)):
+        if not all(isinstance(text, str) for text in (key, value)):
             raise ValueError(f"the keys and values of data must be strings: convert the entry {key!r}")
         if RESERVED_DATA_KEYS.fullmatch(key):
             raise ValueError(f"the key {key!r} of data is reserved: choose another name")
@@ -87,14 +87,14 @@ def _check_badge_and_data(notification: Notification) -> None:
         raise ValueError(f"data has {size} bytes as JSON, but can have {MAX_DATA_BYTES}: send an id instead")
 
 
-def _fit(shown: Notification) -> Notification:
+def _fit(notification: Notification) -> Notification:
     """Truncates the body until every push service accepts the size. Raises ValueError if the data leaves no room."""
-    while (excess := _json_size(asdict(shown)) - MAX_NOTIFICATION_BYTES) > 0 and len(shown.body) > 1:
-        length = len(shown.body) - max(1, excess // 4)  # a character has up to four bytes
-        shown = replace(shown, body=_truncate(shown.body, max(1, length)))
-    if excess > 0 and shown.data:
+    while (excess := _json_size(asdict(notification)) - MAX_NOTIFICATION_BYTES) > 0 and len(notification.body) > 1:
+        length = len(notification.body) - max(1, excess // 4)  # a character has up to four bytes
+        notification = replace(notification, body=_truncate(notification.body, max(1, length)))
+    if excess > 0 and notification.data:
         raise ValueError(f"the notification is {excess} bytes too large: shorten its url, tag or data")
-    return shown
+    return notification
 
 
 def _json_size(value: object) -> int:

@@ -30,7 +30,8 @@ def in_order(events: Mapping[str, DevicePush]) -> Iterator[tuple[dict[str, Devic
 
     Events are marked as in flight before they are checked. So either this worker sees that there is a newer
     notification, or the worker of the newer one sees the mark."""
-    batch, now = uuid.uuid4(), time.time()
+    batch = uuid.uuid4()
+    now = time.time()
     marks = InFlight.objects.bulk_create(
         InFlight(batch=batch, device=event.device, identity=event.id, sent=event.sent, expires=now + BATCH_TIMEOUT)
         for event in events.values()
@@ -40,7 +41,7 @@ def in_order(events: Mapping[str, DevicePush]) -> Iterator[tuple[dict[str, Devic
         current = _without_superseded(events)
         others = InFlight.objects.filter(device__in={mark.device for mark in marks}, expires__gt=now)
         oldest = {(mark.device, mark.identity): mark.sent for mark in others.exclude(batch=batch).order_by("-sent")}
-        waiting = [key for key, each in current.items() if oldest.get((each.device, each.id), each.sent) < each.sent]
+        waiting = [key for key, push in current.items() if oldest.get((push.device, push.id), push.sent) < push.sent]
         yield {key: event for key, event in current.items() if key not in waiting}, waiting
     finally:
         if marks:

@@ -32,7 +32,7 @@ class Services:
         """Sends each (device, push, lifetime in seconds) concurrently. Returns, in the same order, the exception that
         each raised, or None if it succeeded."""
         await self.client.reset_failed_pool()
-        return await asyncio.gather(*(self._send(*each) for each in pushes))
+        return await asyncio.gather(*(self._send(device, push, lifetime) for device, push, lifetime in pushes))
 
     async def _send(self, device: Device, push: DevicePush, lifetime: int) -> Exception | None:
         kind = SERVICE_CLASSES[device.kind]

@@ -70,7 +70,7 @@ def public_key() -> str:
 def authorization(endpoint: str, server_key: str) -> str | None:
     """Returns the Authorization header for a Web Push request to an endpoint that has subscribed to the public key
     ``server_key``. Returns None if the settings no longer have its private key."""
-    key = next((each for each in _private_keys() if _public_key_of(each) == server_key), None)
+    key = next((private_key for private_key in _private_keys() if _public_key_of(private_key) == server_key), None)
     if key is None:
         return None
     contact = getattr(settings, "PUSH_CONTACT", None) or f"mailto:{parseaddr(settings.DEFAULT_FROM_EMAIL)[1]}"
@@ -93,8 +93,8 @@ def _vapid_header(host: str, contact: str, key: str, half_day: int) -> str:
 def _private_keys() -> Iterator[str]:
     """Yields the VAPID private keys in base64url, beginning with the one for new subscriptions: PUSH_VAPID_KEY if it
     is set, and then keys derived from SECRET_KEY and its fallbacks, so that no setup is needed."""
-    if given := getattr(settings, "PUSH_VAPID_KEY", None):
-        yield str(given)
+    if configured_key := getattr(settings, "PUSH_VAPID_KEY", None):
+        yield str(configured_key)
     for secret in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS):
         number = int.from_bytes(salted_hmac("postroom.processors.push", "", secret, algorithm="sha512").digest())
         yield urlsafe_base64_encode((number % (P256_ORDER - 1) + 1).to_bytes(32))

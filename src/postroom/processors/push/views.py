@@ -43,14 +43,14 @@ def browser(request: HttpRequest) -> HttpResponse:
             session=auth_hash(request.user),
             registered__gt=time.time() - REGISTRATION_RENEWAL_INTERVAL,
         )
-        known = {
+        state = {
             "user": id_of(request.user),
             "key": public_key(),
             "token": get_token(request),
             "registered": SESSION_KEY in request.session,
             "renew": not registered.exists() or needs_binding(request),
         }
-        return JsonResponse(known, headers={"Cache-Control": "no-store"})
+        return JsonResponse(state, headers={"Cache-Control": "no-store"})
     try:
         subscription = json.loads(request.body)
         endpoint = str(subscription["endpoint"])

@@ -49,7 +49,12 @@ def find_devices(event: Push) -> None:
     keys = devices.values_list("pk", "user")
     queue_json_publish_many(
         device_pushes,
-        [DevicePush(key, user, event.id, sent, event.notification, has_tag=event.has_tag) for key, user in keys],
+        [
+            DevicePush(
+                device=key, user=user, id=event.id, sent=sent, notification=event.notification, has_tag=event.has_tag
+            )
+            for key, user in keys
+        ],
     )
 
 
@@ -89,26 +94,28 @@ class PushWorker(BatchWorker[DevicePush]):
         now = time.time()
         devices = deliverable_devices(event.device for event in events)  # checked now: events can wait for a day
         outcomes: dict[str, Exception | None] = {}
-        deliverable, lifetimes = {}, {}
+        deliverable = {}
+        lifetimes = {}
         for meta, event in zip(metas, events, strict=True):
-            lifetimes[meta.id] = left = int(event.sent + NOTIFICATION_TTL - now)
-            outcomes[meta.id] = None if left > 0 else Drop("it is older than a day")
+            lifetimes[meta.id] = lifetime = int(event.sent + NOTIFICATION_TTL - now)
+            outcomes[meta.id] = None if lifetime > 0 else Drop("it is older than a day")
             device = devices.get(event.device)
-            if left > 0 and device is not None and device.user == event.user:  # it may have a new owner
+            if lifetime > 0 and device is not None and device.user == event.user:  # it may have a new owner
                 deliverable[meta.id] = event
         breakers = self._services.client.breakers
+        # Rows without a user hold the pauses that workers share: see ``Withdrawn``.
         # Earlier releases stored longer pauses, after a single error.
         rows = Withdrawn.objects.filter(user="", at__range=(now, time.time() + MAX_PROBE_INTERVAL))
-        shared = dict(rows.order_by("at").values_list("identity", "at"))
-        for service, until in shared.items():
+        shared_pauses = dict(rows.order_by("at").values_list("identity", "at"))
+        for service, until in shared_pauses.items():
             breakers[service].pause(until)
         gone = []
         with in_order(deliverable) as (ready, waiting):
             for key in waiting:
                 outcomes[key] = Retry("an older notification with this tag is being sent to the device", after=1)
-            todo = [(devices[event.device], event, lifetimes[key]) for key, event in ready.items()]
-            errors = self._loop.run(self._services.send_all(todo))
-            for key, (device, _, _), error in zip(ready, todo, errors, strict=True):
+            deliveries = [(devices[event.device], event, lifetimes[key]) for key, event in ready.items()]
+            errors = self._loop.run(self._services.send_all(deliveries))
+            for key, (device, _, _), error in zip(ready, deliveries, errors, strict=True):
                 if isinstance(error, Gone):
                     log.info("a device of user %s (%s) is deleted: %s", device.user, device.kind, error)
                     gone.append((device.pk, error.since))
@@ -118,7 +125,7 @@ class PushWorker(BatchWorker[DevicePush]):
         Withdrawn.objects.bulk_create(
             Withdrawn(user="", identity=service, at=breaker.paused_until)
             for service, breaker in breakers.items()
-            if breaker.paused_until > shared.get(service, now)
+            if breaker.paused_until > shared_pauses.get(service, now)
         )
         for pk, since in gone:
             Device.objects.filter(pk=pk, registered__lte=since).delete()

@@ -18,6 +18,7 @@ MAX_BUFFERED = 2000
 """The number of queries that are buffered while the broker is unavailable or everything is slow. Further ones are
 only counted."""
 MAX_PER_EVENT = 100
+"""The number of queries in one event. Further ones go into further events."""
 
 
 class MeasuredQuery(Struct, gc=False):
@@ -32,14 +33,37 @@ class MeasuredQuery(Struct, gc=False):
     line: str = ""
 
 
+class _BufferedQuery(Struct):
+    """A query that waits to be published, with the page and the user that made it."""
+
+    query: MeasuredQuery
+    page: str
+    user: str
+
+    def report(self) -> SlowQueryReport:
+        """Returns the payload for this query, without the values in its SQL."""
+        query = self.query
+        return SlowQueryReport(
+            sql=shape_of(query.sql, query.vendor),
+            times=query.times,
+            seconds=query.seconds,
+            at=query.at,
+            page=self.page,
+            user=self.user,
+            line=query.line,
+        )
+
+
 class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
     """Buffers slow queries, and publishes them with their values removed."""
 
-    what, period, queue = "slow queries", 5.0, slow_queries
+    what = "slow queries"
+    period = 5.0  # seconds between two publishes
+    queue = slow_queries
 
     def reset(self) -> None:
         super().reset()
-        self._waiting: deque[tuple[MeasuredQuery, str, str]] = deque()
+        self._waiting: deque[_BufferedQuery] = deque()
         self._lost = 0
         self._lock = threading.RLock()  # a signal handler may make a slow query while its thread has the lock
 
@@ -47,7 +71,7 @@ class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
         """Buffers queries, with the page and user that made them. Those that do not fit are counted as lost."""
         for query in queries:
             if len(self._waiting) < MAX_BUFFERED:
-                self._waiting.append((query, page, user))
+                self._waiting.append(_BufferedQuery(query, page, user))
             else:
                 self.add_lost(1)
         self.start()
@@ -63,14 +87,11 @@ class _QueryCollector(BackgroundPublisher[list[SlowQueryReport]]):
         if lost:
             log.warning("%d slow queries are not shown: there were too many at the same time", lost)
         waiting = [self._waiting.popleft() for _ in range(len(self._waiting))]
-        slow = [
-            SlowQueryReport(
-                shape_of(query.sql, query.vendor), query.times, query.seconds, query.at, page, user, query.line
-            )
-            for query, page, user in waiting
-        ]
-        return [slow[at : at + MAX_PER_EVENT] for at in range(0, len(slow), MAX_PER_EVENT)]
+        reports = [buffered.report() for buffered in waiting]
+        return [reports[start : start + MAX_PER_EVENT] for start in range(0, len(reports), MAX_PER_EVENT)]
 
 
 _collector = _QueryCollector()
-collect, collect_lost, publish_queries = _collector.add, _collector.add_lost, _collector.publish
+collect = _collector.add
+collect_lost = _collector.add_lost
+publish_queries = _collector.publish

@@ -36,9 +36,8 @@ class RequestQueries:
 
     def __init__(self) -> None:
         self.first: list[tuple[str, float, str]] = []  # the first queries, as (sql, seconds, vendor)
-        self.runs: dict[
-            str, MeasuredQuery
-        ] = {}  # counters by SQL, because computing each query's shape would be slow
+        # The counters by SQL, because computing each query's shape would be slow.
+        self.runs: dict[str, MeasuredQuery] = {}
         self.shapes: dict[str, MeasuredQuery] = {}
         self.slow: list[MeasuredQuery] = []
 
@@ -60,10 +59,10 @@ class RequestQueries:
             self.first.append((sql, seconds, vendor))
             return None
         if not self.shapes:
-            for earlier, its_seconds, its_vendor in self.first:
-                if (run := self._run_of_shape(earlier, its_vendor)) is not None:
+            for earlier_sql, earlier_seconds, earlier_vendor in self.first:
+                if (run := self._run_of_shape(earlier_sql, earlier_vendor)) is not None:
                     run.times += 1
-                    run.seconds += its_seconds
+                    run.seconds += earlier_seconds
         return self._run_of_shape(sql, vendor)
 
     def _run_of_shape(self, sql: str, vendor: str) -> MeasuredQuery | None:
@@ -118,7 +117,9 @@ def _sql_text(sql: Any, context: dict[str, Any]) -> str:
 
 def _record_slow(queries: RequestQueries | None, sql: str, seconds: float, context: dict[str, Any]) -> None:
     """Records a slow query. In a request it is kept until the request ends; otherwise it is collected at once."""
-    slow = MeasuredQuery(sql, context["connection"].vendor, 1, seconds, time.time(), _calling_line())
+    slow = MeasuredQuery(
+        sql, context["connection"].vendor, times=1, seconds=seconds, at=time.time(), line=_calling_line()
+    )
     if queries is None:
         events = current_events()
         queue = events[0].queue if events else ""
@@ -143,6 +144,7 @@ def _calling_line() -> str:
     return ""
 
 
+# The prefixes of files that are not the application's: Python, Postroom, and generated code such as "<string>".
 _LIBRARIES = tuple(
     {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib"), str(Path(__file__).parents[2]), "<"}
 )

@@ -42,14 +42,17 @@ def _track_queries(request: HttpRequest) -> Iterator[None]:
     """Tracks the queries made inside the block, then collects the slow and repeated ones with the request's route and
     user."""
     queries = RequestQueries()
-    before = request_queries.set(queries)
+    token = request_queries.set(queries)
     try:
         yield
     finally:
-        request_queries.reset(before)
+        request_queries.reset(token)
         try:
             if measured := queries.slow_or_repeated():
                 user = user_of(request)
-                collect(measured, route_of(request)[:200], "" if user is None else id_of(user)[:64])
+                # Both are truncated to the widths of their columns in ``models.SlowQuery``.
+                page = route_of(request)[:200]
+                user_id = "" if user is None else id_of(user)[:64]
+                collect(measured, page, user_id)
         except Exception:  # collecting must never break the page
             log.exception("the slow queries of %s were not collected", request.path)

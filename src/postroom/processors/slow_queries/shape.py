@@ -59,7 +59,7 @@ def shape_of(sql: str, vendor: str) -> str:
     """Returns the query without comments, with ``?`` for each value and ``(…)`` for each list of values. Clauses that
     repeat for each of many values are collapsed. ``vendor`` is that of Django's connection."""
     pattern = _MYSQL if vendor == "mysql" else _STANDARD
-    sql = pattern.sub(lambda found: {"comment": " ", "value": "?"}.get(found.lastgroup or "", found[0]), sql)
+    sql = pattern.sub(lambda match: {"comment": " ", "value": "?"}.get(match.lastgroup or "", match[0]), sql)
     sql = _OPERATOR.sub(r" \1 ", " ".join(sql.split())).replace(" , ", ", ")
     sql = _CONSTANT.sub(" = ?", _SIGN.sub("", _CAST.sub("", sql.rstrip("; "))))
     for _ in range(2):  # a list may contain lists

@@ -83,6 +83,7 @@ def _format_percentile(query: SlowQuery, percent: float) -> str:
 
 def _format_duration(seconds: float) -> str:
     """Formats a duration in milliseconds or seconds, such as ``1.3 ms``. Only numbers below 10 have a decimal."""
+    # The thresholds are the values that round up to 1 s, 10 ms and 10 s.
     if seconds < 0.9995:
         return f"{seconds * 1000:.{0 if seconds >= 0.00995 else 1}f} ms"
     return f"{seconds:,.{0 if seconds >= 9.95 else 1}f} s"
