@@ -96,7 +96,7 @@ class LiveClients:
                 clients: Iterable[LiveClient] = self._by_audience.get(event.to[0], ())
             else:
                 clients = set().union(*(self._by_audience.get(audience, ()) for audience in event.to))
-            encoded: list[bytes | None] = [None, None, None]
+            encoded: list[bytes | None] = [None, None, None]  # indexed by ConnectionKind, except POLL
             for client in clients:
                 kind = client.kind
                 if kind is ConnectionKind.POLL:
@@ -135,8 +135,10 @@ class LiveClients:
         """Resets the connection of a client that is too slow. An orderly close would wait behind the unsent data, and
         without ``SO_LINGER`` the kernel would keep that data for minutes."""
         self.dropped += 1
-        if (own := transport.get_extra_info("socket")) is not None:  # otherwise the application's web server has it
-            own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        if (
+            client_socket := transport.get_extra_info("socket")
+        ) is not None:  # otherwise the application's web server has it
+            client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         transport.abort()
 
 
@@ -157,13 +159,14 @@ def encode(kind: ConnectionKind, position: str, name: str = "", data: bytes = b"
     if kind is ConnectionKind.SOCKET:
         return frame(message(position, name, data))
     # A message without data changes what EventSource sends as Last-Event-ID, and nothing else.
-    named = b"event: %s\n" % name.encode() if name not in ("", "event") else b""
-    lines = b"id: %s\n%s%s\n" % (position.encode(), named, b"data: %s\n" % data if data else b"")
+    event_line = b"event: %s\n" % name.encode() if name not in ("", "event") else b""
+    lines = b"id: %s\n%s%s\n" % (position.encode(), event_line, b"data: %s\n" % data if data else b"")
     return lines if kind is ConnectionKind.PLAIN_STREAM else b"%x\r\n%s\r\n" % (len(lines), lines)
 
 
 def frame(text: bytes) -> bytes:
     """Returns ``text`` as a WebSocket text frame from a server (RFC 6455, section 5.2)."""
+    # 0x81 starts a final text frame. 0x7e and 0x7f announce a length of two and of eight bytes.
     size = len(text)
     if size < 126:
         return b"\x81" + bytes((size,)) + text

@@ -48,8 +48,8 @@ class BrowserEvent(Struct):
 
 async def publish(claims: Claims, data: str | bytes) -> None:
     """Publishes the ``BrowserEvent`` in ``data``, or its cancellation, if ``claims`` allow its queue and id. Returns
-    when the broker has it. Raises Refused: with status 503 the same event can be sent again, with others it will
-    never be accepted."""
+    when the broker has it. Raises RequestRefused: with status 503 the same event can be sent again, with others it
+    will never be accepted."""
     try:
         text = data if isinstance(data, str) else data.decode()
         event = msgspec.json.decode(text, type=BrowserEvent)
@@ -57,8 +57,8 @@ async def publish(claims: Claims, data: str | bytes) -> None:
         raise RequestRefused(400, f"this is not an event: {error}") from None
     if event.queue not in claims.queues:
         raise RequestRefused(403, f"you may not publish to queue {event.queue[:100]!r}")
-    user, _, own = event.id.rpartition(":")
-    if user != claims.user or not _ID.fullmatch(own):
+    user, _, suffix = event.id.rpartition(":")
+    if user != claims.user or not _ID.fullmatch(suffix):
         raise RequestRefused(
             403, "you may not use this id: write your user, a colon, and 1 to 36 letters, digits, _ or -"
         )
@@ -80,5 +80,5 @@ async def publish(claims: Claims, data: str | bytes) -> None:
 async def apublish_cancellation(queue: QueueLike, payload: Any, event_id: str) -> None:
     """Publishes an event that cancels the one with this id and payload, even if that is a dead letter which somebody
     requeues later. The queue's handler must be ``once=True``. Raises as ``aqueue_json_publish``."""
-    declared = find_route(queue)
-    await asend_messages(declared.name, [new_message(declared, payload, event_id, headers={h.CANCELS: True})])
+    route = find_route(queue)
+    await asend_messages(route.name, [new_message(route, payload, event_id, headers={h.CANCELS: True})])

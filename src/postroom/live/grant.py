@@ -29,7 +29,9 @@ Scope = dict[str, str]
 
 
 class Grant(Struct, frozen=True):
-    """``since`` is the time before the user's rights were read, and ``login_lasts`` the seconds for which the login
+    """A user's rights, from which a page's token and cookies are made.
+
+    ``since`` is the time before the user's rights were read, and ``login_lasts`` the seconds for which the login
     is valid from then on at most. The other fields are as for ``token.issue``."""
 
     secret: str
@@ -61,7 +63,14 @@ class Grant(Struct, frozen=True):
 
     def _token(self, lifetime: float, bound: bool) -> str:
         return issue(
-            self.secret, self.user, self.audiences, lifetime, self.since, self.queues, self.session, bound=bound
+            self.secret,
+            self.user,
+            self.audiences,
+            lifetime=lifetime,
+            since=self.since,
+            publish=self.queues,
+            session=self.session,
+            bound=bound,
         )
 
 
@@ -91,12 +100,15 @@ def with_scope(audiences: Callable[..., Any], scope: Scope) -> Callable[[Any], A
     """Returns the application's function as a function of its first argument. It is given ``scope`` if it requires a
     second argument, or has a further parameter of that name."""
     try:
-        further = list(signature(audiences).parameters.values())[1:]
+        parameters = list(signature(audiences).parameters.values())[1:]
     except ValueError:  # some built-in functions have no signature
         return audiences
-    for each in further:
-        if each.default is each.empty and each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
+    for parameter in parameters:
+        if parameter.default is parameter.empty and parameter.kind in (
+            parameter.POSITIONAL_ONLY,
+            parameter.POSITIONAL_OR_KEYWORD,
+        ):
             return lambda first: audiences(first, scope)
-        if each.name == "scope":
+        if parameter.name == "scope":
             return partial(audiences, scope=scope)
     return audiences

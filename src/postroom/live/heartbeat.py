@@ -16,8 +16,8 @@ from postroom.errors import PostroomError
 from postroom.extend import Broker
 
 STREAM: Final = "live-servers" + RECENT_SUFFIX
-INTERVAL: Final = 15.0
-MOUNTED_INTERVAL: Final = 3600.0
+INTERVAL: Final = 15.0  # seconds between the heartbeats of ``postroom live``
+MOUNTED_INTERVAL: Final = 3600.0  # seconds between those of a server that is mounted in a web application
 WRITE_TIMEOUT: Final = 5.0
 
 log = logging.getLogger("postroom.live")

@@ -35,12 +35,12 @@ T = TypeVar("T")
 
 KEEP_ALIVE: Final = 25.0  # seconds; proxies close what is silent for 60
 READ_BACK: Final = 20_000  # entries that clients can resume from right after a start
-FILLED_WITHIN: Final = 60.0  # seconds; it takes 1 to 3
+FILLED_WITHIN: Final = 60.0  # seconds allowed for reading those entries, which usually takes 1 to 3
 MAX_BACKOFF: Final = 4.0  # seconds between attempts to reach the broker
-SENT_TOGETHER: Final = 50  # events
+SENT_TOGETHER: Final = 50  # events that are sent before other tasks get a turn
 AHEAD: Final = 5.0  # seconds that a client waits for this server to catch up with another one
 BROKER_TIMEOUT: Final = 10.0  # seconds without the broker, after which clients should try another server
-STARTS: Final = 5.0  # seconds; then clients can connect, but must wait for the broker
+STARTS: Final = 5.0  # seconds after a start at which clients can connect, even if the broker has not answered
 MAX_PER_USER: Final = 50  # connections
 CONNECTIONS_EACH_SECOND: Final = 2  # connections or polls of a user, in the long run
 CONNECTIONS_AT_ONCE: Final = 60  # the same, of a user who has made none for a while
@@ -106,7 +106,7 @@ class Hub:
                 tasks.create_task(self._revocations.follow(reader))
                 tasks.create_task(self.clients.keep_alive(KEEP_ALIVE, lambda: self._window.position))
                 tasks.create_task(self._watch())
-                tasks.create_task(presence.report(self._present))
+                tasks.create_task(presence.report(self._online_users))
         finally:
             filling.cancel()
             self.disconnect(STOPS)
@@ -188,7 +188,7 @@ class Hub:
         lost = self._reader.lost_since
         return lost is not None and time.monotonic() - lost > BROKER_TIMEOUT
 
-    def _present(self) -> Iterable[str]:
+    def _online_users(self) -> Iterable[str]:
         """Returns the users who are connected, or have polled since the last call."""
         polled, self._polled = self._polled or set(), set()
         return polled.union(self.clients.by_user)
@@ -208,8 +208,8 @@ class Hub:
         return 503 if self.broker_lost else 200, figures
 
     def headers(self, origin: str | None, host: str) -> dict[str, str]:
-        """Returns the response headers, including CORS. Raises Refused if the page's origin is not allowed: browsers
-        send the cookie with requests from any page."""
+        """Returns the response headers, including CORS. Raises RequestRefused if the page's origin is not allowed:
+        browsers send the cookie with requests from any page."""
         common = {"Cache-Control": "no-store", "X-Accel-Buffering": "no", "Vary": "Origin"}
         if origin is None:
             return common
@@ -222,7 +222,7 @@ class Hub:
         self, token: str, authorization: str, cookie: Callable[[str], str | None], query: Container[str]
     ) -> Claims:
         """Returns the claims of the page's own ``token``, or else of the bearer token in ``authorization``, or else
-        of the token in the cookie. Raises Refused if the token is missing, invalid, expired or revoked."""
+        of the token in the cookie. Raises RequestRefused if the token is missing, invalid, expired or revoked."""
         if "legacy" in query:  # after a failed attempt, live.js tries whether the server knows only the cookie
             raise RequestRefused(503, "this server needs the page's own token")
         kind, _, bearer = authorization.partition(" ")  # any other kind is for a proxy
@@ -236,8 +236,8 @@ class Hub:
         return claims
 
     def may_connect(self, claims: Claims) -> None:
-        """Counts a connection against the user's rate limit. Raises Refused if the user has too many connections, or
-        connects too often. Anonymous users are not limited."""
+        """Counts a connection against the user's rate limit. Raises RequestRefused if the user has too many
+        connections, or connects too often. Anonymous users are not limited."""
         if not claims.user:  # nobody in particular: the proxy in front limits by address
             return
         if len(self.clients.by_user.get(claims.user, ())) >= MAX_PER_USER:
@@ -246,15 +246,15 @@ class Hub:
             raise RequestRefused(429, f"a user may connect {CONNECTIONS_EACH_SECOND} times a second")
 
     async def publish(self, claims: Claims, data: str | bytes) -> None:
-        """Publishes the event that a client sent. Raises Refused if the user exceeds the rate limit, or the event is
-        not accepted."""
+        """Publishes the event that a client sent. Raises RequestRefused if the user exceeds the rate limit, or the
+        event is not accepted."""
         if not self._publishing.take(claims.user):
             raise RequestRefused(
                 429, f"a user may publish {from_browsers.EVENTS_EACH_SECOND} events a second: send it again later"
             )
         await from_browsers.publish(claims, data)
 
-    async def _missed(self, position: str, audiences: Sequence[str]) -> list[StreamEvent] | None:
+    async def _missed_events(self, position: str, audiences: Sequence[str]) -> list[StreamEvent] | None:
         """Returns the next events for ``audiences`` after ``position``, none for an empty position, or None if this
         server cannot resume from there. Waits up to ``AHEAD`` seconds for a position that has not arrived here yet.
 
@@ -292,16 +292,16 @@ class Hub:
     async def poll(self, transport: asyncio.WriteTransport, claims: Claims, position: str, wait: bool) -> bytes:
         """Returns the JSON that answers a poll: the events after ``position``, or ``reload`` if this server cannot
         resume from there. If none was missed, ``wait`` waits up to ``KEEP_ALIVE`` seconds for the next. Raises
-        Refused if the client is disconnected meanwhile."""
+        RequestRefused if the client is disconnected meanwhile."""
         if self._polled is not None:
             self._polled.add(claims.user)
         async with self.connected(ConnectionKind.POLL, transport, claims) as client:
-            missed = await self._missed(position, claims.audiences)
+            missed = await self._missed_events(position, claims.audiences)
             if position and missed == [] and wait:
                 self.clients.listen(client)
                 await asyncio.wait([client.closed], timeout=KEEP_ALIVE)
                 await asyncio.sleep(TOGETHER)
-                missed = await self._missed(position, claims.audiences)
+                missed = await self._missed_events(position, claims.audiences)
             reason = client.closed.result() if client.closed.done() else ""
             if reason:
                 raise RequestRefused(STATUSES.get(reason, 503), reason)
@@ -330,16 +330,18 @@ class Hub:
         resume from there, and subscribes the client. Sends only as fast as the client reads, so one that asks for
         much and reads nothing costs little memory."""
         kind = client.kind
-        while missed := await self._missed(position, client.claims.audiences):
+        while missed := await self._missed_events(position, client.claims.audiences):
             if client.closed.done():
                 return
-            client.write(b"".join(encode(kind, each.position, "event", each.data) for each in missed))
+            client.write(b"".join(encode(kind, event.position, "event", event.data) for event in missed))
             position = missed[-1].position
             await self._sent(client.transport)
         if client.closed.done():  # revoked meanwhile, for example
             return
-        end = encode(kind, self._window.position, "reload", b"true") if missed is None else None
-        client.write(end or encode(kind, self._window.position))
+        if missed is None:
+            client.write(encode(kind, self._window.position, "reload", b"true"))
+        else:
+            client.write(encode(kind, self._window.position))
         self.clients.listen(client)
 
     async def _sent(self, transport: asyncio.WriteTransport) -> None:
@@ -364,10 +366,10 @@ async def _read_window(reader: StreamReader, start: int, newest: int) -> Window:
     that all servers drop the same duplicates."""
     window = Window()
     entries = await reader.read()
-    whole = entries[0].offset > start or start == 0  # there is nothing before it
+    is_whole_stream = entries[0].offset > start or start == 0  # there is nothing before it
     while True:
         for entry in entries:
-            if whole or entry.offset > newest - READ_BACK:
+            if is_whole_stream or entry.offset > newest - READ_BACK:
                 window.add(entry)
             else:
                 window.learn(entry)

@@ -40,7 +40,9 @@ def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = N
                 _send(published, state, reason, outbox=True)
 
     def report(events: Iterable[tuple[str, Headers]], state: str, reason: str = "") -> None:
-        published = [(_as_sent(each), str(headers[PUBLISHER])) for each, headers in events if PUBLISHER in headers]
+        published = [
+            (_as_sent(event_id), str(headers[PUBLISHER])) for event_id, headers in events if PUBLISHER in headers
+        ]
         if not published:
             return
         if asyncio._get_running_loop() is not None:  # an async handler's, which must not wait for us
@@ -65,8 +67,8 @@ def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = N
 
 def _as_sent(event_id: str) -> str:
     """Returns the id that the browser has sent, without the job that a shared queue appends to it."""
-    user, colon, own = event_id.rpartition(":")
-    return user + colon + own.partition("@")[0]
+    user, colon, suffix = event_id.rpartition(":")
+    return user + colon + suffix.partition("@")[0]
 
 
 def _send_now(events: list[tuple[str, str]], state: str, reason: str) -> None:

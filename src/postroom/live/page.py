@@ -18,7 +18,7 @@ from .send import EVENTS
 from .token import issue
 from .window import position_of
 
-FRESH: Final = 1.0  # seconds
+FRESH: Final = 1.0  # seconds after which a cached position is refreshed in the background
 USABLE: Final = 5.0
 """Seconds for which a cached position is used. An older one is correct too, but replays more events to the page."""
 WAIT: Final = 1.0
@@ -40,15 +40,15 @@ def position() -> str:
     does not answer within a second."""
     global _refreshing
     runtime = current()
-    value, taken = _latest.get(runtime, ("", -math.inf))
-    age = time.monotonic() - taken
+    value, asked_at = _latest.get(runtime, ("", -math.inf))
+    age = time.monotonic() - asked_at
     if age > USABLE and value != UNKNOWN:
         try:
             call_with_timeout(partial(_refresh, runtime), "postroom-position", WAIT)
         except TimeoutError:  # the next pages do not wait
             _latest[runtime] = UNKNOWN, time.monotonic()
-        value, taken = _latest[runtime]
-        return value if time.monotonic() - taken < USABLE else UNKNOWN
+        value, asked_at = _latest[runtime]
+        return value if time.monotonic() - asked_at < USABLE else UNKNOWN
     if age > FRESH and not _refreshing:
         _refreshing = True
         try:
@@ -60,12 +60,12 @@ def position() -> str:
 
 def _refresh(runtime: Runtime) -> None:
     global _refreshing
-    asked = time.monotonic()
+    asked_at = time.monotonic()
     try:
-        _latest[runtime] = position_of(broker().newest(EVENTS)), asked
+        _latest[runtime] = position_of(broker().newest(EVENTS)), asked_at
     except PostroomError as error:
         logging.getLogger("postroom").warning("pages get no position for live events: %s", error)
-        _latest[runtime] = UNKNOWN, asked
+        _latest[runtime] = UNKNOWN, asked_at
     finally:
         _refreshing = False
 
@@ -94,7 +94,7 @@ def token(
     """
     secret = signing_secret()
     if since is not None and not isinstance(since, int | float):
-        return token(user, audiences, None, since, session)
+        return token(user, audiences, publish=since, session=session)
     queues = queue_names([publish] if isinstance(publish, str | Queue) else publish)
     return issue(secret, getattr(user, "pk", user), audiences, since=since, publish=queues, session=session)
 
@@ -109,7 +109,7 @@ def signing_secret() -> str:
 
 def queue_names(queues: Iterable[Queue[Any] | str]) -> list[str]:
     """Returns the sorted names of these queues. Raises UnknownQueue."""
-    return sorted({find_queue(each).name for each in queues})
+    return sorted({find_queue(queue).name for queue in queues})
 
 
 def rights(user: str, audiences: Iterable[str], queues: list[str]) -> str:

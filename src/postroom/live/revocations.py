@@ -61,6 +61,7 @@ class TokenRevocations:
         takes longer than ``READ_WITHIN``, all tokens issued so far count as expired. Raises BrokerError."""
         newest = await asyncio.to_thread(self._broker.newest, REVOKED)
         reader = await asyncio.to_thread(self._broker.reader, REVOKED, None, LIFETIME)
+        # If the newest entry is within a minute of being too old for the reader, it may never arrive: do not wait.
         offset = newest.offset if newest.message.published < time.time() - LIFETIME + 60 else -1
         try:
             async with asyncio.timeout(READ_WITHIN):
@@ -103,5 +104,5 @@ class TokenRevocations:
                 self._revoked[revoked] = max(appended, self._revoked.get(revoked, 0.0))
         oldest = time.time() - LIFETIME
         self._revoked = {revoked: moment for revoked, moment in self._revoked.items() if moment > oldest}
-        self._known = {each: moment for each, moment in self._known.items() if moment > oldest}
+        self._known = {entry_id: moment for entry_id, moment in self._known.items() if moment > oldest}
         self._changed()

@@ -69,14 +69,14 @@ class LiveServer:
             await runner.cleanup()
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
-        last = request.path.rpartition("/")[2]
-        if last not in ("", SCOPED):
-            return self._resource(request, last)
+        last_segment = request.path.rpartition("/")[2]
+        if last_segment not in ("", SCOPED):
+            return self._resource(request, last_segment)
         if request.method not in ("GET", "POST", "OPTIONS"):
             return web.Response(status=405, headers={"Allow": "GET, POST, OPTIONS"})
-        posted = request.method == "POST"
+        is_post = request.method == "POST"
         upgrade = request.headers.get("Upgrade", "").lower() == "websocket"
-        streams = not upgrade and not posted and "text/event-stream" in request.headers.get("Accept", "")
+        wants_stream = not upgrade and not is_post and "text/event-stream" in request.headers.get("Accept", "")
         headers: dict[str, str] = {}
         try:
             headers = self._hub.headers(request.headers.get("Origin"), request.host)
@@ -85,15 +85,15 @@ class LiveServer:
             authorization = request.headers.get("Authorization", "")
             claims = self._hub.claims(_page_token(request), authorization, request.cookies.get, request.query)
             position = request.headers.get("Last-Event-ID") or request.query.get("since", "")
-            if self._hub.broker_lost and not streams:
+            if self._hub.broker_lost and not wants_stream:
                 raise RequestRefused(503, BROKER_LOST)
-            if posted:
+            if is_post:
                 await self._hub.publish(claims, await _body(request))
                 return web.json_response({"status": 202}, status=202, headers=headers)
             self._hub.may_connect(claims)
             if upgrade:
                 return await self._socket(request, claims, position)
-            if streams:
+            if wants_stream:
                 return await self._stream(request, claims, position, headers)
             await asyncio.sleep(self._hub.haste(claims))
             body = await self._hub.poll(_transport(request), claims, position, wait="now" not in request.query)
@@ -108,10 +108,10 @@ class LiveServer:
                 await response.prepare(request)
                 await response.close(code=4000 + refused.status, message=str(refused).encode())
                 return response
-            if streams and refused.status == 429:
+            if wants_stream and refused.status == 429:
                 return web.Response(body=RECONNECT, content_type="text/event-stream", headers=headers)
-            said = {"status": refused.status, "error": str(refused)}
-            answer = web.json_response(said, status=refused.status, headers={**headers, "Retry-After": "2"})
+            error_body = {"status": refused.status, "error": str(refused)}
+            answer = web.json_response(error_body, status=refused.status, headers={**headers, "Retry-After": "2"})
             if upgrade:
                 answer.force_close()
             return answer
@@ -126,9 +126,9 @@ class LiveServer:
         return web.FileResponse(MODULE, headers=MODULE_HEADERS) if name == "live.js" else web.Response(status=404)
 
     async def _socket(self, request: web.BaseRequest, claims: Claims, position: str) -> web.WebSocketResponse:
-        most = from_browsers.MAX_BYTES + 1 if claims.queues else MAX_RECEIVED  # aiohttp refuses the size itself
+        max_size = from_browsers.MAX_BYTES + 1 if claims.queues else MAX_RECEIVED  # aiohttp refuses the size itself
         response = web.WebSocketResponse(
-            compress=False, autoping=False, max_msg_size=most, timeout=2.0, protocols=[PROTOCOL]
+            compress=False, autoping=False, max_msg_size=max_size, timeout=2.0, protocols=[PROTOCOL]
         )
         await response.prepare(request)
         async with self._hub.connected(ConnectionKind.SOCKET, _transport(request), claims) as client:
@@ -150,7 +150,8 @@ class LiveServer:
         """Publishes the client's events one by one, and answers each event and ping. Returns False when the client
         closes the connection or breaks the protocol, and True for a flood of pings, which would keep all other
         clients waiting."""
-        last, rapid = 0.0, 0
+        last_ping_at = 0.0
+        rapid_pings = 0
         async for received in response:
             if received.type is WSMsgType.TEXT and client.claims.queues:
                 client.write(frame(msgspec.json.encode(await self._answer(client.claims, received.data))))
@@ -159,9 +160,10 @@ class LiveServer:
                 await response.close(code=WSCloseCode.UNSUPPORTED_DATA, message=b"this connection only sends")
                 continue
             now = time.monotonic()
-            rapid += now - last < 1.0
-            last = now
-            if rapid > MAX_RAPID_PINGS:
+            if now - last_ping_at < 1.0:
+                rapid_pings += 1
+            last_ping_at = now
+            if rapid_pings > MAX_RAPID_PINGS:
                 return True
             if received.type is WSMsgType.PING:
                 await response.pong(received.data)
@@ -199,7 +201,7 @@ def _transport(request: web.BaseRequest) -> asyncio.WriteTransport:
 
 
 async def _body(request: web.BaseRequest) -> bytes:
-    """Reads the body of a POST. Raises Refused if it is too large or too slow."""
+    """Reads the body of a POST. Raises RequestRefused if it is too large or too slow."""
     body = bytearray()
     try:
         async with asyncio.timeout(SLOWEST_READ):

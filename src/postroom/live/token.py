@@ -30,8 +30,8 @@ HEADER: Final = "Postroom-Token"
 """Carries a page's token. Authorization may belong to a proxy, or to the application around a mount."""
 LIFETIME: Final = 3600.0
 """Seconds for which a token is valid at most. Then the connection is closed, and the page fetches a new token."""
-MAX_TOKEN_LENGTH: Final = 3900
-MAX_JSON: Final = 65_536
+MAX_TOKEN_LENGTH: Final = 3900  # leaves room for the cookie's name and attributes
+MAX_JSON: Final = 65_536  # bytes of a payload after decompression
 _BOUND: Final = "~"
 _SECRET_ENDINGS: Final = ("", "\n", "\r\n", "\r", " ")
 """White space around the secret does not matter. But releases 0.1 and 0.2 include it in the key, and must
@@ -87,7 +87,9 @@ def issue(
     if names:
         check_audiences(names)
     now = time.time() if since is None else since
-    claims = Claims(str(user), names, now, now + lifetime, queues, session)
+    claims = Claims(
+        user=str(user), audiences=names, issued=now, expires=now + lifetime, queues=queues, session=session
+    )
     payload = _text(zlib.compress(msgspec.json.encode(claims), 9))
     key = secret if secret in _keys(secret) else strip_invisible(secret)
     token = f"{payload}.{_text(_signature(key, payload))}"
@@ -109,12 +111,13 @@ def binding_cookie(secret: str, user: str, session: str) -> tuple[str, str]:
 def check(secret: str, token: str, cookie: Callable[[str], str | None] = lambda _: None) -> Claims:
     """Returns a token's claims, if this secret signed it and it has not expired. ``cookie`` returns the request's
     cookie of a name. Raises BadToken."""
-    bound, token = token.startswith(_BOUND), token.removeprefix(_BOUND)
+    bound = token.startswith(_BOUND)
+    token = token.removeprefix(_BOUND)
     payload, _, signature = token.partition(".")
     if not signature or len(token) > MAX_TOKEN_LENGTH or not token.isascii():
         raise BadToken("there is no token" if not token else "the token is damaged")
     expected = (_signature(key, payload, "bound token" if bound else "token") for key in (secret, *_keys(secret)))
-    if not any(hmac.compare_digest(_text(each), signature) for each in expected):
+    if not any(hmac.compare_digest(_text(candidate), signature) for candidate in expected):
         raise BadToken("the token was not signed with this application's secret")
     try:
         unpacked = zlib.decompressobj().decompress(urlsafe_b64decode(payload + "=" * (-len(payload) % 4)), MAX_JSON)

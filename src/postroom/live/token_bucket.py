@@ -4,6 +4,7 @@ import time
 from typing import Final
 
 MAX_USERS: Final = 100_000
+"""The number of buckets that are kept. Beyond it, all are discarded, and each user starts with a full one."""
 
 
 class RateLimit:

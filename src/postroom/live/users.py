@@ -35,10 +35,11 @@ def names_to_revoke(user: object) -> list[str]:
     """Returns the names that revoke all of the user's tokens. A mount names a user by id, whereas ``page.token`` uses
     the ``pk`` or else the object's text. That text may list fields such as the hash of a password, so it is replaced
     by its digest unless it is a single word, as an ``ObjectId`` is."""
-    found, text = UserFields(user).id(), str(getattr(user, "pk", user))
-    if text != found and not re.fullmatch(r"[\w.@+-]*", text):
+    user_id = UserFields(user).id()
+    text = str(getattr(user, "pk", user))
+    if text != user_id and not re.fullmatch(r"[\w.@+-]*", text):
         text = digest(text)
-    return list(dict.fromkeys([found or text, text]))
+    return list(dict.fromkeys([user_id or text, text]))
 
 
 def digest(name: str) -> str:

@@ -53,7 +53,7 @@ class Window:
     def __init__(self, most: int = MAX_BYTES) -> None:
         self.position = ""
         """The position of the latest entry."""
-        self._most = most
+        self._max_bytes = most
         self._size = 0
         self._latest = -1
         self._positions: dict[int, str] = {}  # by offset, of every entry that can be resumed from
@@ -83,16 +83,16 @@ class Window:
             self._size += len(event.data) + EACH_AUDIENCE * len(event.to)
             for audience in event.to:
                 self._by_audience.setdefault(audience, deque()).append(event)
-        while self._size > self._most:
+        while self._size > self._max_bytes:
             self._drop_oldest()
         return event
 
     def since(self, position: str, audiences: Iterable[str]) -> list[StreamEvent] | None:
         """Returns the next events for these audiences after ``position``, in order, or None if that position has left
         the window or is unknown. Of events with the same key and audiences, only the latest is included. The result
-        has about ``AT_ONCE`` bytes at most: ask again from its last position. Raises Ahead."""
+        has about ``AT_ONCE`` bytes at most: ask again from its last position. Raises PositionAhead."""
         number, _, _ = position.partition("-")
-        if not number.isdecimal() or len(number) > 19:
+        if not number.isdecimal() or len(number) > 19:  # more digits than a 64-bit offset has
             return None
         offset = int(number)
         if offset > self._latest:
@@ -140,7 +140,8 @@ def _after(events: deque[StreamEvent], offset: int) -> Iterator[StreamEvent]:
 def _event(entry: Entry, position: str) -> StreamEvent | None:
     """Parses an entry. Returns None if it has no audiences, or is too large, too deep or not JSON, as from another
     program."""
-    to, key = entry.message.headers.get(TO), entry.message.headers.get(LATEST)
+    to = entry.message.headers.get(TO)
+    key = entry.message.headers.get(LATEST)
     data = entry.message.body
     if not isinstance(to, str) or not to or len(data) > MAX_EVENT_BYTES or is_too_deep(data):
         return None
