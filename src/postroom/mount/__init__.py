@@ -53,7 +53,7 @@ def mount_dashboard(
     if find_spec("django") is None:
         raise PostroomError("the dashboard renders its pages with Django: pip install 'postroom[dashboard]'")
     dashboard = Dashboard(visible_to, payloads_visible_to, changed_by)
-    return cast(App, _mount(app, [HttpRoute(_checked(prefix), None, dashboard.answer, user)]))
+    return cast(App, _mount(app, [HttpRoute(_validate_prefix(prefix), None, dashboard.answer, user)]))
 
 
 def mount_live(
@@ -78,13 +78,14 @@ def mount_live(
     Raises:
         SettingsError: The secret is too short.
     """
-    live, prefix = Live(audiences, queues, secret), _checked(prefix)
+    live = Live(audiences, queues, secret)
+    prefix = _validate_prefix(prefix)
     return cast(
         App, _mount(app, [HttpRoute(prefix, "token", live.token, user), HttpRoute(prefix, None, live.answer, None)])
     )
 
 
-def _checked(prefix: str) -> str:
+def _validate_prefix(prefix: str) -> str:
     if not prefix.startswith("/") or not set(prefix).isdisjoint("{}<>?#"):
         raise PostroomError(f'{prefix!r} is not a valid prefix: write a fixed path, such as "/queues"')
     return prefix.rstrip("/")
@@ -93,9 +94,9 @@ def _checked(prefix: str) -> str:
 def _mount(app: Any, routes: Sequence[HttpRoute]) -> Any:
     if not callable(user := routes[0].user):
         raise PostroomError(f"user must be a function that returns the request's user, not {type(user).__name__}")
-    if _is(app, "starlette.routing", "Router") or not callable(app):
+    if _is_instance(app, "starlette.routing", "Router") or not callable(app):
         raise PostroomError(f"mount in the application itself, not in its {type(app).__name__}")
-    if _is(app, "flask", "Flask"):
+    if _is_instance(app, "flask", "Flask"):
         from .flask import add_to_flask
 
         return add_to_flask(app, routes)
@@ -110,6 +111,6 @@ def _mount(app: Any, routes: Sequence[HttpRoute]) -> Any:
     return add_to_wsgi(app, routes)
 
 
-def _is(app: object, module: str, name: str) -> bool:
+def _is_instance(app: object, module: str, name: str) -> bool:
     """Returns whether ``app`` is an instance of this class, without importing the class."""
     return isinstance(app, getattr(imported(module), name, ()))

@@ -26,12 +26,12 @@ def add_to_asgi(app: ASGIApp, routes: Sequence[HttpRoute]) -> ASGIApp:
         for route in routes:
             _add(app, route)
         return app
-    ours = add_to_asgi(Starlette(), routes)
+    mounted_app = add_to_asgi(Starlette(), routes)
 
     async def both(scope: Scope, receive: Receive, send: Send) -> None:
         path = scope["path"].removeprefix(scope.get("root_path", "")) if scope["type"] == "http" else None
-        mounted = path is not None and f"{path}/".startswith(f"{routes[0].prefix}/")
-        await (ours if mounted else app)(scope, receive, send)
+        is_mounted = path is not None and f"{path}/".startswith(f"{routes[0].prefix}/")
+        await (mounted_app if is_mounted else app)(scope, receive, send)
 
     return both
 
@@ -43,7 +43,8 @@ def _add(app: Starlette, route: HttpRoute) -> None:
     fastapi = imported("fastapi")
     for path in filter(None, paths):
         if route.user is not None and fastapi is not None and isinstance(app, fastapi.FastAPI):
-            now, dependency = fastapi.Depends(_now), fastapi.Depends(route.user)
+            now = fastapi.Depends(_now)
+            dependency = fastapi.Depends(route.user)
 
             async def with_dependency(
                 request: requests.Request, began: float = now, user: Any = dependency
@@ -55,7 +56,9 @@ def _add(app: Starlette, route: HttpRoute) -> None:
         else:
 
             async def endpoint(request: requests.Request) -> responses.Response:
-                return await _answer(route, request, time.time(), route.user and await _user(route.user, request))
+                began = time.time()
+                user = await _user(route.user, request) if route.user else None
+                return await _answer(route, request, began, user)
 
             app.router.add_route(path, endpoint, METHODS, include_in_schema=False)
 
@@ -74,22 +77,23 @@ async def _user(function: Callable[..., Any], request: requests.Request) -> Any:
 async def _answer(route: HttpRoute, request: requests.Request, began: float, user: Any) -> responses.Response:
     if isinstance(user, responses.Response):
         return user
-    scope, loop = request.scope, asyncio.get_running_loop()
+    scope = request.scope
+    loop = asyncio.get_running_loop()
     root = scope.get("app_root_path", scope.get("root_path", "")).rstrip("/")
     # Some servers include the root in the path. With FastAPI(root_path=...) it is missing.
-    whole = scope["path"] if scope["path"].startswith(f"{root}/") else root + scope["path"]
+    full_path = scope["path"] if scope["path"].startswith(f"{root}/") else root + scope["path"]
     below = route.path or request.path_params.get("below")
     path = "" if below is None else f"/{below}"
 
     async def awaited(result: Awaitable[Any]) -> Any:
         return await result
 
-    ours = Request(
-        request.method,
-        whole.removesuffix(path),
-        path,
-        scope["query_string"].decode(errors="replace"),
-        {**request.headers, "cookie": "; ".join(request.headers.getlist("cookie"))},
+    route_request = Request(
+        method=request.method,
+        base=full_path.removesuffix(path),
+        path=path,
+        query=scope["query_string"].decode(errors="replace"),
+        headers={**request.headers, "cookie": "; ".join(request.headers.getlist("cookie"))},
         secure=scope.get("scheme") == "https",
         body=await _body(request),
         context=copy_context(),
@@ -97,7 +101,7 @@ async def _answer(route: HttpRoute, request: requests.Request, began: float, use
         user=user,
         wait_for=lambda result: asyncio.run_coroutine_threadsafe(awaited(result), loop).result(),
     )
-    return _AsgiResponse(await asyncio.wrap_future(route.answer(ours)))
+    return _AsgiResponse(await asyncio.wrap_future(route.answer(route_request)))
 
 
 async def _body(request: requests.Request) -> bytes:
@@ -116,22 +120,24 @@ class _AsgiResponse(responses.Response):
     def __init__(self, response: Response) -> None:
         super().__init__(response.body, response.status)
         self._stream = response.stream
-        own = self.raw_headers if response.stream is None else []  # the length
-        self.raw_headers = own + [(name.lower().encode(), value.encode()) for name, value in response.headers]
+        length_headers = self.raw_headers if response.stream is None else []  # the length
+        self.raw_headers = length_headers + [
+            (name.lower().encode(), value.encode()) for name, value in response.headers
+        ]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if self._stream is None:
             await super().__call__(scope, receive, send)
             return
         sending = asyncio.create_task(self._send(self._stream, send))
-        left = asyncio.create_task(_disconnect(receive))
+        disconnected = asyncio.create_task(_wait_for_disconnect(receive))
         try:
-            done, _ = await asyncio.wait([sending, left], return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait([sending, disconnected], return_when=asyncio.FIRST_COMPLETED)
             with suppress(OSError):  # which includes TimeoutError
                 done.pop().result()
         finally:
             sending.cancel()
-            left.cancel()
+            disconnected.cancel()
 
     async def _send(self, stream: AsyncIterator[bytes], send: Send) -> None:
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
@@ -142,6 +148,6 @@ class _AsgiResponse(responses.Response):
         await send({"type": "http.response.body", "body": b""})
 
 
-async def _disconnect(receive: Receive) -> None:
+async def _wait_for_disconnect(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         pass

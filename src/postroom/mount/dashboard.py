@@ -27,7 +27,7 @@ HEADERS: Final = [
 
 
 class Dashboard:
-    """The arguments are those of ``mount_dashboard``."""
+    """Answers the requests for a mounted dashboard. The arguments are those of ``mount_dashboard``."""
 
     def __init__(
         self,
@@ -61,8 +61,8 @@ class Dashboard:
             return _static(request.path.removeprefix(STATIC))
         if len(request.body) > MAX_BODY:
             return plain(413, f"A form may have {MAX_BODY:,} bytes.")
-        if request.method == "POST" and (why := _forged(request)):
-            return plain(403, f"Nothing was changed, because {why}.")
+        if request.method == "POST" and (reason := _csrf_failure(request)):
+            return plain(403, f"Nothing was changed, because {reason}.")
         return self._page(request)
 
     def _page(self, request: Request) -> Response:
@@ -89,14 +89,14 @@ class Dashboard:
 
 
 def _static(name: str) -> Response:
-    file = next((each for each in FOLDER.iterdir() if each.name == name and each.suffix in TYPES), None)
+    file = next((path for path in FOLDER.iterdir() if path.name == name and path.suffix in TYPES), None)
     if file is None:
         return plain(404, "There is no such file.")
     headers = [("Content-Type", TYPES[file.suffix]), ("Cache-Control", "private, max-age=300")]
     return Response(200, [*headers, *HEADERS], file.read_bytes())
 
 
-def _forged(request: Request) -> str:
+def _csrf_failure(request: Request) -> str:
     """Returns why a form fails the CSRF check, or an empty string if it passes. Its token must match the cookie,
     which any server process can check. A neighbouring site can set cookies, so the form must come from the same
     origin too. The scheme is ignored, because a proxy may have ended the TLS connection."""
@@ -109,8 +109,10 @@ def _forged(request: Request) -> str:
         if headers["origin"].partition("://")[2] not in hosts:
             return "the form was sent from another site, or a proxy does not pass on the header Host with its port"
     secret = request.cookie(COOKIE)
-    given = dict(parse_qsl(request.body.decode(errors="replace"))).get("csrfmiddlewaretoken", "")
-    if not secret or not hmac.compare_digest(given.encode(), _token(secret, given.partition(".")[0]).encode()):
+    form_token = dict(parse_qsl(request.body.decode(errors="replace"))).get("csrfmiddlewaretoken", "")
+    if not secret or not hmac.compare_digest(
+        form_token.encode(), _token(secret, form_token.partition(".")[0]).encode()
+    ):
         return "the form's CSRF token does not match its cookie: reload the page, and try again"
     return ""
 

@@ -36,7 +36,8 @@ def add_to_flask(app: flask.Flask, routes: Sequence[HttpRoute]) -> flask.Flask:
 
 def _add(blueprint: flask.Blueprint, route: HttpRoute) -> None:
     def view(below: str = "") -> Any:
-        began, user = time.time(), route.user and flask.current_app.ensure_sync(route.user)()
+        began = time.time()
+        user = flask.current_app.ensure_sync(route.user)() if route.user else None
         if isinstance(user, LocalProxy):
             user = user._get_current_object()
         if isinstance(user, Response) or type(user) is tuple:  # what a view returns

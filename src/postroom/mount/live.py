@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Live:
-    """The arguments are those of ``mount_live``."""
+    """Answers the requests for mounted live events. The arguments are those of ``mount_live``."""
 
     def __init__(
         self, audiences: Callable[..., Any], queues: Callable[[Any], Any] | None, secret: str | None
@@ -52,14 +52,14 @@ class Live:
             )
         from .live_server import MountedServer
 
-        wanted = os.getpid(), extend.current(), extend.current().configuration.version
+        current_setup = os.getpid(), extend.current(), extend.current().configuration.version
         with self._lock:
             started_for, server = self._running or (None, None)
-            if server is None or started_for != wanted or server.ended:
+            if server is None or started_for != current_setup or server.ended:
                 if server is not None:
                     server.stop()
                 server = MountedServer(self._secret(), extend.settings().live_origins)
-                self._running = wanted, server
+                self._running = current_setup, server
         return server.answer(request)
 
     def _token(self, request: Request) -> Response:
@@ -73,11 +73,11 @@ class Live:
             return plain(400, str(error))
         url, transport = self._server_for(request)
         path = cookie_path(url)
-        names = request.call(logged_in, request.user) and _listed(request, with_scope(self._audiences, scope))
+        names = request.call(logged_in, request.user) and _call_for_list(request, with_scope(self._audiences, scope))
         if not names:
             deleted = [] if scope else [request.set_cookie(COOKIE, "", path, "Max-Age=0")]
             return plain(403, "You receive no live events.", *deleted)
-        queues = queue_names(_listed(request, self._queues))
+        queues = queue_names(_call_for_list(request, self._queues))
         grant = Grant(self._secret(), request.call(id_of, request.user), names, queues, request.began)
         since = position()
         headers = [("Cache-Control", "no-store"), ("Postroom-Position", since)]
@@ -88,7 +88,8 @@ class Live:
         rights = msgspec.json.encode({**server, "user": grant.user, "rights": grant.rights})
         if MEDIA_TYPE not in request.headers.get("accept", ""):
             return Response(200, [*headers, ("Content-Type", "application/json")], rights)
-        origin, host = request.headers.get("origin", ""), request.headers.get("host", "")
+        origin = request.headers.get("origin", "")
+        host = request.headers.get("host", "")
         options = grant.options(bound=not from_another_host(request.method, origin, host))
         body = msgspec.json.encode({**server, **options, "rights": rights.decode(), "since": since})
         return Response(200, [*headers, ("Content-Type", MEDIA_TYPE)], body)
@@ -96,7 +97,8 @@ class Live:
     def _server_for(self, request: Request) -> tuple[str, str]:
         """Returns the URL and the transport with which the browser connects: a WebSocket if the setting ``live_url``
         names another server, or else this mount, with polls under WSGI and server-sent events under ASGI."""
-        settings, here = extend.settings(), f"{request.base}/"
+        settings = extend.settings()
+        here = f"{request.base}/"
         if settings.sources["live_url"] != "default" and settings.live_url != here:
             return settings.live_url, "websocket"
         return here, "poll" if request.wait_for is None else "stream"
@@ -114,8 +116,8 @@ def _script() -> Response:
     return Response(200, *script())
 
 
-def _listed(request: Request, function: Callable[[Any], Any]) -> list[Any]:
+def _call_for_list(request: Request, function: Callable[[Any], Any]) -> list[Any]:
     """Calls ``function`` with the request's user, and returns its audiences or queues as a list. The function may
     also return a single one, or None."""
-    found = request.call(function, request.user) or ()
-    return request.call(list, found) if hasattr(found, "__iter__") and not isinstance(found, str) else [found]
+    result = request.call(function, request.user) or ()
+    return request.call(list, result) if hasattr(result, "__iter__") and not isinstance(result, str) else [result]

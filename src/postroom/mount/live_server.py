@@ -42,7 +42,9 @@ HASTY_PAUSE: Final = 5.0  # and at most so many more, for a user who is near the
 
 
 class MountedServer:
-    """Starts to read the current broker. The arguments are those of ``Hub``. ``ended``: it serves no more."""
+    """Runs a ``Hub`` for the current broker on a new thread. The arguments are those of ``Hub``.
+
+    ``ended`` becomes true when the server has stopped or failed, and a new one is needed."""
 
     def __init__(self, secret: str, origins: Sequence[str]) -> None:
         self.ended = False
@@ -99,15 +101,17 @@ class MountedServer:
         if request.path not in ("/", f"/{SCOPED}", "/health"):
             return plain(404, "There is no such page.")
         await self._admits.wait()
-        hub, headers = self._hub, {}
-        streams = request.method == "GET" and "text/event-stream" in request.headers.get("accept", "")
+        hub = self._hub
+        headers = {}
+        wants_stream = request.method == "GET" and "text/event-stream" in request.headers.get("accept", "")
         try:
             if hub is None:
                 raise RequestRefused(503, BROKER_LOST)
             if request.path == "/health":
                 return _json(*hub.health(), {"Cache-Control": "no-store"})
             headers = hub.headers(request.headers.get("origin"), request.headers.get("host", ""))
-            token, authorization = request.headers.get(HEADER.lower(), ""), request.headers.get("authorization", "")
+            token = request.headers.get(HEADER.lower(), "")
+            authorization = request.headers.get("authorization", "")
             claims = hub.claims(token, authorization, request.cookie, request.parameters())
             if hub.broker_lost:
                 raise RequestRefused(503, BROKER_LOST)
@@ -118,16 +122,16 @@ class MountedServer:
                 return _json(202, {"status": 202}, headers)
             hub.may_connect(claims)
             position = request.headers.get("last-event-id") or request.parameters().get("since", "")
-            if not streams:
+            if not wants_stream:
                 return await _poll(hub, request, claims, position, headers)
             if request.wait_for is None:
                 raise RequestRefused(406, "a WSGI application sends no streams: poll, or run postroom live")
             return _event_stream(headers, self._stream(hub, claims, position))
         except RequestRefused as refused:
-            if streams and refused.status in (429, 503):  # an EventSource would give up
+            if wants_stream and refused.status in (429, 503):  # an EventSource would give up
                 return _event_stream(headers, None)
-            said = {"status": refused.status, "error": str(refused)}
-            return _json(refused.status, said, {**headers, "Retry-After": "2"})
+            error_body = {"status": refused.status, "error": str(refused)}
+            return _json(refused.status, error_body, {**headers, "Retry-After": "2"})
 
     async def _stream(self, hub: Hub, claims: Claims, position: str) -> AsyncIterator[bytes]:
         """Yields what the hub writes for a client. This runs on the application's loop."""
@@ -143,7 +147,8 @@ class MountedServer:
 async def _poll(hub: Hub, request: Request, claims: Claims, position: str, headers: dict[str, str]) -> Response:
     if request.wait_for is None:
         body = await hub.poll(_Pipe(), claims, position, wait=False)
-        pause = (PAUSE if body.endswith(b":[]}") else BUSY_PAUSE) + HASTY_PAUSE * hub.haste(claims)
+        has_no_events = body.endswith(b":[]}")
+        pause = (PAUSE if has_no_events else BUSY_PAUSE) + HASTY_PAUSE * hub.haste(claims)
         headers = {**headers, "Postroom-Pause": f"{pause:.2f}", "Access-Control-Expose-Headers": "Postroom-Pause"}
     else:
         await asyncio.sleep(hub.haste(claims))

@@ -17,11 +17,17 @@ MAX_BODY: Final = 500_000
 
 
 class Request(Struct):
-    """``base``: the path at which browsers find the mounted part, without a slash at its end. ``path``: the rest,
-    which is empty or begins with a slash. ``headers`` have names in lower case. ``body`` is cut off somewhere after
-    ``MAX_BODY``. ``context``: the context variables of the application's request. ``began``: the time before ``user``
-    was read. ``wait_for``: runs a coroutine on the application's event loop and returns its result; None under
-    WSGI."""
+    """An HTTP request, with the user who sent it.
+
+    Attributes:
+        base: The path at which browsers find the mounted part, without a slash at its end.
+        path: The rest of the path, which is empty or begins with a slash.
+        headers: The headers, with names in lower case.
+        body: The body. If it is longer than ``MAX_BODY``, it may be incomplete.
+        context: The context variables of the application's request.
+        began: The time before ``user`` was read.
+        wait_for: Runs a coroutine on the application's event loop and returns its result. It is None under WSGI.
+    """
 
     method: str
     base: str
@@ -60,7 +66,7 @@ class Request(Struct):
 
 
 class Response(Struct):
-    """``stream`` follows ``body``, and is possible only under ASGI."""
+    """An HTTP response. ``stream`` is sent after ``body``, and is possible only under ASGI."""
 
     status: int
     headers: list[tuple[str, str]]
@@ -80,11 +86,11 @@ class HttpRoute(Struct, frozen=True):
 
 def plain(status: int, text: str, *headers: tuple[str, str]) -> Response:
     """Returns a plain-text response that must not be cached, with these further ``headers``."""
-    own = [("Content-Type", "text/plain; charset=utf-8"), ("Cache-Control", "no-store")]
-    return Response(status, [*own, ("X-Content-Type-Options", "nosniff"), *headers], f"{text}\n".encode())
+    text_headers = [("Content-Type", "text/plain; charset=utf-8"), ("Cache-Control", "no-store")]
+    return Response(status, [*text_headers, ("X-Content-Type-Options", "nosniff"), *headers], f"{text}\n".encode())
 
 
 def cookie_in(header: str, name: str) -> str:
     """Returns a cookie's value, or an empty string. ``http.cookies`` gives up at any cookie that it dislikes."""
-    pairs = (each.strip().partition("=") for each in header.split(";"))
+    pairs = (cookie.strip().partition("=") for cookie in header.split(";"))
     return next((value for key, _, value in pairs if key == name), "")

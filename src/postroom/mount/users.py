@@ -29,10 +29,10 @@ def name_of(user: Any) -> str:
 
 def id_of(user: Any) -> str:
     """Returns a user's id. Raises PostroomError if there is none."""
-    found = _fields(user).id()
-    if not found:
+    user_id = _fields(user).id()
+    if not user_id:
         raise PostroomError(f"live events need the id of this {type(user).__name__}: give it an attribute id")
-    return found
+    return user_id
 
 
 def _fields(user: Any) -> "UserFields":

@@ -16,10 +16,11 @@ def add_to_wsgi(app: WSGIApplication, routes: Sequence[HttpRoute]) -> WSGIApplic
 
     def both(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         path = _text(environ.get("PATH_INFO", ""))
-        route = next((each for each in routes if _matches(each, path)), None)
+        route = next((candidate for candidate in routes if _matches(candidate, path)), None)
         if route is None:
             return app(environ, start_response)
-        began, user = time.time(), route.user and route.user(environ)
+        began = time.time()
+        user = route.user(environ) if route.user else None
         if callable(user):
             return user(environ, start_response)  # type: ignore[no-any-return]
         if environ["REQUEST_METHOD"] in METHODS:
@@ -37,11 +38,15 @@ def answer(route: HttpRoute, environ: WSGIEnvironment, began: float, user: Any, 
     """Passes a WSGI request to the route, and waits for and returns its response. ``began`` is the time before
     ``user`` was read."""
     request = Request(
-        environ["REQUEST_METHOD"],
-        _text(environ.get("SCRIPT_NAME", "")).rstrip("/") + route.prefix,
-        _text(environ.get("PATH_INFO", "")).removeprefix(route.prefix),
-        _text(environ.get("QUERY_STRING", "")),
-        {name[5:].lower().replace("_", "-"): value for name, value in environ.items() if name.startswith("HTTP_")},
+        method=environ["REQUEST_METHOD"],
+        base=_text(environ.get("SCRIPT_NAME", "")).rstrip("/") + route.prefix,
+        path=_text(environ.get("PATH_INFO", "")).removeprefix(route.prefix),
+        query=_text(environ.get("QUERY_STRING", "")),
+        headers={
+            name.removeprefix("HTTP_").lower().replace("_", "-"): value
+            for name, value in environ.items()
+            if name.startswith("HTTP_")
+        },
         secure=environ.get("wsgi.url_scheme") == "https",
         body=body,
         context=copy_context(),
