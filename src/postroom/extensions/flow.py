@@ -48,6 +48,7 @@ from .jobs.observer import ObserverMethods
 from .results.results import DEFAULT_RETENTION
 
 MAX_SIGNAL_THREADS: Final = 8
+"""The queue of signals gets its flow's ``concurrency``, up to this number."""
 
 StepPayload = ParallelCall | FlowNotification | FlowCancellation
 """Release 0.2 has sent notifications and cancellations through the queue of steps."""
@@ -180,9 +181,10 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         with declaring_function(target):
             try:
                 _check(self, target)
-                name = (
-                    self.queue.name if isinstance(self.queue, Queue) else self.queue or self.name or target.__name__
-                )
+                if isinstance(self.queue, Queue):
+                    name = self.queue.name
+                else:
+                    name = self.queue or self.name or target.__name__
                 arguments, payload = _parameters(name, target, is_periodic=self.every is not None)
                 specification = self.specify(name)
                 queue = self._queue(name, specification, arguments, payload)
@@ -214,7 +216,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         arguments: FlowArguments,
         payload: Any,
     ) -> None:
-        declared = DeclaredFunction(target)
+        declared_function = DeclaredFunction(target)
         is_async = _is_async(target)
         # A retry cannot fix these errors. It can fix FlowChanged, because old and new code run during a deploy.
         rules = dict.fromkeys((DeclarationError, StepFailed, WrongPayload), RetryRule(max_attempts=1))
@@ -227,12 +229,12 @@ class DeclareFlow(HandlerDecorator, frozen=True):
                 retention = DEFAULT_RETENTION
             steps = find_queue(steps_queue(name))
             return Definition(
-                job,
-                steps,
-                rules,
-                self.using,
-                retention,
-                specification["timeout"],
+                job=job,
+                steps=steps,
+                rules=rules,
+                using=self.using,
+                keep_results=retention,
+                timeout=specification["timeout"],
                 is_async=is_async,
                 arguments=arguments,
             )
@@ -244,14 +246,16 @@ class DeclareFlow(HandlerDecorator, frozen=True):
             return call((run, *args), kwargs)
 
         def consume(event: Any) -> Any:
-            return run_flow(definition(), partial(replay, declared.call_directly), event)
+            return run_flow(definition(), partial(replay, declared_function.call_directly), event)
 
         async def consume_async(event: Any) -> Any:
-            return await run_async_flow(definition(), partial(replay, declared.call_async), event)
+            return await run_async_flow(definition(), partial(replay, declared_function.call_async), event)
 
         handler: Any = consume_async if is_async else consume
         name_after(handler, target)
-        handler.__annotations__, handler.function, handler.using = {"event": payload}, target, self.using
+        handler.__annotations__ = {"event": payload}
+        handler.function = target
+        handler.using = self.using
         # A flow applies these two options itself, so the executor must not.
         for_executor = specification.replace(using=None, keep_results=None)
         assignment = make_assignment(
@@ -265,7 +269,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         )
         is_periodic = assignment.schedule is not None and arguments.by_name
         job = JobDefinition(
-            declared, arguments, assignment.route, has_own_queue=True, is_periodic=is_periodic, is_flow=True
+            declared_function, arguments, assignment.route, has_own_queue=True, is_periodic=is_periodic, is_flow=True
         )
         register(structs.replace(assignment, calls=job))
         _declare_steps(for_executor, name, is_async=is_async, definition=definition)
@@ -286,7 +290,9 @@ def _also_without_parentheses(declare: Callable[P, DeclareFlow]) -> _FlowDecorat
     @wraps(declare, updated=())
     def declaring(*given: Any, **options: Any) -> Any:
         declare_with: Callable[..., DeclareFlow] = declare
-        return declare_with(**options)(*given) if given and callable(given[0]) else declare_with(*given, **options)
+        if given and callable(given[0]):  # ``@flow`` without parentheses gets the function itself.
+            return declare_with(**options)(*given)
+        return declare_with(*given, **options)
 
     return cast(_FlowDecorator[P], declaring)
 
@@ -294,14 +300,14 @@ def _also_without_parentheses(declare: Callable[P, DeclareFlow]) -> _FlowDecorat
 flow = _also_without_parentheses(declares(Api.FLOW)(DeclareFlow))
 
 
-def _check(given: DeclareFlow, target: Any) -> None:
+def _check(decorator: DeclareFlow, target: Any) -> None:
     """Raises DeclarationError if the function cannot be a flow with these options."""
     name = getattr(target, "__qualname__", repr(target))
     if not inspect.isfunction(target) or inspect.isasyncgenfunction(target) or inspect.isgeneratorfunction(target):
         raise DeclarationError(f"{name} cannot be a flow: write a function, def {name}(run: Run, …)")
-    if given.queue and given.name is not None:
+    if decorator.queue and decorator.name is not None:
         raise DeclarationError(f"flow {name} has a queue of its own, whose name it takes: leave out name=")
-    queue = given.queue
+    queue = decorator.queue
     if isinstance(queue, Queue):
         Specification.parse(Api.FLOW, f"the queue of flow {name}", queue.specification.given)
     if _is_async(target) and not inspect.iscoroutinefunction(inspect.unwrap(target)) and _run_type(target) is Run:
@@ -330,19 +336,19 @@ def _is_async(target: Callable[..., Any]) -> bool:
 
 def _parameters(name: str, target: Callable[..., Any], is_periodic: bool) -> tuple[FlowArguments, Any]:
     """Returns the flow's arguments and the type of its payload. Raises DeclarationError."""
-    what = f"flow {target.__qualname__}"
+    subject = f"flow {target.__qualname__}"
     parameters = list(signature(target).parameters.values())[1:]
     after_run = inspect.Signature(parameters)
     if len(parameters) > 1:
-        return NamedArguments(name, after_run), payload_type(what, target, after_run)
+        return NamedArguments(name, after_run), payload_type(subject, target, after_run)
     try:
         payload = type_hint(target, next(iter(after_run.parameters), ""))
     except NameError as error:
-        raise unreadable_annotations(what, error) from error
+        raise unreadable_annotations(subject, error) from error
     has_default = any(parameter.default is not parameter.empty for parameter in parameters)
     if is_periodic and has_default and not accepts_ticks(payload):
         # Only a payload of named arguments can leave the argument out, as a schedule must.
-        return NamedArguments(name, after_run), payload_type(what, target, after_run)
+        return NamedArguments(name, after_run), payload_type(subject, target, after_run)
     return SingleArgument(name, after_run), payload
 
 
@@ -367,13 +373,13 @@ def _declare_steps(
 
     if queue.fair_by is not None:
         limits["fair_by"] = lambda step: ""  # each step gets the key of its flow when it is published
-    of_steps: Queue[Any] = Queue(steps_queue(name), StepPayload, **limits)
-    of_steps.inherits_tenants = queue.counted_by is not None
-    of_steps.codec = Codec(StepPayload, is_read_back=False)  # Each argument is compared by its own annotation.
+    step_queue: Queue[Any] = Queue(steps_queue(name), StepPayload, **limits)
+    step_queue.inherits_tenants = queue.counted_by is not None
+    step_queue.codec = Codec(StepPayload, is_read_back=False)  # Each argument is compared by its own annotation.
     for_steps = Specification(specification.select(Scope.HANDLER)).replace(retry_rules=specification["retry_rules"])
     handler = run_async_step if is_async else run_step
     register(
-        make_assignment(of_steps, handler, for_steps, DeclaredBy.JOB, extensions=("flows",), role=QueueRole.STEPS)
+        make_assignment(step_queue, handler, for_steps, DeclaredBy.JOB, extensions=("flows",), role=QueueRole.STEPS)
     )
 
 
@@ -381,7 +387,7 @@ def _declare_signals(specification: Specification, name: str) -> None:
     """Declares the queue and the handler for a flow's notifications, timeouts and cancellations."""
     max_bytes = find_queue(name).max_bytes
     # With the field's name, consumers would also order the signals that are published without a key.
-    of_signals: Queue[Any] = Queue(
+    signal_queue: Queue[Any] = Queue(
         signals_queue(name), Signal, order_by=lambda signal: signal.flow, max_bytes=max_bytes
     )
 
@@ -391,4 +397,4 @@ def _declare_signals(specification: Specification, name: str) -> None:
     for_signals = Specification({"group": specification["group"], "priority": specification["priority"]})
     if specification["concurrency"] is not None:
         for_signals = for_signals.replace(concurrency=min(specification["concurrency"], MAX_SIGNAL_THREADS))
-    register(make_assignment(of_signals, receive_signal, for_signals, DeclaredBy.POSTROOM, role=QueueRole.SIGNALS))
+    register(make_assignment(signal_queue, receive_signal, for_signals, DeclaredBy.POSTROOM, role=QueueRole.SIGNALS))

@@ -62,7 +62,7 @@ def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
             f"process {queue}",
             kind=trace.SpanKind.CONSUMER,
             attributes=attributes,
-            links=[trace.Link(each) for each in map(_span_of, contexts) if each.is_valid],
+            links=[trace.Link(publish_span) for publish_span in map(_span_of, contexts) if publish_span.is_valid],
             record_exception=False,
             set_status_on_exception=False,
         ) as span,
@@ -97,13 +97,17 @@ def _attached(context: Context) -> Iterator[None]:
 
 def _attributes(operation: str, queue: str, ids: list[str]) -> dict[str, str | int]:
     """Returns a span's attributes, named as in https://opentelemetry.io/docs/specs/semconv/messaging/."""
-    return {
+    attributes: dict[str, str | int] = {
         "messaging.system": "postroom",
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
         "messaging.destination.name": queue,
-        **({"messaging.message.id": ids[0]} if len(ids) == 1 else {"messaging.batch.message_count": len(ids)}),
     }
+    if len(ids) == 1:
+        attributes["messaging.message.id"] = ids[0]
+    else:
+        attributes["messaging.batch.message_count"] = len(ids)
+    return attributes
 
 
 def _name(error: BaseException) -> str:

@@ -15,7 +15,7 @@ from postroom.base.schedules.schedule_times import Tick
 from postroom.errors import OutboxError
 from postroom.extend import PublishOptions, assign_queue, find_route, message_of, send
 from postroom.extensions.schedules.previous_runs import PreviousRun, PreviousRuns, previous_run
-from postroom.extensions.schedules.publishing import as_run_of, due_times, problem_of
+from postroom.extensions.schedules.publishing import describe_error, due_times, with_schedule_header
 
 from .models import Schedule
 
@@ -44,7 +44,7 @@ def publish_events(_: Tick) -> None:
             raise
         except Exception as error:
             # Tried again at the next call, until somebody has mended it. The others must not wait for that.
-            changes = {"problem": problem_of(error)}
+            changes = {"problem": describe_error(error)}
             if schedule.problem != changes["problem"]:
                 log.exception("the schedule %r cannot enqueue its jobs", schedule.name)
         Schedule._default_manager.filter(pk=schedule.pk).update(**changes)
@@ -77,6 +77,6 @@ def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
         name = schedule.event_name()
         for time in due:
             options = PublishOptions(at=time if time > now else None, event_id=schedule.event_id(time), name=name)
-            send(route, [as_run_of(times, message_of(route, schedule.content(), options))], options)
+            send(route, [with_schedule_header(times, message_of(route, schedule.content(), options))], options)
         changes["latest"] = due[-1]
     return changes

@@ -86,11 +86,11 @@ def checked_type(what: str, function: Callable[..., Any], fields: Mapping[str, A
     except TypeError as error:
         problem = str(error)
     if problem:
-        given = [parameter.default for parameter in signature_of(function).parameters.values()]
-        given += fields.values()
-        for part in given:
-            given.extend(get_args(part))
-        hint = f". {OPEN_IT_YOURSELF}" if any(map(is_marker, given)) else union_hint(problem)
+        possible_markers = [parameter.default for parameter in signature_of(function).parameters.values()]
+        possible_markers += fields.values()
+        for part in possible_markers:  # The list grows, so this also reaches the arguments of nested types.
+            possible_markers.extend(get_args(part))
+        hint = f". {OPEN_IT_YOURSELF}" if any(map(is_marker, possible_markers)) else union_hint(problem)
         raise DeclarationError(f"the arguments of {what} must be JSON, such as ids: {problem}{hint}")
     return payload
 
@@ -133,7 +133,9 @@ class Arguments:
         self._signature = signature
         self._positional: list[str] = []
         self.defaults: dict[str, Any] = {}
-        named = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]
+        named = [
+            parameter for parameter in signature.parameters.values() if parameter.kind is not parameter.VAR_KEYWORD
+        ]
         self.takes_any_keyword = len(named) < len(signature.parameters)
         for parameter in named:
             if parameter.kind is not parameter.KEYWORD_ONLY:
@@ -283,7 +285,8 @@ class SingleArgument:
         if h.CALL not in event.headers:
             return event.body
         check_known(self._name, frozenset(self._signature.parameters), event, clock)
-        return bytes((fields_in(event.body) or {}).get(self._parameter or "", b"null"))
+        fields = fields_in(event.body) or {}
+        return bytes(fields.get(self._parameter or "", b"null"))
 
     def payload_of_restart(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Returns the payload for ``Run.restart``, which also accepts none, or one named ``payload``."""
@@ -309,7 +312,8 @@ class SingleArgument:
                 translated[option] = WHOLE_PAYLOAD
         paths = options.get("search_by")
         if isinstance(paths, str | list | tuple):
-            translated["search_by"] = [self._path(path) for path in ([paths] if isinstance(paths, str) else paths)]
+            all_paths = [paths] if isinstance(paths, str) else paths
+            translated["search_by"] = [self._path(path) for path in all_paths]
         return translated
 
     def _path(self, path: Any) -> Any:

@@ -12,6 +12,7 @@ from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers
 from postroom.base.wire.records import is_pydantic
 
 MAX_MODEL_DEPTH: Final = 5
+"""How many levels of nested models are searched for unset fields."""
 
 
 class CallDetails(Struct, frozen=True, omit_defaults=True):

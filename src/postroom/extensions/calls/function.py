@@ -13,6 +13,7 @@ from postroom.base.system.annotations import signature
 from postroom.extend import await_on_loop
 
 MAX_DECORATORS: Final = 100
+"""Bounds the search for a wrapped function, because closures may refer to each other in a cycle."""
 
 
 class DeclaredFunction:
@@ -31,7 +32,8 @@ class DeclaredFunction:
 
     def outermost(self) -> Callable[..., Any]:
         """Returns what the function's name refers to if that wraps the function, and otherwise the function."""
-        named = (self._globals if self._frame is None else self._frame.f_locals).get(self._name)
+        namespace = self._globals if self._frame is None else self._frame.f_locals
+        named = namespace.get(self._name)
         for attribute in self._attributes:
             named = getattr(named, attribute, None)
         if named is not self.function and callable(named) and _wraps(named, self.function):

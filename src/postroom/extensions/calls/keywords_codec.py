@@ -58,12 +58,12 @@ def codec_of_job(what: str, function: Callable[..., Any], signature: inspect.Sig
     return KeywordsCodec(checked_type(what, function, fields), keyword_type)
 
 
-def _unpacked_fields(what: str, typed_dict: Any) -> dict[str, Any]:
+def _unpacked_fields(subject: str, typed_dict: Any) -> dict[str, Any]:
     """Returns the fields of a TypedDict, in a form that does not depend on its option ``total``."""
     try:
         fields = annotated_fields(typed_dict)
     except NameError as error:
-        raise unreadable_annotations(what, error) from error
+        raise unreadable_annotations(subject, error) from error
     for name in typed_dict.__optional_keys__:
         if get_origin(fields[name]) not in (Required, NotRequired):
             fields[name] = NotRequired[fields[name]]

@@ -41,7 +41,9 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], CancelOutcome]) -
     cancelled by a signal that is published at the commit. ``proceed`` cancels the event in the broker."""
     if request.broker is not None:
         return cancel(request.broker, request, proceed)
-    queue, event_id, database = request.queue, request.event_id, current().database
+    queue = request.queue
+    event_id = request.event_id
+    database = current().database
     if request.connection is None and (database is None or not database.in_transaction()):
         return cancel(current_broker(), request, proceed) if _may_have_flow(queue, event_id) else proceed()
     # The cancellation takes effect at the commit, so a worker carries it out.
@@ -55,7 +57,8 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], CancelOutcome]) -
 def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
     """Cancels a flow that has begun, or else its event by calling ``proceed``. An erasure leaves no tombstone,
     because the id itself may be what has to be erased."""
-    queue, event_id = request.queue, request.event_id
+    queue = request.queue
+    event_id = request.event_id
     results = find_results(broker, queue)
     if results is None:
         return proceed()
@@ -70,7 +73,8 @@ def cancel(broker: Broker, request: CancelRequest, proceed: Callable[[], CancelO
         return outcome
     if outcome and request.erasure is None and broker.deletes_events and _is_flow(broker, queue):
         store.leave_tombstone(event_id)
-    if (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
+    row = results.one(event_id)
+    if row is not None and row.state in NOT_ENDED:
         # The flow has begun just now, and the broker may have deleted the event that it needs.
         signal = message_for(FlowCancellation(event_id, running=request.running, repeat=True))
         store.publish(store.signals, lambda: [signal])
@@ -111,6 +115,6 @@ def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> b
     try:
         return call_with_timeout(ask, "postroom-cancel", timeout)
     except (BrokerError, SettingsError, TimeoutError) as error:  # a transaction must work without the broker
-        why = str(error) or "the broker does not answer"
-        log.warning("if %s has a flow that waits, it is not cancelled: import its module here (%s)", queue, why)
+        reason = str(error) or "the broker does not answer"
+        log.warning("if %s has a flow that waits, it is not cancelled: import its module here (%s)", queue, reason)
         return False

@@ -26,23 +26,25 @@ def in_transaction(using: str | None, key: StepKey, unique: str, act: Callable[[
     stored already, and returns that result. ``unique`` identifies the step within its flow. ``is_old``: release
     0.2 may have run the step, and stored the result under the step's name."""
     database = _database(key.step)
-    stored, inbox = Results(database.results(using), key.queue), inbox_of(database, key.queue, using)
-    if is_old and (row := stored.one(key.flow, key.step, key.item)) is not None:
+    results = Results(database.results(using), key.queue)
+    inbox = inbox_of(database, key.queue, using)
+    if is_old and (row := results.one(key.flow, key.step, key.item)) is not None:
         return row.body, ""
     step = ONCE + unique
 
     def find() -> Encoded | None:
-        return None if (row := stored.one(key.flow, step)) is None else (row.body, row.source)
+        row = results.one(key.flow, step)
+        return None if row is None else (row.body, row.source)
 
     def record(fresh: list[int]) -> Encoded | None:
         if not fresh:
             return None
         # The inbox's records expire after some days, and a flow may resume much later.
-        if (found := find()) is not None:
-            return found
+        if (earlier_result := find()) is not None:
+            return earlier_result
         body, shape = act()
         # The row expires, because a process that deletes the flow may not know this database.
-        is_added = stored.add(key.flow, step, 0, StepState.STARTED, shape, body, MAX_RETENTION)
+        is_added = results.add(key.flow, step, 0, StepState.STARTED, shape, body, MAX_RETENTION)
         return (body, shape) if is_added else None
 
     result: Encoded | None = inbox.recording([f"{key.flow} {step}"], record) or find()
@@ -66,7 +68,8 @@ async def _on_thread(run: Callable[[Callable[[], Any]], Encoded], act: Callable[
     failed."""
     import asyncio
 
-    decided, ended = new_lock(), threading.Event()
+    decided = new_lock()  # The transaction commits only if the thread takes this before the cancelled task does.
+    ended = threading.Event()
 
     def unless_cancelled() -> Any:
         value = act()

@@ -27,13 +27,20 @@ Revealed = Mapping[int, Any]
 
 
 class Details(Struct, frozen=True, omit_defaults=True):
-    """``fields`` has a hash for each field of the arguments, by its path. ``function`` is the identity of the
-    function, even if the step has a name of its own, and empty for a parallel step. ``names`` are the bare names of
-    the functions that the step calls. ``findable``: the function could be found at its location. For a parallel step,
-    ``seed`` is part of its events' ids, and ``children`` is their queue if that has a flow. ``calls`` names the
-    functions of the first items of ``Run.all``, and ``children_by_item`` has the queues of those that are flows.
-    ``jobs`` has the locations of the jobs that are named differently from their functions, by their names.
-    ``queue`` is that of a step on one of the application's queues."""
+    """The fourth line of a checkpoint's ``source``.
+
+    Attributes:
+        fields: A hash for each field of the arguments, by its path.
+        function: The identity of the function, even if the step has a name of its own. Empty for a parallel step.
+        names: The bare names of the functions that the step calls.
+        findable: Whether the function could be found at its location.
+        seed: A part of the ids of a parallel step's events.
+        children: The queue of those events, if it belongs to a flow.
+        calls: The functions of the first items of ``Run.all``.
+        children_by_item: The queues of the items of ``Run.all`` that are flows.
+        jobs: The locations of the jobs that are named differently from their functions, by their names.
+        queue: The step's queue, if it runs on one of the application's queues.
+    """
 
     fields: dict[str, str] = {}
     function: str = ""
@@ -117,7 +124,7 @@ def call_digest_of(arguments: tuple[Sequence[Any], Any] | list[Any]) -> str:
     """Returns a hash of a call's arguments and of their class names, which JSON does not show. ``arguments`` is
     ``(args, kwargs)``, or the list of a parallel step's items, of which only the first one's class counts."""
     values = [*arguments[0], *arguments[1].values()] if isinstance(arguments, tuple) else arguments[:1]
-    return digest_of([arguments, sorted(type(each).__name__ for each in values)])
+    return digest_of([arguments, sorted(type(value).__name__ for value in values)])
 
 
 def first_version_digest_of(arguments: Any, revealed: Revealed) -> str:
@@ -160,7 +167,7 @@ def _hashes_by_path(arguments: Any, digest: str, revealed: Revealed) -> dict[str
         _collect(arguments, "", parts, revealed)
     except (RecursionError, TypeError, ValueError, OverflowError):
         return {"": digest, OPAQUE: ""}
-    return {path: _hash(ascii(values).encode(), 6) for path, values in parts.items()}
+    return {path: _hash(ascii(values).encode(), size=6) for path, values in parts.items()}
 
 
 def same_fields(before: dict[str, str], now: dict[str, str]) -> bool:
@@ -171,25 +178,27 @@ def same_fields(before: dict[str, str], now: dict[str, str]) -> bool:
 
 
 def _collect(value: Any, path: str, parts: "defaultdict[str, list[str]]", revealed: Revealed) -> None:
-    here = parts[path]
+    """Appends texts that describe ``value`` to ``parts[path]``. Each field of a record gets a path of its own."""
+    texts = parts[path]
     if revealed:
         value = _plain(value, revealed)
     if type(value) in _SCALARS:
-        here.append(repr(value))
+        texts.append(repr(value))
     elif isinstance(value, dict):
-        here.append(f"{{{len(value)}")
+        texts.append(f"{{{len(value)}")
         for key in sorted(value, key=repr):
             _collect(key, path, parts, revealed)
             _collect(value[key], path, parts, revealed)
     elif type(value) not in (list, tuple) and (fields := fields_of(value)):
-        here.append(type(value).__name__)
+        texts.append(type(value).__name__)
         for name, field in fields.items():
             _collect(field, f"{path}.{name}", parts, revealed)
     elif isinstance(value, list | tuple | set | frozenset):
-        here.append(f"[{len(value)}")
+        texts.append(f"[{len(value)}")
         for item in value if isinstance(value, list | tuple) else sorted(value, key=partial(_sort_key, revealed)):
             _collect(item, path, parts, revealed)
     else:
-        here.append(digest_of(value))
+        texts.append(digest_of(value))
+        # Collections were handled above, so an array here comes from ``_stand_in``.
         if _encode(value).startswith(b"[") and not is_pydantic(type(value)):
             parts[OPAQUE] = []

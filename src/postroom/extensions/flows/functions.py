@@ -48,7 +48,8 @@ def identity_of(function: Callable[..., Any]) -> str:
     parts: list[str] = []
     owner = getattr(function, "__self__", None) if hasattr(function, "__qualname__") else function
     if owner is not None and not isinstance(owner, ModuleType):
-        parts.append((owner if isinstance(owner, type) else type(owner)).__qualname__)
+        owner_class = owner if isinstance(owner, type) else type(owner)
+        parts.append(owner_class.__qualname__)
     if isinstance(function, FunctionType) and "<" in function.__qualname__:
         if function.__name__ == LAMBDA:
             parts.append(_vocabulary(function.__code__))
@@ -69,44 +70,51 @@ def names_in(function: Callable[..., Any]) -> set[str]:
 
 def mentioned_in(function: FunctionType) -> set[str]:
     """Returns the global names, attributes and free variables that a function's code refers to."""
-    return {name for code in _nested(function.__code__) for name in code.co_names + code.co_freevars}
+    return {name for code in _walk_code(function.__code__) for name in code.co_names + code.co_freevars}
 
 
 @lru_cache(1000)
 def _vocabulary(code: CodeType) -> str:
     """Returns the names and constants in a lambda. Unlike its bytecode, they are the same in every Python version."""
     words: set[object] = set(code.co_freevars)
-    for each in _nested(code):
-        words.update(each.co_names)
-        for constant in each.co_consts:
-            for value in constant if isinstance(constant, tuple | frozenset) else (constant,):
+    for nested_code in _walk_code(code):
+        words.update(nested_code.co_names)
+        for constant in nested_code.co_consts:
+            values = constant if isinstance(constant, tuple | frozenset) else (constant,)
+            for value in values:
                 if type(value) in (str, bytes, int, float, bool):
                     words.add((value, type(value).__name__))
-        words.update((step.argval, "int") for step in dis.get_instructions(each) if step.opname == "LOAD_SMALL_INT")
+        # Since Python 3.14, small integers are part of the bytecode instead of the constants.
+        words.update(
+            (instruction.argval, "int")
+            for instruction in dis.get_instructions(nested_code)
+            if instruction.opname == "LOAD_SMALL_INT"
+        )
     return " ".join(sorted(map(repr, words)))
 
 
-def _nested(code: CodeType) -> Iterator[CodeType]:
+def _walk_code(code: CodeType) -> Iterator[CodeType]:
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _nested(constant)
+            yield from _walk_code(constant)
 
 
 def exists(location: str) -> bool:
     """Returns whether a function is defined at this location. An alias of a renamed or moved one does not count."""
     outer, is_local, _ = location.partition(".<locals>.")
-    found, name = _found(outer), location.partition(":")[2]
+    function = _import_or_none(outer)
+    name = location.partition(":")[2]
     if not is_local:
-        return found is not None and location_of(found) == location
-    code = getattr(inspect.unwrap(found), "__code__", None) if found is not None else None
-    return code is not None and any(each.co_qualname == name for each in _nested(code))
+        return function is not None and location_of(function) == location
+    code = getattr(inspect.unwrap(function), "__code__", None) if function is not None else None
+    return code is not None and any(nested_code.co_qualname == name for nested_code in _walk_code(code))
 
 
 def reference(function: Callable[..., Any]) -> str:
     """Returns the path by which other processes can import the function. Empty if it has none, as for a lambda."""
     path = location_of(function)
-    if _found(path) is function:
+    if _import_or_none(path) is function:
         return path
     return _place_of_mock(function) if current().test_relay is not None else ""
 
@@ -125,7 +133,7 @@ def function_at(path: str) -> Callable[..., Any]:
     """Returns the function at an import path. Raises NeedsNewerCode if there is none, as during a deploy. Raises
     PostroomError unless the application defines it: write access to the broker must not allow calling any library."""
     if _is_own(path):
-        function: Callable[..., Any] | None = _found(path)
+        function: Callable[..., Any] | None = _import_or_none(path)
         if function is None:
             raise NeedsNewerCode(f"there is no function {path} here")
         # The application may only have imported it.
@@ -138,7 +146,7 @@ def _is_own(path: str) -> bool:
     return bool(path) and is_own_package(path.partition(":")[0].partition(".")[0])
 
 
-def _found(path: str) -> Any:
+def _import_or_none(path: str) -> Any:
     try:
         return resolve_name(path)
     except (ImportError, AttributeError, ValueError):
@@ -226,16 +234,16 @@ def typed(
 ) -> inspect.BoundArguments:
     """Converts JSON arguments to the types in the function's annotations, or else to those in their ``shape``. Raises
     TypeError if they do not fit its signature, and BadBody if they do not fit the types."""
-    declared = _signature(function)
+    function_signature = _signature(function)
     if shape is not msgspec.UNSET:
         args, kwargs = apply_shape([args, kwargs], shape)
-    bound = declared.bind(*args, **kwargs)
+    bound = function_signature.bind(*args, **kwargs)
     _convert_arguments(function, bound, _decoded)
     return bound
 
 
-def _decoded(declared: ValueType, value: Any) -> Any:
-    return declared.decode(*ANY.encode(value, sys.maxsize))
+def _decoded(parameter_type: ValueType, value: Any) -> Any:
+    return parameter_type.decode(*ANY.encode(value, sys.maxsize))
 
 
 def _convert_arguments(
@@ -243,16 +251,16 @@ def _convert_arguments(
 ) -> None:
     """Replaces each annotated argument by what ``convert`` returns for its type and its value."""
     for name, value in bound.arguments.items():
-        declared = _parameter_type(function, name)
-        if declared is ANY:
+        parameter_type = _parameter_type(function, name)
+        if parameter_type is ANY:
             continue
         kind = bound.signature.parameters[name].kind
         if kind is inspect.Parameter.VAR_POSITIONAL:
-            bound.arguments[name] = tuple(convert(declared, item) for item in value)
+            bound.arguments[name] = tuple(convert(parameter_type, item) for item in value)
         elif kind is inspect.Parameter.VAR_KEYWORD:
-            bound.arguments[name] = {key: convert(declared, item) for key, item in value.items()}
+            bound.arguments[name] = {key: convert(parameter_type, item) for key, item in value.items()}
         else:
-            bound.arguments[name] = convert(declared, value)
+            bound.arguments[name] = convert(parameter_type, value)
 
 
 def with_shapes(job: Callable[..., Any], payload: Mapping[str, Any], body: bytes) -> bytes:
@@ -290,15 +298,15 @@ def with_secrets(
         types = [_parameter_type(function, name) for name in bound.arguments]
     except (TypeError, ValueError, DeclarationError):  # The step's handler reports this.
         return args, kwargs
-    if all(declared is ANY for declared in types):
+    if all(parameter_type is ANY for parameter_type in types):
         return args, kwargs
     _convert_arguments(function, bound, _portable)
     return bound.args, bound.kwargs
 
 
-def _portable(declared: ValueType, value: Any) -> Any:
-    body, shape = declared.encode_argument(value, sys.maxsize)
-    return value if shape and not declared.has_secrets else ANY.decode(body, "")
+def _portable(parameter_type: ValueType, value: Any) -> Any:
+    body, shape = parameter_type.encode_argument(value, sys.maxsize)
+    return value if shape and not parameter_type.has_secrets else ANY.decode(body, "")
 
 
 def as_json(value: Any) -> Any:

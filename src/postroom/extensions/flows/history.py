@@ -35,8 +35,9 @@ ONCE: Final = "!"
 """The prefix of the rows that ``Run.once`` commits in the application's transaction."""
 
 SPACING: Final = 0.001
+"""The least seconds between the times of two checkpoints."""
 INSERTED_SPACING: Final = 0.00002
-"""Seconds between the times of two checkpoints, at least, and between those of inserted ones."""
+"""Seconds between the time of an inserted checkpoint and that of the one before it."""
 
 _USE_PATCHED: Final = "Undo the change, or put it under run.patched, and requeue this flow"
 
@@ -65,13 +66,12 @@ class History:
         """The notifications of each name, in the order of their arrival."""
         self.obsolete: set[str] = set()
         """The steps that earlier turns have left behind."""
-        self._position = self._end = 0.0  # the times of the latest checkpoint that this run has passed, and of all
+        self._position = 0.0  # the time of the latest checkpoint that this run has passed
+        self._end = 0.0  # the time of the latest checkpoint of all
         self._unvisited: dict[str, ResultRow] = {}
-        self._unvisited_steps: defaultdict[str, dict[str, ResultRow]] = defaultdict(
-            dict
-        )  # by the beginning of their name
+        self._unvisited_steps: defaultdict[str, dict[str, ResultRow]] = defaultdict(dict)  # by base
         self._bases: dict[tuple[str, str], list[str]] = {}  # of a job's checkpoints, by its base and identity
-        self._highest: Counter[str] = Counter()
+        self._highest_numbers: Counter[str] = Counter()
         self._by_identity: Counter[str | None] = Counter()
         self._called: Counter[str] = Counter()
         self._named: set[str] = set()
@@ -80,7 +80,11 @@ class History:
         self.keys = {row.step.removeprefix(BEGUN) for row in rows if row.state == StepState.BEGUN}
         """The idempotency keys that are reserved."""
         names = {row.step for row in rows}
-        begun = {each.step: each for row in rows if (each := begun_in(row, instance)) and each.step not in names}
+        begun: dict[str, ResultRow] = {}  # stand-ins for the steps that have a key, but no checkpoint yet
+        for row in rows:
+            stand_in = begun_in(row, instance)
+            if stand_in and stand_in.step not in names:
+                begun[stand_in.step] = stand_in
         for row in sorted([*rows, *begun.values()], key=lambda row: (row.item, row.at)):
             if row.step.startswith((NOTIFIED, ONCE)) or not row.step.endswith(self._suffix):
                 self._other_rows.append(row)
@@ -150,7 +154,7 @@ class History:
     def _add(self, row: ResultRow) -> None:
         if row.source and (row.step, 0) not in self.rows:
             base, number = self._parse(row.step)
-            self._highest[base] = max(self._highest[base], number)
+            self._highest_numbers[base] = max(self._highest_numbers[base], number)
             self._by_identity[source_in(row.source).identity] += 1
         self.rows[row.step, 0] = row
         self._end = max(self._end, row.at)
@@ -163,6 +167,7 @@ class History:
         return row.step, row
 
     def _parse(self, name: str) -> tuple[str, int]:
+        """Splits a checkpoint's name, such as ``charge#2``, into its base and its number."""
         name = name.removesuffix(self._suffix)
         base, mark, number = name.rpartition("#")
         return (base, int(number)) if mark and number.isdecimal() else (name, 1)
@@ -173,16 +178,16 @@ class History:
     def rewind_command(self, step: str) -> str:
         return shlex.join(["postroom", "flows", self._queue, self._flow, "--rewind", step])
 
-    def _refuse(self, row: ResultRow, why: str) -> NoReturn:
+    def _refuse(self, row: ResultRow, reason: str) -> NoReturn:
         if row.state == StepState.BEGUN:
-            why += (
+            reason += (
                 f". The step has not finished, but may have had its effect under the key {row.body.decode()}. "
                 f"Only if it has had none, rewind the flow to {row.step!r}, which gives it a new idempotency key: "
                 f"{self.rewind_command(row.step)}"
             )
         elif row.state == StepState.RESERVED:
-            why += f". To run the whole step again, with new idempotency keys: {self.rewind_command(row.step)}"
-        raise FlowChanged(f"flow {self._queue!r} {self._flow} cannot continue: step {row.step!r} {why}")
+            reason += f". To run the whole step again, with new idempotency keys: {self.rewind_command(row.step)}"
+        raise FlowChanged(f"flow {self._queue!r} {self._flow} cannot continue: step {row.step!r} {reason}")
 
     # Sleeps, waits and patches
 
@@ -204,9 +209,13 @@ class History:
         name, row = self.next_named(base)
         if row is not None or not self.is_replaying:
             return name, row
-        following = next(each for each in self._unvisited.values() if each.at > self._position)
-        before = self._parse(following.step)[0]
-        if following.source or not before.startswith(WAIT) or set(names).isdisjoint(before[len(WAIT) :].split(", ")):
+        following = next(checkpoint for checkpoint in self._unvisited.values() if checkpoint.at > self._position)
+        stored_base = self._parse(following.step)[0]
+        if (
+            following.source
+            or not stored_base.startswith(WAIT)
+            or set(names).isdisjoint(stored_base[len(WAIT) :].split(", "))
+        ):
             return name, None
         if (taken := taken_in(following)) is not None and taken.name not in names:
             self._refuse(following, f"has ended with {taken.name!r}, which is no longer awaited. {_USE_PATCHED}")
@@ -248,7 +257,7 @@ class History:
         if twin is not None and self.is_replaying and call.is_opaque:
             self._refuse(twin, f"has run, and Postroom cannot tell it from a call that was added. {_USE_PATCHED}")
         self.refuse_renamed()
-        number = self._highest[call.base] + 1
+        number = self._highest_numbers[call.base] + 1
         while (self._name(call.base, number), 0) in self.rows:
             number += 1
         name = self._name(call.base, number)
@@ -289,7 +298,9 @@ class History:
             if likeness in (CheckpointMatch.SAME, CheckpointMatch.MOVED):
                 return row
         # A checkpoint that this run has already left behind belongs to a step that was removed.
-        for row, likeness in (each for each in compared if each[0].at > self._position):
+        for row, likeness in compared:
+            if row.at <= self._position:
+                continue
             if likeness is CheckpointMatch.OTHER_ARGUMENTS:
                 self._refuse(
                     row,

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message, bounded_key, new_id
+from postroom.base.wire.message import Headers, Message, bounded_key, new_id
 
 TIMER_PREFIX: Final = "timer-"
 """Begins the id of every ``Timer``."""
@@ -79,5 +79,7 @@ Signal = FlowNotification | FlowCancellation | Timer | Timeout
 def message_for(signal: Signal, event_id: str | None = None, ordered: bool = True) -> Message:
     """Returns the event for a signal. It is built by hand, because this process may not have declared the queue. The
     header ``RUNNER`` keeps consumers from taking two signals with one id for deliveries of the same event."""
-    headers = {h.RUNNER: new_id(), **({h.KEY: bounded_key(signal.flow)} if ordered else {})}
-    return Message(event_id or new_id(), msgspec.json.encode(signal), dict(headers), time.time())
+    headers: Headers = {h.RUNNER: new_id()}
+    if ordered:
+        headers[h.KEY] = bounded_key(signal.flow)
+    return Message(event_id or new_id(), msgspec.json.encode(signal), headers, time.time())

@@ -119,7 +119,7 @@ class StepCall:
         ``is_renamed_since``."""
         likeness = self._compare(text)
         if likeness is not CheckpointMatch.SAME and (former := self._former_locations(text)):
-            return self._at(former)._compare(text)
+            return self._with_former_locations(former)._compare(text)
         return likeness
 
     def is_renamed_since(self, text: str) -> bool:
@@ -131,7 +131,7 @@ class StepCall:
             return {}
         return former_locations(self.jobs, source_in(text), details_in(text))
 
-    def _at(self, former: dict[str, str]) -> "StepCall":
+    def _with_former_locations(self, former: dict[str, str]) -> "StepCall":
         """Returns the call as it was when its jobs were at their ``former`` locations."""
         call = copy(self)
         if self._is_all:
@@ -152,9 +152,9 @@ class StepCall:
             return CheckpointMatch.SAME if self._has_arguments_of(source, text) else CheckpointMatch.UNCLEAR
         if source.location == self.location or (source.identity and not details_in(text).findable):
             return CheckpointMatch.UNCLEAR
-        before = (source.identity or source.path).partition(":")[2]
-        now = (self.location if source.identity is None else self.identity).partition(":")[2]
-        if before == now and not exists(source.location):
+        stored_name = (source.identity or source.path).partition(":")[2]
+        current_name = (self.location if source.identity is None else self.identity).partition(":")[2]
+        if stored_name == current_name and not exists(source.location):
             return CheckpointMatch.MOVED if self._has_arguments_of(source, text) else CheckpointMatch.OTHER_ARGUMENTS
         return CheckpointMatch.UNRELATED
 

@@ -227,17 +227,17 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     signature = _signature(name, options, function)
     name = function.__name__ if name is None else name
     is_periodic = options.get("every") is not None
-    what = f"job {function.__qualname__}"
+    subject = f"job {function.__qualname__}"
     arguments = Arguments(name, signature)
-    codec = codec_of_job(what, function, signature) if arguments.takes_any_keyword else None
+    codec = codec_of_job(subject, function, signature) if arguments.takes_any_keyword else None
     if codec is not None:
         payload = codec.type
     elif is_periodic and not signature.parameters:
         payload = Any  # It gets the schedule's ticks.
     else:
-        payload = payload_type(what, function, signature)
-    declared = DeclaredFunction(function)
-    handler = _handler(declared, arguments, is_once=bool(options.get("once")))
+        payload = payload_type(subject, function, signature)
+    declared_function = DeclaredFunction(function)
+    handler = _handler(declared_function, arguments, is_once=bool(options.get("once")))
     shared = options.get("queue")
     if shared is None:
         specification = Specification.parse(Api.JOB, f"queue {name!r}", options)
@@ -249,7 +249,7 @@ def _define(name: str | None, options: dict[str, Any], function: Any) -> JobDefi
     if codec is not None:
         assignment.route.codec = codec
     definition = JobDefinition(
-        declared, arguments, assignment.route, has_own_queue=bool(options), is_periodic=is_periodic
+        declared_function, arguments, assignment.route, has_own_queue=bool(options), is_periodic=is_periodic
     )
     assignment = structs.replace(assignment, calls=definition)
     if shared is None:
@@ -263,17 +263,17 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
     """Returns the function's signature. Raises DeclarationError if it cannot be a job with these options."""
     if not inspect.isfunction(function):
         raise DeclarationError(f"{function!r} cannot be a job: write @job above a function")
-    what = f"job {function.__qualname__}"
+    subject = f"job {function.__qualname__}"
     if not isinstance(name, str | None):
         raise DeclarationError(
-            f"{what} takes a name first, and was given {name!r}: to share a queue, write @job(queue=…)"
+            f"{subject} takes a name first, and was given {name!r}: to share a queue, write @job(queue=…)"
         )
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise DeclarationError(f"{what} is a generator, so calling it would run nothing: remove its yield")
+        raise DeclarationError(f"{subject} is a generator, so calling it would run nothing: remove its yield")
     for option in options:
         if option in OPTIONS and option not in option_names(Api.JOB):
-            raise DeclarationError(f"{what} has no option {option!r}: {OPTIONS[option].refusal(Api.JOB)}")
-    check_names(what, options, option_names(Api.JOB), DeclarationError)
+            raise DeclarationError(f"{subject} has no option {option!r}: {OPTIONS[option].refusal(Api.JOB)}")
+    check_names(subject, options, option_names(Api.JOB), DeclarationError)
     signature = signature_of(function)
     required = [
         name
@@ -282,23 +282,23 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
     ]
     if options.get("every") is not None and required:
         raise DeclarationError(
-            f"{what} has a schedule, which passes no arguments: give {', '.join(required)} a default, or set a "
+            f"{subject} has a schedule, which passes no arguments: give {', '.join(required)} a default, or set a "
             "schedule with arguments through Schedules"
         )
     return signature
 
 
-def _handler(declared: DeclaredFunction, arguments: Arguments, is_once: bool) -> Callable[[Any], Any]:
+def _handler(declared_function: DeclaredFunction, arguments: Arguments, is_once: bool) -> Callable[[Any], Any]:
     """Returns the handler of a job's queue. Flows are imported only when one calls the job."""
     # A coroutine would run outside the transaction of ``once``, so the executor has to refuse it.
-    call = declared.call_directly if is_once else declared.call
+    call = declared_function.call_directly if is_once else declared_function.call
 
     def consume(payload: Any) -> Any:
         headers = _headers()
         if h.STEP_OPTIONS in headers:
             from postroom.extensions.flows.step_handler import run_job
 
-            return run_job(declared.function, call, arguments, payload)
+            return run_job(declared_function.function, call, arguments, payload)
         args, keywords = arguments.as_called(payload, headers)
         return call(args, keywords)
 
@@ -307,13 +307,13 @@ def _handler(declared: DeclaredFunction, arguments: Arguments, is_once: bool) ->
         if h.STEP_OPTIONS in headers:
             from postroom.extensions.flows.step_handler import run_job_async
 
-            return await run_job_async(declared.function, declared.call_async, arguments, payload)
+            return await run_job_async(declared_function.function, declared_function.call_async, arguments, payload)
         args, keywords = arguments.as_called(payload, headers)
-        return await declared.call_async(args, keywords)
+        return await declared_function.call_async(args, keywords)
 
-    handler = consume_async if inspect.iscoroutinefunction(declared.function) else consume
-    name_after(handler, declared.function)
-    vars(handler).update(function=declared.function)
+    handler = consume_async if inspect.iscoroutinefunction(declared_function.function) else consume
+    name_after(handler, declared_function.function)
+    vars(handler).update(function=declared_function.function)
     return handler
 
 

@@ -185,7 +185,7 @@ def check_names(what: str, options: Mapping[str, Any], names: Collection[str], e
     """Raises ``error`` for an option that is not among ``names``, and suggests one that is."""
     mistakes = [f"no option {name!r}{option_hint(name, names)}" for name in options if name not in names]
     if mistakes:
-        sentences = [each if each.endswith("?") else f"{each}." for each in mistakes[:-1]]
+        sentences = [mistake if mistake.endswith("?") else f"{mistake}." for mistake in mistakes[:-1]]
         raise error(f"{what} has {' It has '.join([*sentences, mistakes[-1]])}")
 
 

@@ -48,7 +48,7 @@ def add_job(job: Assignment) -> None:
     queue = job.queue
     assignments = current().registry.assignments
     others = _other_jobs(assignments.get(queue.name), job)
-    assignments[queue.name] = _combined(queue, {**others, job.route.job: job})
+    assignments[queue.name] = _combine_jobs(queue, {**others, job.route.job: job})
     queue.is_shared = True
 
 
@@ -74,46 +74,50 @@ def _named(name: str) -> Queue[Any]:
 
 
 def _check_can_share(queue: Queue[Any], job: str, specification: Specification) -> None:
-    what = f"job {job!r} shares the queue {queue.name!r}"
+    preamble = f"job {job!r} shares the queue {queue.name!r}"
     if specification["every"] is not None:
         raise DeclarationError(
-            f"{what}, and a schedule needs a queue of its own. {USE_A_GROUP}. Otherwise schedule another job that "
+            f"{preamble}, and a schedule needs a queue of its own. {USE_A_GROUP}. Otherwise "
+            "schedule another job that "
             "enqueues this one"
         )
     if queue.unique:
         raise DeclarationError(
-            f"{what}, whose unique_by would let one job replace another: give unique_by to the job instead"
+            f"{preamble}, whose unique_by would let one job replace another: give unique_by to the job instead"
         )
     if queue.payload is not Any and queue.name not in current().registry.assignments:
-        raise DeclarationError(f"{what}, but each job has arguments of its own: declare the queue without a type")
+        raise DeclarationError(f"{preamble}, but each job has arguments of its own: declare the queue without a type")
 
 
-def _other_jobs(known: Assignment | None, job: Assignment) -> dict[str, Assignment]:
+def _other_jobs(existing: Assignment | None, job: Assignment) -> dict[str, Assignment]:
     """Returns the jobs that the queue has already. Raises DeclarationError if the new one cannot be among them."""
-    if known is None:
+    if existing is None:
         return {}
-    queue, name = job.queue.name, job.route.job
-    if not known.jobs:
+    queue = job.queue.name
+    name = job.route.job
+    if not existing.jobs:
         raise DeclarationError(
-            f"queue {queue!r} has a handler already, {known.where} at {known.place}, so job {name!r} cannot share "
+            f"queue {queue!r} has a handler already, {existing.where} at {existing.place}, so job "
+            f"{name!r} cannot share "
             f"it: declare a Queue, and give it as queue= to each job. {USE_A_GROUP}"
         )
-    if (same := known.jobs.get(name)) is not None and same.place.conflicts_with(job.place):
+    namesake = existing.jobs.get(name)
+    if namesake is not None and namesake.place.conflicts_with(job.place):
         raise DeclarationError(
-            f"queue {queue!r} has two jobs named {name!r}, at {same.place} and at {job.place}: give one another "
+            f"queue {queue!r} has two jobs named {name!r}, at {namesake.place} and at {job.place}: give one another "
             f'name, as in @job("other_{name}", queue=…)'
         )
-    others = {its: each for its, each in known.jobs.items() if its != name}
-    for its, each in others.items():
-        if each.kind.is_async != job.kind.is_async:
+    others = {other_name: other_job for other_name, other_job in existing.jobs.items() if other_name != name}
+    for other_name, other_job in others.items():
+        if other_job.kind.is_async != job.kind.is_async:
             raise DeclarationError(
-                f"the jobs {its!r} and {name!r} share the queue {queue!r}, so both must be async, or neither. "
+                f"the jobs {other_name!r} and {name!r} share the queue {queue!r}, so both must be async, or neither. "
                 f"{USE_A_GROUP}"
             )
     return others
 
 
-def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
+def _combine_jobs(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
     first = next(iter(jobs.values()))
     specification, options = merge_jobs(queue, first.kind, {name: job.specification for name, job in jobs.items()})
     extensions = tuple(dict.fromkeys(name for job in jobs.values() for name in job.extensions))

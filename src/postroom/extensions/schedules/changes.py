@@ -16,9 +16,17 @@ from postroom.base.wire.message import Headers
 
 
 class StoredSchedule(Struct, frozen=True):
-    """``payload`` has this ``version`` of the job's payload, and ``is_call`` if it has arguments by their names.
-    ``next`` is None while the schedule is paused, and ``retry_at`` is set while it is stalled. ``details`` is the
-    call's header ``CALL_DETAILS``."""
+    """A schedule as its row stores it.
+
+    Attributes:
+        version: The version of the job's payload that ``payload`` has.
+        is_call: Whether ``payload`` holds arguments by their names.
+        next: When the schedule is due, or None while it is paused.
+        latest: The time for which its job was last enqueued.
+        problem: Why its job cannot be enqueued, or an empty string.
+        retry_at: When a stalled schedule is tried again. None if it is not stalled.
+        details: The call's header ``CALL_DETAILS``.
+    """
 
     name: str
     job: str
@@ -36,11 +44,15 @@ class StoredSchedule(Struct, frozen=True):
     def headers(self) -> Headers:
         """The headers that say how to read the payload."""
         headers: Headers = {h.CALL: True} if self.is_call else {}
-        return headers | {h.CALL_DETAILS: self.details} if self.details else headers
+        if self.details:
+            headers[h.CALL_DETAILS] = self.details
+        return headers
 
 
 class ScheduleEvent(Struct, frozen=True, omit_defaults=True):
-    """``schedule`` is given for ``set``, which leaves it ``paused`` or not if that is None. A sweep has no name."""
+    """A change of the schedule ``name``, or a request for a sweep, which has no name.
+
+    Only ``set`` has ``schedule`` and ``paused``. If ``paused`` is None, a paused schedule stays paused."""
 
     action: Literal["set", "pause", "resume", "delete", "sweep"]
     name: str = ""
@@ -60,7 +72,7 @@ class Marks(Struct, frozen=True):
     is_paused: bool = False
 
 
-def marked(marks: Marks, event: ScheduleEvent, made_at: float, exists: bool) -> Marks:
+def marks_after(marks: Marks, event: ScheduleEvent, made_at: float, exists: bool) -> Marks:
     """Returns the marks after a change that was made at ``made_at``. ``exists`` says whether the schedule does."""
     if event.action in ("set", "delete") and made_at >= marks.defined_at:
         marks = replace(marks, defined_at=made_at, is_deleted=event.action == "delete")
@@ -79,7 +91,7 @@ def _requested_pause(event: ScheduleEvent, exists: bool) -> bool | None:
     return bool(event.paused)
 
 
-def changed(
+def schedule_after(
     old: StoredSchedule | None, event: ScheduleEvent, made_at: float, marks: Marks, now: datetime
 ) -> StoredSchedule | None:
     """Returns a schedule after a change that ``marks`` include, or None if there is none then. Marks from before the

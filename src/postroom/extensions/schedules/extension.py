@@ -29,8 +29,8 @@ MAX_REPORTED: Final = 10
 
 class RunTimeSchedules(Extension):
     def __init__(self) -> None:
-        self._read_at = 0.0
-        self._swept_for: float | None = None
+        self._next_read_at = 0.0
+        self._swept_for: float | None = None  # the due time for which the last sweep was published
         self._swept_at = 0.0
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
@@ -40,13 +40,13 @@ class RunTimeSchedules(Extension):
         return handler
 
     def read_soon(self) -> None:
-        self._read_at = 0.0
+        self._next_read_at = 0.0
 
     def maintain(self, queue: str) -> None:
         now = time.time()
-        if queue != SCHEDULES or now < self._read_at:
+        if queue != SCHEDULES or now < self._next_read_at:
             return
-        self._read_at = now + READ_INTERVAL
+        self._next_read_at = now + READ_INTERVAL
         try:
             self._sweep_if_due(now)
         except Exception as error:  # noqa: BLE001 - the consumer reports an outage, and this is tried again
@@ -56,17 +56,18 @@ class RunTimeSchedules(Extension):
         earliest = ScheduleStore().earliest(now + READ_INTERVAL)
         if earliest is None:
             return
-        self._read_at = min(self._read_at, earliest)
+        self._next_read_at = min(self._next_read_at, earliest)
         if earliest <= now and (earliest != self._swept_for or now - self._swept_at >= REPEAT_INTERVAL):
             queue_json_publish(SCHEDULES, ScheduleEvent("sweep"), outbox=False)
-            self._swept_for, self._swept_at = earliest, now
+            self._swept_for = earliest
+            self._swept_at = now
 
     def schedules(self) -> list[PlannedSchedule]:
         return [_planned(schedule) for schedule in ScheduleStore().page()]
 
     def search_schedules(self, text: str, limit: int) -> tuple[list[PlannedSchedule], int]:
-        found, total = ScheduleStore().search(text, limit)
-        return [_planned(schedule) for schedule in found], total
+        schedules, total = ScheduleStore().search(text, limit)
+        return [_planned(schedule) for schedule in schedules], total
 
     def find_schedule(self, name: str) -> PlannedSchedule | None:
         schedule = ScheduleStore().get(name) if name.isprintable() else None
@@ -83,6 +84,7 @@ class RunTimeSchedules(Extension):
 
 
 def run_now(name: str, uncommitted: StoredSchedule | None = None) -> str:
+    """Enqueues a schedule's job at once, and returns its id. ``uncommitted`` replaces the stored schedule."""
     schedule = uncommitted or ScheduleStore().get(name)
     if schedule is None:
         raise PostroomError(f"there is no schedule {name!r}: set it first, and commit if that is in a transaction")

@@ -32,7 +32,7 @@ from postroom.extensions.results.schedule_rows import ScheduleState
 
 from .changes import ScheduleEvent, StoredSchedule
 from .previous_runs import PreviousRun, PreviousRuns, previous_run
-from .publishing import as_run_of, due_times, problem_of
+from .publishing import describe_error, due_times, with_schedule_header
 from .store import ScheduleStore, Version
 
 log = logging.getLogger("postroom")
@@ -57,7 +57,8 @@ def consume(event: ScheduleEvent) -> None:
 
 
 def _sweep(store: ScheduleStore, now: datetime) -> None:
-    attempt, previous = current_attempt(), PreviousRuns(now)
+    attempt = current_attempt()
+    previous = PreviousRuns(now)
     for state in (ScheduleState.ACTIVE, ScheduleState.STALLED):
         while not attempt.is_stopping() and (batch := store.due(state, now.timestamp(), BATCH_SIZE)):
             attempt.restart_time_limit()
@@ -104,23 +105,27 @@ def _advance(
         if schedule.times.missed != "all":
             due = due[-1:]  # Several would run beside each other.
         payload = ANY.decode(to_json(schedule.payload), "")  # Its secrets are stored with the newest key.
-        outgoing = [as_run_of(schedule.times, message_for(schedule, tick_id(schedule.name, time))) for time in due]
+        outgoing = [
+            with_schedule_header(schedule.times, message_for(schedule, tick_id(schedule.name, time))) for time in due
+        ]
     except Exception as error:  # A deploy may mend it. The others must not wait for that.
-        if schedule.problem != problem_of(error):
+        if schedule.problem != describe_error(error):
             log.exception("the schedule %r cannot enqueue its job", schedule.name)
-        return replace(schedule, problem=problem_of(error), retry_at=retry_at)
+        return replace(schedule, problem=describe_error(error), retry_at=retry_at)
     if outgoing:
         messages[queue.name] += outgoing
     latest = due[-1] if due else schedule.latest
     return replace(schedule, payload=payload, next=following, latest=latest, problem="", retry_at=None)
 
 
-def _carry_over(before: StoredSchedule, after: StoredSchedule, found: StoredSchedule | None) -> StoredSchedule | None:
+def _carry_over(
+    before: StoredSchedule, after: StoredSchedule, stored: StoredSchedule | None
+) -> StoredSchedule | None:
     """Records an enqueued run in a schedule that was changed during the sweep."""
-    if found is None:
+    if stored is None:
         return None
-    following = after.next if (found.times, found.next) == (before.times, before.next) else found.next
-    return replace(found, next=following, latest=after.latest)
+    following = after.next if (stored.times, stored.next) == (before.times, before.next) else stored.next
+    return replace(stored, next=following, latest=after.latest)
 
 
 def message_for(schedule: StoredSchedule, event_id: str) -> Message:

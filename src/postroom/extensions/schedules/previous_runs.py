@@ -28,7 +28,8 @@ class PreviousRun(Struct, frozen=True):
 
 
 _last_seen: Final[dict[PreviousRun, float]] = {}
-"""When this process last knew that a run was unfinished. If that is lost, a schedule only waits less on "unknown"."""
+"""When this process last knew that a run was unfinished. A restart loses this, which only shortens the wait for a run
+whose state is unknown."""
 
 
 def previous_run(target: str, times: ScheduleTimes, event_id: str, due: datetime) -> PreviousRun | None:
@@ -40,7 +41,7 @@ def previous_run(target: str, times: ScheduleTimes, event_id: str, due: datetime
 
 
 class PreviousRuns:
-    """Answers for one sweep."""
+    """Finds out which previous runs still block their schedules at the time ``now``. Each sweep creates one."""
 
     def __init__(self, now: datetime) -> None:
         self._now = now.timestamp()
@@ -56,9 +57,9 @@ class PreviousRuns:
             if run is not None:
                 by_queue[run.queue].append(run)
         blocking: set[PreviousRun] = set()
-        for queue, of_queue in by_queue.items():
-            states = self._states(queue, [run.event_id for run in of_queue])
-            blocking.update(run for run in of_queue if self._blocks(run, states[run.event_id]))
+        for queue, queue_runs in by_queue.items():
+            states = self._states(queue, [run.event_id for run in queue_runs])
+            blocking.update(run for run in queue_runs if self._blocks(run, states[run.event_id]))
         return blocking
 
     def _states(self, queue: str, event_ids: list[str]) -> dict[str, RunState]:

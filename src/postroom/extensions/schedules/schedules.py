@@ -208,8 +208,11 @@ class Schedules:
         refuse_on_a_loop("schedules.list", "alist")
         if limit is not None and limit < 1:
             raise PostroomError(f"list(limit={limit!r}): give at least 1, or None for all schedules")
-        found = ScheduleStore().page(prefix and _checked(prefix), _checked(after) if after else "", limit)
-        return [_info(schedule) for schedule in found]
+        store = ScheduleStore()
+        if prefix:
+            prefix = _checked(prefix)
+        after = _checked(after) if after else ""
+        return [_info(schedule) for schedule in store.page(prefix, after, limit)]
 
     def _times(self, every: Every, missed: Missed) -> ScheduleTimes:
         if isinstance(every, str):
@@ -257,10 +260,10 @@ def _set_event(
         advice = "pass the secret itself" if has_key() else SET_A_KEY
         raise WrongPayload(f"schedule {name!r} would store asterisks in the place of a secret: {advice}")
     schedule = StoredSchedule(
-        _checked(name),
-        route.label,
-        parse(content.body),
-        route.version,
+        name=_checked(name),
+        job=route.label,
+        payload=parse(content.body),
+        version=route.version,
         is_call=h.CALL in content.headers,
         times=times,
         details=h.text(content.headers, h.CALL_DETAILS),

@@ -11,7 +11,7 @@ from postroom.base.wire.codec import to_json
 from postroom.extend import broker, current
 from postroom.extensions.results.schedule_rows import FOR_EVER, ScheduleRows, ScheduleState, VersionedRow
 
-from .changes import Marks, ScheduleEvent, StoredSchedule, changed, marked
+from .changes import Marks, ScheduleEvent, StoredSchedule, marks_after, schedule_after
 
 PAGE_SIZE: Final = 1000
 
@@ -25,7 +25,7 @@ _decode_marks: Final = msgspec.json.Decoder(Marks).decode
 
 
 class ScheduleStore:
-    """Raises BrokerError, and Unsupported if there is no table.
+    """The stored schedules. Its methods raise BrokerError, and Unsupported if there is no table.
 
     The application's transaction only inserts a pending change. The next read or change of that schedule applies
     it first."""
@@ -40,23 +40,23 @@ class ScheduleStore:
     def page(self, prefix: str = "", after: str = "", limit: int | None = None) -> list[StoredSchedule]:
         """Returns the schedules whose names begin with ``prefix`` and follow ``after``, ordered by name."""
         self._apply_all_pending(prefix)
-        found: list[StoredSchedule] = []
+        schedules: list[StoredSchedule] = []
         while True:
-            size = PAGE_SIZE if limit is None else min(PAGE_SIZE, limit - len(found))
+            size = PAGE_SIZE if limit is None else min(PAGE_SIZE, limit - len(schedules))
             bodies = self._rows.page(prefix, after, size)
-            found += map(_decode, bodies)
-            if len(bodies) < size or len(found) == limit:
-                return found
-            after = found[-1].name
+            schedules += map(_decode, bodies)
+            if len(bodies) < size or len(schedules) == limit:
+                return schedules
+            after = schedules[-1].name
 
     def search(self, text: str, limit: int) -> tuple[list[StoredSchedule], int]:
         """Returns the first schedules whose names contain ``text``, and how many there are in all. Stalled ones come
         first, then those that are due next, and then paused ones."""
         self._apply_all_pending("")
-        found: list[StoredSchedule] = []
+        schedules: list[StoredSchedule] = []
         for state in (ScheduleState.STALLED, ScheduleState.ACTIVE, ScheduleState.PAUSED):
-            found += map(_decode, self._rows.search(state, text, limit - len(found)))
-        return found, self._rows.count(text)
+            schedules += map(_decode, self._rows.search(state, text, limit - len(schedules)))
+        return schedules, self._rows.count(text)
 
     def due(self, state: ScheduleState, until: float, limit: int) -> list[tuple[StoredSchedule, Version]]:
         """Returns the schedules in this state whose rows' times are the earliest, up to ``until``."""
@@ -110,7 +110,7 @@ class ScheduleStore:
         row = self._rows.get(event.name)
         made_at, marks = self._mark(event, published, is_latest=is_latest, exists=row is not None)
         while True:
-            is_written = self._write(event.name, row, changed(_schedule_in(row), event, made_at, marks, now))
+            is_written = self._write(event.name, row, schedule_after(_schedule_in(row), event, made_at, marks, now))
             # The row is read before the marks. So a change that the marks lack makes the next write fail, unless it
             # is a deletion that found no row. That one shows in the marks afterwards.
             row = self._rows.get(event.name)
@@ -127,7 +127,7 @@ class ScheduleStore:
             made_at = published
             if is_latest:
                 made_at = max(published, math.nextafter(max(before.defined_at, before.paused_at), math.inf))
-            after = marked(before, event, made_at, exists=exists)
+            after = marks_after(before, event, made_at, exists=exists)
             if after == before or self._rows.swap_marks(event.name, _version_of(row), to_json(after)):
                 return made_at, after
 
