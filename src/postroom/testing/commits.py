@@ -89,8 +89,8 @@ class Commits:
         with self._lock:
             self._postgresql.poll()
             self._sqlite.poll()
-            committed = {each: each.committed for each in self._writes if each.committed}
-            self._writes = [each for each in self._writes if each not in committed]
+            committed = {write: write.committed for write in self._writes if write.committed}
+            self._writes = [write for write in self._writes if write not in committed]
             for write in sorted(committed, key=committed.__getitem__):
                 for row in write.rows:
                     _publish(row)

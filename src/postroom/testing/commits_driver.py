@@ -54,7 +54,7 @@ class PostgreSQLWatcher:
 
     def poll(self) -> None:
         for connection in self._polled:
-            for notification in [each for each in connection.notifies if each.channel == self._channel]:
+            for notification in [notice for notice in connection.notifies if notice.channel == self._channel]:
                 connection.notifies.remove(notification)
                 self._on_psycopg(notification)
 
@@ -78,8 +78,8 @@ class SQLiteWatcher:
             file = {name: file for _, name, file in cursor.execute("PRAGMA database_list")}.get(ATTACHED)
         if file is None:
             file = f"{_folder().name}/{uuid.uuid4().hex}.db"
-            with closing(sqlite3.connect(file)) as own:
-                own.executescript("PRAGMA synchronous = OFF; CREATE TABLE postroom_marks (number integer)")
+            with closing(sqlite3.connect(file)) as own_connection:
+                own_connection.executescript("PRAGMA synchronous = OFF; CREATE TABLE postroom_marks (number integer)")
             transaction.execute(f"ATTACH ? AS {ATTACHED}", (file,))
         transaction.execute(f"INSERT INTO {ATTACHED}.postroom_marks VALUES ({write.number})", ())  # noqa: S608
         self._writes.setdefault(file, {})[write.number] = write
@@ -88,9 +88,9 @@ class SQLiteWatcher:
         marked = []
         for file, writes in list(self._writes.items()):
             if writes:
-                with closing(sqlite3.connect(file, timeout=0)) as own:
-                    marked += [writes.pop(number) for number in _marks(own) if number in writes]
-        for write in sorted(marked, key=lambda each: each.number):
+                with closing(sqlite3.connect(file, timeout=0)) as own_connection:
+                    marked += [writes.pop(number) for number in _marks(own_connection) if number in writes]
+        for write in sorted(marked, key=lambda write: write.number):
             write.commit()
 
 

@@ -54,7 +54,7 @@ class SQLAlchemyWatcher:
             for name in ("begin", "commit", "rollback", "savepoint", "release_savepoint", "rollback_savepoint"):
                 event.listen(connection, name, getattr(watched, name))
                 self._at_end.callback(event.remove, connection, name, getattr(watched, name))
-        if all(each.dialect is not connection.dialect for each in self._engines):
+        if all(engine.dialect is not connection.dialect for engine in self._engines):
             self._engines.append(connection.engine)
             self._listen(connection.engine, "handle_error", self._failed)
         session = transaction.connection
@@ -64,12 +64,16 @@ class SQLAlchemyWatcher:
         """Returns the open connection that the test's sessions are bound to. Without one, returns an engine on which
         the test has published, or None if there is none or one of those engines belongs to ``binding``."""
         is_async = binding.async_engine is not None and in_greenlet()
-        outer = [each for each in [*binding.connections(), *self._outer] if not each.closed and each.in_transaction()]
+        connections = [*binding.connections(), *self._outer]
+        outer = [connection for connection in connections if not connection.closed and connection.in_transaction()]
         if outer:
-            return min(outer, key=lambda each: (each.dialect.is_async != is_async, not binding.owns(each)))
-        if any(binding.owns(each) for each in self._engines):
+            # Prefer a connection that is async exactly if the caller is, and then one that belongs to the binding.
+            return min(
+                outer, key=lambda connection: (connection.dialect.is_async != is_async, not binding.owns(connection))
+            )
+        if any(binding.owns(engine) for engine in self._engines):
             return None
-        return min(self._engines, key=lambda each: each.dialect.is_async != is_async, default=None)
+        return min(self._engines, key=lambda engine: engine.dialect.is_async != is_async, default=None)
 
     def on_loop(self, act: Callable[[], T]) -> T:
         loop = awaiting.get() or self._loop
@@ -155,8 +159,12 @@ class _WatchedTransaction:
             write.committed = 0
 
     def session_committed(self, session: Session) -> None:
-        for write, its in self.open.items():
-            if self._later is None and not self._aborted and (its is None or its() is session):
+        for write, session_reference in self.open.items():
+            if (
+                self._later is None
+                and not self._aborted
+                and (session_reference is None or session_reference() is session)
+            ):
                 write.commit()
 
     def session_rolled_back(self) -> None:

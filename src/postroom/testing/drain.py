@@ -40,6 +40,7 @@ from .jumping_loop import JumpingLoop
 from .loops import DjangoLoop, loop_for_drain
 
 MAX_RUNS = 10_000
+"""After so many runs of handlers, a drain assumes that it would never end."""
 ERRORS = (FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER)
 
 
@@ -116,14 +117,14 @@ class Drain(InlineConsumer):
                 with self.broker.lock:
                     queue = self.broker.queue(name)
                     for events in (queue.ready, queue.delayed):
-                        timers = [each for each in events if each.message.id.startswith(TIMER_PREFIX)]
-                        events[:] = [each for each in events if each not in timers]
-                        self._held += [(name, each) for each in timers]
+                        timers = [event for event in events if event.message.id.startswith(TIMER_PREFIX)]
+                        events[:] = [event for event in events if event not in timers]
+                        self._held += [(name, event) for event in timers]
 
     def _counted(self) -> Drained:
         counts = self._log.metrics.counts.values()
-        self.drained.buried = sum(each.buried for each in counts)
-        self.drained.dropped = sum(each.dropped for each in counts)
+        self.drained.buried = sum(queue_counts.buried for queue_counts in counts)
+        self.drained.dropped = sum(queue_counts.dropped for queue_counts in counts)
         return self.drained
 
     def runner_for(self, queue: str) -> QueueRunner:
@@ -175,8 +176,14 @@ class Drain(InlineConsumer):
             for extension in current().extensions.select(Extension.declare):
                 for name in existing:
                     extension.declare(name)
-            assignments = [each for name, each in registry.assignments().items() if name in existing]
-            self.serve([self._declaration(each) for each in assignments if self._only in (None, each.queue.name)])
+            assignments = [assignment for name, assignment in registry.assignments().items() if name in existing]
+            self.serve(
+                [
+                    self._declaration(assignment)
+                    for assignment in assignments
+                    if self._only in (None, assignment.queue.name)
+                ]
+            )
 
     def _follow_pauses(self) -> bool:
         """Gives back the prefetched events of the queues whose pauses have changed, and returns whether there are
@@ -199,11 +206,11 @@ class Drain(InlineConsumer):
     def _declaration(self, assignment: Assignment) -> QueueDeclaration:
         """Returns a queue's declaration without prefetch limits, batch delays, limits and rates, which would only
         slow a test down. ``unique_by`` still applies, unless a single queue is drained."""
-        declared = declaration_of(assignment)
-        rules = None if declared.keys is None else self._without_limits(assignment.queue, declared.keys)
+        declaration = declaration_of(assignment)
+        rules = None if declaration.keys is None else self._without_limits(assignment.queue, declaration.keys)
         # An event that is fetched ahead cannot be overtaken.
         takes_turns = rules is not None and (rules.fair or rules.priorities)
-        return structs.replace(declared, prefetch=1 if takes_turns else MAX_RUNS, batch_seconds=0.0, keys=rules)
+        return structs.replace(declaration, prefetch=1 if takes_turns else MAX_RUNS, batch_seconds=0.0, keys=rules)
 
     def _without_limits(self, queue: Queue[Any], rules: KeyRules) -> KeyRules:
         """Returns the rules for the broker. It learns of the tenants of ``limit_by`` only if the test pauses one,
@@ -247,8 +254,10 @@ class _SilentLog(ConsumerLog):
 
     def __init__(self, broker: MemoryBroker) -> None:
         super().__init__()
-        kept = {name: RecordOptions(role=assignment.role) for name, assignment in registry.assignments().items()}
-        self._history = self._recorder = HistoryRecorder(store_of(broker), kept, "", has_thread=False)
+        record_options = {
+            name: RecordOptions(role=assignment.role) for name, assignment in registry.assignments().items()
+        }
+        self._history = self._recorder = HistoryRecorder(store_of(broker), record_options, "", has_thread=False)
 
     def write_history(self) -> None:
         self._recorder.close(0.0)

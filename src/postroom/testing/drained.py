@@ -1,8 +1,11 @@
+"""The result of a drain."""
+
 from msgspec import Struct
 
 
 class Drained(Struct):
-    """The counts that ``Room.drain`` returns and describes."""
+    """What a drain has done. ``done``, ``buried`` and ``dropped`` count jobs, and ``failed`` and ``retried`` count
+    attempts. ``left`` counts the jobs whose queue has no handler or whose key is paused."""
 
     done: int = 0
     failed: int = 0

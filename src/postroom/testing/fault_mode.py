@@ -82,7 +82,7 @@ class Faults(ContextDecorator):
             raise PostroomError("faults are already simulated: leave the first `with faults(…)` before the next")
         self.dealt = FaultCounts(random.randrange(1_000_000) if self._seed is None else self._seed)
         self.dice = random.Random(self.dealt.seed)
-        self._thrown: Counter[tuple[str, str, str]] = Counter()
+        self._tries: Counter[tuple[str, str, str]] = Counter()
         self.done: set[tuple[str, str]] = set()  # queue and id of each event that is done
         Faults.active = self
         return self.dealt
@@ -109,9 +109,9 @@ class Faults(ContextDecorator):
         Returns False once the fault has been tried ``MAX_TRIES`` times on one of them."""
         chance = self._chances[fault]
         keys = [(fault, queue, event) for event in events]
-        if chance == 0 or any(self._thrown[key] >= MAX_TRIES[fault] for key in keys):
+        if chance == 0 or any(self._tries[key] >= MAX_TRIES[fault] for key in keys):
             return False
-        self._thrown.update(keys)
+        self._tries.update(keys)
         if self.dice.random() >= chance:
             return False
         setattr(self.dealt, fault, getattr(self.dealt, fault) + 1)

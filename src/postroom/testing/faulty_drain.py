@@ -10,8 +10,9 @@ from postroom.core.executor.protocol import Failed
 from .drain import Drain
 from .fault_mode import Faults
 
-LATE = (1.0, 600.0)
-AHEAD = 10
+DELAY_RANGE = (1.0, 600.0)
+"""The least and the most seconds by which a late event is delayed."""
+MAX_OVERTAKERS = 10
 """At most so many later events can overtake an event that is out of order."""
 SIMULATED_CRASH = ExitCause(ExitKind.SIMULATED)
 
@@ -35,20 +36,20 @@ class FaultyDrain(Drain):
         while queue.waiting and len(taken) < size:
             (event,) = queue.waiting.take(1)
             if queue.waiting and self._deals("out_of_order", event):
-                queue.waiting.insert(self.faults.dice.randint(1, min(AHEAD, len(queue.waiting))), event)
+                queue.waiting.insert(self.faults.dice.randint(1, min(MAX_OVERTAKERS, len(queue.waiting))), event)
             elif self._deals("late", event):
-                self.settlement.postpone(event, self.faults.dice.uniform(*LATE))
+                self.settlement.postpone(event, self.faults.dice.uniform(*DELAY_RANGE))
             else:
                 taken.append(event)
         # Half of all duplicates of a batch handler are in one batch. The others come later.
-        doubles = [
-            self._in_flight.register(self.broker.double(each.delivery))
-            for each in taken
-            if queue.is_batch and self.faults.dice.random() < 0.5 and self._deals("twice", each)
+        duplicates = [
+            self._in_flight.register(self.broker.double(original.delivery))
+            for original in taken
+            if queue.is_batch and self.faults.dice.random() < 0.5 and self._deals("twice", original)
         ]
-        room = max(0, size - len(doubles))
+        room = max(0, size - len(duplicates))
         queue.waiting.put_back(taken[room:])
-        return taken[:room] + doubles
+        return taken[:room] + duplicates
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
         """Settles the outcomes, but redelivers some events, as duplicates or after a simulated crash."""
@@ -68,9 +69,9 @@ class FaultyDrain(Drain):
     def count_done(self, events: list[InFlightEvent]) -> None:
         """Counts each event as done only once."""
         for event in events:
-            known = event.delivery.queue, event.delivery.message.id
-            if known not in self.faults.done:
-                self.faults.done.add(known)
+            event_key = event.delivery.queue, event.delivery.message.id
+            if event_key not in self.faults.done:
+                self.faults.done.add(event_key)
                 super().count_done([event])
 
     def _crash(self, events: list[InFlightEvent]) -> None:

@@ -30,14 +30,16 @@ def loop_for_drain() -> Iterator[HandlerLoop]:
     and other applications one that lasts for all tests, so that pooled connections stay usable."""
     outer = current_loop.get(None)  # a handler has sent a request
     lasting = _lasting(os.getpid())
-    others = (each.loop for each in current().registry.lifespans.values() if not lasting.owns(each.loop))
-    running = awaiting.get() or next(filter(None, others), None)
+    lifespan_loops = (
+        lifespan.loop for lifespan in current().registry.lifespans.values() if not lasting.owns(lifespan.loop)
+    )
+    running = awaiting.get() or next(filter(None, lifespan_loops), None)
     if django_is_used():
-        its = DjangoLoop(running if outer is None else outer.loop)
+        django_loop = DjangoLoop(running if outer is None else outer.loop)
         try:
-            yield its
+            yield django_loop
         finally:
-            its.close()
+            django_loop.close()
     elif outer is not None:
         yield outer
     elif running is not None:

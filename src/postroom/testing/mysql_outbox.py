@@ -9,9 +9,12 @@ from postroom.core.relay.drain import publish_rows
 from postroom.core.relay.sources import sources
 
 MAX_ROWS = 10_000
+"""How many of a queue's oldest rows are searched for the test's events."""
 
 
 class HandedOver:
+    """Remembers which events the test has written to the real outbox, and publishes them in place of a relay."""
+
     def __init__(self) -> None:
         self._ids: dict[str, set[str]] = {}
 

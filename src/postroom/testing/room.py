@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar, overload
+from typing import Any, NamedTuple, TypeVar, overload
 
 from msgspec import Struct
 
@@ -62,13 +62,19 @@ class LiveOutcome(Struct, frozen=True):
     reason: str
 
 
+class _PublishedEvent(NamedTuple):
+    queue: str
+    job: str
+    body: bytes
+
+
 class PostroomFixture:
     """The type of the pytest fixture ``postroom``, as in ``def test_invite(postroom: PostroomFixture)``. It has the
     methods of ``PostroomMixin``. Its queues are empty at the start of a test, and deleted at its end."""
 
     def __init__(self, broker: MemoryBroker, transaction: TestTransaction | ClassTransaction) -> None:
         self._broker = broker
-        self._published: list[tuple[str, str, bytes]] = []
+        self._published: list[_PublishedEvent] = []
         self._live: list[LiveEvent] = []
         self._outcomes: list[LiveOutcome] = []
         self._revoked: list[str] = []
@@ -78,7 +84,8 @@ class PostroomFixture:
             drain=partial(self.drain, raises=False), drain_eagerly=self._drain_eagerly, commit=self._commit_eagerly
         )
         self._pid = os.getpid()
-        broker.on_request, broker.on_publish = self.answer, self.record
+        broker.on_request = self.answer
+        broker.on_publish = self.record
 
     @property
     def eager(self) -> bool:
@@ -113,11 +120,13 @@ class PostroomFixture:
         definition: Any = getattr(queue, registry.DEFINITION, None)
         if hasattr(definition, "calls_among"):
             self._commit()
-            return list(definition.calls_among((name, body) for name, _, body in self._published))
-        declared = registry.find_route(queue)
+            return list(definition.calls_among((event.queue, event.body) for event in self._published))
+        route = registry.find_route(queue)
         self._commit()
-        bodies = (body for its, name, body in self._published if its == declared.name and declared.job in ("", name))
-        return list(map(declared.codec.decode, bodies))
+        bodies = (
+            event.body for event in self._published if event.queue == route.name and route.job in ("", event.job)
+        )
+        return list(map(route.codec.decode, bodies))
 
     def live_events(self) -> list[LiveEvent]:
         """Returns this test's live events, in order. First simulates the commit, as ``published`` does.
@@ -174,9 +183,11 @@ class PostroomFixture:
         self, raises: bool, only: str | None = None, timeouts: bool = True, *, is_eager: bool = False
     ) -> Drained:
         commit = self._commit_eagerly if is_eager else self._commit
-        kind = FaultyDrain if Faults.active else Drain
+        drain_class = FaultyDrain if Faults.active else Drain
         with self._workers.draining():
-            drain = kind(self._broker, raises=raises, commit=commit, only=only, timeouts=timeouts, is_eager=is_eager)
+            drain = drain_class(
+                self._broker, raises=raises, commit=commit, only=only, timeouts=timeouts, is_eager=is_eager
+            )
             return handler_context().run(drain.drain)
 
     def _drain_eagerly(self) -> None:
@@ -204,17 +215,20 @@ class PostroomFixture:
         if not is_stream(queue):
             self._workers.has_new_jobs = True
         if queue == EVENTS:
-            for each in messages:
-                payload, to = parse(each.body), str(each.headers[TO])
+            for message in messages:
+                payload = parse(message.body)
+                to = str(message.headers[TO])
                 if isinstance(payload, dict) and OUTCOME in payload:
                     self._outcomes.append(LiveOutcome(to.removeprefix(own_audience("")), **payload[OUTCOME]))
                 else:
-                    self._live.append(LiveEvent(payload, to.split(), text(each.headers, LATEST) or None))
+                    self._live.append(LiveEvent(payload, to.split(), text(message.headers, LATEST) or None))
         elif queue == REVOKED:
-            self._revoked += [user for each in messages if isinstance(user := parse(each.body), str)]
+            self._revoked += [user for message in messages if isinstance(user := parse(message.body), str)]
         elif queue != CONTROLS:  # the events that resume a flow are Postroom's own
             self._published += [
-                (queue, name_of(each.headers), each.body) for each in messages if RUNNER not in each.headers
+                _PublishedEvent(queue, name_of(message.headers), message.body)
+                for message in messages
+                if RUNNER not in message.headers
             ]
 
     def _close(self) -> None:
@@ -279,7 +293,7 @@ def open_room() -> Iterator[Room]:
     broker = MemoryBroker(URL)
     broker.reset()
     # In the environment, so that neither a command of the test's nor a child can reach the real one by mistake.
-    before = os.environ.get(VARIABLE)
+    previous_url = os.environ.get(VARIABLE)
     _set_broker(URL)
     _room = room = Room(broker, TestTransaction())
     # Modules that the test imports stay imported, so what they declare and configure is shared with the real runtime.
@@ -292,7 +306,7 @@ def open_room() -> Iterator[Room]:
     finally:
         _room = None
         swap(real)
-        _set_broker(before)
+        _set_broker(previous_url)
         room._close()
 
 

@@ -44,9 +44,9 @@ class TestTransaction:
         """Runs the on-commit callbacks, unless the test is inside another ``atomic()``. As on a real commit, the
         exception of a callback is raised, unless the callback is ``robust``. Raises PostroomError if there are
         callbacks and this is not the thread of the test's transaction."""
-        here = _in_transaction()
+        thread_connections = _in_transaction()
         for alias, connection in self._connections:
-            if len(connection.run_on_commit) > self._done[alias] and (alias, connection) not in here:
+            if len(connection.run_on_commit) > self._done[alias] and (alias, connection) not in thread_connections:
                 raise PostroomError(
                     f"this test's jobs in database {alias!r} can be enqueued only on the thread of its "
                     "transaction: in an async test `await adrain()`, or "
@@ -166,7 +166,7 @@ def _publishes(callback: Any) -> bool:
 
 
 def _in_transaction() -> list[tuple[str, Any]]:
-    return [(each.alias, each) for each in _connections() if each.in_atomic_block]
+    return [(connection.alias, connection) for connection in _connections() if connection.in_atomic_block]
 
 
 def _connections() -> list[Any]:

@@ -92,8 +92,8 @@ class InlineWorkers(Workers):
                 self._drain_eagerly()
 
     def catch_up(self) -> bool:
-        """Callers hold a lock, so that no job is still running when one returns. A job skips the lock, because it is
-        inside a drain already."""
+        """Runs the waiting jobs, and returns True. Callers hold a lock, so that no job is still running when one
+        returns. A job skips the lock, because it is inside a drain already."""
         with self._running_jobs if running.get() is None else nullcontext():
             self._drain()
         return True
