@@ -63,8 +63,8 @@ def find_closure(broker: Broker, queue: str, event_id: str, facts: EventFacts) -
         with suppress(BrokerError):  # This account may be unable to read the queue.
             return Closure("queue_pause") if broker.figures(queue).paused else None
         return None
-    found = facts.found or broker.find(queue, event_id)
-    message = None if found is None else found.message
+    event = facts.found or broker.find(queue, event_id)
+    message = None if event is None else event.message
     assignment = current().registry.assignments.get(queue)
     closure = read_closure(broker.controls, queue, message, None if assignment is None else assignment.key_rules)
     if closure is None or closure.seconds is None or closure.seconds >= (facts.due or 0.0):
@@ -151,8 +151,8 @@ def _is_leftover(facts: EventFacts, stored: StoredOutcome | None) -> bool:
 
 def _in_broker(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     """Returns what the broker knows. It asks a consumer only if one may hold the event."""
-    found = broker.find(queue, event_id) if broker.shows_events else None
-    if not broker.shows_events or (found is not None and found.state is EventState.IN_HAND):
+    event = broker.find(queue, event_id) if broker.shows_events else None
+    if not broker.shows_events or (event is not None and event.state is EventState.IN_HAND):
         try:
             held = broker.look_in_hand(queue, event_id)
         except MissingQueue:
@@ -160,16 +160,16 @@ def _in_broker(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
         if held is not None:
             state = EventState.RUNNING if held.running else EventState.READY
             return EventFacts(state, attempt=held.attempt, error=held.error, progress=held.progress)
-        found = broker.find(queue, event_id)  # Its consumer may have settled it meanwhile.
-    if found is None:
+        event = broker.find(queue, event_id)  # Its consumer may have settled it meanwhile.
+    if event is None:
         return None
-    headers = found.message.headers
+    headers = event.message.headers
     attempts = h.number(headers, h.ATTEMPTS)
-    if found.state is EventState.DEAD:
-        return EventFacts(found.state, Outcome.FAILED, attempts, h.text(headers, h.REASON), found=found)
-    state = EventState.RUNNING if found.state is EventState.IN_HAND else found.state
-    due = found.due if state is EventState.DELAYED else None
-    return EventFacts(state, None, attempts + 1, h.text(headers, h.LAST_ERROR), due, found=found)
+    if event.state is EventState.DEAD:
+        return EventFacts(event.state, Outcome.FAILED, attempts, h.text(headers, h.REASON), found=event)
+    state = EventState.RUNNING if event.state is EventState.IN_HAND else event.state
+    due = event.due if state is EventState.DELAYED else None
+    return EventFacts(state, None, attempts + 1, h.text(headers, h.LAST_ERROR), due, found=event)
 
 
 def _from_row(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) -> EventFacts | None:

@@ -51,19 +51,20 @@ class Once(Extension):
         """Wraps a ``once=True`` handler so that it runs in a transaction that records its events, and skips
         events that are recorded already. A job that a flow calls opens its own, which also stores its result. Raises
         PostroomError if the table is missing."""
-        bridge, assignment = _bridge(queue), assignments()[queue]
+        bridge = _bridge(queue)
+        assignment = assignments()[queue]
         self._assignments[queue] = assignment
         inbox = self._inboxes[queue] = _inbox(queue)
         inbox.start()
         blocking: Handler = handler if bridge is None else lambda attempt: bridge.wait(handler(attempt))
 
         def run_once(attempt: Attempt) -> Any:
-            its = assignment.for_event(attempt.messages[0].headers)
-            if not its.options.once or h.STEP_OPTIONS in attempt.messages[0].headers:
+            job = assignment.for_event(attempt.messages[0].headers)
+            if not job.options.once or h.STEP_OPTIONS in attempt.messages[0].headers:
                 return handler(attempt)
             # Another program may have published an id without its job.
-            ids = [id_for_job(its.route.job, event.id) for event in attempt.events]
-            return inbox.recording(ids, partial(_run_new, blocking, attempt, its.options.keep_results))
+            ids = [id_for_job(job.route.job, event.id) for event in attempt.events]
+            return inbox.recording(ids, partial(_run_new, blocking, attempt, job.options.keep_results))
 
         if bridge is None:
             return run_once
@@ -80,8 +81,8 @@ class Once(Extension):
         """Raises Unsupported if a request or a flow awaits a ``once=True`` handler's result, which a second delivery
         would not give. Drops an event that cancels another, after recording the id if the handler is
         ``once=True``."""
-        its = self._assignments[queue].for_event(message.headers) if queue in self._assignments else None
-        inbox = self._inboxes.get(queue) if its is not None and its.options.once else None
+        job = self._assignments[queue].for_event(message.headers) if queue in self._assignments else None
+        inbox = self._inboxes.get(queue) if job is not None and job.options.once else None
         if inbox is not None and h.awaits_result(message.headers) and h.STEP_OPTIONS not in message.headers:
             raise Unsupported(
                 f"queue {queue!r} is declared once=True, which returns no results for requests and flows; "
@@ -89,10 +90,10 @@ class Once(Extension):
             )
         if message.headers.get(h.CANCELS) is not True:
             return
-        if its is None or inbox is None:
+        if job is None or inbox is None:
             raise Drop("it cancels a job, which can still run, because it is not once=True")
-        new = inbox.recording([id_for_job(its.route.job, message.id)], bool)
-        raise Drop("cancelled: it will not run" if new else "not cancelled: it has run before")
+        is_new = inbox.recording([id_for_job(job.route.job, message.id)], bool)
+        raise Drop("cancelled: it will not run" if is_new else "not cancelled: it has run before")
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
         """Cancels an event and records it as done, so that the outcome is certain on every broker. With ``running``
@@ -144,28 +145,28 @@ def _database(queue: str) -> ApplicationDatabase:
     return database
 
 
-def _run_new(handler: Handler, attempt: Attempt, keep_results: float | None, new: list[int]) -> Any:
-    """Runs the handler with the events at the indexes ``new``, and returns its result. The other events are logged as
-    duplicates. If none is new, the handler does not run."""
-    if len(new) == len(attempt.events):
+def _run_new(handler: Handler, attempt: Attempt, keep_results: float | None, new_indexes: list[int]) -> Any:
+    """Runs the handler with the events at the indexes ``new_indexes``, and returns its result. The other events are
+    logged as duplicates. If none is new, the handler does not run."""
+    if len(new_indexes) == len(attempt.events):
         return handler(attempt)
-    for index in set(range(len(attempt.events))).difference(new):
+    for index in set(range(len(attempt.events))).difference(new_indexes):
         text = "%s %s has run before: it is acknowledged without running again"
         log.info(text, attempt.queue, attempt.events[index].id)
-    if not new:
+    if not new_indexes:
         if keep_results:
             from .results.outcomes import note_skipped  # most handlers keep no results
 
             note_skipped(attempt.queue, attempt.messages[0], keep_results)
         return None
-    rest = structs.replace(
+    reduced_attempt = structs.replace(
         attempt,
-        messages=[attempt.messages[index] for index in new],
-        events=tuple(attempt.events[index] for index in new),
-        payload=[attempt.payload[index] for index in new],
+        messages=[attempt.messages[index] for index in new_indexes],
+        events=tuple(attempt.events[index] for index in new_indexes),
+        payload=[attempt.payload[index] for index in new_indexes],
     )
-    token = running.set(rest)
+    token = running.set(reduced_attempt)
     try:
-        return handler(rest)
+        return handler(reduced_attempt)
     finally:
         running.reset(token)

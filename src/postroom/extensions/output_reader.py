@@ -24,6 +24,7 @@ POLL_SHARE: Final = 0.1
 MIN_POLL_INTERVAL: Final = 0.04
 MAX_POLL_INTERVAL: Final = 1.0
 END_CHECK_INTERVAL: Final = 0.2
+"""The least seconds between two checks whether the event has ended."""
 UNKNOWN_TIMEOUT: Final = 30.0
 """Seconds without a chunk after which a reader makes sure that the event exists."""
 
@@ -31,6 +32,7 @@ _lookups: Final = Lock()
 """The readers of a process take turns to look their events up, so that many need no more connections than one."""
 
 _POSITION: Final = re.compile(r"(\d{1,15})-(\d{1,15})-(\d{1,15})", re.ASCII)
+"""A position is ``restart-item-index``. ``_OutputCursor`` explains the three numbers."""
 _split: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
@@ -142,7 +144,8 @@ class _OutputCursor:
         except BrokerError as error:
             self.tolerate(error)
         except PostroomError as error:
-            self._has_ended, self._failure = True, error
+            self._has_ended = True
+            self._failure = error
 
     def tolerate(self, error: BrokerError) -> None:
         if error.permanent:
@@ -159,7 +162,8 @@ class _OutputCursor:
         for entry in page:
             if isinstance(entry, Batch) and self._valid_tokens.get(entry.part, entry.token) == entry.token:
                 yield from self._chunks_of(entry)
-            self.item, self._index = entry.item + 1, 0
+            self.item = entry.item + 1
+            self._index = 0
         self._has_more = len(page) == PAGE_SIZE
         self.is_over = self._has_ended and not self._has_more
 
@@ -169,7 +173,10 @@ class _OutputCursor:
             self._unread_restart = restart.item
 
     def _start_over(self) -> Iterator[Chunk]:
-        self._restart, self.item, self._index, self._has_more = self._unread_restart, 0, 0, True
+        self._restart = self._unread_restart
+        self.item = 0
+        self._index = 0
+        self._has_more = True
         if self._has_output:
             self._has_output = False
             yield Chunk("restart", None, f"{self._restart}-0-0")
@@ -177,8 +184,10 @@ class _OutputCursor:
     def _chunks_of(self, batch: Batch) -> Iterator[Chunk]:
         first = self._index if batch.item == self.item else 0
         for index, raw in enumerate(_split(batch.body)[first:], first + 1):
-            self._has_output, self._last_chunk = True, time.monotonic()
-            position, body = f"{self._restart}-{batch.item}-{index}", bytes(raw)
+            self._has_output = True
+            self._last_chunk = time.monotonic()
+            position = f"{self._restart}-{batch.item}-{index}"
+            body = bytes(raw)
             if body == TRUNCATED:
                 yield Chunk("truncated", None, position)
             else:

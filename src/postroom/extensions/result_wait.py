@@ -36,13 +36,13 @@ POLL_SHARE: Final = 0.2
 MIN_POLL_INTERVAL: Final = 0.02
 MAX_POLL_INTERVAL: Final = 1.0
 
-_STILL: Final = {
+_REASONS_BY_STATE: Final = {
     "ready": "it waits for a worker; check that one runs",
     "delayed": "it is not due yet, or waits for its next attempt",
     "running": "it is still running",
     "waiting": "it waits for its steps or for a notification",
 }
-_BLOCKED: Final = {
+_REASONS_BY_CLOSURE: Final = {
     "queue_pause": "its queue is paused; run `postroom resume`",
     "key_pause": "its key is paused; resume it with set_limits(key=…, paused=False)",
     "queue_hold": "its queue is on hold, because a job has raised Retry with hold",
@@ -63,12 +63,15 @@ class ResultWait:
         lookups: AbstractContextManager[object] | None = None,
     ) -> None:
         self._lookups = lookups or nullcontext()
-        self._job, self._given_id = route.job, event_id
+        self._job = route.job
+        self._given_id = event_id
         event_id = id_for_job(route.job, event_id)
-        self._queue, self._function, self.event_id = route.name, function, event_id
+        self._queue = route.name
+        self._function = function
+        self.event_id = event_id
         kind = "flow" if has_flow(route.name) else "job"
         name = f"{kind} {route.label!r}"
-        self._what = f"the call {event_id} of {name}"
+        self._subject = f"the call {event_id} of {name}"
         self._timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         if not isinstance(self._timeout, int | float) or not self._timeout >= 0:
             raise PostroomError(f"timeout {timeout!r} for a result of {name}: give seconds or a timedelta, from 0")
@@ -78,7 +81,7 @@ class ResultWait:
             raise PostroomError(f"{event_id!r:.80} is not an id of {name}: pass what enqueue has returned")
         if (held := uncommitted(event_id)) is not None and held.queue == route.name:
             raise PostroomError(
-                f"{self._what} is enqueued when this transaction commits, so its result cannot arrive before then:"
+                f"{self._subject} is enqueued when this transaction commits, so its result cannot arrive before then:"
                 " wait after the commit, or enqueue it with with_options(outbox=False)"
             )
         self._began = time.monotonic()
@@ -107,7 +110,7 @@ class ResultWait:
         facts = self._locate()
         may_wait_unseen = has_run and facts.outcome is None and not broker().shows_events
         if facts.state is EventState.UNKNOWN and not may_wait_unseen:
-            raise ResultTimeout(f"{self._what} has no output: {_whereabouts(facts)}")
+            raise ResultTimeout(f"{self._subject} has no output: {_whereabouts(facts)}")
 
     def _poll(self) -> StoredOutcome | None:
         """Returns the row of an event that is done, or None to keep waiting, also if the broker is unavailable.
@@ -142,7 +145,7 @@ class ResultWait:
             return facts.stored
         if facts.outcome not in (None, Outcome.SUCCEEDED):
             raise JobFailed(
-                f"{self._what} has no result: {facts.error or facts.outcome}", facts.error, str(facts.outcome)
+                f"{self._subject} has no result: {facts.error or facts.outcome}", facts.error, str(facts.outcome)
             )
         if is_last:
             raise self._timed_out(facts)
@@ -167,7 +170,8 @@ class ResultWait:
         """Returns the ResultTimeout to raise, which says where the event is, or that its id seems to be another
         job's. Such an id cannot be refused earlier, because the caller may have chosen it as the ``event_id`` for
         this job."""
-        other, assignment = job_in_id(self._given_id), find_assignment(self._queue)
+        other = job_in_id(self._given_id)
+        assignment = find_assignment(self._queue)
         if (
             (facts.state is EventState.UNKNOWN or facts.is_guess)
             and self._job
@@ -182,8 +186,8 @@ class ResultWait:
             )
         with self._lookups:
             closure = find_closure(broker(), self._queue, self.event_id, facts)
-        reason = _whereabouts(facts) if closure is None else _BLOCKED[closure.kind]
-        return ResultTimeout(f"{self._what} has no result {self._when()}: {reason}")
+        reason = _whereabouts(facts) if closure is None else _REASONS_BY_CLOSURE[closure.kind]
+        return ResultTimeout(f"{self._subject} has no result {self._when()}: {reason}")
 
     def _when(self) -> str:
         return "after the test's jobs have run" if self._have_jobs_run else f"after {self._timeout:g} s"
@@ -191,7 +195,7 @@ class ResultWait:
     def _refuse_own_queue(self) -> None:
         if (attempt := running.get()) is not None and self._queue in (attempt.queue, owning_queue(attempt.queue)):
             raise PostroomError(
-                f"a job of queue {attempt.queue!r} cannot wait for {self._what}, which may need its slot: "
+                f"a job of queue {attempt.queue!r} cannot wait for {self._subject}, which may need its slot: "
                 "call the function directly, give the job another queue, or use the steps of a flow"
             )
 
@@ -200,28 +204,32 @@ class ResultWait:
             if FINGERPRINT in stored.error:
                 with suppress(NameError, DeclarationError, BadBody):
                     return recognize(result_type(self._function), stored.row.body, stored.error)
-            raise PostroomError(f"{self._what} is done, but {stored.error}")
+            raise PostroomError(f"{self._subject} is done, but {stored.error}")
         try:
             annotation = type_hint(self._function, "return")
             value_type = result_type(self._function)
         except (NameError, DeclarationError) as error:
             raise PostroomError(
-                f"{self._what} is done, but its return annotation cannot be used: {error}. Its status has the result "
+                f"{self._subject} is done, but its return annotation cannot be used: {error}. Its "
+                "status has the result "
                 "as JSON"
             ) from error
         try:
             return value_type.decode(stored.row.body, read_note(stored.row.source, stored.row.body).shape)
         except BadBody as error:
             raise PostroomError(
-                f"{self._what} is done, but its result does not fit the annotation {name_of(annotation)}: {error}. "
+                f"{self._subject} is done, but its result does not fit the annotation "
+                f"{name_of(annotation)}: {error}. "
                 "Its status has the result as JSON"
             ) from error
 
 
 def _whereabouts(facts: EventFacts) -> str:
     """Returns the part of a timeout's message that says where an event without a result is, or may be."""
-    if facts.state in _STILL and not facts.is_guess:
-        return _STILL[facts.state] + (f" (the last attempt failed with {facts.error})" if facts.error else "")
+    if facts.state in _REASONS_BY_STATE and not facts.is_guess:
+        return _REASONS_BY_STATE[facts.state] + (
+            f" (the last attempt failed with {facts.error})" if facts.error else ""
+        )
     if facts.outcome is Outcome.SUCCEEDED:
         return "it has succeeded, but its result has expired or was deleted"
     unseen = (

@@ -73,9 +73,12 @@ class Sentry(Extension):
                 return
             error = error.__cause__
         try:
-            declared = find_queue(queue)
+            declared_queue = find_queue(queue)
             limits = RetryOptions(
-                declared.max_attempts, declared.backoff, declared.max_crashes, in_place=h.KEY in message.headers
+                declared_queue.max_attempts,
+                declared_queue.backoff,
+                declared_queue.max_crashes,
+                in_place=h.KEY in message.headers,
             )
             verdict = after_failure(message, failed, limits, Moment(time.time(), "", 0.0))
             if isinstance(verdict, BuryVerdict) or (
@@ -95,7 +98,8 @@ class Sentry(Extension):
 
     def on_ended(self, ending: Ending) -> None:
         """Reports the reason of the dead letter as a message, because there is no exception."""
-        queue, message = ending.queue, ending.message
+        queue = ending.queue
+        message = ending.message
         sdk = _initialised_sdk()
         if sdk is None:
             return
@@ -128,7 +132,7 @@ def _tag_with_job(report: Any, hint: Any) -> Any:
 def _is_captured(error: BaseException) -> bool:
     """Returns whether the SDK has captured this error during the delivery. It compares tracebacks, because Celery
     logs a substitute with the same traceback if it cannot pickle the error."""
-    return any(each.__traceback__ is error.__traceback__ for each in _captured.get())
+    return any(captured_error.__traceback__ is error.__traceback__ for captured_error in _captured.get())
 
 
 def _initialised_sdk() -> Any:

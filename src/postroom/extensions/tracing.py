@@ -44,7 +44,7 @@ class Tracing(ConsumeMiddleware):
             try:
                 yield
             except BaseException as error:
-                span.set_attribute("error.type", _name(error))
+                span.set_attribute("error.type", _error_type(error))
                 raise
 
 
@@ -72,7 +72,7 @@ def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
         except (Retry, Drop):  # these are not errors
             raise
         except BaseException as error:
-            span.set_attribute("error.type", _name(error))
+            span.set_attribute("error.type", _error_type(error))
             span.record_exception(error)
             span.set_status(trace.StatusCode.ERROR, type(error).__name__)
             raise
@@ -110,7 +110,7 @@ def _attributes(operation: str, queue: str, ids: list[str]) -> dict[str, str | i
     return attributes
 
 
-def _name(error: BaseException) -> str:
+def _error_type(error: BaseException) -> str:
     """Returns the name of an exception's class, such as ``ValueError`` or ``shop.errors.SoldOut``."""
     kind = type(error)
     return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"

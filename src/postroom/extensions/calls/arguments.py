@@ -50,7 +50,7 @@ _MARKER_MODULES: Final = (
     "dependency_injector.wiring",
 )
 _PLAIN: Final = frozenset((int, str, float, bool, type(None), list, dict))
-_split: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def payload_type(what: str, function: Callable[..., Any], signature: inspect.Signature) -> Any:
@@ -98,7 +98,7 @@ def checked_type(what: str, function: Callable[..., Any], fields: Mapping[str, A
 def fields_in(body: bytes) -> dict[str, msgspec.Raw] | None:
     """Returns the undecoded fields of a JSON object, or None if the body is something else."""
     try:
-        return _split(body)
+        return _decode_fields(body)
     except (msgspec.DecodeError, ValueError, RecursionError):
         return None
 
@@ -129,7 +129,7 @@ class Arguments:
 
     def __init__(self, name: str, signature: inspect.Signature) -> None:
         self._name = name
-        self._what = f"{self.kind} {name!r}"
+        self._subject = f"{self.kind} {name!r}"
         self._signature = signature
         self._positional: list[str] = []
         self.defaults: dict[str, Any] = {}
@@ -215,7 +215,7 @@ class Arguments:
         except TypeError as error:
             names = ", ".join(self._signature.parameters)
             hint = _hint_for_call([name for name in kwargs if name not in self.names])
-            raise WrongPayload(f"{self._what} takes ({names}): {error}{hint}") from None
+            raise WrongPayload(f"{self._subject} takes ({names}): {error}{hint}") from None
         call.apply_defaults()
         self._refuse_markers(call.arguments.items())
 
@@ -223,7 +223,7 @@ class Arguments:
         for name, value in arguments:
             if is_marker(value):
                 raise WrongPayload(
-                    f"{self._what} would get {type(value).__name__}(…) itself as its argument {name!r}. "
+                    f"{self._subject} would get {type(value).__name__}(…) itself as its argument {name!r}. "
                     f"{OPEN_IT_YOURSELF}"
                 )
 

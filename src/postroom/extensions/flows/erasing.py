@@ -17,10 +17,10 @@ from .searching import in_kept
 def erase_event(erasure: Erasure, request: CancelRequest, proceed: Callable[[], CancelOutcome]) -> CancelOutcome:
     """Cancels a waiting event that ``postroom erase`` has found. The event of an unfinished flow is only noted in
     ``erasure.kept`` and counts as erased, because ``ErasedFlows`` handles the flow."""
-    own = find_own_row(erasure, request.queue, request.event_id)
-    if own is None:
+    own_row = find_own_row(erasure, request.queue, request.event_id)
+    if own_row is None:
         return cancel(erasure.broker, request, proceed)
-    if own.is_unfinished_flow:
+    if own_row.is_unfinished_flow:
         erasure.kept[request.queue].add(request.event_id)
         return CancelOutcome.CANCELLED
     return proceed()
@@ -45,6 +45,6 @@ class ErasedFlows:
             cancel(broker, CancelRequest(flow.queue, flow.event), delete_event)
             return False
         swept = broker.sweep_dead_by_id(flow.queue, [flow.event], lambda _: SweepAction.DROP)
-        if swept.get(SweepAction.DROP) and (stored := find_results(broker, flow.queue)) is not None:
-            stored.forget_dead([flow.event])
+        if swept.get(SweepAction.DROP) and (results := find_results(broker, flow.queue)) is not None:
+            results.forget_dead([flow.event])
         return True

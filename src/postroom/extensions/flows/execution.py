@@ -39,7 +39,7 @@ from .fingerprint import StepSource, details_in, source_in
 from .functions import name_of, result_type
 from .history import NeedsLookahead
 from .journal import Journal, LeaveFunction
-from .record import WAIT, Suspension, TakenNotification, taken_in
+from .record import NOTIFIED, WAIT, Suspension, TakenNotification, taken_in
 from .running_steps import wait_for_items
 from .signals import check_name
 from .step_call import CheckpointMatch, StepCall
@@ -53,6 +53,9 @@ Pause = float | timedelta | datetime
 
 MAX_CAUGHT: Final = 100
 """How many failed steps one attempt reports."""
+
+_OLD_TIMER_MARGIN: Final = 86400
+"""Seconds by which a timer of release 0.2 may arrive after its deadline."""
 
 _step_name: ContextVar[str] = ContextVar("postroom_step_name", default="")
 """The latest step in this context. A thread that outlives its step keeps that step's name."""
@@ -120,7 +123,9 @@ class Execution:
         self._cancellation: EventCancelled | None = None
         self._latest_deadline = 0.0
         self._chunks_written = 0
-        self._outside = self._open_transactions()  # those of a TestCase do not count as atomic() around a step
+        self._transactions_at_start = (
+            self._open_transactions()
+        )  # those of a TestCase do not count as atomic() around a step
 
     # Guarding the operations
 
@@ -136,7 +141,7 @@ class Execution:
                 "has used `run` while another of its steps was running, as asyncio.gather does, and such a flow "
                 "cannot be replayed. To run steps at the same time, use run.all or run.each"
             )
-        if self._open_transactions() > self._outside:
+        if self._open_transactions() > self._transactions_at_start:
             self.refuse(
                 "has called a step inside atomic(). When it waits or fails, that is rolled back, and the step would "
                 "not run again. Put the transaction into the step, or call that by run.once"
@@ -309,7 +314,8 @@ class Execution:
     def _new_key(self, call: StepCall) -> str:
         """Returns the idempotency key of a call that has not reserved one. The formula must never change, because
         release 0.3 has handed out keys without reserving them."""
-        record, queue = self.journal.record, self.definition.queue.name
+        record = self.journal.record
+        queue = self.definition.queue.name
         unique = f"{queue} {self.journal.id} {record.instance} {record.turn} {call.identity}"
         number = self._history.occurrence(call)
         while (key := blake2b(f"{unique} {number}".encode(), digest_size=16).hexdigest()) in self._history.keys:
@@ -346,11 +352,12 @@ class Execution:
         return lost_result.store(step.name, step.type, value, self.definition.queue.max_bytes)
 
     def run_once(self, step: Step, act: Callable[[], Any]) -> Encoded:
-        using, is_old = self.definition.using, not self.journal.record.instance
+        using = self.definition.using
+        is_old = not self.journal.record.instance
         return in_transaction(using, self._key(step), step.key, lambda: self.encode(step, act()), is_old=is_old)
 
     def _key(self, step: Step) -> StepKey:
-        return StepKey(self.definition.queue.name, self.journal.id, step.name, 0, 1)
+        return StepKey(self.definition.queue.name, self.journal.id, step.name, item=0, count=1)
 
     def finish(self, step: Step, result: Encoded) -> None:
         step.row = self.journal.checkpoint(step.name, StepState.DONE, *self._finished(step, result))
@@ -382,7 +389,8 @@ class Execution:
         self._attempt.step_max_attempts = None
         self._keep_key_if_used(step, error)
         self.journal.note_upcoming(step.name)
-        attempt, queue = self._attempt.events[0].attempt, self.definition.queue
+        attempt = self._attempt.events[0].attempt
+        queue = self.definition.queue
         if isinstance(error, DeclarationError):
             raise error
         if not is_last(error, self.definition.rules, attempt, queue.max_attempts, step.options.max_attempts):
@@ -413,9 +421,9 @@ class Execution:
             self._raise(_failure(row))
         return self._decoded(row, step.type, source_in(row.source).shape)
 
-    def _decoded(self, row: ResultRow, declared: ValueType, shape: str) -> Any:
+    def _decoded(self, row: ResultRow, value_type: ValueType, shape: str) -> Any:
         try:
-            return lost_result.load(row.step, declared, row.body, shape)
+            return lost_result.load(row.step, value_type, row.body, shape)
         except BadBody as error:
             raise DeclarationError(
                 f"the stored result of step {row.step!r} of {self._flow} does not fit its annotation: {error}. "
@@ -456,7 +464,8 @@ class Execution:
     def _collect(
         self, items: ParallelItems, call: StepCall, name: str, row: ResultRow | None, return_exceptions: bool
     ) -> list[Any]:
-        journal, count = self.journal, len(items.payloads)
+        journal = self.journal
+        count = len(items.payloads)
         self._latest_operation = name
         events = None
         if row is None:
@@ -489,8 +498,8 @@ class Execution:
             if not return_exceptions:
                 self._raise(_failure(failed))
         return [
-            _failure(row) if row.state == StepState.FAILED else self._decoded(row, declared, _shape_of_item(row))
-            for row, declared in zip(rows, items.result_types, strict=True)
+            _failure(row) if row.state == StepState.FAILED else self._decoded(row, value_type, _shape_of_item(row))
+            for row, value_type in zip(rows, items.result_types, strict=True)
         ]
 
     def _await_running_steps(self, items: ParallelItems, name: str) -> None:
@@ -511,50 +520,54 @@ class Execution:
             self._history.refuse_renamed()
             row = self.journal.checkpoint(name, StepState.STARTED, "", msgspec.json.encode(self._end_of(pause)))
         until = msgspec.json.decode(row.body, type=float)
-        left = until - self._attempt.clock()
-        self._check_cancelled(name, is_over=left <= PRECISION)
-        if left > PRECISION:
-            self.journal.suspend(Suspension(name, until=until), lambda: _duration(left))
+        seconds_left = until - self._attempt.clock()
+        self._check_cancelled(name, is_over=seconds_left <= PRECISION)
+        if seconds_left > PRECISION:
+            self.journal.suspend(Suspension(name, until=until), lambda: _duration(seconds_left))
 
     def wait(self, names: Sequence[str], timeout: Pause | None) -> tuple[str, Any]:
         """Takes the first notification with one of these names, and returns its name and value. Suspends the flow if
         there is none yet, and raises TimeoutError once ``timeout`` has passed."""
         if not names:
             raise DeclarationError(f"{self._flow} has nothing to wait for: give the names of the notifications")
-        for each in names:
-            check_name(each)
+        for awaited_name in names:
+            check_name(awaited_name)
         name, row = self._history.next_wait(_wait_base(names), names)
-        what = " or ".join(map(repr, names))
+        quoted_names = " or ".join(map(repr, names))
         self._latest_operation, is_new = name, row is None
         if row is None or row.state == StepState.STARTED:
-            first = min(filter(None, map(self._first_untaken, names)), key=lambda each: each.at, default=None)
+            first = min(
+                filter(None, map(self._first_untaken, names)), key=lambda candidate: candidate.at, default=None
+            )
             until = self._deadline(row, timeout)
             self._latest_deadline = max(self._latest_deadline, until or 0.0)
             # Release 0.2 has no checkpoint for a wait without a timeout, even if the flow has passed it.
             was_passed = is_new and first is not None and self._history.is_replaying
             if first is not None and (was_passed or not self.is_cancelled):
-                row = self._take(name, row, TakenNotification(first.step[1:], first.item, until))
+                row = self._take(name, row, TakenNotification(first.step.removeprefix(NOTIFIED), first.item, until))
             else:
                 if row is None:
                     self._refuse_under_timeout(name)
                     self._history.refuse_renamed()
                     self.journal.checkpoint(name, StepState.STARTED, "", msgspec.json.encode(until))
                 self._check_cancelled(name)
-                awaited = {each: self._last_seen(each) for each in names}
-                self.journal.suspend(Suspension(name, 0, awaited, until), lambda: f"the notification {what}")
+                awaited = {awaited_name: self._last_seen(awaited_name) for awaited_name in names}
+                self.journal.suspend(Suspension(name, 0, awaited, until), lambda: f"the notification {quoted_names}")
         self._check_cancelled(name, is_over=True)
         if row.state == StepState.FAILED:  # a late notification is left for the next wait
-            self._raise(TimeoutError(f"nobody has notified {self._flow} {self.journal.id} of {what} in time"))
+            self._raise(TimeoutError(f"nobody has notified {self._flow} {self.journal.id} of {quoted_names} in time"))
         taken = taken_in(row)
         notification = self._first_untaken(names[0] if taken is None else taken.name)
         assert notification is not None
-        self._taken[notification.step[1:]] = notification.item
+        self._taken[notification.step.removeprefix(NOTIFIED)] = notification.item
         self._latest_deadline = max(self._latest_deadline, (taken and taken.until) or 0.0)
-        return notification.step[1:], ANY.decode(notification.body, "")
+        return notification.step.removeprefix(NOTIFIED), ANY.decode(notification.body, "")
 
     def _first_untaken(self, name: str) -> ResultRow | None:
-        rows, index = self._history.notifications.get(name, ()), self._next_notification.get(name, 0)
-        taken, discarded = self._taken.get(name, 0), self.journal.record.discarded
+        rows = self._history.notifications.get(name, ())
+        index = self._next_notification.get(name, 0)
+        taken = self._taken.get(name, 0)
+        discarded = self.journal.record.discarded
         while index < len(rows) and (rows[index].item <= taken or (name, rows[index].item) in discarded):
             index += 1
         self._next_notification[name] = index
@@ -565,7 +578,8 @@ class Execution:
         return max(rows[-1].item if rows else 0, self._taken.get(name, 0))
 
     def _take(self, name: str, row: ResultRow | None, taken: TakenNotification) -> ResultRow:
-        journal, body = self.journal, msgspec.json.encode(taken)
+        journal = self.journal
+        body = msgspec.json.encode(taken)
         if row is None:
             return journal.checkpoint(name, StepState.DONE, "", body)
         row = journal.advance(row, StepState.DONE, body)
@@ -628,22 +642,26 @@ class Execution:
             raise self._leave
         if error is not None and (self._cancellation is None or not isinstance(error, EventCancelled)):
             causes = error, error.__cause__, error.__context__
-            failed = next((each for each in causes if isinstance(each, StepFailed)), None)
+            failed = next((cause for cause in causes if isinstance(cause, StepFailed)), None)
             if failed is not None and (failed.step, 0) in self._history.rows:
                 self._report.step = self._failed_steps.get(failed.step, "")
                 if failed is error and failed.step in self._caught:  # it is the outcome of the attempt itself
                     self._report.caught.remove(self._caught[failed.step])
                 self._prepare_requeue(error, failed)
             raise error
-        body, note = None, ""
+        body = None
+        note = ""
         if self._cancellation is None:
             result = self._encode_result(returned)
-            body, note = result.body, write_note(result, returned)
+            body = result.body
+            note = write_note(result, returned)
         # A timer of release 0.2 looks like a start, so the flow must not be forgotten before it has arrived.
-        self.journal.end(body, note, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
+        keep_until = 0.0 if self.journal.record.instance else self._latest_deadline + _OLD_TIMER_MARGIN
+        self.journal.end(body, note, keep_until)
 
     def _encode_result(self, returned: Any) -> StoredValue:
-        function, queue = self.definition.function, self.definition.queue
+        function = self.definition.function
+        queue = self.definition.queue
         if h.STEP in self.journal.event.headers:
             result = lost_result.stored_for_parent(result_type(function), returned, queue.max_bytes)
         else:
@@ -672,9 +690,11 @@ class Execution:
 
 
 def _call_in_place(function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions) -> StepCall:
-    inner, arguments = function, (args, kwargs)
+    inner = function
+    arguments = (args, kwargs)
     if isinstance(function, partial):
-        inner, arguments = function.func, ((*function.args, *args), function.keywords | kwargs)
+        inner = function.func
+        arguments = ((*function.args, *args), function.keywords | kwargs)
     return StepCall(name_of(function), options.name, [inner], arguments, lambda: (args, kwargs))
 
 

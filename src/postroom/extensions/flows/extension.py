@@ -94,7 +94,8 @@ class Flows(Extension):
 
     def on_ended(self, ending: Ending) -> None:
         """Ends the event's flow, and fails the step that waits for the event. A child flow needs both."""
-        queue, event = ending.queue, ending.message
+        queue = ending.queue
+        event = ending.message
         if ending.is_by_caller:
             cancelling.fail_step(ending)
         elif ending.is_burial:
@@ -121,15 +122,16 @@ def _discard(
     report: StepReport | None = None,
     unless_cancelled: bool = False,
 ) -> None:
-    event, stored = arrived.event, None
+    event = arrived.event
+    stored = None
     if has_flow(queue):
         store = FlowStore(queue, epoch=event.epoch)
         stored = before = store.load(event.id)
         if unless_cancelled and stored is not None and stored.record.cancellation:
             return  # the cancellation's signal resumes the flow
         # A requeue of its parent publishes a child again, which must then find that it has ended.
-        kept = MAX_RETENTION if h.STEP in event.headers else DEFAULT_RETENTION
-        stored, action = store.apply(event.id, stored, arrived, kept)
+        retention = MAX_RETENTION if h.STEP in event.headers else DEFAULT_RETENTION
+        stored, action = store.apply(event.id, stored, arrived, retention)
         if stored is not None and action is FollowUp.ARM:
             store.arm(event.id, stored)
         if action is not FollowUp.REPORT:

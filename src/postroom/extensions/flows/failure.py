@@ -84,7 +84,8 @@ def check_attempts(headers: Headers, own: int | None) -> None:
         raise Retry("the step has more attempts than its flow", after=0)
     if exhausted or (own is not None and not has_own_attempts_left):
         error = h.text(headers, h.LAST_ERROR)
-        raise Bury(error) from (TimeLimitReached(error) if h.has_just_timed_out(headers) else None)
+        cause = TimeLimitReached(error) if h.has_just_timed_out(headers) else None
+        raise Bury(error) from cause
 
 
 def failure_of_burial(headers: Headers) -> FinalFailure:

@@ -40,7 +40,7 @@ def run_flow(definition: Definition, function: Callable[[Run, Any], Any], payloa
         error = leave.with_traceback(None).error  # the traceback would keep the function's variables in a cycle
     else:
         return returned
-    return _left(attempt, error)
+    return _raise_or_defer_result(attempt, error)
 
 
 async def run_async_flow(
@@ -71,7 +71,7 @@ async def run_async_flow(
         error = leave.with_traceback(None).error  # the traceback would keep the function's variables in a cycle
     else:
         return returned
-    return _left(attempt, error)
+    return _raise_or_defer_result(attempt, error)
 
 
 def _replays(
@@ -116,7 +116,7 @@ def _without_group(error: BaseException) -> BaseException:
     return inner if isinstance(inner, StepFailed | EventCancelled) else error
 
 
-def _left(attempt: Attempt, error: BaseException | None) -> None:
+def _raise_or_defer_result(attempt: Attempt, error: BaseException | None) -> None:
     if error is not None:
         raise error
     attempt.result_deferred = True

@@ -73,9 +73,9 @@ class FlowAlreadyEnded(Exception):
 
 class Journal:
     """Claims the flow for an attempt's event, and loads its ``history``. Raises LeaveFunction if the event may not
-    run the flow, and Ended if the flow is done. New checkpoints and changes of the flow's state are fenced: if
-    another delivery has claimed the flow meanwhile, they raise LeaveFunction. If the database may have lost what
-    the attempt has written, they raise Retry."""
+    run the flow, and FlowAlreadyEnded if the flow is done. New checkpoints and changes of the flow's state are
+    fenced: if another delivery has claimed the flow meanwhile, they raise LeaveFunction. If the database may have
+    lost what the attempt has written, they raise Retry."""
 
     def __init__(self, definition: Definition, attempt: Attempt) -> None:
         self._definition = definition
@@ -185,12 +185,13 @@ class Journal:
     def reserve_key(self, key: str, name: str, source: str) -> None:
         """Stores that this idempotency key belongs to the step ``name`` with this ``source``, after any patches that
         are not stored yet. Another thread may call it while the step runs."""
-        body, at = msgspec.json.encode(KeyReservation(name, self.record.instance)), self.history.next_time()
+        body = msgspec.json.encode(KeyReservation(name, self.record.instance))
+        row_time = self.history.next_time()
         for patch in tuple(self._unwritten):  # without them, a replay would find that the flow had passed the patch
-            self._add_beside(ResultRow(patch, 0, StepState.DONE, "", b"true", at))
-            at += INSERTED_SPACING
+            self._add_beside(ResultRow(patch, 0, StepState.DONE, "", b"true", row_time))
+            row_time += INSERTED_SPACING
         self.history.keys.add(key)
-        self._add_beside(ResultRow(BEGUN + key, 0, StepState.BEGUN, source, body, at))
+        self._add_beside(ResultRow(BEGUN + key, 0, StepState.BEGUN, source, body, row_time))
 
     def _add_beside(self, row: ResultRow) -> None:
         """Stores a row unless it exists. It is fenced like a checkpoint, but changes nothing in this object."""
@@ -199,8 +200,8 @@ class Journal:
             if self._results.add_step(self.id, stored.version, row):
                 return
             stored = self.store.load(self.id)
-            if (found := self._results.one(self.id, row.step)) is not None:
-                if found.source == row.source:
+            if (existing_row := self._results.one(self.id, row.step)) is not None:
+                if existing_row.source == row.source:
                     return
                 break
         self._lose(stored)
@@ -208,8 +209,8 @@ class Journal:
     def note_upcoming(self, name: str) -> None:
         """Stores that the step ``name`` follows the latest checkpoint, although it has not finished."""
         if self.history.rows and name not in self.history.upcoming:
-            self.history.upcoming[name] = at = self.history.next_time()
-            self._add_beside(ResultRow(UPCOMING + name, 0, StepState.DONE, "", b"null", at))
+            self.history.upcoming[name] = row_time = self.history.next_time()
+            self._add_beside(ResultRow(UPCOMING + name, 0, StepState.DONE, "", b"null", row_time))
 
     def release_key(self, key: str) -> None:
         """Deletes the reservation of a key that has not been used."""
@@ -227,13 +228,13 @@ class Journal:
         faster."""
         self._attempt.flush_output()
         unwritten, self._unwritten = self._unwritten, []
-        for each in unwritten:
-            self.checkpoint(each, StepState.DONE, "", b"true")
+        for patch in unwritten:
+            self.checkpoint(patch, StepState.DONE, "", b"true")
         row = ResultRow(name, 0, state, source, body, self.history.next_time())
         while not self._results.add_step(self.id, self._stored.version, row):
             self.refresh()
-            if (found := self._results.one(self.id, name)) is not None:
-                row = found
+            if (existing_row := self._results.one(self.id, name)) is not None:
+                row = existing_row
                 break
         return self._noted(row)
 
@@ -356,8 +357,8 @@ class Journal:
     def end(self, result: bytes | None, note: str, keep_until: float) -> None:
         """Stores the flow's result and its note at least until the time ``keep_until``, and deletes its
         checkpoints. Without a result it ends as cancelled, and LeaveFunction is raised."""
-        kept = max(self._retention, keep_until - self._attempt.clock())
-        self._continue(ReturnInput(self._lease, result, note), kept)
+        retention = max(self._retention, keep_until - self._attempt.clock())
+        self._continue(ReturnInput(self._lease, result, note), retention)
         self._conclude(self._stored)
 
     @property

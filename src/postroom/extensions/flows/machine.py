@@ -187,9 +187,9 @@ def holds(stored: StoredFlow, lease: str) -> bool:
 def template(event: Message) -> Message:
     """Returns the copy of an event from which wake-ups are made. It has no past failures and no runner, and unless it
     is a request no expiry, because the flow has begun."""
-    obsolete = (h.RUNNER, h.GENERATION, h.PUT_OFF, h.LIFETIME) + (
-        () if h.REPLY_TO in event.headers else (h.DEADLINE,)
-    )
+    obsolete = [h.RUNNER, h.GENERATION, h.PUT_OFF, h.LIFETIME]
+    if h.REPLY_TO not in event.headers:
+        obsolete.append(h.DEADLINE)
     headers = {name: value for name, value in h.for_requeue(event.headers).items() if name not in obsolete}
     return Message(event.id, event.body, headers, event.published)
 
@@ -204,7 +204,8 @@ def _is_responsible(stored: StoredFlow, event: Message) -> bool:
 
 def _delivered(stored: StoredFlow | None, arrived: DeliveryInput) -> Transition:
     event = arrived.event
-    token, is_start = token_of(event), h.RUNNER not in event.headers
+    token = token_of(event)
+    is_start = h.RUNNER not in event.headers
     if stored is None:
         if not is_start:
             return None, FollowUp.IGNORE

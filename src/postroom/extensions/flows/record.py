@@ -157,12 +157,13 @@ def stored_in(row: ResultRow) -> StoredFlow:
 def begun_in(row: ResultRow, instance: str) -> ResultRow | None:
     """Returns a placeholder checkpoint if this row reserves a step's idempotency key for this instance of the flow,
     and otherwise None. The placeholder has the name of the step, and the key as its body."""
-    if (
-        row.state != StepState.BEGUN
-        or (begun := msgspec.json.decode(row.body, type=KeyReservation)).instance != instance
-    ):
+    if row.state != StepState.BEGUN:
         return None
-    return ResultRow(begun.step, 0, row.state, row.source, row.step.removeprefix(BEGUN).encode(), row.at)
+    reservation = msgspec.json.decode(row.body, type=KeyReservation)
+    if reservation.instance != instance:
+        return None
+    key = row.step.removeprefix(BEGUN)
+    return ResultRow(reservation.step, item=0, state=row.state, source=row.source, body=key.encode(), at=row.at)
 
 
 def taken_in(row: ResultRow) -> TakenNotification | None:

@@ -47,8 +47,8 @@ def is_still_declared(location: str, details: Details) -> bool:
     location."""
     name = next((name for name, stored in details.jobs.items() if stored == location), bare_name(location))
     for queue, assignment in assignments().items():
-        declared = assignment if queue == name else assignment.jobs.get(name)
-        function = None if declared is None else getattr(declared.target, "function", None)
+        namesake = assignment if queue == name else assignment.jobs.get(name)
+        function = None if namesake is None else getattr(namesake.target, "function", None)
         if function is not None and bare_name(location_of(function)) != bare_name(location):
             return True
     return False

@@ -327,7 +327,9 @@ class AsyncRun(_Operations):
         no step to fail, so it raises Retry, which replays the flow without using up an attempt."""
         import asyncio
 
-        execution, attempt, was_cancelled = self._execution, current_attempt(), False
+        execution = self._execution
+        attempt = current_attempt()
+        was_cancelled = False
         try:
             if await execution.try_finish(step, result):
                 return

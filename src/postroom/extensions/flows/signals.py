@@ -51,6 +51,7 @@ REPEAT_DELAY: Final = 60.0
 INTERRUPT_TIMEOUT: Final = 10.0
 """Seconds after which a cancelled flow compensates although its interruption has not been confirmed."""
 INTERRUPT_CHECKS: Final = 5
+"""How often the handler checks whether an interrupted flow has stopped, before it retries the signal."""
 INTERRUPT_CHECK_INTERVAL: Final = 0.1  # seconds
 
 
@@ -158,7 +159,8 @@ def _signals_of(queue: QueueLike) -> str:
 def receive(queue: str, event: Message, signal: Signal) -> None:
     """Carries out a signal for a flow of this queue: stores a notification, cancels the flow, or handles the timer or
     the timeout of a wait. It is idempotent."""
-    store, flow = FlowStore(queue, epoch=event.epoch), signal.flow
+    store = FlowStore(queue, epoch=event.epoch)
+    flow = signal.flow
     stored = store.load(flow)
     if isinstance(signal, FlowNotification):
         _store_notification(store, stored, signal, signal.event_id or event.id)
@@ -169,9 +171,11 @@ def receive(queue: str, event: Message, signal: Signal) -> None:
         if suspension.until is None:
             return  # the flow was rewound
         if isinstance(signal, Timer):
-            left = seconds_until(suspension.until) or OUTBOX_INTERVAL * _waits_in_outbox(store, suspension.until)
-            if left:
-                store.set_timer(flow, stored.record, left)
+            delay = seconds_until(suspension.until)
+            if not delay and _waits_in_outbox(store, suspension.until):
+                delay = OUTBOX_INTERVAL
+            if delay:
+                store.set_timer(flow, stored.record, delay)
             else:  # the timeout queues up behind the flow's notifications
                 store.publish(store.signals, lambda: [message_for(Timeout(flow, signal.lease))])
             return
@@ -189,7 +193,9 @@ def _store_notification(
     if stored is not None and stored.state in ENDED:
         return
     check_name(notification.name)
-    flow, step, body = notification.flow, NOTIFIED + notification.name, to_json(notification.value)
+    flow = notification.flow
+    step = NOTIFIED + notification.name
+    body = to_json(notification.value)
     taken = 0 if stored is None else stored.record.taken.get(notification.name, 0)
     while True:
         last, is_duplicate = store.results.last_item(flow, step, source)
@@ -209,7 +215,9 @@ def _waits_in_outbox(store: FlowStore, deadline: float) -> bool:
         try:
             if source.used:
                 with closing(source.open()) as database:
-                    if any(each.queue == store.signals and each.since <= deadline for each in database.waiting()):
+                    if any(
+                        backlog.queue == store.signals and backlog.since <= deadline for backlog in database.waiting()
+                    ):
                         return True
         except OutboxError:
             continue  # an outbox that cannot be read must not hold up every timeout
@@ -239,7 +247,8 @@ def cancel(store: FlowStore, signal: FlowCancellation, request: str, stored: Sto
     A function that is executing notices the mark at its next checkpoint. With ``signal.running``, it is interrupted,
     and Retry is raised until it has ended.
     """
-    flow, take_over = signal.flow, None
+    flow = signal.flow
+    take_over = None
     if stored is not None and stored.state is FlowState.RUNNING:
         if not is_executing(store, flow):
             take_over = stored.record.lease

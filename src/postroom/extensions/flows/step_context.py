@@ -272,11 +272,11 @@ async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: fl
         try:
             return await (act() if limit is None else _within(attempt, act, limit, statements))
         except asyncio.CancelledError as error:
-            why = attempt.interruption()
-            if isinstance(why, EventCancelled):
+            interruption = attempt.interruption()
+            if isinstance(interruption, EventCancelled):
                 raise
             statements.cancel()
-            raise why or PostroomError(_CANCELLED) from error
+            raise interruption or PostroomError(_CANCELLED) from error
 
 
 async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, statements: StatementScope) -> T:

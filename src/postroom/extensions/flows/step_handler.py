@@ -90,9 +90,9 @@ class StepHandler(Struct):
                 if is_async(act.func):  # the flow has been async, and a deploy has changed that
                     raise DeclarationError(f"{self.path} is async, so it can only be a step of an async flow")
                 call = partial(unless_cut_short, act)
-                return EncodedResult(
-                    *(self._in_transaction(function, call) if self.once else self._store(function, call()))
-                )
+                if self.once:
+                    return EncodedResult(*self._in_transaction(function, call))
+                return EncodedResult(*self._store(function, call()))
         except FAILURES as error:
             return self._failed(error)
 
@@ -169,7 +169,8 @@ async def run_call_async(
 
 
 def _for_call(definition: Definition, attempt: Attempt, call: ParallelCall) -> StepHandler:
-    queue, own_attempts = definition.steps, call.max_attempts or None
+    queue = definition.steps
+    own_attempts = call.max_attempts or None
     return StepHandler(
         attempt,
         queue,
@@ -243,8 +244,8 @@ def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
     elif isinstance(value, EncodedResult):
         store.store_item(key, StepState.DONE, value.shape, value.body)
     else:  # The handler of another queue returns plain JSON, which gets the attributes of its annotated classes.
-        declared = result_type_of_handler(current().registry.assignments[attempt.queue].target)
-        stored = (declared if isinstance(declared, UncheckedType) else ANY).store(value, max_bytes)
+        value_type = result_type_of_handler(current().registry.assignments[attempt.queue].target)
+        stored = (value_type if isinstance(value_type, UncheckedType) else ANY).store(value, max_bytes)
         stored = msgspec.structs.replace(stored, shape=with_records("", read_records(stored.shape)))
         store.store_item(key, StepState.DONE, *lost_result.checkpoint_of(stored))
 
@@ -255,7 +256,8 @@ def store_result(attempt: Attempt, value: Any, max_bytes: int) -> None:
 
 async def is_surely_awaited(event: Message) -> bool:
     """Returns True if the broker's own table says that the flow needs the item of this event."""
-    key, table = step_key_in(event), broker().results
+    key = step_key_in(event)
+    table = broker().results
     with suppress(BrokerError):
         return bool(key.seed) and isinstance(table, ResultsThread) and await ItemRows(key).is_awaited_async(table)
     return False
@@ -265,9 +267,13 @@ async def try_store_result(attempt: Attempt, value: Any) -> bool:
     """Does what ``store_result`` does for a function that has returned, and returns whether that has succeeded."""
     if attempt.has_unflushed_output:
         return False
-    if not isinstance(value, EncodedResult) or not isinstance(table := broker().results, ResultsThread):
+    if not isinstance(value, EncodedResult):
         return False
-    key, table = step_key_in(attempt.messages[0]), table.fenced(attempt.messages[0].epoch)
+    table = broker().results
+    if not isinstance(table, ResultsThread):
+        return False
+    key = step_key_in(attempt.messages[0])
+    table = table.fenced(attempt.messages[0].epoch)
     try:
         _, may_be_complete = await ItemRows(key).add_async(table, StepState.DONE, value.shape, value.body)
     except BrokerError:

@@ -116,7 +116,7 @@ class ParallelItems(Struct):
         children = {item: job.route.name for item, job in self.jobs.items() if job.is_flow}
         if self.identity == "all":
             names = [payload.function.rpartition(":")[2] for payload in self.payloads[:MAX_PARTS]]
-            return call.source(seed, "", names, children)
+            return call.source(seed, calls=names, children_by_item=children)
         queue = self.queue.name if self.identity == "queue" else ""
         return call.source(seed, self.queue.name if self.are_flows else children.get(1, ""), queue=queue)
 
@@ -182,7 +182,8 @@ class ParallelItems(Struct):
                 raise WrongPayload(f"an argument of the step {payload.function} is wrong: {error}") from error
         with suppress(WrongReply, WrongPayload):  # the queue's codec says better what is wrong
             args, kwargs = as_json(arguments)
-            max_attempts, timeout = self.options.max_attempts or UNSET, self.options.timeout or UNSET
+            max_attempts = self.options.max_attempts or UNSET
+            timeout = self.options.timeout or UNSET
             try:
                 shape = shape_of(arguments) or UNSET
             except RecursionError:
@@ -213,8 +214,17 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
     if options.max_attempts is not None or options.timeout is not None:
         raise DeclarationError(f"a step on queue {queue.name!r} has the attempts and the time limit of that queue")
     assignment = find_assignment(queue.name)
-    declared = ANY if assignment is None else result_type_of_handler(assignment.target)
-    return ParallelItems(queue.name, "queue", [], payloads, queue, payloads, [declared] * len(payloads), options)
+    value_type = ANY if assignment is None else result_type_of_handler(assignment.target)
+    return ParallelItems(
+        base=queue.name,
+        identity="queue",
+        functions=[],
+        arguments=payloads,
+        queue=queue,
+        payloads=payloads,
+        result_types=[value_type] * len(payloads),
+        options=options,
+    )
 
 
 def of_function(
@@ -285,7 +295,8 @@ def _of_calls(
     for function in {call.func for call in calls}:
         job = definition_of(function)
         if job is not None and job.has_own_queue:
-            paths[function], own_queues[function] = location_of(function), job
+            paths[function] = location_of(function)
+            own_queues[function] = job
         elif path := reference(function):
             paths[function] = path
         else:
@@ -297,7 +308,16 @@ def _of_calls(
     jobs = {item: own_queues[call.func] for item, call in enumerate(calls, 1) if call.func in own_queues}
     queue = definition.steps
     return ParallelItems(
-        base, identity, list(paths), arguments, queue, payloads, types, options, jobs, definition.using
+        base=base,
+        identity=identity,
+        functions=list(paths),
+        arguments=arguments,
+        queue=queue,
+        payloads=payloads,
+        result_types=types,
+        options=options,
+        jobs=jobs,
+        using=definition.using,
     )
 
 
@@ -342,12 +362,13 @@ def _send(queue: str, unsent: list[Message]) -> None:
 def _dead_children(queue: str, step: StepKey) -> dict[str, str]:
     """Returns the random ids that release 0.2 has given to the dead child flows of a step, by their header
     ``STEP``."""
-    found: dict[str, str] = {}
+    ids_by_header: dict[str, str] = {}
 
     def look(letter: Message) -> SweepAction:
-        if (header := h.text(letter.headers, h.STEP)).endswith(f" {step.step} {step.queue} {step.flow}"):
-            found[header] = letter.id
+        header = h.text(letter.headers, h.STEP)
+        if header.endswith(f" {step.step} {step.queue} {step.flow}"):
+            ids_by_header[header] = letter.id
         return SweepAction.KEEP
 
     retry_while_unavailable(lambda: broker().sweep_dead(queue, look))
-    return found
+    return ids_by_header

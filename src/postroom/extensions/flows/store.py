@@ -109,10 +109,10 @@ class FlowStore:
             before = None if stored is None else (stored.version, stored.runner)
             if self.results.swap_own(flow, before, row, kept if after.state in ENDED else MAX_RETENTION):
                 return after, action
-            found = self.results.one(flow)
-            if found == row:  # the write has succeeded, and was repeated because its answer was lost
+            current_row = self.results.one(flow)
+            if current_row == row:  # the write has succeeded, and was repeated because its answer was lost
                 return after, action
-            stored = None if found is None else stored_in(found)
+            stored = None if current_row is None else stored_in(current_row)
 
     def cancel_dead_child(self, letter: Message) -> bool:
         """Cancels the child flow whose dead letter has been dropped, and returns whether there was one. If it were
@@ -169,7 +169,8 @@ class FlowStore:
 
         Call it after the suspension is stored, because a result that arrives earlier does not wake the flow.
         ``first``: the caller has just stored the suspension."""
-        record, suspension = stored.record, stored.record.suspension
+        record = stored.record
+        suspension = stored.record.suspension
         if suspension.items and record.cancelled_at == suspension.operation:
             self.abandon(flow, suspension.operation)
         if self._is_ready(flow, stored):
@@ -177,8 +178,8 @@ class FlowStore:
         elif suspension.until is None:
             return
         elif stored.state is FlowState.SLEEPING:
-            left = seconds_until(suspension.until)
-            self._wake(flow, record, left, stored.runner if first and left else "")
+            seconds_left = seconds_until(suspension.until)
+            self._wake(flow, record, seconds_left, stored.runner if first and seconds_left else "")
         else:
             self.set_timer(flow, record, seconds_until(suspension.until))
 
@@ -201,7 +202,8 @@ class FlowStore:
 
     def _is_ready(self, flow: str, stored: StoredFlow) -> bool:
         assert stored.state in SUSPENDED
-        record, suspension = stored.record, stored.record.suspension
+        record = stored.record
+        suspension = stored.record.suspension
         if not suspension.operation or record.cancelled_at == suspension.operation:
             return True
         if suspension.items:
@@ -216,7 +218,8 @@ class FlowStore:
     def _wake(self, flow: str, record: FlowRecord, delay: float = 0.0, token: str = "") -> None:
         """Publishes a wake-up that is due after ``delay`` seconds. Only the first try uses ``token``, if it is given.
         Each other try has a new one, because a publish that fails may still have succeeded."""
-        event, tokens = record.event, iter([token])
+        event = record.event
+        tokens = iter([token])
         if event is None:  # release 0.2 has put the flow to sleep, and its event is delayed
             if record.cancellation:
                 self.make_due(flow)
@@ -245,7 +248,8 @@ class FlowStore:
         it."""
         if key.seed:
             return ItemRows(key).is_awaited(self.results.table)
-        stored, item = self.load(key.flow), self.results.one(key.flow, key.step, key.item)
+        stored = self.load(key.flow)
+        item = self.results.one(key.flow, key.step, key.item)
         is_missing = item is None or item.state == StepState.STARTED
         return is_missing and stored is not None and stored.state not in ENDED and not stored.record.cancellation
 
@@ -311,14 +315,15 @@ def _messages_for(signals: list[FlowCancellation]) -> list[Message]:
 
 def _versioned(before: StoredFlow | None, after: StoredFlow) -> tuple[StoredFlow, ResultRow]:
     """Returns a new state with a version that follows that of the previous one, and its row."""
+    # A version is a time rounded to milliseconds. It grows even if this clock is behind that of the last writer.
     version = round(max(time.time(), 0.0 if before is None else before.version + 0.001), 3)
     return replace(after, version=version), ResultRow("", 0, after.state, after.runner, after.body(), version)
 
 
 def seconds_until(moment: float) -> float:
     """Returns the seconds until a sleep or a timeout ends, or 0 if it is over."""
-    left = moment - extend.current().clock()
-    return left if left > PRECISION else 0.0
+    seconds_left = moment - extend.current().clock()
+    return seconds_left if seconds_left > PRECISION else 0.0
 
 
 def timer_id(flow: str, record: FlowRecord, operation: str) -> str:

@@ -73,7 +73,12 @@ def final_timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord)
 
 def failed_steps(steps: Iterable[RecordedStep]) -> list[str]:
     """Returns the distinct names of the steps that have failed. A wait that has timed out is no failure."""
-    rows = (row for step in steps for row in (base_name(step.name) == "all" and step.parts) or [step])
+    rows: list[RecordedStep] = []
+    for step in steps:
+        if base_name(step.name) == "all" and step.parts:  # The parts name the functions of ``Run.all``.
+            rows.extend(step.parts)
+        else:
+            rows.append(step)
     failed = (row for row in rows if row.state == "failed" and row.until is None)
     return list(dict.fromkeys(reported_name(row.name, row.function) for row in failed))
 
@@ -85,16 +90,18 @@ def notable_failures(steps: Iterable[RecordedStep]) -> list[str]:
 
 def _final(step: RecordedStep) -> RecordedStep:
     state = "cancelled" if step.state == "begun" else step.state
-    error, parts = step.error[:MAX_ERROR_LENGTH], tuple(map(_final, step.parts))
+    error = step.error[:MAX_ERROR_LENGTH]
+    parts = tuple(map(_final, step.parts))
     return structs.replace(step, state=state, result="", error=error, traceback="", parts=parts, checkpoint=False)
 
 
 def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_dead: bool) -> list[RecordedStep]:
     """Returns the latest steps of a flow: those that have ended, in that order, and then the running ones."""
     items: dict[str, list[ItemSummary]] = {}
-    for some in stored.items_by_state(flow):
-        items.setdefault(some.step, []).append(some)
-    found, used = [], [*record.taken.items(), *record.discarded]
+    for summary in stored.items_by_state(flow):
+        items.setdefault(summary.step, []).append(summary)
+    steps = []
+    used = [*record.taken.items(), *record.discarded]
     rows = stored.latest_steps(flow, MAX_STEPS, PREVIEW_LENGTH)
     unfinished = StepState.RESERVED, StepState.STARTED
     parallel = [row.step for row in rows if row.source and (row.state in unfinished or row.step in items)]
@@ -102,13 +109,15 @@ def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_de
         if not record.is_current(row.step):
             continue
         if row.state == StepState.DONE and row.step.startswith("wait_for "):
-            whole = row if len(row.body) < PREVIEW_LENGTH else stored.one(flow, row.step)
-            if whole is None or (taken := taken_in(whole)) is None:
+            full_row = row if len(row.body) < PREVIEW_LENGTH else stored.one(flow, row.step)
+            if full_row is None or (taken := taken_in(full_row)) is None:
                 continue  # release 0.2 has not stored which notification it was
             used.append((taken.name, taken.item))
             notification = stored.one(flow, NOTIFIED + taken.name, taken.item)
             ended = max(row.at, notification.at if notification else 0.0)
-            step = RecordedStep(row.step, "done", ended, result=_beginning(notification), notification=taken.name)
+            step = RecordedStep(
+                row.step, "done", ended, result=_result_preview(notification), notification=taken.name
+            )
         elif row.step in parallel:
             step = _parallel(stored, flow, row, items.pop(row.step, []), is_dead=is_dead)
             if row.step in parallel[-MAX_EXPANDED:]:
@@ -119,24 +128,26 @@ def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_de
             step = structs.replace(step, state="cancelled", at=row.at, until=None, error="", traceback="")
         if base_name(row.step) in UNNAMED and ":" in (location := source_in(row.source).location):
             step = structs.replace(step, function=location)
-        found.append(step)
-    for name, its in items.items():
-        latest, number = max(each.latest for each in its), sum(each.number for each in its)
+        steps.append(step)
+    for name, summaries in items.items():
+        latest = max(summary.latest for summary in summaries)
+        number = sum(summary.number for summary in summaries)
         if name.startswith(NOTIFIED):
             # Only those that no wait has taken yet are shown by themselves.
-            first = max([its[0].first, *(item + 1 for each, item in used if NOTIFIED + each == name)])
-            if (number := number - (first - its[0].first)) > 0:
-                shown = f"notification {name.removeprefix(NOTIFIED)}" + (f", {number} times" if number > 1 else "")
-                value = _beginning(stored.one(flow, name, first))
-                found.append(RecordedStep(shown, "done", latest, result=value, checkpoint=False))
+            first = max([summaries[0].first, *(item + 1 for used_name, item in used if NOTIFIED + used_name == name)])
+            number -= first - summaries[0].first
+            if number > 0:
+                label = f"notification {name.removeprefix(NOTIFIED)}" + (f", {number} times" if number > 1 else "")
+                value = _result_preview(stored.one(flow, name, first))
+                steps.append(RecordedStep(label, "done", latest, result=value, checkpoint=False))
         elif record.is_current(name):  # release 0.2 has deleted the checkpoint of a failed step
-            found.append(RecordedStep(name, "failed" if is_dead else "begun", latest, number, checkpoint=False))
-    return sorted(found, key=lambda step: (step.state == "begun", step.at))
+            steps.append(RecordedStep(name, "failed" if is_dead else "begun", latest, number, checkpoint=False))
+    return sorted(steps, key=lambda step: (step.state == "begun", step.at))
 
 
 def _step(row: ResultRow) -> RecordedStep:
     if row.state == StepState.DONE:
-        return RecordedStep(row.step, "done", row.at, result=_beginning(row) if row.source else "")
+        return RecordedStep(row.step, "done", row.at, result=_result_preview(row) if row.source else "")
     if row.state == StepState.CANCELLED:
         return RecordedStep(row.step, "cancelled", row.at)
     if row.state == StepState.FAILED and row.source:
@@ -153,16 +164,17 @@ def _parallel(
     stored: FlowRows | LoadedRows, flow: str, row: ResultRow, items: list[ItemSummary], is_dead: bool
 ) -> RecordedStep:
     body = msgspec.json.decode(row.body)
-    count, done = body if isinstance(body, int) else None, sum(each.number for each in items)
-    failed = next((each for each in items if each.state == StepState.FAILED), None)
-    latest = max((each.latest for each in items), default=row.at)
+    count = body if isinstance(body, int) else None
+    done = sum(summary.number for summary in items)
+    failed = next((summary for summary in items if summary.state == StepState.FAILED), None)
+    latest = max((summary.latest for summary in items), default=row.at)
     step = RecordedStep(row.step, "begun", row.at, done, count, failed=0 if failed is None else failed.number)
     if row.state == StepState.FAILED:  # it was given up
         return structs.replace(step, state="cancelled")
     if row.state == StepState.RESERVED and is_dead and count is not None:
         # The failed items were deleted, so that they run again after a requeue. The flow has died at their end.
-        own = stored.one(flow, "")
-        latest = latest if own is None else max(latest, own.at)
+        flow_row = stored.one(flow, "")
+        latest = latest if flow_row is None else max(latest, flow_row.at)
         return structs.replace(step, state="failed", at=latest, done=count, failed=count - done)
     if done == count:
         step = structs.replace(step, state="done" if failed is None else "failed", at=latest)
@@ -172,12 +184,13 @@ def _parallel(
 
 def _parts(stored: FlowRows | LoadedRows, flow: str, row: ResultRow, step: RecordedStep) -> tuple[RecordedStep, ...]:
     """Returns rows for the items of a parallel step: for all if they are few, and otherwise for the first failed."""
-    count, calls = step.items or 0, details_in(row.source).calls
+    count = step.items or 0
+    calls = details_in(row.source).calls
     is_small = 0 < count <= MAX_PARTS
     if (count == 1 and not calls) or not (is_small or step.error):
         return ()
-    ended = {each.item: each for each in stored.first_items(flow, row.step, MAX_PARTS, PREVIEW_LENGTH)}
-    failed = [item for item, each in ended.items() if each.state == StepState.FAILED]
+    ended = {item_row.item: item_row for item_row in stored.first_items(flow, row.step, MAX_PARTS, PREVIEW_LENGTH)}
+    failed = [item for item, item_row in ended.items() if item_row.state == StepState.FAILED]
     parts = []
     for item in range(1, count + 1) if is_small else failed:
         name = calls[item - 1] if item <= len(calls) else f"item {item}"
@@ -185,15 +198,16 @@ def _parts(stored: FlowRows | LoadedRows, flow: str, row: ResultRow, step: Recor
         if item in failed:
             part = structs.replace(_failed(part, ended[item]), state="failed", at=ended[item].at, traceback="")
         elif item in ended:
-            part = structs.replace(part, state="done", at=ended[item].at, result=_beginning(ended[item]))
+            part = structs.replace(part, state="done", at=ended[item].at, result=_result_preview(ended[item]))
         parts.append(part)
     return tuple(parts)
 
 
-def _beginning(row: ResultRow | None) -> str:
+def _result_preview(row: ResultRow | None) -> str:
     """Returns the first characters of a step's result."""
     if row is None:
         return ""
+    # A character has up to 4 bytes in UTF-8. One more byte lets ``truncate`` see that the result is longer.
     return truncate(masked_json(row.body[: 4 * PREVIEW_LENGTH + 1]).decode(errors="replace"), PREVIEW_LENGTH)
 
 

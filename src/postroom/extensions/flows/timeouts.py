@@ -12,13 +12,15 @@ async def is_under_timeout(coroutine: object) -> bool:
     import asyncio
 
     # A coroutine shows what it refers to only while it is suspended.
-    found: list[bool] = []
+    answers: list[bool] = []
     task = asyncio.current_task()
-    own = None if task is None else task.get_coro()
-    asyncio.get_running_loop().call_soon(lambda: found.append(_has_timeout(coroutine) or _has_timeout(own)))
-    while not found:
+    task_coroutine = None if task is None else task.get_coro()
+    asyncio.get_running_loop().call_soon(
+        lambda: answers.append(_has_timeout(coroutine) or _has_timeout(task_coroutine))
+    )
+    while not answers:
         await asyncio.sleep(0)
-    return found[0]
+    return answers[0]
 
 
 def _has_timeout(coroutine: object) -> bool:
@@ -26,16 +28,20 @@ def _has_timeout(coroutine: object) -> bool:
     It looks for the ``__aexit__`` that an ``async with`` holds until its block ends."""
     import asyncio
 
-    leave = asyncio.Timeout.__aexit__
+    exit_method = asyncio.Timeout.__aexit__
     while isinstance(coroutine, CoroutineType):
         frame = coroutine.cr_frame
         if frame is not None and frame.f_code is asyncio.wait_for.__code__ and frame.f_locals["timeout"] is not None:
             return True  # Python 3.11 runs the awaitable in another task, with a timer of its own.
-        held = gc.get_referents(coroutine)
-        timeouts = [each.__self__ for each in held if type(each) is MethodType and each.__func__ is leave]
+        referents = gc.get_referents(coroutine)
+        timeouts = [
+            referent.__self__
+            for referent in referents
+            if type(referent) is MethodType and referent.__func__ is exit_method
+        ]
         # Since Python 3.14, the function is held separately, and is followed by its object.
-        timeouts += [following for function, following in pairwise(held) if function is leave]
-        if any(type(each) is asyncio.Timeout and each.when() is not None for each in timeouts):
+        timeouts += [following for function, following in pairwise(referents) if function is exit_method]
+        if any(type(referent) is asyncio.Timeout and referent.when() is not None for referent in timeouts):
             return True
         coroutine = coroutine.cr_await
     return False

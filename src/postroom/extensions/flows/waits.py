@@ -9,7 +9,9 @@ from postroom.extensions.results.documents import Documents
 from postroom.extensions.results.results import DEFAULT_RETENTION
 
 MAX_KINDS: Final = 30
+"""How many kinds of waits are kept for each queue."""
 MAX_SAMPLES: Final = 50
+"""How many durations are kept for each kind."""
 AT_ONCE: Final = 20
 INTERVAL: Final = 10.0
 """A process stores the first ``AT_ONCE`` waits of a queue, and then one in this number of seconds. So the flows that
@@ -20,8 +22,10 @@ _stored: dict[str, tuple[int, float]] = {}
 
 
 def kind_of(step: str) -> str:
-    """Returns what a flow waits for, given its ``Record.step``, without the numbers of rounds and without ids."""
-    return re.sub(r"(?<![^\W_])[^\W_]*\d[^\W_]*", "…", re.sub(r"[#@]\d+", "", step))
+    """Returns what a flow waits for, given its ``FlowRecord.step``, without the numbers of rounds and without ids."""
+    without_rounds = re.sub(r"[#@]\d+", "", step)
+    # Any run of letters and digits that contains a digit is taken for an id.
+    return re.sub(r"(?<![^\W_])[^\W_]*\d[^\W_]*", "…", without_rounds)
 
 
 def sample(table: ResultsTable, queue: str, step: str, seconds: float) -> None:
@@ -31,7 +35,9 @@ def sample(table: ResultsTable, queue: str, step: str, seconds: float) -> None:
     if number >= AT_ONCE and time.monotonic() - latest < INTERVAL:
         return
     _stored[queue] = number + 1, time.monotonic()
-    waits, kind = samples(table, queue), kind_of(step)
+    waits = samples(table, queue)
+    kind = kind_of(step)
+    # Popping moves the kind to the end, so the kinds that were sampled longest ago are dropped first.
     waits[kind] = [*waits.pop(kind, []), round(seconds, 2)][-MAX_SAMPLES:]
     _documents(table).set(queue, dict(list(waits.items())[-MAX_KINDS:]), retention=DEFAULT_RETENTION)
 

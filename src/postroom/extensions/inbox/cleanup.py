@@ -20,9 +20,9 @@ _DELETE: Final = {
     "sqlite": "DELETE FROM postroom_inbox WHERE rowid IN ("
     "SELECT rowid FROM postroom_inbox WHERE at < %s ORDER BY at LIMIT %s)",
 }
-_OLD: Final = "SELECT queue, event_id FROM postroom_inbox WHERE at < %s ORDER BY at LIMIT %s"
+_SELECT_EXPIRED: Final = "SELECT queue, event_id FROM postroom_inbox WHERE at < %s ORDER BY at LIMIT %s"
 # ASCII can be compared with a column of any charset, and uses its index.
-_KEY: Final = "SELECT CONVERT(%s USING ascii) AS queue, CONVERT(%s USING ascii) AS event_id"
+_KEY_AS_ROW: Final = "SELECT CONVERT(%s USING ascii) AS queue, CONVERT(%s USING ascii) AS event_id"
 
 
 def delete_old_ids(vendor: str, execute: Execute) -> Batches:
@@ -44,14 +44,16 @@ def delete_old_ids(vendor: str, execute: Execute) -> Batches:
     return delete_in_batches(oldest, delete)
 
 
-def _delete_by_key(execute: Execute, before: float, most: int) -> int:
+def _delete_by_key(execute: Execute, before: float, limit: int) -> int:
     """Deletes expired ids on MySQL. A DELETE there locks every row that it reads, which would block other workers, so
     the keys are read first."""
-    keys = sorted(execute(_OLD, (before, most), False))
+    keys = sorted(execute(_SELECT_EXPIRED, (before, limit), False))
     if not keys:
         return 0
+    # The keys form the table ``old``. STRAIGHT_JOIN reads that first, so only their rows of the inbox are locked.
     statement = (
-        f"DELETE its FROM ({' UNION ALL '.join([_KEY] * len(keys))}) AS old STRAIGHT_JOIN postroom_inbox AS its "
+        f"DELETE its FROM ({' UNION ALL '.join([_KEY_AS_ROW] * len(keys))}) AS old STRAIGHT_JOIN "
+        "postroom_inbox AS its "
         "ON its.queue = old.queue AND its.event_id = old.event_id"
     )
     return int(execute(statement, [part for key in keys for part in key], True))

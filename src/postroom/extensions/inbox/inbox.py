@@ -29,7 +29,7 @@ log = logging.getLogger("postroom")
 # Error codes after which the same transaction can succeed if it runs again: a deadlock (40P01, 1213), or a conflict
 # with another transaction at REPEATABLE READ and SERIALIZABLE (40001, and MariaDB's 1020).
 _RETRYABLE: Final = ("40001", "40P01", 1213, 1020)
-_LOCK_TIMEOUTS: Final = ("55P03", 1205, 5)  # the wait for another transaction took too long
+_LOCK_TIMEOUTS: Final = ("55P03", 1205, 5)  # of PostgreSQL, MySQL and SQLite: the wait for a lock took too long
 _DUPLICATE_KEY: Final = "23505"
 _ABORTED: Final = "25P02"  # PostgreSQL refuses every statement after an error
 
@@ -48,8 +48,9 @@ _POSTGRESQL_ROW: Final = f"(%s, %s, {NOW['postgresql']}, %s)"
 _POSTGRESQL_ONE: Final = f"INSERT {_INTO} VALUES {_POSTGRESQL_ROW}, {_POSTGRESQL_ROW} ON CONFLICT DO NOTHING"  # noqa: S608
 _SQLITE: Final = f"INSERT OR IGNORE {_INTO} SELECT %s, value, {NOW['sqlite']}, %s FROM json_each(%s)"  # noqa: S608
 _MYSQL: Final = f"INSERT IGNORE {_INTO} VALUES "  # noqa: S608
-_ROW: Final = f"(%s, %s, {NOW['mysql']}, %s)"
+_MYSQL_ROW: Final = f"(%s, %s, {NOW['mysql']}, %s)"
 
+# Selects those of the given ids whose run still has its mark. The mark is the row ``begun``, whose id is the run.
 _UNFINISHED: Final = (
     "SELECT its.event_id, its.run FROM postroom_inbox its"
     " JOIN postroom_inbox begun ON begun.queue = its.queue AND begun.event_id = its.run"
@@ -71,11 +72,11 @@ class SQLInbox(ABC):
     ``database`` is how messages name the database. ``dialect.error`` is the base class of the framework's errors."""
 
     def __init__(self, queue: str, database: str, dialect: Dialect) -> None:
-        self._named = queue
+        self._named = queue  # the name for messages; ``_queue`` is its stored form
         self._queue = key(queue, _PLAIN_QUEUE)
         self._database = database
         self._dialect = dialect
-        self._warned = -_WARNING_INTERVAL
+        self._warned_at = -_WARNING_INTERVAL
 
     @abstractmethod
     def start(self) -> None:
@@ -117,12 +118,12 @@ class SQLInbox(ABC):
                 if not begun and self._dialect.is_missing_table(error):
                     self.start()  # a flow has not called this before
                 if code in _RETRYABLE:
-                    why = "wants the transaction run again"
+                    reason = "wants the transaction run again"
                 elif code in _LOCK_TIMEOUTS and not begun:
-                    why = "is locked by another transaction"
+                    reason = "is locked by another transaction"
                 else:
                     raise
-                raise Retry(f"{self._database} {why}: {error}", after=random.uniform(0.1, 1.0)) from error
+                raise Retry(f"{self._database} {reason}: {error}", after=random.uniform(0.1, 1.0)) from error
 
     def record_at_commit(self, event_id: str) -> bool:
         return False
@@ -130,34 +131,34 @@ class SQLInbox(ABC):
     def _record(self, execute: Execute, ids: Sequence[str], do: Callable[[list[int]], Any], optimistic: bool) -> Any:
         run = f"?{secrets.token_hex(8)}"  # unlike any key
         fresh = self._begin(execute, run, ids, optimistic=optimistic)
-        locked = time.monotonic()  # on SQLite, no other connection can write now
+        locked_at = time.monotonic()  # on SQLite, no other connection can write now
         try:
-            done = do(fresh)
+            result = do(fresh)
         finally:
             if self._dialect.vendor == "sqlite":
-                self._warn_if_long(time.monotonic() - locked)
+                self._warn_if_long(time.monotonic() - locked_at)
         if not self._finish(execute, run):
             raise self._rolled_back()
-        return done
+        return result
 
     def _begin(self, execute: Execute, run: str, ids: Sequence[str], optimistic: bool) -> list[int]:
         """Records the ids and the run. Returns the positions of the ids that no finished run has recorded. On
         PostgreSQL, an ``optimistic`` insert fails if an id is not new."""
         places: dict[str, int] = {}
-        for place, each in enumerate(ids):
-            places.setdefault(key(each, _PLAIN_ID), place)
+        for place, event_id in enumerate(ids):
+            places.setdefault(key(event_id, _PLAIN_ID), place)
         # Always in the same order, so that batches that share events cannot cause a deadlock.
         keys = sorted(places)
         if self._insert(execute, run, [*keys, run], optimistic=optimistic) <= len(keys):
             keys = self._unfinished(execute, run, keys)
-        return sorted(places[each] for each in keys)
+        return sorted(places[event_key] for event_key in keys)
 
     def _record_as_done(self, execute: Execute, event_id: str) -> None:
         self._insert(execute, "", [key(event_id, _PLAIN_ID)], optimistic=False)
 
     def _insert(self, execute: Execute, run: str, rows: list[str], optimistic: bool) -> int:
         vendor = self._dialect.vendor
-        if vendor == "postgresql" and len(rows) == 2:
+        if vendor == "postgresql" and len(rows) == 2:  # one event and the mark of its run
             added = execute(_POSTGRESQL_ONE, (self._queue, rows[0], run, self._queue, rows[1], run), True)
         elif vendor == "postgresql":
             statement = _POSTGRESQL if optimistic else f"{_POSTGRESQL} ON CONFLICT DO NOTHING"
@@ -165,17 +166,18 @@ class SQLInbox(ABC):
         elif vendor == "sqlite":
             added = execute(_SQLITE, (self._queue, run, json.dumps(rows)), True)
         else:
-            values = [value for each in rows for value in (self._queue, each, run)]
-            added = execute(_MYSQL + ", ".join([_ROW] * len(rows)), values, True)
+            values = [value for row_key in rows for value in (self._queue, row_key, run)]
+            added = execute(_MYSQL + ", ".join([_MYSQL_ROW] * len(rows)), values, True)
         return int(added)
 
     def _unfinished(self, execute: Execute, run: str, keys: list[str]) -> list[str]:
         """Returns the keys that this run has recorded, and takes over those that an unfinished run has committed."""
-        found = execute(f"{_UNFINISHED}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), False)
+        rows = execute(f"{_UNFINISHED}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), False)
         # No row changes if a concurrent duplicate was faster.
-        taken = [
-            event for event, its in found if its != run and execute(_TAKE_OVER, (run, self._queue, event, its), True)
-        ]
+        taken: list[str] = []
+        for event, recording_run in rows:
+            if recording_run != run and execute(_TAKE_OVER, (run, self._queue, event, recording_run), True):
+                taken.append(event)
         if taken:
             log.warning(
                 "%s: the job is once=True, but it committed its transaction itself and then failed or was killed. "
@@ -184,7 +186,7 @@ class SQLInbox(ABC):
                 self._named,
                 len(taken),
             )
-        return [event for event, its in found if its == run] + taken
+        return [event for event, recording_run in rows if recording_run == run] + taken
 
     def _finish(self, execute: Execute, run: str) -> bool:
         """Deletes the mark of the run. Returns False if a commit would not store the ids."""
@@ -198,9 +200,9 @@ class SQLInbox(ABC):
 
     def _warn_if_long(self, seconds: float) -> None:
         now = time.monotonic()
-        if seconds < _LONG or now - self._warned < _WARNING_INTERVAL:
+        if seconds < _LONG or now - self._warned_at < _WARNING_INTERVAL:
             return
-        self._warned = now
+        self._warned_at = now
         log.warning(
             "%s: the job is once=True and kept SQLite %s locked for %.1f s. Nobody else can write "
             'meanwhile, and web requests fail with "database is locked". Do the slow part in a job without '

@@ -54,13 +54,13 @@ def add_job(job: Assignment) -> None:
 
 def _queue(shared: object, job: str) -> Queue[Any]:
     if isinstance(shared, str):
-        return _named(shared)
+        return _find_or_declare_queue(shared)
     if not isinstance(shared, Queue):
         raise DeclarationError(f"job {job!r}: queue is {shared!r:.80}; give a Queue, or the name of one")
     return shared
 
 
-def _named(name: str) -> Queue[Any]:
+def _find_or_declare_queue(name: str) -> Queue[Any]:
     """Returns the queue of this name, and declares it if it is new. Raises DeclarationError."""
     registry = current().registry
     queue: Queue[Any] | None = registry.queues.get(name)

@@ -97,5 +97,12 @@ def _planned(schedule: StoredSchedule) -> PlannedSchedule:
     latest_id = "" if schedule.latest is None else tick_id(schedule.name, schedule.latest)
     queue, event = queue_and_event(schedule.job, latest_id)
     return PlannedSchedule(
-        queue, str(schedule.times), schedule.latest, schedule.next, schedule.name, schedule.problem, event, "run time"
+        queue=queue,
+        schedule=str(schedule.times),
+        latest=schedule.latest,
+        next=schedule.next,
+        name=schedule.name,
+        problem=schedule.problem,
+        event=event,
+        origin="run time",
     )
