@@ -20,6 +20,8 @@ def ignore_deleted(events: list[Message]) -> bool:
 
 
 class Administration(ABC):
+    """The part of ``Broker`` that changes queues and their waiting events."""
+
     deletes_events = True
     """Whether the broker can delete a single waiting event. Otherwise ``cancel`` records it in the stream
     ``CANCELLED`` for the consumer that receives it to drop it, and ``purge`` leaves delayed events."""

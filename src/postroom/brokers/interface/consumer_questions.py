@@ -21,6 +21,8 @@ A = TypeVar("A")
 
 
 class ConsumerQuestions(ABC):
+    """The part of ``Broker`` that sends questions to running consumers and collects their answers."""
+
     knows_consumers = True
     """Whether the broker knows each consumer, also one that is stopping, and so can tell when all have answered."""
 
@@ -38,17 +40,17 @@ class ConsumerQuestions(ABC):
         ``knows_consumers`` waits for these too. Another returns when the expected number has answered, or,
         with ``everyone``, waits for the whole time."""
         everyone = everyone or self.knows_consumers
-        found: dict[tuple[str, str, str], ConsumerReport] = {}
+        reports: dict[tuple[str, str, str], ConsumerReport] = {}
 
         def take(consumer: str, answer: Answer) -> bool:
             for report in expanded(answer) if isinstance(answer, list) else ():
                 if report.queue in expected:
-                    found[consumer, report.consumer, report.queue] = report
-            return not everyone and have_all_answered(list(found.values()), expected)
+                    reports[consumer, report.consumer, report.queue] = report
+            return not everyone and have_all_answered(list(reports.values()), expected)
 
         if expected:
             self.ask([ACCEPTS_MERGED, *expected], seconds, take)
-        return list(found.values())
+        return list(reports.values())
 
     def look_in_hand(self, queue: str, event_id: str) -> HeldEventReport | None:
         """Returns an event's progress from the consumer that holds it, or None if no consumer reports it within

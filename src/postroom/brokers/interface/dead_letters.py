@@ -18,6 +18,8 @@ class SweepAction(enum.Enum):
 
 
 class DeadLetters(ABC):
+    """The part of ``Broker`` that reads, requeues and deletes dead letters."""
+
     @abstractmethod
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
         """Calls ``judge`` for every dead letter, oldest first, and takes the action that it returns. Uses bounded
@@ -35,14 +37,14 @@ class DeadLetters(ABC):
 
     def dead_letter(self, queue: str, event_id: str) -> Message | None:
         """Returns the latest dead letter with this id, or None."""
-        found: list[Message] = []
+        latest: list[Message] = []
 
-        def look(letter: Message) -> SweepAction:
-            found[:] = [letter]
+        def remember(letter: Message) -> SweepAction:
+            latest[:] = [letter]
             return SweepAction.KEEP
 
-        self.sweep_dead_by_id(queue, [event_id], look)
-        return found[0] if found else None
+        self.sweep_dead_by_id(queue, [event_id], remember)
+        return latest[0] if latest else None
 
     def risk_of_sweeping(self, queue: str) -> str | None:
         """Returns why repeated sweeps could delete the queue's dead letters now, or None. Raises BrokerError."""

@@ -10,6 +10,8 @@ if TYPE_CHECKING:
 
 
 class Diagnosis(ABC):
+    """The part of ``Broker`` that checks its own health and settings."""
+
     @abstractmethod
     def diagnose(self, declared: Sequence[str] = ()) -> "Generator[Finding, None, bool]":
         """Yields the findings of ``postroom doctor`` about the broker, and returns whether the doctor can go on to

@@ -17,6 +17,9 @@ from .dead_letters import DeadLetters, SweepAction
 MAX_PEEKED = 1000
 """How many ready events ``Broker.browse`` reads on a broker that has to withhold them from consumers meanwhile."""
 
+UNLIMITED = 1 << 62
+"""A limit that no count or row number reaches. It still fits into a database's 64-bit integer."""
+
 
 class MissingQueue(BrokerError):
     """The queue does not exist in the broker. The first publish or worker creates it."""
@@ -59,8 +62,12 @@ class _StopSweep(Exception):
 
 
 class Inspection(DeadLetters):
+    """The part of ``Broker`` that lists queues, counts their events and reads them.
+
+    Brokers differ in how much they can show. The four attributes below tell callers what to expect."""
+
     lists_queues = True
-    """Whether ``queues`` is complete without further settings."""
+    """Whether ``queues()`` lists every queue without extra settings, such as the URL of a management API."""
 
     counts_exactly = True
     """Whether ``figures`` counts a queue's delayed events and those in hand, and ``delayed`` is exact."""
@@ -77,12 +84,13 @@ class Inspection(DeadLetters):
         """Returns the names of all queues except dead-letter queues, or nothing if the broker cannot list them."""
 
     def queues_in_use(self, names: Sequence[str]) -> list[str]:
-        """Returns those of these queues that exist. One that nobody has published to may be left out. This is cheap
-        enough to poll for queues that are not expected to exist. Raises BrokerError."""
+        """Returns the ``names`` that belong to existing queues. It may omit a queue that nobody has published to.
+
+        It is cheap enough for polling, even if the queues do not exist. Raises BrokerError."""
         return sorted(set(names).intersection(self.queues()))
 
     def has_queue(self, queue: str) -> bool:
-        """Returns whether the queue exists, also without ``lists_queues``. Raises BrokerError."""
+        """Returns whether the queue exists. This works even if ``lists_queues`` is false. Raises BrokerError."""
         return queue in self.queues()
 
     def has_foreign_queue(self, queue: str) -> bool:
@@ -98,7 +106,8 @@ class Inspection(DeadLetters):
     def all_unfinished(
         self, event_ids: Mapping[str, Sequence[str]], figures: Mapping[str, Figures]
     ) -> dict[str, UnfinishedEvents]:
-        """Returns ``unfinished`` for the events of several queues, whose ``figures`` the caller has just read."""
+        """Does what ``unfinished`` does, for several queues. ``event_ids`` has the ids to look for in each queue.
+        ``figures`` has the queues' current metrics, so that a broker that needs them does not read them again."""
         return {queue: self.unfinished(queue, ids) for queue, ids in event_ids.items()}
 
     def consumer_counts(self, queues: Sequence[str]) -> dict[str, int]:
@@ -120,7 +129,7 @@ class Inspection(DeadLetters):
 
     def backlog_query(self, queues: Sequence[str]) -> str | None:
         """Returns SQL with which an autoscaler counts the ready and running events of these queues, or None if the
-        broker is no database server. Does not connect."""
+        broker is not a database server. Does not connect."""
         return None
 
     def without_queue(self) -> dict[str, int]:
@@ -135,8 +144,10 @@ class Inspection(DeadLetters):
 
     @abstractmethod
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
-        """Says which of these events are ready, delayed or in hand, with a number of requests that does not depend
-        on theirs. Without ``shows_events``, the answer is the same for any ids. Raises BrokerError."""
+        """Returns which of these events are ready, delayed or in hand. More ids do not cause more requests.
+
+        If ``shows_events`` is false, the broker cannot look up ids, and describes the whole queue instead.
+        Raises BrokerError."""
 
     def queues_with(self, event_id: str) -> list[str] | None:
         """Returns the queues that have an event or a dead letter with this id, or None if the broker has no index of
@@ -154,26 +165,30 @@ class Inspection(DeadLetters):
     def browse_by_id(
         self, queue: str, event_id: str, state: EventState, visit: Callable[[InspectedEvent], bool]
     ) -> None:
-        """Like ``browse``, for the events with this id. A broker with an index reads no others."""
+        """Like ``browse``, but visits only the events with this id. This default reads the whole queue, so a broker
+        with an index of ids overrides it."""
         self.browse(queue, state, lambda event: event.message.id == event_id and visit(event))
 
     def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
-        """Passes a queue's ready, delayed or dead events to ``visit``, until it returns true. The ready ones include
-        those in hand, if the broker can read them. Without ``shows_events``, they are only the first ``MAX_PEEKED``
-        that have no key. Raises BrokerError."""
+        """Passes a queue's ready, delayed or dead events to ``visit``, until it returns true.
 
-        def judge(letter: Message) -> SweepAction:
+        The state ``READY`` includes events in hand, if the broker can read them. If ``shows_events`` is false, it
+        covers only the first ``MAX_PEEKED`` events without a key. Raises BrokerError."""
+
+        def visit_letter(letter: Message) -> SweepAction:
             if visit(InspectedEvent(state, letter)):
                 raise _StopSweep
             return SweepAction.KEEP
 
         if state is EventState.DEAD:
             with suppress(_StopSweep):
-                self.sweep_dead(queue, judge)
+                self.sweep_dead(queue, visit_letter)
         elif state is EventState.DELAYED:
-            any(visit(InspectedEvent(state, each, due)) for due, each in self.peek_delayed(queue, 1 << 62))
+            for due, message in self.peek_delayed(queue, UNLIMITED):
+                if visit(InspectedEvent(state, message, due)):
+                    break
         else:
-            any(
-                visit(InspectedEvent(state, each))
-                for each in self.peek(queue, 1 << 62 if self.shows_events else MAX_PEEKED)
-            )
+            limit = UNLIMITED if self.shows_events else MAX_PEEKED
+            for message in self.peek(queue, limit):
+                if visit(InspectedEvent(state, message)):
+                    break

@@ -22,6 +22,8 @@ class ValueRefused(BrokerError):
 
 
 class Publishing(ABC):
+    """The part of ``Broker`` that creates queues, and publishes events and requests."""
+
     transactions: Transactions | None = None
     """Set if the broker is in a database that the application's transactions can write to."""
 

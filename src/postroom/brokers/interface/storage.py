@@ -19,6 +19,8 @@ returns the rows found. Raises BrokerError."""
 
 
 class Storage(ABC):
+    """The part of ``Broker`` that stores streams, results and the history."""
+
     results: ResultsTable | None = None
     """Set if the broker can store results. Otherwise they are stored in the application's database."""
 
