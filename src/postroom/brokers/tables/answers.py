@@ -14,7 +14,7 @@ MAX_LIST_LENGTH: Final = 300
 """A question whose list of queues has more characters asks about all queues instead."""
 
 _reports: Final = msgspec.json.Decoder(ConsumerReport)
-_of_an_event: "Final[msgspec.json.Decoder[bool | HeldEventReport | None]]" = msgspec.json.Decoder(
+_event_answer_decoder: "Final[msgspec.json.Decoder[bool | HeldEventReport | None]]" = msgspec.json.Decoder(
     bool | HeldEventReport | None
 )
 
@@ -35,11 +35,14 @@ def question_of(queue: str, event: str, how: str) -> Question:
 
 
 def lines(answer: Answer) -> list[bytes]:
-    return [msgspec.json.encode(each) for each in (answer if isinstance(answer, list) else [answer])]
+    """Encodes an answer as JSON lines."""
+    if isinstance(answer, list):
+        return [msgspec.json.encode(report) for report in answer]
+    return [msgspec.json.encode(answer)]
 
 
 def decoded(question: Question, data: bytes) -> Answer:
     """Decodes an answer to ``question``. Returns None if it is unreadable, as that of another version may be."""
     with suppress(msgspec.MsgspecError):
-        return _reports.decode_lines(data) if isinstance(question, list) else _of_an_event.decode(data)
+        return _reports.decode_lines(data) if isinstance(question, list) else _event_answer_decoder.decode(data)
     return None

@@ -22,7 +22,7 @@ from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.administration import DeletedCallback, MoveCallback, ignore_deleted
 from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.inspection import Figures, InspectedEvent, found_ready
+from postroom.brokers.interface.inspection import UNLIMITED, Figures, InspectedEvent, found_ready
 from postroom.brokers.lines.backlog import apply_debounce
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError, PublishUnknown
@@ -190,19 +190,23 @@ class TableBroker(Broker):
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
         """Returns each queue's metrics from one snapshot. A missing queue counts as empty. Events that a dead
         consumer still holds count as ready, because the next consumer gets them."""
-        counted = "ready", "in_hand", "delayed", "dead", "consumers", "paused", "held_for"
-        found: dict[str, dict[str, Any]] = {queue: dict.fromkeys(counted, 0) | {"oldest": None} for queue in queues}
+        counters = "ready", "in_hand", "delayed", "dead", "consumers", "paused", "held_for"
+        fields_by_queue: dict[str, dict[str, Any]] = {
+            queue: dict.fromkeys(counters, 0) | {"oldest": None} for queue in queues
+        }
         rows = self._rows(self.statements.figures, list(queues))
-        timed = {queue for queue, field, _, _ in rows if field == "timed"}
-        if timed:
-            rows = [row for row in rows if row[0] not in timed]
-            rows += self._rows(self.statements.timed_figures, sorted(timed))
+        timed_queues = {queue for queue, field, _, _ in rows if field == "timed"}
+        if timed_queues:
+            rows = [row for row in rows if row[0] not in timed_queues]
+            rows += self._rows(self.statements.timed_figures, sorted(timed_queues))
         for queue, field, number, age in rows:
-            fields = found[queue]
+            fields = fields_by_queue[queue]
             fields[field] += int(number)
             if age is not None:
                 fields["oldest"] = max(age, fields["oldest"] or 0.0)
-        return {queue: Figures(**fields | {"paused": bool(fields["paused"])}) for queue, fields in found.items()}
+        return {
+            queue: Figures(**fields | {"paused": bool(fields["paused"])}) for queue, fields in fields_by_queue.items()
+        }
 
     def delayed(self, age: float = 0.0) -> int:
         return int(self._rows(self.statements.delayed)[0][0])
@@ -221,12 +225,12 @@ class TableBroker(Broker):
         return [message(*row) for row in self._rows(self.statements.peek, queue, max(0, limit))]
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
-        rows = self._rows(self.statements.next_delayed, queue, None, 0, 1 << 62, max(0, limit))
+        rows = self._rows(self.statements.next_delayed, queue, None, 0, UNLIMITED, max(0, limit))
         delayed = [(max(0.0, delay), message(*rest)) for _, _, delay, *rest in rows]
         in_place = [(due, event) for due, (_, event) in self._retrying_in_place(queue, max(0, limit))]
         return sorted(delayed + in_place, key=itemgetter(0))[: max(0, limit)]
 
-    def _retrying_in_place(self, queue: str, limit: int = 1 << 62) -> list[tuple[float, Stored]]:
+    def _retrying_in_place(self, queue: str, limit: int = UNLIMITED) -> list[tuple[float, Stored]]:
         """Returns the events that await a retry in their lines, each with the seconds until it is due."""
         events = [(number, message(*rest)) for number, *rest in self._rows(self.statements.in_place, queue, limit)]
         dues = ((found_ready(stored[1], time.time()).due, stored) for stored in events)
@@ -235,7 +239,9 @@ class TableBroker(Broker):
     def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         """Passes the queue's events in this state to ``visit``, until it returns true. The ready ones include those
         that are due or in hand. Reads page by page, and locks nothing."""
-        any(map(visit, self._browsed(queue, state)))
+        for event in self._browsed(queue, state):
+            if visit(event):
+                break
 
     def _browsed(self, queue: str, state: EventState) -> Iterator[InspectedEvent]:
         if state is EventState.DEAD:
@@ -265,7 +271,7 @@ class TableBroker(Broker):
         rows = self._rows(self.statements.find, queue, event_id)
         if not rows:
             return None
-        return apply_debounce(_found(rows[0]), partial(self.controls.line_row, queue), time.time())
+        return apply_debounce(_event_from_row(rows[0]), partial(self.controls.line_row, queue), time.time())
 
     def unfinished(self, queue: str, event_ids: Sequence[str]) -> UnfinishedEvents:
         rows = self._rows(self.statements.unfinished, queue, list(event_ids))
@@ -282,9 +288,11 @@ class TableBroker(Broker):
         if state is EventState.DEAD:
             events = [InspectedEvent(state, letter) for _, letter in self._dead_with_id(queue, event_id)]
         else:
-            events = [_found(row) for row in self._rows(self.statements.with_id, queue, event_id)]
+            events = [_event_from_row(row) for row in self._rows(self.statements.with_id, queue, event_id)]
         states = (state, EventState.IN_HAND) if state is EventState.READY else (state,)
-        any(visit(event) for event in events if event.state in states)
+        for event in events:
+            if event.state in states and visit(event):
+                break
 
     def _dead_with_id(self, queue: str, event_id: str) -> list[Stored]:
         rows = self._rows(self.statements.dead_with_id, queue, event_id)
@@ -296,7 +304,7 @@ class TableBroker(Broker):
         self, queue: str, event_id: str, running: bool, on_deleted: DeletedCallback = ignore_deleted
     ) -> CancelOutcome:
         """Deletes the event if it is waiting, and otherwise asks the consumer that holds it to cancel it."""
-        found = None if on_deleted is ignore_deleted else self.find(queue, event_id)
+        event = None if on_deleted is ignore_deleted else self.find(queue, event_id)
         deadline = time.monotonic() + ANSWER_TIMEOUT
         while (outcome := self._delete_waiting(queue, event_id)) is CancelOutcome.UNCONFIRMED:
             outcome = self._cancel_held(
@@ -304,8 +312,8 @@ class TableBroker(Broker):
             )
             if outcome is not CancelOutcome.UNCONFIRMED or time.monotonic() > deadline:
                 break
-        if outcome is CancelOutcome.CANCELLED and found is not None:
-            on_deleted([found.message])
+        if outcome is CancelOutcome.CANCELLED and event is not None:
+            on_deleted([event.message])
         return outcome
 
     def cancel_many(
@@ -337,7 +345,7 @@ class TableBroker(Broker):
         delayed: list[Stored] = []
         in_place: list[Stored] = []
         for *row, number, is_stored_as_delayed in self._rows(self.statements.with_id, queue, event_id):
-            event = _found(row)
+            event = _event_from_row(row)
             if event.state is EventState.DELAYED:
                 (delayed if is_stored_as_delayed else in_place).append((number, event.message))
         return self._end_delays(queue, delayed) + self._end_delays_in_place(queue, in_place)
@@ -382,19 +390,19 @@ class TableBroker(Broker):
         counts = dict.fromkeys(SweepAction, 0)
         for page in pages:
             judged = [(number, letter, judge(letter)) for number, letter in page]
-            dropped = [(number, letter) for number, letter, action in judged if action is SweepAction.DROP]
-            again = [
+            to_drop = [(number, letter) for number, letter, action in judged if action is SweepAction.DROP]
+            to_requeue = [
                 (number, for_requeue(letter.headers))
                 for number, letter, action in judged
                 if action is SweepAction.REQUEUE
             ]
-            gone = self._change(self.statements.delete_dead, dropped) if dropped else 0
-            requeued = self._requeue(queue, again) if again else 0
+            dropped = self._change(self.statements.delete_dead, to_drop) if to_drop else 0
+            requeued = self._requeue(queue, to_requeue) if to_requeue else 0
             if requeued:
                 self._notify(queue, requeued)
-            counts[SweepAction.DROP] += gone
+            counts[SweepAction.DROP] += dropped
             counts[SweepAction.REQUEUE] += requeued
-            counts[SweepAction.KEEP] += len(page) - gone - requeued
+            counts[SweepAction.KEEP] += len(page) - dropped - requeued
         return counts
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
@@ -414,9 +422,9 @@ class TableBroker(Broker):
     def _ready_pages(self, queue: str) -> Iterator[list[tuple[Any, ...]]]:
         """Yields pages of the rows of ``Statements.next_ready``."""
         ((last,),) = self._rows(self.statements.last_ready, queue)
-        seen = -1 << 62
-        while rows := self._rows(self.statements.next_ready, queue, seen, last, MOVE_BATCH_SIZE):
-            seen = rows[-1][0]
+        cursor = -UNLIMITED
+        while rows := self._rows(self.statements.next_ready, queue, cursor, last, MOVE_BATCH_SIZE):
+            cursor = rows[-1][0]
             yield rows
 
     def _delayed_pages(self, queue: str) -> Iterator[list[tuple[float, Stored]]]:
@@ -432,17 +440,17 @@ class TableBroker(Broker):
             yield [(number, message(*rest)) for number, *rest in page]
 
     def _pages(
-        self, last: str, select: str, queue: str, seen: tuple[float, ...], limit: int
+        self, last: str, select: str, queue: str, cursor: tuple[float, ...], limit: int
     ) -> Iterator[list[tuple[Any, ...]]]:
-        """Yields pages of ``select`` by keyset pagination, up to the number that the query ``last`` returns. ``seen``
-        is the initial cursor, and each row begins with its own cursor."""
+        """Yields pages of ``select`` by keyset pagination, up to the number that the query ``last`` returns. The
+        first page begins after ``cursor``, and each row begins with its own cursor."""
         ((highest,),) = self._rows(last)
-        while rows := self._rows(select, queue, *seen, highest, limit):
-            seen = rows[-1][: len(seen)]
+        while rows := self._rows(select, queue, *cursor, highest, limit):
+            cursor = rows[-1][: len(cursor)]
             yield rows
 
 
-def _found(row: Sequence[Any]) -> InspectedEvent:
+def _event_from_row(row: Sequence[Any]) -> InspectedEvent:
     """Returns the event in a row of ``Statements.find``."""
     state, due, *columns = row[:6]
     if state == EventState.READY:

@@ -40,10 +40,12 @@ class ControlStatements:
             f" ORDER BY key, setting LIMIT {mark}4"
         )
         self.pauses = f"{select} AND {_IS_PAUSE} ORDER BY changed_at LIMIT {mark}2"
+        # Two ranges can use the index, which ``<>`` cannot.
         self.with_other_fields = (
             f"{select} AND {_IS_OF_KEY} AND fields < {mark}2"
             f" UNION ALL {select} AND {_IS_OF_KEY} AND fields > {mark}2 LIMIT {mark}3"
         )
+        # Like SELECT DISTINCT, but it jumps through the index from one queue to the next.
         self.queues = f"""
 WITH RECURSIVE found (name) AS (
     SELECT min(queue) FROM {table}

@@ -26,8 +26,10 @@ class ErrorBackoff:
         not grow, and nothing is logged before ``LOG_LOCKED_AFTER``."""
         now = time.monotonic()
         if self._since is None:
-            self._since, self._failures = now, 0
-        if why != self._logged and not reported and not (locked and now - self._since < LOG_LOCKED_AFTER):
+            self._since = now
+            self._failures = 0
+        is_brief_lock = locked and now - self._since < LOG_LOCKED_AFTER
+        if why != self._logged and not reported and not is_brief_lock:
             self._logged = why
             self.log.warning("%s; trying again until it succeeds", why)
         # A locked file was waited for already, and may be free for a moment only.
@@ -38,4 +40,5 @@ class ErrorBackoff:
         """Ends the series of failures, and logs the recovery if a failure was logged."""
         if self._logged:
             self.log.warning("%s is available again", database)
-        self._since, self._logged = None, ""
+        self._since = None
+        self._logged = ""

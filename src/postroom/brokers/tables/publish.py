@@ -14,6 +14,9 @@ from postroom.errors import NotPublished, PublishError, PublishUnknown
 TIMEOUT_GRACE: Final = 0.1
 """Seconds that a publish waits beyond its timeout, so that the writer thread can report the cause."""
 
+_COMMIT_GRACE: Final = 1.0
+"""Further seconds that a publish waits if its transaction has begun, before it reports an unknown outcome."""
+
 MAX_CALLS_PER_COMMIT: Final = 500
 """The maximum number of calls in one transaction, which keeps transactions short."""
 
@@ -42,14 +45,14 @@ class PublishCall(Struct, eq=False):
 
     def fail(self, why: str, cause: Exception | None = None) -> None:
         """Records that the messages were not published."""
-        self.error = NotPublished(f"{self._name()} not enqueued: {why}", [each.id for each in self.messages])
+        self.error = NotPublished(f"{self._name()} not enqueued: {why}", [message.id for message in self.messages])
         self.error.__cause__ = cause
 
     def doubt(self, why: str, cause: Exception | None = None) -> None:
         """Records that the messages may or may not have been published."""
         self.error = PublishUnknown(
             f"{self._name()} may or may not be enqueued: {why}; enqueue again with the same event_id",
-            [each.id for each in self.messages],
+            [message.id for message in self.messages],
         )
         self.error.__cause__ = cause
 
@@ -88,7 +91,7 @@ class TablePublisher:
                 if not call.taken:
                     busy = f"{self._names[0]} was busy for {round(timeout, 1):g} s: try again later"
                     call.fail(call.obstacle or busy)
-                elif not call.gate.wait(1.0):
+                elif not call.gate.wait(_COMMIT_GRACE):
                     call.doubt(f"{self._names[1]} does not answer")
             if call.error is not None:
                 call.error.unpublished += tuple(message.id for message in messages[start + PUBLISH_WINDOW :])

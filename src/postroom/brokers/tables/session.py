@@ -85,6 +85,7 @@ class TableSession(HoldingSession):
     def ack(self, deliveries: Sequence[Delivery]) -> None:
         tags = self._let_go(deliveries)
         if tags:
+            # Once half of a prefetch is free, the thread should claim more events without delay.
             urgent = any(self._counts[queue] * 2 <= self._prefetch.get(queue, 0) for queue in tags)
             self._thread.commands.put(
                 SessionCommand(lambda turn: turn.acknowledge(tags), self._generation), urgent=urgent
@@ -108,10 +109,10 @@ class TableSession(HoldingSession):
     async def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
         """Adds the header ``STARTED`` to these events, with one statement for all that have the same headers. Returns
         whether all were still held."""
-        alike: defaultdict[tuple[tuple[str, Header], ...], list[Delivery]] = defaultdict(list)
+        by_headers: defaultdict[tuple[tuple[str, Header], ...], list[Delivery]] = defaultdict(list)
         for delivery in deliveries:
-            alike[tuple(delivery.message.headers.items())].append(delivery)
-        notes = [self._note(its, {**dict(headers), h.STARTED: True}) for headers, its in alike.items()]
+            by_headers[tuple(delivery.message.headers.items())].append(delivery)
+        notes = [self._note(group, {**dict(headers), h.STARTED: True}) for headers, group in by_headers.items()]
         return all([await note for note in notes])
 
     def _note(self, deliveries: Sequence[Delivery], headers: Headers) -> Coroutine[Any, Any, bool]:
@@ -129,8 +130,9 @@ class TableSession(HoldingSession):
         in an earlier one, and expires at the request's deadline or after ``REPLY_RETENTION``."""
         headers = delivery.message.headers
         expires = h.moment(headers, h.DEADLINE) or time.time() + REPLY_RETENTION
-        caller, identity = h.text(headers, h.REPLY_TO), h.text(headers, h.CORRELATION) or delivery.message.id
-        command = SessionCommand(lambda turn: turn.reply(caller, identity, expires, reply), durable=False)
+        caller = h.text(headers, h.REPLY_TO)
+        request_id = h.text(headers, h.CORRELATION) or delivery.message.id
+        command = SessionCommand(lambda turn: turn.reply(caller, request_id, expires, reply), durable=False)
         self._thread.commands.put(command, urgent=True)
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
@@ -234,8 +236,8 @@ class TableSession(HoldingSession):
             if self._in_hand.get(tag) is delivery:
                 del self._in_hand[tag]
                 tags[delivery.queue].append(tag)
-        for queue, gone in tags.items():
-            self._counts[queue] -= len(gone)
+        for queue, queue_tags in tags.items():
+            self._counts[queue] -= len(queue_tags)
         return tags
 
     # Callbacks of the session's thread. They run on the loop.

@@ -215,10 +215,10 @@ class SessionThread(ABC, Generic[S]):
         """Blocks until there is work, or until the backoff after an error has passed."""
         retry_at = time.monotonic() + self._backoff
         while not self._stopping:
-            left = (retry_at if self._backoff else self._next_turn()) - time.monotonic()
-            if left <= 0:
+            seconds_left = (retry_at if self._backoff else self._next_turn()) - time.monotonic()
+            if seconds_left <= 0:
                 return
-            self._sleep(left)
+            self._sleep(seconds_left)
 
     def _next_turn(self) -> float:
         return 0.0 if self._taken else min(self._next_work(), self.commands.due())
@@ -231,9 +231,8 @@ class SessionThread(ABC, Generic[S]):
         except self.errors as error:
             generation = self._generation
             why, locked = self._failed(error)
-            self._backoff = self._trouble.failed(
-                why, locked=locked, reported=self._generation != generation
-            )  # the consumer logs a loss
+            is_lost = self._generation != generation  # The consumer logs a loss.
+            self._backoff = self._trouble.failed(why, locked=locked, reported=is_lost)
         else:
             self._backoff = 0.0
             self._trouble.over(self._database)

@@ -26,7 +26,7 @@ class Sleeper:
         poll.register(self._receiver, select.POLLIN)
         if descriptor is not None:
             poll.register(descriptor, select.POLLIN)
-        ready = [each for each, _ in poll.poll(max(0, math.ceil(seconds * 1000)))]
+        ready = [fileno for fileno, _ in poll.poll(max(0, math.ceil(seconds * 1000)))]
         if self._receiver.fileno() in ready:
             self._receiver.recv(4096)
         return descriptor in ready

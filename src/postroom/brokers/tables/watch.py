@@ -72,12 +72,12 @@ class DatabaseWatcher(ABC, Generic[C, T]):
                 self._thread.put(None)  # the next turn
 
     def _listen(self, until: float) -> Collection[str]:
-        while not (heard := self._channel.hear()):
-            left = until - time.monotonic()
-            if left <= 0 or self._closing or self._thread.waiting():
+        while not (notifications := self._channel.hear()):
+            seconds_left = until - time.monotonic()
+            if seconds_left <= 0 or self._closing or self._thread.waiting():
                 break
-            self._sleeper.sleep(left, self._channel.fileno())
-        return heard
+            self._sleeper.sleep(seconds_left, self._channel.fileno())
+        return notifications
 
 
 W = TypeVar("W", bound=DatabaseWatcher[Any, Any])
