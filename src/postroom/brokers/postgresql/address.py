@@ -113,27 +113,27 @@ def server(url: str, secrets: str | None = None, current_url: Callable[[], str] 
     if parts.scheme not in ("postgresql", "postgres"):
         raise SettingsError("the broker URL must begin with postgresql://, with both slashes")
     options = _for_libpq(url, parse_qsl(parts.query, keep_blank_values=True))
-    known = ["namespace", *(option.keyword.decode() for option in Conninfo.get_defaults())]
+    known_options = ["namespace", *(option.keyword.decode() for option in Conninfo.get_defaults())]
     for name in options:
-        if name not in known:
-            written = next(each for each, _ in parse_qsl(parts.query, True) if each.lower() == name)
-            raise unknown_option(url, written, known, _ADVICE.get(name, ""))
+        if name not in known_options:
+            written = next(spelling for spelling, _ in parse_qsl(parts.query, True) if spelling.lower() == name)
+            raise unknown_option(url, written, known_options, _ADVICE.get(name, ""))
     if not secrets and options.get("password", parts.password) == "[YOUR-PASSWORD]":
         raise SettingsError(f"the URL {masked(url)!r} still has the placeholder [YOUR-PASSWORD]: replace it")
-    given: dict[str, Any]
+    parameters: dict[str, Any]
     try:
-        given = conninfo_to_dict(f"postgresql://{parts.hosts}/{parts.path}")
+        parameters = conninfo_to_dict(f"postgresql://{parts.hosts}/{parts.path}")
     except ProgrammingError:
-        given = {"port": "?"}
-    if not all(port == "" or port.isdecimal() for port in str(given.get("port", "")).split(",")):
+        parameters = {"port": "?"}  # The next check refuses this.
+    if not all(port == "" or port.isdecimal() for port in str(parameters.get("port", "")).split(",")):
         raise SettingsError(f"the URL {masked(url)!r} names no host: write postgresql://user@host:5432/database")
-    given |= {"user": parts.user or None, "password": parts.password or None}
-    given |= {name: value for name, value in options.items() if name != "namespace"}
-    if "," in str(given.get("host", "")):
-        given.setdefault("target_session_attrs", "primary")
-    role = _take_role(given)
+    parameters |= {"user": parts.user or None, "password": parts.password or None}
+    parameters |= {name: value for name, value in options.items() if name != "namespace"}
+    if "," in str(parameters.get("host", "")):
+        parameters.setdefault("target_session_attrs", "primary")
+    role = _take_role(parameters)
     return Server(
-        conninfo=make_conninfo(**(_DEFAULTS | given)),
+        conninfo=make_conninfo(**(_DEFAULTS | parameters)),
         schema=schema_of(namespace_of(url)),
         shown=masked(url),
         login=Credentials(url, secrets, current_url),
@@ -141,10 +141,10 @@ def server(url: str, secrets: str | None = None, current_url: Callable[[], str] 
     )
 
 
-def _for_libpq(url: str, given: list[tuple[str, str]]) -> dict[str, str]:
-    """Returns the URL's options, ``given``, as libpq parameters. Translates those of other drivers, and drops those
+def _for_libpq(url: str, url_options: list[tuple[str, str]]) -> dict[str, str]:
+    """Returns ``url_options`` as libpq parameters. Translates those of other drivers, and drops those
     that only tune such a driver. Raises SettingsError for an unknown TLS mode."""
-    options = {_RENAMED.get(name.lower(), name.lower()): value for name, value in given}
+    options = {_RENAMED.get(name.lower(), name.lower()): value for name, value in url_options}
     for name, value in list(options.items()):
         is_harmless = (name in _SCHEMA_OPTIONS and (value == "public" or "namespace" in options)) or (
             (name, value) == ("sslaccept", "accept_invalid_certs")
@@ -156,12 +156,13 @@ def _for_libpq(url: str, given: list[tuple[str, str]]) -> dict[str, str]:
     if "unix_sock" in options:  # pg8000 takes the socket's file, and libpq its folder
         options["host"], _, options["port"] = options.pop("unix_sock").partition("/.s.PGSQL.")
     # SQLAlchemy writes several servers as ?host=db1:5432&host=db2:5433.
-    servers = [_HOST_AND_PORT.fullmatch(value) for name, value in given if name == "host"]
-    found = [each for each in servers if each is not None]
-    if len(found) == len(servers) and (len(found) > 1 or any(each[2] for each in found)):
-        options["host"] = ",".join(each[1] for each in found)
-        if any(each[2] for each in found):
-            options["port"] = ",".join(each[2] or "" for each in found)
+    matches = [_HOST_AND_PORT.fullmatch(value) for name, value in url_options if name == "host"]
+    addresses = [match.groups() for match in matches if match is not None]
+    has_ports = any(port for _, port in addresses)
+    if len(addresses) == len(matches) and (len(addresses) > 1 or has_ports):
+        options["host"] = ",".join(host for host, _ in addresses)
+        if has_ports:
+            options["port"] = ",".join(port or "" for _, port in addresses)
     return options
 
 

@@ -10,7 +10,12 @@ from psycopg.pq import Format
 _HEAD: Final = Struct("!iiIii").pack  # dimensions, whether there are NULLs, type, length, first index
 _SIZE: Final = Struct("!i").pack
 _NULL: Final = _SIZE(-1)
-_BYTEA, _INT8, _TEXT, _FLOAT8 = 17, 20, 25, 701
+
+# The OIDs of the elements' types, from the catalog pg_type.
+_BYTEA: Final = 17
+_INT8: Final = 20
+_TEXT: Final = 25
+_FLOAT8: Final = 701
 
 
 class Array(bytes):

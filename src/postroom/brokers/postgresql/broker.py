@@ -90,7 +90,7 @@ class PostgreSQLBroker(TableBroker):
         return Reader(own(self._streams, lambda: Streams(self._server)), stream, start, age)
 
     def delete_stream(self, stream: str) -> None:
-        with self._apart() as connection:
+        with self._separate_connection() as connection:
             connection.change(deletion.DELETE_STREAM, stream)
 
     def history_tables(self) -> SegmentTables:
@@ -142,26 +142,27 @@ class PostgreSQLBroker(TableBroker):
         return backlog.query(self._server.schema, queues)
 
     def purge(self, queue: str, on_deleted: DeletedCallback = ignore_deleted) -> int:
-        deleted, is_listing = 0, on_deleted([])
-        with self._apart() as connection:
+        deleted = 0
+        is_listing = on_deleted([])
+        with self._separate_connection() as connection:
             # The delayed first: those that become due meanwhile are found among the ready.
             while is_listing and (rows := connection.execute(PURGE_SOME_DELAYED, (queue, PURGE_BATCH_SIZE))):
                 deleted += len(rows)
                 is_listing = on_deleted([message(*row) for row in rows])
             deleted += connection.change(PURGE_DELAYED, queue)
-            with taker(connection) as taking:
-                for page in taking.pages(queue, PURGE_BATCH_SIZE):
-                    events = taking.messages(page) if is_listing else []
-                    deleted += taking.delete(page)
+            with taker(connection) as session:
+                for page in session.pages(queue, PURGE_BATCH_SIZE):
+                    events = session.messages(page) if is_listing else []
+                    deleted += session.delete(page)
                     is_listing = on_deleted(events)
         return deleted
 
     def purge_dead(self, queue: str) -> int:
-        with self._apart() as connection:
+        with self._separate_connection() as connection:
             return connection.change("DELETE FROM postroom.dead WHERE queue = $1", queue)
 
     def delete_queue(self, queue: str) -> bool:
-        with self._apart() as connection:
+        with self._separate_connection() as connection:
             return deletion.delete_queue(connection, queue)
 
     def set_paused(self, queue: str, paused: bool) -> None:
@@ -171,8 +172,13 @@ class PostgreSQLBroker(TableBroker):
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
         rows = [
-            (each.published, each.id.replace("\0", ""), encoded(each.headers), each.body)  # no text may have a \0
-            for each in letters
+            (
+                letter.published,
+                letter.id.replace("\0", ""),
+                encoded(letter.headers),
+                letter.body,
+            )  # no text may have a \0
+            for letter in letters
         ]
         self.declare(queue)
         self._rows(ADD_DEAD, queue, *map(list, zip(*rows, strict=True)))
@@ -195,10 +201,10 @@ class PostgreSQLBroker(TableBroker):
     def _delete_waiting(self, queue: str, event_id: str) -> CancelOutcome:
         with self._use() as connection:
             liveness.remove_dead(connection)
-            found = connection.execute(FIND, (queue, event_id))
-            if sum(_delete(connection, lane, seq) for *_, lane, seq, holder in found if holder is None):
+            rows = connection.execute(FIND, (queue, event_id))
+            if sum(_delete(connection, lane, seq) for *_, lane, seq, holder in rows if holder is None):
                 return CancelOutcome.CANCELLED
-        return CancelOutcome.UNCONFIRMED if found else CancelOutcome.TOO_LATE
+        return CancelOutcome.UNCONFIRMED if rows else CancelOutcome.TOO_LATE
 
     def _delete_even_if_held(self, queue: str, event_id: str) -> None:
         with self._use() as connection:
@@ -226,10 +232,10 @@ class PostgreSQLBroker(TableBroker):
             return sum(connection.change(APPEND_AGAIN, *row) for row in rows)
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
-        with self._apart() as connection, taker(connection) as taking:
-            for page in taking.pages(queue, MOVE_BATCH_SIZE):
-                yield taking.messages(page)
-                taking.delete(page)
+        with self._separate_connection() as connection, taker(connection) as session:
+            for page in session.pages(queue, MOVE_BATCH_SIZE):
+                yield session.messages(page)
+                session.delete(page)
 
     def _notify(self, queue: str, events: int) -> None:
         with self._use() as connection:
@@ -245,7 +251,7 @@ class PostgreSQLBroker(TableBroker):
             yield connection
 
     @contextmanager
-    def _apart(self) -> Iterator[PostgreSQLConnection]:
+    def _separate_connection(self) -> Iterator[PostgreSQLConnection]:
         """Yields a separate connection without a timeout, for slow work that must not block other calls."""
         link = Link(self._server)
         try:

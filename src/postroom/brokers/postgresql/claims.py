@@ -157,14 +157,14 @@ def events(lane: str, numbers: str) -> str:
 
     If the numbers have no gaps, one index scan finds them all. Otherwise OFFSET forces a lookup for each: the planner
     may believe that the lane is short, and read all of it."""
-    whole = f"{numbers}[cardinality({numbers})] - {numbers}[1] < cardinality({numbers})"
+    has_no_gaps = f"{numbers}[cardinality({numbers})] - {numbers}[1] < cardinality({numbers})"
     return f"""(
     SELECT ctid, * FROM postroom.events
-    WHERE lane = {lane} AND seq >= {numbers}[1] AND seq <= {numbers}[cardinality({numbers})] AND {whole}
+    WHERE lane = {lane} AND seq >= {numbers}[1] AND seq <= {numbers}[cardinality({numbers})] AND {has_no_gaps}
     UNION ALL
     SELECT e.* FROM unnest({numbers}) its (seq), LATERAL (
         SELECT ctid, * FROM postroom.events WHERE lane = {lane} AND seq = its.seq OFFSET 0) e
-    WHERE NOT {whole}
+    WHERE NOT {has_no_gaps}
 ) e"""  # noqa: S608
 
 
@@ -176,13 +176,13 @@ FROM (SELECT * FROM postroom.claims WHERE id = $1 OFFSET 0) claim, LATERAL {even
 WHERE holder = $2
 """  # noqa: S608
 
-_ME: Final = f"me AS MATERIALIZED (SELECT {IS_REGISTERED.format('$1')} FOR KEY SHARE)"
+_LOCK_SESSION: Final = f"me AS MATERIALIZED (SELECT {IS_REGISTERED.format('$1')} FOR KEY SHARE)"
 """Locks the session's row, so that it cannot be removed during the transaction. A removed session changes nothing."""
 
 
 def _settle(returning: str, answer: str) -> str:
     return f"""
-WITH {_ME}, done AS (
+WITH {_LOCK_SESSION}, done AS (
     DELETE FROM postroom.events
     WHERE ctid = ANY (ARRAY(SELECT ctid FROM {events("$2", "($3::bigint[])")})) AND EXISTS (SELECT FROM me)
     {returning}
@@ -199,22 +199,22 @@ SETTLE_AND_COUNT: Final = _settle("RETURNING seq", "done")
 """Like ``SETTLE``, but returns the number of deleted events, which takes a tenth longer."""
 
 # The next statements concern one event: $2 lane, $3 number.
-_MINE: Final = f"""
-WITH {_ME}, it AS (
+_DELETE_EVENT: Final = f"""
+WITH {_LOCK_SESSION}, it AS (
     DELETE FROM postroom.events WHERE lane = $2 AND seq = $3 AND EXISTS (SELECT FROM me) RETURNING *
 )"""  # noqa: S608
 
 # $4 headers, $5 delay
-DELAY: Final = f"""{_MINE}
+DELAY: Final = f"""{_DELETE_EVENT}
 INSERT INTO postroom.delayed (due, published, lane, id, headers, body)
 SELECT {NOW} + $5, published, lane, id, $4, body FROM it
 """  # noqa: S608
-REQUEUE: Final = f"""{_MINE}
+REQUEUE: Final = f"""{_DELETE_EVENT}
 INSERT INTO postroom.events (published, since, lane, id, headers, body)
 SELECT published, {NOW}, lane, id, $4, body FROM it
 """  # noqa: S608
 # $5 queue
-BURY: Final = f"""{_MINE}
+BURY: Final = f"""{_DELETE_EVENT}
 INSERT INTO postroom.dead (published, queue, id, headers, body) SELECT published, $5, id, $4, body FROM it
 """  # noqa: S608
 
@@ -230,14 +230,14 @@ LOCKED: Final = _locked("$1", "$2")
 
 # Changes nothing if one of the rows is locked. $2 lanes, $3 events
 NOTE: Final = f"""
-WITH {_ME} UPDATE postroom.events SET headers = $4
+WITH {_LOCK_SESSION} UPDATE postroom.events SET headers = $4
 WHERE lane = ANY ($2::text[]) AND seq = ANY ($3::bigint[]) AND EXISTS (SELECT FROM me)
   AND NOT EXISTS ({_locked("$2", "$3")})
 """  # noqa: S608
 
 # $2 claim, $3 events of it that go back, $4 those that stay, $5 id of the claim for those that go back
 GIVE_BACK: Final = f"""
-WITH {_ME}, back AS (
+WITH {_LOCK_SESSION}, back AS (
     INSERT INTO postroom.claims (id, place, returns, lane, seqs)
     SELECT $5, place, returns, lane, $3 FROM postroom.claims WHERE id = $2 AND place >= 0 AND EXISTS (SELECT FROM me)
 ), used AS (

@@ -142,9 +142,8 @@ class PostgreSQLConnection:
         poll = select.poll()
         if not self._connection.closed:
             poll.register(self._connection, select.POLLIN)
-        while not self._connection.closed and poll.poll(
-            0
-        ):  # the end of the stream follows the server's final message
+        # The end of the stream follows the server's final message, so one read is not enough.
+        while not self._connection.closed and poll.poll(0):
             try:
                 self._connection.pgconn.consume_input()
             except psycopg.OperationalError:
@@ -158,17 +157,17 @@ class PostgreSQLConnection:
 
     def execute(self, statement: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
         """Runs one statement in its own transaction, and returns its rows."""
-        return self._alone(statement, values).fetchall()
+        return self._execute_alone(statement, values).fetchall()
 
     def change(self, statement: str, *values: Any) -> int:
         """Runs one statement in its own transaction, and returns how many rows it has changed."""
-        return self._alone(statement, values).rowcount
+        return self._execute_alone(statement, values).rowcount
 
     def maintain(self, statement: str) -> None:
         """Runs a statement that cannot be in a transaction, such as VACUUM."""
         self._connection.execute(statement.encode(), prepare=False)
 
-    def _alone(self, statement: str, values: Sequence[Any]) -> PendingResult:
+    def _execute_alone(self, statement: str, values: Sequence[Any]) -> PendingResult:
         with self.round_trip() as trip:
             return trip.execute(statement, values)
 

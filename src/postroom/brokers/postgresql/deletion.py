@@ -6,6 +6,8 @@ from . import claims, liveness
 from .connection import PostgreSQLConnection
 from .lanes import LINES, lanes
 
+# $1 queue, $2 its lanes. ``unused`` has a row only if the queue has no subscribers, events or dead letters. Each
+# DELETE joins it, so a queue that is in use stays unchanged, and the statement then returns no row.
 _DELETE_QUEUE: Final = f"""
 WITH unused AS (
     SELECT WHERE NOT EXISTS (SELECT FROM postroom.subscriptions WHERE queue IN ($1, $1 || '{LINES}'))

@@ -49,7 +49,7 @@ SELECT quote_ident(session_user), quote_ident(current_database())
 WHERE current_schema() = $1 OR (current_user = $1 AND starts_with(current_setting('search_path'), '"$user"'))
 """
 # The inner block is rolled back, so no consumer ever sees the row.
-_WRITE: Final = """
+_TEST_WRITE: Final = """
 DO $$ BEGIN
     INSERT INTO postroom.events (seq, lane, body) VALUES (-pg_backend_pid(), '', '');
     RAISE SQLSTATE 'PR000';
@@ -61,7 +61,7 @@ _FOLDERS: Final = """
 SELECT setting, pg_tablespace_location(dattablespace), host(inet_server_addr()) FROM pg_settings, pg_database
 WHERE name = 'data_directory' AND datname = current_database()
 """
-_LEFT: Final = """
+_DEAD_ROWS: Final = """
 SELECT relname, n_dead_tup, coalesce(greatest(last_vacuum, last_autovacuum)::text, 'never')
 FROM pg_stat_all_tables WHERE schemaname = $1 AND n_dead_tup > $2 AND n_dead_tup > n_live_tup
 """
@@ -79,7 +79,7 @@ def server(server: Server) -> Generator[Finding, None, bool]:
         )
         return False
     try:
-        return (yield from _server(connection, 1000 * (time.monotonic() - started)))
+        return (yield from _check_server(connection, 1000 * (time.monotonic() - started)))
     except psycopg.Error as error:
         yield Finding.problem("server", faults.explain(error, server))
         return False
@@ -87,9 +87,21 @@ def server(server: Server) -> Generator[Finding, None, bool]:
         connection.close()
 
 
-def _server(connection: PostgreSQLConnection, took: float) -> Generator[Finding, None, bool]:
+def _check_server(connection: PostgreSQLConnection, milliseconds: float) -> Generator[Finding, None, bool]:
     (row,) = connection.execute(_SERVER)
-    version, number, replica, read_only, safe, vacuums, encoding, user, may_create, connected, most = row
+    (
+        version,
+        number,
+        replica,
+        read_only,
+        has_fsync,
+        vacuums,
+        encoding,
+        user,
+        may_create,
+        connected,
+        max_connections,
+    ) = row
     if number < OLDEST:
         yield Finding.problem("server", f"PostgreSQL {version} is too old", "upgrade it to 14 or later")
         return False
@@ -105,9 +117,9 @@ def _server(connection: PostgreSQLConnection, took: float) -> Generator[Finding,
             "name the new server in the broker's URL, or turn the setting off for this database and role",
         )
         return False
-    yield Finding.ok("server", f"PostgreSQL {version} answers in {took:.0f} ms")
+    yield Finding.ok("server", f"PostgreSQL {version} answers in {milliseconds:.0f} ms")
     risks = (
-        (not safe, "fsync is off: a crash of the machine can destroy the database", "ALTER SYSTEM RESET fsync"),
+        (not has_fsync, "fsync is off: a crash of the machine can destroy the database", "ALTER SYSTEM RESET fsync"),
         (not vacuums, "autovacuum is off: the tables grow with each job", "ALTER SYSTEM RESET autovacuum"),
         (
             encoding not in ("UTF8", "SQL_ASCII"),
@@ -115,8 +127,8 @@ def _server(connection: PostgreSQLConnection, took: float) -> Generator[Finding,
             "give the broker a database with the encoding UTF8",
         ),
         (
-            connected > MAX_CONNECTION_SHARE * most,
-            f"{connected} of {most} connections are in use: it refuses further ones",
+            connected > MAX_CONNECTION_SHARE * max_connections,
+            f"{connected} of {max_connections} connections are in use: it refuses further ones",
             "raise max_connections, or let web processes connect through PgBouncer",
         ),
         (
@@ -125,11 +137,11 @@ def _server(connection: PostgreSQLConnection, took: float) -> Generator[Finding,
             "if that is too slow and your host offers a direct connection or session mode, give workers that URL",
         ),
     )
-    yield from (Finding.warning("server", what, remedy) for found, what, remedy in risks if found)
-    return (yield from _tables(connection, user, may_create=may_create))
+    yield from (Finding.warning("server", description, remedy) for applies, description, remedy in risks if applies)
+    return (yield from _check_tables(connection, user, may_create=may_create))
 
 
-def _tables(connection: PostgreSQLConnection, user: str, may_create: bool) -> Generator[Finding, None, bool]:
+def _check_tables(connection: PostgreSQLConnection, user: str, may_create: bool) -> Generator[Finding, None, bool]:
     server = connection.server
     schema = f'"{server.schema}"'
     for login, database in connection.execute(_DEFAULT_SCHEMA, (server.schema,)):
@@ -142,8 +154,8 @@ def _tables(connection: PostgreSQLConnection, user: str, may_create: bool) -> Ge
         )
     usable = dict(connection.execute(_TABLES, (schema,)))
     if not usable:
-        ((there,),) = connection.execute("SELECT to_regnamespace($1) IS NOT NULL", (schema,))
-        if there or may_create:
+        ((has_schema,),) = connection.execute("SELECT to_regnamespace($1) IS NOT NULL", (schema,))
+        if has_schema or may_create:
             yield Finding.warning(
                 "tables",
                 f"the schema {server.schema} has none yet, so no worker uses it and no queue was checked",
@@ -195,10 +207,10 @@ def _tables(connection: PostgreSQLConnection, user: str, may_create: bool) -> Ge
             f"{number:,} jobs of {queue} are out of every worker's reach, as after a move or a partial restore",
             "start a worker of that queue with this version of Postroom: it makes them ready within seconds",
         )
-    for table, left, vacuumed in connection.execute(_LEFT, (server.schema, MAX_DEAD_ROWS)):
+    for table, dead_rows, vacuumed in connection.execute(_DEAD_ROWS, (server.schema, MAX_DEAD_ROWS)):
         yield Finding.warning(
             "tables",
-            f"{table} has {left:,} rows that are not in use (vacuumed: {vacuumed})",
+            f"{table} has {dead_rows:,} rows that are not in use (vacuumed: {vacuumed})",
             f"end old transactions, then  VACUUM {schema}.{table}",
         )
     return True
@@ -208,16 +220,16 @@ def hazards(link: Link) -> list[Problem]:
     """Returns the server's current problems: nearly full disks, transactions that were left open, and a failure to
     insert a test event. Raises psycopg.Error and BrokerError if the server cannot be read."""
     with link.use(PROBE_TIMEOUT) as connection:
-        found = [*_disks(connection), *open_transactions.find(connection.execute)]
+        problems = [*_check_disks(connection), *open_transactions.find(connection.execute)]
     try:
         with link.use(PROBE_TIMEOUT) as connection:
-            connection.execute(_WRITE)
+            connection.execute(_TEST_WRITE)
     except psycopg.Error as error:
-        found.append(no_writes(faults.explain(error, link.server)))
-    return found
+        problems.append(no_writes(faults.explain(error, link.server)))
+    return problems
 
 
-def _disks(connection: PostgreSQLConnection) -> Iterator[Problem]:
+def _check_disks(connection: PostgreSQLConnection) -> Iterator[Problem]:
     """Yields a problem for each nearly full disk of the server, if it runs on this host. SQL has no function that
     returns the free space."""
     for data, tablespace, address in connection.execute(_FOLDERS):
@@ -233,11 +245,13 @@ def risks(server: Server) -> Iterator[tuple[str, Finding]]:
     }
     options |= conninfo_to_dict(server.conninfo)
     hosts = str(options.get("host", "")).split(",")
-    far = [host for host in hosts if host and host[0] not in "/@" and not is_loopback(host)]  # / and @ begin a socket
-    if far and options.get("sslmode") not in ("require", "verify-ca", "verify-full"):
+    # A host that begins with / or @ is a Unix socket.
+    remote_hosts = [host for host in hosts if host and host[0] not in "/@" and not is_loopback(host)]
+    if remote_hosts and options.get("sslmode") not in ("require", "verify-ca", "verify-full"):
         yield risk(
             "postroom.W008",
-            f"payloads and password may be read on the way to {', '.join(far)}: the URL does not insist on TLS",
+            f"payloads and password may be read on the way to {', '.join(remote_hosts)}:"
+            " the URL does not insist on TLS",
             "add ?sslmode=verify-full, unless the network is private",
         )
     password = options.get("password")

@@ -20,9 +20,9 @@ from .lanes import lanes
 LEASE: Final = 300.0
 """Seconds that one page may take before the session counts as dead."""
 
-_LAST: Final = "SELECT coalesce(max(seq), 0) FROM postroom.events WHERE lane = $1"
+_LAST_SEQ: Final = "SELECT coalesce(max(seq), 0) FROM postroom.events WHERE lane = $1"
 # The positions of a queue with lines are at the beginning, so a claim also gets the events that sessions hold.
-_NUMBERS: Final = """
+_CLAIMED_AND_HELD_SEQS: Final = """
 SELECT seqs, ARRAY(SELECT unnest(seqs) FROM postroom.claims WHERE lane = $2 AND holder <> $3)
 FROM postroom.claims WHERE id = $1
 """
@@ -42,7 +42,7 @@ class DeletionSession:
     def __init__(self, connection: PostgreSQLConnection, session: int) -> None:
         self._connection = connection
         self._session = session
-        self._claims = itertools.count(session << 32)
+        self._claims = itertools.count(session << 32)  # The upper half of a claim's id is its session.
 
     def pages(self, queue: str, most: int) -> Iterator[Page]:
         """Claims the events that are ready now, in order, and yields them in pages of at most ``most``."""
@@ -51,7 +51,7 @@ class DeletionSession:
             trip.execute(line_statements.INTERRUPT, (queue, self._session))
             trip.execute(line_statements.DISCARD, (queue,))
         for lane in lanes(queue):
-            ((last,),) = self._connection.execute(_LAST, (lane,))
+            ((last,),) = self._connection.execute(_LAST_SEQ, (lane,))
             newer: list[int] = []
             while last and not newer:
                 claim = next(self._claims)
@@ -60,7 +60,7 @@ class DeletionSession:
                     trip.execute(claims.LOCK, (claims.lock_of(self._connection.server.schema, lane),))
                     trip.execute(claims.CLAIM, (lane, most, self._session, claim, True))
                     trip.commit()
-                    claimed = trip.execute(_NUMBERS, (claim, lane, self._session))
+                    claimed = trip.execute(_CLAIMED_AND_HELD_SEQS, (claim, lane, self._session))
                 rows = claimed.fetchall()
                 if not rows:
                     break

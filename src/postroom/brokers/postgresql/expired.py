@@ -18,6 +18,9 @@ TRIM_SIZE: Final = 2000
 """The maximum number of entries that one call deletes from a stream, which takes some ten milliseconds."""
 REPLY_BATCH_SIZE: Final = 1000
 
+_BUSY_INTERVAL: Final = 1.0  # seconds between calls while more may be left to delete
+_IDLE_INTERVAL: Final = 60.0
+
 # Each step is one lookup at the end of an index, however many entries a stream has.
 _STREAMS: Final = """
 WITH RECURSIVE names (stream) AS (
@@ -32,6 +35,8 @@ SELECT stream FROM names WHERE stream IS NOT NULL
 
 # $1 stream, $2 seconds that entries are kept, $3 bytes, $4 lock. The newest row stays: it says which offset is next.
 # With a list alone, the planner reads the whole stream if it was short when that was last counted.
+# ``ends`` is the range of offsets to examine, and ``old`` has its pages that exceed the age or the size. These pages
+# and their entries are deleted, and ``shortened`` records where the next call begins.
 _SHORTEN: Final = f"""
 WITH ends AS MATERIALIZED (
     SELECT oldest.last AS first, least(newest.last, oldest.last + {TRIM_SIZE}) AS until, newest.bytes - $3 AS bytes
@@ -60,13 +65,13 @@ ON CONFLICT (stream) DO UPDATE SET last = greatest(shortened.last, excluded.last
 RETURNING last
 """  # noqa: S608
 
-_REPLIES: Final = f"""
+_DELETE_REPLIES: Final = f"""
 DELETE FROM postroom.replies WHERE seq = ANY (ARRAY(
     SELECT seq FROM postroom.replies WHERE expires < {NOW}
     ORDER BY expires LIMIT {REPLY_BATCH_SIZE} FOR UPDATE SKIP LOCKED))
 RETURNING seq
 """  # noqa: S608
-_QUESTIONS: Final = f"""
+_DELETE_QUESTIONS: Final = f"""
 DELETE FROM postroom.questions WHERE seq = ANY (ARRAY(
     SELECT seq FROM postroom.questions WHERE expires < {NOW} FOR UPDATE SKIP LOCKED))
 """  # noqa: S608
@@ -76,17 +81,19 @@ def delete_expired(connection: PostgreSQLConnection) -> float:
     """Deletes a batch of expired data, and returns the seconds until it should be called again. Sessions and stream
     readers call it. Raises psycopg.Error."""
     with connection.round_trip() as trip:
-        replies = trip.execute(_REPLIES)
-        trip.execute(_QUESTIONS)
+        replies = trip.execute(_DELETE_REPLIES)
+        trip.execute(_DELETE_QUESTIONS)
         trip.commit()
         streams = trip.execute(_STREAMS)
         trip.commit()
-    more = len(replies.fetchall()) == REPLY_BATCH_SIZE
+    has_more = len(replies.fetchall()) == REPLY_BATCH_SIZE
     for (stream,) in streams.fetchall():
         lock = lock_number(connection.server.schema, f"shorten {stream}")
         try:
-            new, deleted = numbered(connection, stream, _SHORTEN, STREAM_RETENTION, max_stream_size(stream), lock)
+            newly_numbered, deleted = numbered(
+                connection, stream, _SHORTEN, STREAM_RETENTION, max_stream_size(stream), lock
+            )
         except errors.LockNotAvailable:
             continue  # a later call shortens this stream
-        more = more or bool(deleted) or new >= NUMBERING_BATCH_SIZE
-    return 1.0 if more else 60.0
+        has_more = has_more or bool(deleted) or newly_numbered >= NUMBERING_BATCH_SIZE
+    return _BUSY_INTERVAL if has_more else _IDLE_INTERVAL

@@ -27,6 +27,11 @@ _PERMANENT: Final = re.compile(
 )
 """Matches the permanent reasons. The driver has no SQLSTATE for a refused connection."""
 
+_DATA_ERROR_CLASSES: Final = ("22", "23", "54", "P0")
+"""The SQLSTATE classes for invalid data, a violated constraint, an exceeded limit and an error in PL/pgSQL."""
+_DISCONNECT_PREFIXES: Final = ("080", "57P")
+"""The SQLSTATE prefixes for a failed connection, and for one that the server has ended, as at a shutdown."""
+
 
 def is_permanent(error: Exception) -> bool:
     """Returns whether the error is permanent, so that retrying is pointless."""
@@ -41,7 +46,7 @@ def is_permanent(error: Exception) -> bool:
 def is_data_error(error: Exception) -> bool:
     """Returns whether the server has refused only the values of one statement: because of a character that the
     database's encoding lacks, a value too large for an index, a constraint or a trigger."""
-    return isinstance(error, psycopg.Error) and (error.sqlstate or "")[:2] in ("22", "23", "54", "P0")
+    return isinstance(error, psycopg.Error) and (error.sqlstate or "")[:2] in _DATA_ERROR_CLASSES
 
 
 def is_pooler_refusal(error: Exception) -> bool:
@@ -57,10 +62,10 @@ def explain(error: Exception, server: Server) -> str:
         return str(error)
     if reasons := _refusals(error):
         return f"cannot connect to {server.shown}: {'; '.join(reasons)}"
-    said = str(error).strip().partition("\n")[0]
+    detail = str(error).strip().partition("\n")[0]
     match error:
         case errors.InsufficientPrivilege():
-            return f"{server.shown}: {said}; the owner of the schema must run: {grants(server)}"
+            return f"{server.shown}: {detail}; the owner of the schema must run: {grants(server)}"
         case errors.ReadOnlySqlTransaction():
             return (
                 f"{server.shown} is read-only: it is a replica, or default_transaction_read_only is on, as during a"
@@ -69,14 +74,14 @@ def explain(error: Exception, server: Server) -> str:
         case errors.DiskFull():
             return f"the disk of {server.shown} is full: make room"
         case errors.ProgramLimitExceeded():
-            return f"a job is larger than PostgreSQL can keep ({said}): make its payload or its id smaller"
+            return f"a job is larger than PostgreSQL can keep ({detail}): make its payload or its id smaller"
         case errors.UntranslatableCharacter():
-            return f"{server.shown} cannot keep this text ({said}): use a database with the encoding UTF8"
+            return f"{server.shown} cannot keep this text ({detail}): use a database with the encoding UTF8"
         case errors.LockNotAvailable():
-            return f"{server.shown}: another session has locked what this needs ({said}): try again"
-        case psycopg.OperationalError() if error.sqlstate is None or error.sqlstate[:3] in ("080", "57P"):
-            return f"the connection to {server.shown} was lost: {said}"
-    return f"{server.shown}: {said}"
+            return f"{server.shown}: another session has locked what this needs ({detail}): try again"
+        case psycopg.OperationalError() if error.sqlstate is None or error.sqlstate[:3] in _DISCONNECT_PREFIXES:
+            return f"the connection to {server.shown} was lost: {detail}"
+    return f"{server.shown}: {detail}"
 
 
 def failure(error: Exception, server: Server) -> BrokerError:
@@ -112,4 +117,4 @@ def _refusals(error: Exception) -> list[str]:
     if text.startswith("failed to resolve host"):
         return [text]
     reasons = [_ROUTE.split(line, maxsplit=1)[1:] for line in text.splitlines()]
-    return list(dict.fromkeys(reason for found in reasons for reason in found))
+    return list(dict.fromkeys(reason for line_reasons in reasons for reason in line_reasons))

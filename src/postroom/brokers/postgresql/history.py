@@ -16,8 +16,8 @@ from .namespace import lock_number, within
 from .round_trip import Statement
 
 TRIM_TO: Final = 0.5  # of the size limit. The rest is for deleted rows, which take room until they are vacuumed
-VACUUM_FROM: Final = 0.7
-REFUSE_FROM: Final = 0.85
+VACUUM_FROM: Final = 0.7  # the share of the size limit above which bloated tables are vacuumed
+REFUSE_FROM: Final = 0.85  # the share above which bloated tables accept no more segments
 MAX_DEAD: Final = 0.2  # deleted rows for each live one, up to which the files surely have room inside
 
 _TABLES: Final = [
@@ -50,6 +50,8 @@ deleted AS (
 _OR_UPDATE_GAP: Final = """ON CONFLICT (id) DO UPDATE SET since = excluded.since, kind = excluded.kind,
     until = greatest(history_gaps.until, excluded.until), queues = excluded.queues"""
 
+# $1 to $13 the segments (see ``_columns``), $14 to $18 the gaps' columns, $19 the earliest time in this write. It
+# writes only if the first gap, which is the writer's own, is newer than the stored one.
 _APPEND: Final = f"""
 WITH stored AS (SELECT coalesce(max(since), 0) AS since FROM postroom.history_gaps WHERE id = ($14::text[])[1]),
 allowed AS (SELECT FROM stored WHERE since < ($15::float8[])[1]), {_INSERT}, began AS (
@@ -60,12 +62,15 @@ allowed AS (SELECT FROM stored WHERE since < ($15::float8[])[1]), {_INSERT}, beg
 )
 SELECT since FROM stored
 """  # noqa: S608
+# $1 to $13 the new segments, $14 the ids of the old ones. Returns 1 if all of those still existed, and otherwise 0.
 _REPLACE: Final = f"""
 WITH allowed AS (
     SELECT WHERE (SELECT count(*) FROM postroom.history WHERE id = ANY($14::int8[])) = cardinality($14::int8[])
 ), doomed AS (SELECT id FROM allowed, unnest($14::int8[]) AS id), {_DELETE}, {_INSERT}
 SELECT count(*) FROM allowed
 """  # noqa: S608
+# Deletes a batch of the segments that ended before $1, or do not fit into $2 bytes beside the newer ones. Also
+# deletes old gaps; a row without a kind stays for an hour. Returns a row if it has deleted segments.
 _TRIM: Final = f"""
 WITH doomed AS (
     SELECT id FROM (SELECT id, last, sum(size) OVER (ORDER BY last DESC, id DESC) FROM postroom.history) AS kept
@@ -77,6 +82,8 @@ WITH doomed AS (
 INSERT INTO postroom.history_gaps SELECT '{TRIMMED}', 0, max(last), 'before', '' FROM deleted HAVING count(*) > 0
 {_OR_UPDATE_GAP} RETURNING 1
 """  # noqa: S608
+# $1 the id's prefixes, $2 queue, $3 the earliest time, $4 the id's range key, $5 bucket, $6 hash. The braces take the
+# condition on the queue.
 _BY_ID: Final = """
 SELECT segment, queue, last FROM unnest($1::text[]) wanted, LATERAL (
     SELECT * FROM postroom.history_ranges
@@ -86,6 +93,8 @@ WHERE (
     SELECT position($6::bytea IN hashes) > 0 FROM postroom.history_keys
     WHERE bucket = $5 AND segment = ranges.segment)
 """
+# Returns the bytes of all tables, and the highest ratio of dead to live rows outside ``history_gaps``. Adding 10
+# keeps that ratio low for a nearly empty table.
 _SIZE: Final = f"""
 SELECT sum(pg_total_relation_size(each))::int8,
     max(pg_stat_get_dead_tuples(each) / (pg_stat_get_live_tuples(each) + 10.0))
@@ -124,23 +133,23 @@ class PostgreSQLSegments:
         # With the lock, a write that is repeated waits for the first one, which the server may still be running.
         own_lock = self._lock[0], (lock_number(self._link.server.schema, gaps[0].id),)
         ((stored,),) = self._run(own_lock, (_APPEND, values))
-        self._unvacuumed += sum(each.size for each in segments)
+        self._unvacuumed += sum(segment.size for segment in segments)
         return float(stored)
 
     def candidates(self, key: bytes | None, since: float, until: float) -> list[tuple[int, str, float]]:
         statement = "SELECT id, queue, last FROM postroom.history WHERE last >= $1::float8 AND first <= $2::float8"
         if key is None:
             return self._run((statement, (since, until)))
-        having = """SELECT segment FROM postroom.history_keys WHERE bucket = $3 AND position($4::bytea IN hashes) > 0
+        by_hash = """SELECT segment FROM postroom.history_keys WHERE bucket = $3 AND position($4::bytea IN hashes) > 0
             AND segment >= (SELECT min(id + 0) FROM postroom.history WHERE last >= $1::float8)"""
-        return self._run((f"{statement} AND id = ANY(ARRAY({having}))", (since, until, bucket_of(key), key)))
+        return self._run((f"{statement} AND id = ANY(ARRAY({by_hash}))", (since, until, bucket_of(key), key)))
 
     def candidates_by_id(
         self, event_id: str, key: bytes, queue: str | None, since: float
     ) -> list[tuple[int, str, float]]:
         statement = _BY_ID.format("$2::text IS NULL" if queue is None else "queue = $2::text")
-        place = range_key(event_id)
-        return self._run((statement, (arrays.texts(prefixes(place)), queue, since, place, bucket_of(key), key)))
+        id_key = range_key(event_id)
+        return self._run((statement, (arrays.texts(prefixes(id_key)), queue, since, id_key, bucket_of(key), key)))
 
     def bodies(self, ids: Sequence[int]) -> dict[int, bytes]:
         statement = "SELECT segment, body FROM postroom.history_bodies WHERE segment = ANY($1::int8[])"
@@ -193,8 +202,9 @@ class PostgreSQLSegments:
 
 
 def _columns(segments: Sequence[Segment]) -> tuple[arrays.Array, ...]:
-    first = int(time.time() * 1000) << 20 | random.getrandbits(20)  # a collision fails the write, which is repeated
-    ids = range(first, first + len(segments))
+    """Returns the parameters of ``_INSERT``. The new ids are the time in milliseconds, followed by 20 random bits."""
+    first_id = int(time.time() * 1000) << 20 | random.getrandbits(20)  # After a collision, the write is retried.
+    ids = range(first_id, first_id + len(segments))
     keys = [
         (bucket, id, hashes)
         for id, segment in zip(ids, segments, strict=True)
@@ -203,12 +213,12 @@ def _columns(segments: Sequence[Segment]) -> tuple[arrays.Array, ...]:
     ]
     return (
         arrays.numbers(ids),
-        arrays.texts([each.queue for each in segments]),
-        arrays.floats([each.first for each in segments]),
-        arrays.floats([each.last for each in segments]),
-        arrays.numbers([-1 if each.hour is None else each.hour for each in segments]),
-        arrays.numbers([each.size for each in segments]),
-        arrays.blobs([each.body for each in segments]),
+        arrays.texts([segment.queue for segment in segments]),
+        arrays.floats([segment.first for segment in segments]),
+        arrays.floats([segment.last for segment in segments]),
+        arrays.numbers([-1 if segment.hour is None else segment.hour for segment in segments]),
+        arrays.numbers([segment.size for segment in segments]),
+        arrays.blobs([segment.body for segment in segments]),
         arrays.numbers([bucket for bucket, _, _ in keys]),
         arrays.numbers([id for _, id, _ in keys]),
         arrays.blobs([hashes for _, _, hashes in keys]),

@@ -36,12 +36,12 @@ class MissingIndex(Struct, frozen=True):
 def missing(connection: PostgreSQLConnection) -> list[MissingIndex]:
     """Returns the optional indexes that do not exist, or are not complete. Raises psycopg.Error."""
     schema = connection.server.schema
-    found = []
+    indexes = []
     for name, is_ours in connection.execute(_MISSING, (schema, list(OPTIONAL_INDEXES))):
         drop = f"DROP INDEX CONCURRENTLY IF EXISTS postroom.{name}"
         create = f"CREATE INDEX CONCURRENTLY {name} ON {OPTIONAL_INDEXES[name]}"
-        found.append(MissingIndex(name, [within(drop, schema), within(create, schema)], is_ours=is_ours))
-    return found
+        indexes.append(MissingIndex(name, [within(drop, schema), within(create, schema)], is_ours=is_ours))
+    return indexes
 
 
 def build_in_background(connection: PostgreSQLConnection) -> None:

@@ -30,6 +30,7 @@ QUESTION: Final = "#question"
 SUBSCRIBERS: Final = "#subscribers"
 """Begins the notification that sessions have joined or left the queue whose name follows, or else many queues."""
 
+# An ``event_number`` has room for this many lanes, of which a queue uses those in ``_INDEXES``.
 _LANES_IN_NUMBER: Final = 64
 _INDEXES: Final = {suffix: index for index, suffix in enumerate(("", *SUFFIXES))}
 
@@ -63,7 +64,8 @@ def event_number(lane: str, seq: int) -> int:
 def split_number(queue: str, number: int) -> tuple[str, int]:
     """Returns the lane and the ``seq`` of an ``event_number``."""
     seq, index = divmod(number, _LANES_IN_NUMBER)
-    return f"{queue}#{SUFFIXES[index - 1]}" if index else queue, seq
+    lane = f"{queue}#{SUFFIXES[index - 1]}" if index else queue
+    return lane, seq
 
 
 def queue_of(lane: str) -> str:

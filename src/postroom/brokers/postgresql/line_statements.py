@@ -35,6 +35,9 @@ def _subscribers(queue: str) -> str:
 
 
 # $2 session, $3 the version that it knows
+# Returns whether the session is registered, the time, the head's version, its state if that has changed, whether
+# another session has reserved the lines, the subscribers, whether the queue is paused, whether a session consumes it
+# without lines, and the version of its controls.
 STANDING: Final = f"""
 SELECT EXISTS (SELECT {IS_REGISTERED.format("$2")}), {NOW}, version, CASE WHEN version <> $3 THEN state END,
        coalesce(reserved_by <> $2 AND reserved_until > {NOW}, false), {_subscribers("$1")},
@@ -121,7 +124,7 @@ SELECT json_agg({_EVENT} ORDER BY seq)::text FROM (
     ORDER BY seq LIMIT $6) e
 """  # noqa: S608
 
-# Stores a round, unless another has come first. It returns a row if it has.
+# Stores a round, unless another has come first. It returns a row if the round was stored.
 # $2 session, $3 the version that the round has read, $4 the new one, $5 whether all other rows are deleted,
 # $6 keys to delete, $7 to $9 keys, timers and states to update, $10 to $12 the same to insert,
 # $13 claims without a holder to delete, $14 the place of the new claims, and for each event that is taken:

@@ -34,7 +34,10 @@ from .turn import ClaimRow, PostgreSQLSubscription, new_claim_id
 MIN_BATCH_SIZE: Final = 100
 """The least number of events that a round reads from each lane."""
 
-_EventRow = tuple[int, str | None, float, str]
+_NEW_CURSOR: Final = b"\x90"
+"""An empty array in MessagePack, which decodes to a ``Cursor`` with its defaults."""
+
+_EventRow = tuple[int, str | None, float, str]  # seq, headers, published, id
 _event_rows: Final = msgspec.json.Decoder(list[_EventRow])
 
 Receive = Callable[[ClaimRow, list[tuple[Any, ...]]], list[Delivery]]
@@ -46,7 +49,7 @@ class Cursor(Struct, array_like=True):
     are being filed, those that the snapshot ``late_until`` has seen are filed up to ``late_seq``."""
 
     seq: int = 0
-    seen: str = "1:1:"
+    seen: str = "1:1:"  # a snapshot that has seen no transaction
     late_seq: int = 0
     late_until: str = ""
 
@@ -162,17 +165,17 @@ class PostgreSQLLines(LineStore):
         return {event_number(lane, seq): value for lane, seq, value in rows}
 
     def claims(self) -> list[ClaimedEvent]:
-        found = []
+        events = []
         rows = self._connection.execute(sql.CLAIMS, (self._lanes,))
-        rows = sorted(rows, key=lambda row: row[1] is not None)
+        rows = sorted(rows, key=lambda row: row[1] is not None)  # Claims without a holder come first.
         for claim, holder, returns, lane, seq, headers, published, event_id in rows:
             if holder is None:
                 self._returned_claims.add(claim)
             if seq is not None:
-                found.append(
+                events.append(
                     ClaimedEvent(event_number(lane, seq), holder, returns, decoded(headers), published, event_id)
                 )
-        return found
+        return events
 
     def arrivals(self, cursor: dict[str, bytes], limit: int) -> tuple[list[Arrival], bool]:
         if not cursor:
@@ -186,14 +189,17 @@ class PostgreSQLLines(LineStore):
         if self._is_ordered:
             # A deploy that adds or changes the key leaves the events of one key in several lanes.
             names = [name for name in self._subscription.lanes if name in names or not name.endswith(URGENT)]
-        cursors = {name: msgpack.decode(cursor.get(name, b"\x90"), type=Cursor) for name in names}
+        cursors = {name: msgpack.decode(cursor.get(name, _NEW_CURSOR), type=Cursor) for name in names}
         # Lanes that have never had an event do not reduce the share of the others.
-        lane_limit = max(MIN_BATCH_SIZE, limit // max(1, sum(name in cursor for name in names) or len(names)))
-        found = self._late_pages(cursors, lane_limit)
-        found |= self._new_events({name: cursors[name] for name in names if name not in found}, lane_limit)
+        used_lanes = sum(name in cursor for name in names) or len(names)
+        lane_limit = max(MIN_BATCH_SIZE, limit // max(1, used_lanes))
+        rows_by_lane = self._late_pages(cursors, lane_limit)
+        rows_by_lane |= self._new_events(
+            {name: cursors[name] for name in names if name not in rows_by_lane}, lane_limit
+        )
         arrivals = []
         known_headers: dict[str | None, Headers] = {}  # most events of a burst have the same
-        for name, rows in found.items():
+        for name, rows in rows_by_lane.items():
             if rows or cursors[name].seq:
                 self._advance(cursor, name, cursors[name], has_events=bool(rows))
             for seq, text, published, event_id in rows:
@@ -210,18 +216,19 @@ class PostgreSQLLines(LineStore):
 
     def _late_pages(self, cursors: Mapping[str, Cursor], limit: int) -> dict[str, list[_EventRow]]:
         """Returns the next late events of the lanes that have many, and advances their cursors."""
-        found = {}
+        rows_by_lane = {}
         for name, cursor in cursors.items():
             if not cursor.late_until:
                 continue
             values = name, cursor.late_seq, cursor.seq, cursor.seen, cursor.late_until, limit
             ((text,),) = self._connection.execute(sql.LATE_PAGE, values)
-            rows = found[name] = _event_rows.decode(text or "[]")
+            rows = rows_by_lane[name] = _event_rows.decode(text or "[]")
             if len(rows) == limit:
                 cursor.late_seq = rows[-1][0]
             else:
-                cursor.seen, cursor.late_until = cursor.late_until, ""
-        return found
+                cursor.seen = cursor.late_until
+                cursor.late_until = ""
+        return rows_by_lane
 
     def _new_events(self, cursors: Mapping[str, Cursor], limit: int) -> dict[str, list[_EventRow]]:
         """Returns the late and the next events of these lanes, and advances their cursors."""
@@ -234,25 +241,29 @@ class PostgreSQLLines(LineStore):
         if self._is_ordered:
             # An event beyond the end of a full page could overtake one that is still unread in that page's lane.
             last_seq = min((page[-1][0] for page in pages.values() if len(page) == limit), default=math.inf)
-        found = {}
+        rows_by_lane = {}
         for name, snapshot, late_text, _ in rows:
             cursor = cursors[name]
             late = _event_rows.decode(late_text or "[]")
             following = [event for event in pages[name] if event[0] <= last_seq]
             if len(late) == limit:
-                found[name] = late
-                cursor.late_seq, cursor.late_until = late[-1][0], snapshot
+                rows_by_lane[name] = late
+                cursor.late_seq = late[-1][0]
+                cursor.late_until = snapshot
                 continue
-            found[name] = late + following
-            cursor.seq, cursor.seen = following[-1][0] if following else cursor.seq, snapshot
+            rows_by_lane[name] = late + following
+            if following:
+                cursor.seq = following[-1][0]
+            cursor.seen = snapshot
             if len(following) == len(pages[name]) < limit:
                 self._filed_lanes.append(name)
-        return found
+        return rows_by_lane
 
     def commit(
         self, rows: Sequence[RowChange], replaces_all: bool, taken: Sequence[TakenEvent]
     ) -> tuple[int | None, dict[int, Delivery]]:
-        version, deliveries = self._version, dict[int, Delivery]()
+        version = self._version
+        deliveries: dict[int, Delivery] = {}
         if rows or self._returned_claims or self._is_reserved:
             version, deliveries = self._write(rows, replaces_all=replaces_all, taken=taken)
         for name in self._filed_lanes:
@@ -277,10 +288,10 @@ class PostgreSQLLines(LineStore):
             *_columns([row for row in stored if not row.is_new]),
             *_columns([row for row in stored if row.is_new]),
             *(arrays.numbers(list(self._returned_claims)), self._place),
-            arrays.numbers([event[0] for event in events]),
-            arrays.numbers([event[1] for event in events]),
-            arrays.texts([event[2] for event in events]),
-            arrays.numbers([event[3] for event in events]),
+            arrays.numbers([claim_id for claim_id, _, _, _ in events]),
+            arrays.numbers([returns for _, returns, _, _ in events]),
+            arrays.texts([lane for _, _, lane, _ in events]),
+            arrays.numbers([seq for _, _, _, seq in events]),
         )
         with self._connection.round_trip() as trip:
             trip.execute(claims.LOCK, (self._lock,))

@@ -130,10 +130,14 @@ def register(connection: PostgreSQLConnection, name: str, previous: int = 0) -> 
     """
     with connection.round_trip() as trip:
         rows = trip.execute(_REGISTER, (name, connection.direct, previous)).fetchall()
-        for number, keys_in, its_epoch, database, started, found in rows:
-            session = 1 << 30 | (its_epoch.int % (1 << 29) + number) % (1 << 30)
+        for number, keys_in, epoch_id, database, started, has_previous in rows:
+            # The id is a key of an advisory lock, so it must fit into 31 bits. The offset takes at most half of the
+            # range, which leaves room for the ids to rise before they wrap around.
+            session = 1 << 30 | (epoch_id.int % (1 << 29) + number) % (1 << 30)
             trip.execute(_RENUMBER, (number, session))
-            return PostgreSQLRegistration(session, keys_in, (its_epoch, database), started, found_previous=found)
+            return PostgreSQLRegistration(
+                session, keys_in, (epoch_id, database), started, found_previous=has_previous
+            )
     raise EpochEnded(f"{connection.server.shown} has just crashed, failed over or been restored: try again")
 
 
@@ -164,9 +168,9 @@ def remove_dead(connection: PostgreSQLConnection, me: int = 0) -> set[str]:
     if not (connection.execute(_DEAD_NEAR, (me,)) if me else connection.execute(_DEAD)):
         return set()
     with connection.round_trip() as trip:
-        found = trip.execute(_DISCONNECT, (me, epoch.RECONNECT_GRACE)).fetchall()
-        dead = [session for session, _ in found]
-        released = trip.execute(_RELEASE, (dead, [session for session, expired in found if expired]))
+        rows = trip.execute(_DISCONNECT, (me, epoch.RECONNECT_GRACE)).fetchall()
+        dead = [session for session, _ in rows]
+        released = trip.execute(_RELEASE, (dead, [session for session, expired in rows if expired]))
         trip.execute(_UNSUBSCRIBE, (dead,))
         trip.execute(_DELETE_IDLE, (dead,))
     return {lane for (lane,) in released.fetchall()}

@@ -25,7 +25,8 @@ class NotificationRate:
 
     def add(self, now: float, notifications: int) -> None:
         if now >= self._window_ends:
-            self._count, self._window_ends = 0, now + FLOOD_WINDOW
+            self._count = 0
+            self._window_ends = now + FLOOD_WINDOW
         self._count += notifications
         if self._count >= FLOOD_SIZE:
             self._lasts_until = now + POLLING_PERIOD

@@ -46,8 +46,8 @@ def _wait_for(connection: PostgreSQLConnection, payload: str) -> bool:
     poll = select.poll()
     poll.register(connection.fileno(), select.POLLIN)
     while payload not in connection.notifications():
-        left = deadline - time.monotonic()
-        if left <= 0:
+        seconds_left = deadline - time.monotonic()
+        if seconds_left <= 0:
             return False
-        poll.poll(left * 1000)
+        poll.poll(seconds_left * 1000)
     return True

@@ -37,6 +37,8 @@ FROM postroom.entries WHERE stream = $1"""
 
 # $1 stream, $2 limit. Those that were committed late count beyond the limit. After a dump was restored elsewhere, the
 # numbers of transactions have begun again: then those of restored entries say nothing.
+# ``position`` is the newest page. If the database has ``moved``, its ``until`` is the highest possible transaction
+# id. ``new`` numbers the late and the next entries, ``page`` groups them, and ``numbered`` stores the pages.
 _NUMBER: Final = f"""
 WITH position AS MATERIALIZED (
     SELECT *, CASE WHEN moved THEN '18446744073709551615' ELSE pg_snapshot_xmax(now) END AS until
@@ -106,10 +108,10 @@ FROM (
     WHERE stream = $1 ORDER BY last DESC LIMIT 1
 ) its, {_ENTRY}
 """  # noqa: S608
-_FIRST: Final = "INSERT INTO postroom.entries (stream, body) VALUES ($1, 'null')"
+_INSERT_FIRST_ENTRY: Final = "INSERT INTO postroom.entries (stream, body) VALUES ($1, 'null')"
 
 # $1 stream, $2 seconds
-_BEFORE: Final = f"""
+_OFFSET_BEFORE: Final = f"""
 SELECT last FROM postroom.offsets
 WHERE stream = $1 AND published < {NOW} - $2
   AND last > coalesce((SELECT last FROM postroom.shortened WHERE stream = $1), 0)
@@ -125,7 +127,7 @@ def newest(connection: PostgreSQLConnection, stream: str) -> Entry:
             continue
         for row in rows:
             return _entry(*row)
-        connection.execute(_FIRST, (stream,))
+        connection.execute(_INSERT_FIRST_ENTRY, (stream,))
 
 
 def read(connection: PostgreSQLConnection, stream: str, offset: int) -> list[Entry]:
@@ -136,7 +138,7 @@ def read(connection: PostgreSQLConnection, stream: str, offset: int) -> list[Ent
 
 def before(connection: PostgreSQLConnection, stream: str, seconds: float) -> int:
     """Returns the offset before the first entry that was published in the last ``seconds``."""
-    _, rows = numbered(connection, stream, _BEFORE, seconds)
+    _, rows = numbered(connection, stream, _OFFSET_BEFORE, seconds)
     return max((offset for (offset,) in rows), default=0)
 
 
@@ -155,7 +157,7 @@ def numbered(connection: PostgreSQLConnection, stream: str, statement: str, *val
 def _entry(
     offset: int, event_id: str, body: bytes | None, headers: str | None, published: float, page_time: float
 ) -> Entry:
-    found = message(event_id, body or b"", headers, published)
-    if found.headers.pop(IN_TRANSACTION, False):
-        found.published = max(published, page_time)
-    return Entry(offset, found)
+    stored_message = message(event_id, body or b"", headers, published)
+    if stored_message.headers.pop(IN_TRANSACTION, False):
+        stored_message.published = max(published, page_time)
+    return Entry(offset, stored_message)

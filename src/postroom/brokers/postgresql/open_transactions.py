@@ -17,7 +17,7 @@ LONG_TRANSACTION: Final = 600.0
 LONG_WAIT: Final = 5.0
 """Seconds for which a transaction may block a statement on the broker's tables or the outbox."""
 MAX_AGE: Final = 1_000_000
-"""The same in transactions, for another role's session, whose times are hidden."""
+"""The age, in transaction ids, at which another role's transaction is reported. Its times are hidden."""
 MAX_LISTED: Final = 5
 MAX_QUERY_LENGTH: Final = 200
 
@@ -68,25 +68,25 @@ def find(query: Query) -> list[Problem]:
 
 def _of_sessions(query: Query) -> Iterator[Problem]:
     rows = query(_SESSIONS.format(seconds=min(IDLE_TRANSACTION, LONG_TRANSACTION), age=MAX_AGE, wait=LONG_WAIT))
-    for pid, user, application, age, idle, last, holds_rows, blocked, written, stalls in rows:
+    for pid, user, application, age, idle, last_query, holds_rows, blocked, written, stalls in rows:
         tables = (written or "").split()
         is_once = any(table.endswith("inbox") for table in tables)  # the handler's time limit ends it
         is_abandoned = (idle or 0) >= IDLE_TRANSACTION and (blocked or (holds_rows and not is_once))
         if age is not None and age < LONG_TRANSACTION and not is_abandoned and not stalls:
             continue
-        what = f"the session {pid} of {user} has kept a transaction open for {_minutes(age)}"
+        summary = f"the session {pid} of {user} has kept a transaction open for {_minutes(age)}"
         details = [f"application {application}" if application else "no application name"]
         if idle is not None:
             details.append(f"idle in transaction for {_minutes(idle)}")
         if age is not None:
-            masked = " ".join(_VALUE.sub(lambda found: found["identifier"] or "?", last).split())
+            masked = " ".join(_VALUE.sub(lambda match: match["identifier"] or "?", last_query).split())
             details.append(f"last query: {masked[:MAX_QUERY_LENGTH]}{'…' if len(masked) > MAX_QUERY_LENGTH else ''}")
+        effects = _effects(tables, holds_rows=holds_rows, blocked=blocked)
         yield Problem(
             Level.CRITICAL if blocked else Level.WARNING,
             CheckState.OPEN_TRANSACTION,
             f"database session {pid}",
-            f"{what}: until it ends, {_effects(tables, holds_rows=holds_rows, blocked=blocked)} "
-            f"({'; '.join(details)})",
+            f"{summary}: until it ends, {effects} ({'; '.join(details)})",
             f"SELECT pg_terminate_backend({pid})",
             since=None if age is None else time.time() - age,
         )
@@ -108,9 +108,9 @@ def _effects(tables: list[str], holds_rows: bool, blocked: int) -> str:
 def _prepared(query: Query) -> Iterator[Problem]:
     for name, quoted, age in query(_PREPARED.format(seconds=LONG_TRANSACTION)):
         subject = f"prepared transaction {name}"
-        what = f"the {subject} has kept a transaction open for {_minutes(age)}: until it ends, {_NO_VACUUM}"
+        summary = f"the {subject} has kept a transaction open for {_minutes(age)}: until it ends, {_NO_VACUUM}"
         remedy = f"ROLLBACK PREPARED {quoted}"
-        yield Problem(Level.WARNING, CheckState.OPEN_TRANSACTION, subject, what, remedy, since=time.time() - age)
+        yield Problem(Level.WARNING, CheckState.OPEN_TRANSACTION, subject, summary, remedy, since=time.time() - age)
 
 
 def _minutes(seconds: float | None) -> str:

@@ -22,6 +22,7 @@ SELECT EXISTS (SELECT {IS_REGISTERED.format("$1")}), pg_current_snapshot()::text
 FROM postroom.sessions
 """  # noqa: S608
 
+# A position for ``late_rows`` with the highest possible ``seq``, so that every row committed since $2 counts as late.
 _PREVIOUS_POLL: Final = f"(SELECT $2::pg_snapshot AS seen, {2**63 - 1} AS seq) look"
 _POSITION: Final = """LATERAL (
     (SELECT seq, seen FROM postroom.positions WHERE lane = wanted.lane ORDER BY place DESC LIMIT 1)

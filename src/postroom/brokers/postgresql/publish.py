@@ -128,11 +128,12 @@ class PostgreSQLPublisher(TablePublisher):
             connection.give_up_at(max(call.deadline for call in calls))
             self._declare(connection, {call.queue for call in calls if not is_stream(call.queue)})
         except Exception as error:  # noqa: BLE001 - raised in the caller's thread
-            return self._again(calls, error)
+            return self._retry_or_fail(calls, error)
         calls = take(calls)
         if not calls:
             return []
-        committed, trip = False, None
+        committed = False
+        trip = None
         try:
             with connection.round_trip() as trip:
                 for statement, values in _inserts(calls):
@@ -153,7 +154,7 @@ class PostgreSQLPublisher(TablePublisher):
                 self._link.close()
                 return []
             if trip is not None and trip.error is not None and faults.is_pooler_refusal(trip.error):
-                return self._again(calls, trip.error)  # ``error`` is only the disconnection that follows it.
+                return self._retry_or_fail(calls, trip.error)  # ``error`` is only the disconnection that follows it.
             if not connection.usable or (isinstance(error, psycopg.OperationalError) and error.sqlstate is None):
                 self._link.close()
                 for call in calls:
@@ -161,7 +162,7 @@ class PostgreSQLPublisher(TablePublisher):
                     call.gate.open()
                 return []
             if getattr(error, "sqlstate", None) in _RECONNECT_STATES:
-                return self._again(calls, error)
+                return self._retry_or_fail(calls, error)
             for call in calls:
                 call.taken = False
             if len(calls) > 1:  # retry each call alone, to isolate a bad one
@@ -181,7 +182,7 @@ class PostgreSQLPublisher(TablePublisher):
         else:
             execute(_NOTIFY, [self._server.schema, arrays.texts(sorted(payloads))])
 
-    def _again(self, calls: list[PublishCall], error: Exception) -> list[PublishCall]:
+    def _retry_or_fail(self, calls: list[PublishCall], error: Exception) -> list[PublishCall]:
         """Disconnects after ``error``, which has kept these calls from being written. Returns the calls to retry,
         and first pauses if there are any. Fails the others: all if the error is permanent, or else those whose
         deadlines are near."""
@@ -189,15 +190,17 @@ class PostgreSQLPublisher(TablePublisher):
             call.taken = False
         self._link.close()
         now = time.monotonic()
-        left = [] if faults.is_permanent(error) else [call for call in calls if call.deadline > now + RETRY_INTERVAL]
+        to_retry = (
+            [] if faults.is_permanent(error) else [call for call in calls if call.deadline > now + RETRY_INTERVAL]
+        )
         for call in calls:
-            if call in left:
+            if call in to_retry:
                 call.obstacle = faults.explain(error, self._server)
             else:
                 self._fail(call, error)
-        if left:
+        if to_retry:
             sleep(RETRY_INTERVAL)
-        return left
+        return to_retry
 
     def _fail(self, call: PublishCall, error: Exception) -> None:
         call.fail(faults.explain(error, self._server), error)
@@ -212,8 +215,8 @@ def _inserts(calls: list[PublishCall]) -> Iterator[Statement]:
         yield _EVENT, (message.published, lane, arrays.text(message.id), encoded(message.headers), message.body)
         return
     for statement in (_EVENTS, _DELAYED, _ENTRIES):
-        if its := [call for call in calls if _statement(call) is statement]:
-            yield statement, _values(its)
+        if table_calls := [call for call in calls if _statement(call) is statement]:
+            yield statement, _values(table_calls)
 
 
 def _statement(call: PublishCall) -> str:
@@ -226,9 +229,13 @@ def _payloads(calls: list[PublishCall]) -> set[str]:
     """Returns the notifications for these calls. Of the delayed events, only the earliest is announced."""
     delays = [call.due for call in calls if call.due is not None and not is_stream(call.queue)]
     ready = [call for call in calls if call.due is None or is_stream(call.queue)]
-    lanes = Counter(lane_of(call.queue, each.headers) for call in ready for each in call.messages)
+    lanes = Counter(lane_of(call.queue, message.headers) for call in ready for message in call.messages)
     payloads = {_payload(lane, events, None) for lane, events in lanes.items()}
-    return payloads | {_payload("", 1, min(delays))} - {""} if delays else payloads
+    if delays:
+        due_payload = _payload("", 1, min(delays))
+        if due_payload:
+            payloads.add(due_payload)
+    return payloads
 
 
 def _payload(lane: str, events: int, due: float | None) -> str:
@@ -243,7 +250,9 @@ def _payload(lane: str, events: int, due: float | None) -> str:
 def _values(calls: list[PublishCall]) -> list[arrays.Array]:
     messages = [message for call in calls for message in call.messages]
     stream = is_stream(calls[0].queue)
-    lanes = [call.queue if stream else lane_of(call.queue, each.headers) for call in calls for each in call.messages]
+    lanes = [
+        call.queue if stream else lane_of(call.queue, message.headers) for call in calls for message in call.messages
+    ]
     now = time.monotonic()
     delays = [max(0.0, call.due - now) if call.due else 0.0 for call in calls for _ in call.messages]
     return [

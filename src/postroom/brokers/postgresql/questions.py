@@ -12,6 +12,8 @@ from .lanes import QUESTION
 from .link import Link
 from .schema import NOW
 
+_FIRST_POLL_INTERVAL: Final = 0.002
+_POLL_BACKOFF_FACTOR: Final = 1.5
 MAX_POLL_INTERVAL: Final = 0.05
 POOLER_ALLOWANCE: Final = 1.0
 """Extra seconds for an answer from behind a pooler, where an idle session may find the question only at its next
@@ -39,21 +41,23 @@ def ask(link: Link, sessions: Sequence[int], question: Question, seconds: float,
         return
     asker = secrets.token_hex(8)
     began = time.monotonic()
-    left, pause = len(sessions), 0.002
+    unanswered = len(sessions)
+    pause = _FIRST_POLL_INTERVAL
     with link.use() as connection:
         if connection.execute(_ANY_POOLED, (sessions,)):
             seconds += POOLER_ALLOWANCE
         connection.execute(_ASK, (sessions, seconds, asker, *answers.fields(question)))
         connection.notify(*(f"{QUESTION} {session}" for session in sessions))
     try:
-        while left > 0 and time.monotonic() < began + seconds:
+        while unanswered > 0 and time.monotonic() < began + seconds:
             time.sleep(pause)
-            pause = min(MAX_POLL_INTERVAL, pause * 1.5)
+            pause = min(MAX_POLL_INTERVAL, pause * _POLL_BACKOFF_FACTOR)
             with link.use() as connection:
                 rows = connection.execute(_ANSWERS, (asker,))
-            left -= len(rows)
-            if any(take(session, answers.decoded(question, answer)) for session, answer in rows):
-                return
+            unanswered -= len(rows)
+            for session, answer in rows:
+                if take(session, answers.decoded(question, answer)):
+                    return
     finally:
         with link.use() as connection:
             connection.execute(_FORGET, (sessions, asker))

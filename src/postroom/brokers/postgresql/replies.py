@@ -28,7 +28,7 @@ class PostgreSQLReplies(ListeningLink):
     def hear(self) -> list[str]:
         """Returns the pending notifications that announce a reply to this address, and the empty ones that ask for a
         poll."""
-        return [each for each in super().hear() if each in ("", f"reply {self.address}")]
+        return [payload for payload in super().hear() if payload in ("", f"reply {self.address}")]
 
     def fetch(self) -> list[tuple[str, Reply]]:
         with faults.as_broker_error(self.server), self.use() as connection:

@@ -35,14 +35,16 @@ def _send(connection: PostgreSQLConnection, queries: list[Query]) -> None:
     epochs = {query.epoch for query in queries if query.epoch}
     try:
         with connection.round_trip() as trip:
-            asked = []
+            pending_results = []
             # Only the first transaction gives up on a lock. After its commit, the queries must not run again.
             if not epochs:
                 trip.execute(f"SELECT {IMPATIENT}")
             for epoch in epochs:
                 trip.execute(f"SELECT {IMPATIENT}, {ASSERT_CURRENT}", (epoch,))
             for _, transaction in itertools.groupby(queries, lambda query: query.after_commit):
-                asked += [trip.execute(_within(query.statement), _storable(query.values)) for query in transaction]
+                pending_results += [
+                    trip.execute(_for_postgresql(query.statement), _storable(query.values)) for query in transaction
+                ]
                 trip.commit()
     except psycopg.Error as error:
         locked = isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected)
@@ -57,19 +59,21 @@ def _send(connection: PostgreSQLConnection, queries: list[Query]) -> None:
             elif isinstance(error, errors.InvalidTextRepresentation) and HAS_ENDED in str(error):
                 query.error = BrokerError(f"{connection.server.shown} {HAS_ENDED}")
             else:
-                query.error, query.locked = error, locked
+                query.error = error
+                query.locked = locked
         return
-    for query, result in zip(queries, asked, strict=True):
+    for query, result in zip(queries, pending_results, strict=True):
         query.result = result.rowcount if query.changes else result.fetchall()
 
 
 def _storable(values: Sequence[Any]) -> list[Any]:
     """Removes NUL characters from the strings, because PostgreSQL cannot store them in text."""
-    return [each.replace("\0", "") if isinstance(each, str) else each for each in values]
+    return [value.replace("\0", "") if isinstance(value, str) else value for value in values]
 
 
 @lru_cache(100)
-def _within(statement: str) -> str:
+def _for_postgresql(statement: str) -> str:
+    """Adds the schema to the table's name, and replaces each ``%s`` by a numbered placeholder."""
     numbers = itertools.count(1)
     statement = re.sub(r"\b(INTO|FROM|UPDATE) results\b", r"\1 postroom.results", statement)
     return re.sub("%s", lambda _: f"${next(numbers)}", statement)

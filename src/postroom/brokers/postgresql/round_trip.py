@@ -59,8 +59,8 @@ class RoundTrip:
             if self._begin and self._awaited:
                 self.receive(None)
             self._open = True
-            for each in self._begin:
-                self._add(*each)
+            for opening_statement in self._begin:
+                self._add(*opening_statement)
         return self._add(within(statement, self._schema), values, binary=binary)
 
     def commit(self) -> "PendingResult | None":
@@ -102,19 +102,21 @@ class RoundTrip:
             raise
 
     def _add(self, statement: str, values: Sequence[Any], binary: bool = False) -> "PendingResult":
-        adapter, names = self._statements.adapter, self._statements.names
-        written = adapter.dump_sequence(values, [PyFormat.AUTO] * len(values))
-        types, formats = adapter.types or (), adapter.formats
-        wanted = Format.BINARY if binary else Format.TEXT
+        adapter = self._statements.adapter
+        names = self._statements.names
+        parameters = adapter.dump_sequence(values, [PyFormat.AUTO] * len(values))
+        types = adapter.types or ()
+        formats = adapter.formats
+        result_format = Format.BINARY if binary else Format.TEXT
         if self._begin:
-            self._pgconn.send_query_params(statement.encode(), written, types, formats, wanted)
+            self._pgconn.send_query_params(statement.encode(), parameters, types, formats, result_format)
         else:
             name = names.get((statement, types))
             if name is None:
                 name = names[statement, types] = b"postroom_%d" % next(self._statements.numbers)
                 self._pgconn.send_prepare(name, statement.encode(), types)
                 self._awaited.append(PendingResult(self, adapter, prepares=(statement, types)))
-            self._pgconn.send_query_prepared(name, written, formats, wanted)
+            self._pgconn.send_query_prepared(name, parameters, formats, result_format)
         result = PendingResult(self, adapter)
         self._awaited.append(result)
         return result

@@ -334,7 +334,7 @@ def make(connection: "PostgreSQLConnection") -> None:
 
     server = connection.server
     schema = f'"{server.schema}"'
-    ((number, user, there),) = connection.execute(
+    ((number, user, has_schema),) = connection.execute(
         "SELECT current_setting('server_version_num')::int, current_user, to_regnamespace($1) IS NOT NULL", (schema,)
     )
     if number < OLDEST:
@@ -343,12 +343,13 @@ def make(connection: "PostgreSQLConnection") -> None:
         with connection.round_trip() as trip:
             trip.execute(upgrade(server.schema))
     except errors.InsufficientPrivilege as error:
-        how = "ALTER SCHEMA {} OWNER TO" if there else "CREATE SCHEMA {} AUTHORIZATION"
-        said = str(error).partition("\n")[0]  # the context quotes the statement
+        command = "ALTER SCHEMA {} OWNER TO" if has_schema else "CREATE SCHEMA {} AUTHORIZATION"
+        reason = str(error).partition("\n")[0]  # the context quotes the statement
         raise BrokerError(
-            f"{server.shown}: this role may not create or upgrade Postroom's tables ({said}). Unless a migration runs"
-            f" what `postroom sql --role {user}` prints, an administrator of the database must run:"
-            f' {how.format(schema)} "{user}"'
+            f"{server.shown}: this role may not create or upgrade Postroom's tables ({reason})."
+            f" Unless a migration runs what `postroom sql --role {user}` prints,"
+            " an administrator of the database must run:"
+            f' {command.format(schema)} "{user}"'
         ) from error
 
 
@@ -356,7 +357,7 @@ def upgrade(schema: str) -> str:
     """Returns one statement that creates the schema, or upgrades it from any version. Processes may run it
     concurrently."""
     steps = "".join(
-        f"IF ({_VERSION}) <= {step} THEN\n" + "".join(f"{each.strip()};\n" for each in UPGRADES[step]) + "END IF;\n"
+        f"IF ({_VERSION}) <= {step} THEN\n" + "".join(f"{sql.strip()};\n" for sql in UPGRADES[step]) + "END IF;\n"
         for step in range(1, VERSION)
     )
     indexes = "".join(_index_if_quick(schema, name, target) for name, target in OPTIONAL_INDEXES.items())

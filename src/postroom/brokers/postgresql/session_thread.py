@@ -105,11 +105,10 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         self._due_at = math.inf
         self._overdue = math.inf
         self._promoted_until = 0.0  # by the server's clock; for the poll that follows a promotion
-        self._postponed: list[
-            tuple[SessionCommand, PendingStatement]
-        ] = []  # the commands whose answers wait for a locked row
+        # The commands whose answers wait for a locked row.
+        self._postponed: list[tuple[SessionCommand, PendingStatement]] = []
         self._resume_at = math.inf
-        self._all_at = self._expire_at = self._pass_on_at = 0.0
+        self._full_search_at = self._expire_at = self._pass_on_at = 0.0
 
     def takes(self, queue: str) -> list[str]:
         """Returns the queue's lanes that this session knows of, or all lanes if it has not subscribed yet."""
@@ -125,7 +124,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         if now >= self._due_at:
             self._set_deadline(connection)
             self._promote(connection)
-        if self._taken or self.commands or self._wants() or now >= self._resume_at:
+        if self._taken or self.commands or self._wants_events() or now >= self._resume_at:
             self._turn(connection)
         if self._poll_at:  # a new subscription learns first whether its keys are held back
             self._run_rounds(connection, time.monotonic())
@@ -173,11 +172,11 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
             connection.give_up_at(now + LEASE)
 
     def _next_work(self) -> float:
-        if self._connection is None or self._wants():
+        if self._connection is None or self._wants_events():
             return 0.0
         return min(self._poll_at, self._due_at, self._resume_at, self._next_round())
 
-    def _wants(self) -> bool:
+    def _wants_events(self) -> bool:
         return any(subscription.wanted() for subscription in self._subscriptions.active())
 
     def _sleep(self, seconds: float) -> None:
@@ -225,8 +224,8 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
                     notified.empty = False
                 keyed.on_arrived()
         elif not called:
-            for each in subscription.lanes.values():
-                each.empty = False
+            for queue_lane in subscription.lanes.values():
+                queue_lane.empty = False
         elif is_called(called, subscription.rank, subscription.sessions):
             lane.empty = False
             if subscription.room(lane) <= 0:
@@ -294,7 +293,9 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
             if not registration.continues(self._registration):
                 self._previous.clear()  # other consumers may have these ids now
                 self._post(self._session.tell, lambda listener: listener.on_database_reset())
-        self._connection, self._id, self._registration = connection, registration.session, registration
+        self._connection = connection
+        self._id = registration.session
+        self._registration = registration
         self._epoch = str(registration.history[0])
         self._keys_from = now + registration.keys_in
         self._confirmed = self._renewed = self._polled = began
@@ -326,7 +327,8 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         if current.more:
             self._pass_on(current.more)
         commands = [*self._postponed, *zip(self._taken, results, strict=True)]
-        self._postponed, self._taken = [], []
+        self._postponed = []
+        self._taken = []
         for command, result in commands:
             if isinstance(result, PendingStatement) and result.postponed:
                 self._postponed.append((command, result))
@@ -342,7 +344,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
             if lane is not None:
                 connection.notify(notification(lane, count))
         if sum(count for _, count, _ in rows) == PROMOTE_BATCH_SIZE:
-            self._all_at = 0.0  # there may be more, which are as old
+            self._full_search_at = 0.0  # there may be more, which are as old
         else:
             # Any event that is left is locked. If the next poll saw it, the two would alternate without a pause.
             self._promoted_until = next(until for lane, _, until in rows if lane is None)
@@ -352,10 +354,10 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         now = time.monotonic()
         self._poll_at = self._next_poll(now)
         self._overdue = OVERDUE
-        if now >= self._all_at:
+        if now >= self._full_search_at:
             self._overdue = math.inf
             self._promoted_until = 0.0  # Under steady traffic, every poll follows a promotion.
-            self._all_at = now + OVERDUE
+            self._full_search_at = now + OVERDUE
         if self._previous:
             self._adopt(connection)
         self._read_changes(connection, now)
@@ -409,7 +411,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
     def _sweep_lanes(self, connection: PostgreSQLConnection) -> None:
         """Runs the ``Sweep`` on the queues of which this session is the first subscriber. Notifies the lanes that
         have ready events, if they were thought to be empty."""
-        ready = self._sweep.run(connection, self._sweeps)
+        ready = self._sweep.run(connection, self._should_sweep)
         for lane in ready:
             subscription = self._subscriptions[queue_of(lane)]
             if lane not in subscription.lanes:
@@ -420,7 +422,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
                 connection.notify(lane)
         self._rebuild_incomplete_lines({queue_of(lane) for lane in ready} & self.keyed.keys())
 
-    def _sweeps(self, lane: str) -> bool:
+    def _should_sweep(self, lane: str) -> bool:
         queue = queue_of(lane)
         subscription = self._subscriptions.read_only.get(queue)
         if subscription is None or not subscription.prefetch or subscription.rank > 0:
@@ -431,7 +433,8 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
     def _rebuild_incomplete_lines(self, queues: set[str]) -> None:
         """Takes the queues that have events although their lines are empty. If nothing has changed since the previous
         sweep found that too, the lines have missed these events."""
-        previous, self._incomplete = self._incomplete, {queue: self.keyed[queue].last_state for queue in queues}
+        previous = self._incomplete
+        self._incomplete = {queue: self.keyed[queue].last_state for queue in queues}
         for queue, seen in self._incomplete.items():
             if previous.get(queue) == seen:
                 log.warning(
@@ -442,16 +445,16 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
 
     def _read_changes(self, connection: PostgreSQLConnection, now: float) -> None:
         """Updates the subscriptions with what other processes have changed: new events, pauses, ranks and the next
-        due time. Passes pauses and questions on to the loop. Raises Lost if the session was removed."""
+        due time. Passes pauses and questions on to the loop. Raises SessionLost if the session was removed."""
         subscribed = [subscription for subscription in self._subscriptions.active() if subscription.prefetch]
         new = [subscription.queue for subscription in subscribed if subscription.is_new]
         with_lines = [subscription.queue for subscription in subscribed if subscription.queue in self.keyed]
-        most_arrivals = poll.ARRIVALS_PER_QUEUE * len(self._subscriptions) if self._has_arrival_index else 0
+        max_arrivals = poll.ARRIVALS_PER_QUEUE * len(self._subscriptions) if self._has_arrival_index else 0
         previous = self._snapshot
         with connection.round_trip() as trip:
             standing = trip.execute(poll.STANDING, (self._id, self._overdue, self._promoted_until))
             paused = trip.execute(PAUSES)
-            arrived = trip.execute(poll.ARRIVED, (most_arrivals, previous)) if previous else None
+            arrived = trip.execute(poll.ARRIVED, (max_arrivals, previous)) if previous else None
             keyed = trip.execute(poll.KEYED, (new,)) if new else None
             changes = trip.execute(line_statements.CHANGES, self._seen(with_lines)) if with_lines else None
             questions = trip.execute(poll.QUESTIONS, (self._id,))

@@ -22,7 +22,7 @@ from .liveness import IS_DEAD
 from .pauses import is_open
 from .schema import NOW
 
-_FEW: Final = f"LIMIT {EXACT}"
+_LIMIT: Final = f"LIMIT {EXACT}"
 _MESSAGE: Final = "id, body, headers, published"
 # The names of a queue's other lanes go on with a #, and $ is the character after that.
 _IN_SHARD: Final = "lane > queue || '#' AND lane < queue || '$'"
@@ -61,29 +61,29 @@ WITH dead AS MATERIALIZED (
 )"""  # noqa: S608
 
 
-_OF_ALL: Final = _positions("$1::text[]")
-_OF_ONE: Final = _positions("ARRAY[$1::text]")
+_POSITIONS_OF_QUEUES: Final = _positions("$1::text[]")
+_POSITIONS_OF_QUEUE: Final = _positions("ARRAY[$1::text]")
 _FREE: Final = "(holder IS NULL OR holder IN (SELECT id FROM dead))"
 _AHEAD: Final = (
     "postroom.events e WHERE e.lane = positions.lane AND e.seq > positions.seq AND e.seq <> ALL (positions.taken)"
 )
 
 
-def _ready(each: str, most: str = _FEW) -> str:
-    """Returns SQL for the ready events of all positions. ``each`` is appended to each subquery, and ``most`` is
-    passed to ``late_rows``."""
+def _ready(clause: str, late_limit: str = _LIMIT) -> str:
+    """Returns SQL for the ready events of all positions. ``clause`` is appended to each subquery, and
+    ``late_limit`` is passed to ``late_rows``."""
     return f"""(
-    SELECT e.* FROM positions, LATERAL (SELECT * FROM {_AHEAD} {each}) e
+    SELECT e.* FROM positions, LATERAL (SELECT * FROM {_AHEAD} {clause}) e
     UNION ALL
     SELECT e.* FROM positions, LATERAL (
-        SELECT * FROM {late_events("positions.lane", "positions", "*", most)} e WHERE true {each}) e
+        SELECT * FROM {late_events("positions.lane", "positions", "*", late_limit)} e WHERE true {clause}) e
     UNION ALL
     SELECT e.* FROM positions, LATERAL (
         SELECT e.* FROM (
             SELECT unnest(seqs) AS seq FROM postroom.claims WHERE lane = positions.lane AND {_FREE} ORDER BY seq
         ) its, LATERAL (
             SELECT * FROM postroom.events e WHERE e.lane = positions.lane AND e.seq = its.seq OFFSET 0
-        ) e WHERE true {each}) e
+        ) e WHERE true {clause}) e
 )"""  # noqa: S608
 
 
@@ -104,7 +104,7 @@ FROM (SELECT count(*) AS n, max(seq) AS last FROM (
 """  # noqa: S608
 
 
-def _count_delayed(which: str, order: str = "lane, due") -> str:
+def _count_delayed(condition: str, order: str = "lane, due") -> str:
     """Returns SQL that counts delayed events with the index that has this ``order``. Large counts are estimated from
     100 pages of the table."""
     return f"""(
@@ -115,11 +115,11 @@ SELECT CASE WHEN few.n <= {EXACT} THEN few.n ELSE greatest(few.n, (
         LATERAL (SELECT count(*) AS n FROM (
             SELECT lane, due FROM postroom.delayed WHERE ctid >= format('(%s,0)', pages * place / 100)::tid
                 AND ctid < format('(%s,0)', pages * place / 100 + 1)::tid OFFSET 0
-        ) page WHERE {which}) part
+        ) page WHERE {condition}) part
     GROUP BY pages
 )) END::bigint
 FROM (SELECT count(*) AS n FROM (
-    SELECT FROM postroom.delayed WHERE {which} ORDER BY {order} LIMIT {EXACT + 1}) _) few)
+    SELECT FROM postroom.delayed WHERE {condition} ORDER BY {order} LIMIT {EXACT + 1}) _) few)
 """  # noqa: S608
 
 
@@ -157,7 +157,7 @@ _TIMED_AHEAD: Final = f"{_TIMED} AND e.seq + 0 > positions.seq AND e.seq <> ALL 
 _BY_DUE: Final = f"ORDER BY lane, {DUE}"
 # Until the index exists, this spares the lanes that are consumed without lines a scan.
 _MAY_HAVE_TIMED: Final = f"(positions.seq = 0 OR (SELECT to_regclass('postroom.{TIMED_INDEX}') IS NOT NULL))"
-_FEW_TIMED: Final = 1000
+_MAX_TIMED: Final = 1000
 
 
 def _count_and_since(rows: str) -> str:
@@ -165,6 +165,7 @@ def _count_and_since(rows: str) -> str:
     return f"{_count(rows, 'e.lane')} AS n, (SELECT {_SINCE} FROM {rows} ORDER BY seq LIMIT 1) AS since"  # noqa: S608
 
 
+# Counts all events beyond the positions as ready, and marks the queues that need ``_BY_DUE_TIME`` instead.
 _ALL_AS_READY: Final = f"""
 SELECT queue, 'ready', n, {NOW} - since FROM positions, LATERAL (SELECT {_count_and_since(_AHEAD)}) ahead
 UNION ALL
@@ -180,6 +181,8 @@ FROM (SELECT min(seq) AS first, max(seq) AS last FROM {_AHEAD}) ends, generate_s
 """  # noqa: S608
 
 # The ready events are counted directly, because a difference of two estimates would not be 0 when none is ready.
+# For each lane, ``total`` counts all events beyond the position, ``untimed`` those without a due time, ``due`` those
+# whose time has come, and ``later`` the rest. The last two stop at a limit, beyond which the figure is estimated.
 _BY_DUE_TIME: Final = f"""
 SELECT queue, figure.* FROM positions, LATERAL (
     SELECT {_count(_AHEAD, "e.lane")} AS n OFFSET 0
@@ -189,24 +192,27 @@ SELECT queue, figure.* FROM positions, LATERAL (
     SELECT {_count_and_since(f"{_AHEAD} AND {IS_UNTIMED_IN_SHARD}")} WHERE lane <> queue OFFSET 0
 ) untimed, LATERAL (
     SELECT count(*) AS n, min(greatest(since, due)) AS since FROM (
-        SELECT {_SINCE} AS since, {DUE} AS due FROM {_TIMED_AHEAD} AND {DUE} <= (SELECT {NOW}) {_BY_DUE} {_FEW}) _
+        SELECT {_SINCE} AS since, {DUE} AS due FROM {_TIMED_AHEAD} AND {DUE} <= (SELECT {NOW}) {_BY_DUE} {_LIMIT}) _
 ) due, LATERAL (
-    SELECT count(*) AS n FROM (SELECT FROM {_TIMED_AHEAD} AND {DUE} > (SELECT {NOW}) {_BY_DUE} LIMIT {_FEW_TIMED}) _
+    SELECT count(*) AS n FROM (SELECT FROM {_TIMED_AHEAD} AND {DUE} > (SELECT {NOW}) {_BY_DUE} LIMIT {_MAX_TIMED}) _
 ) later, LATERAL (
     SELECT greatest(untimed.n + due.n, CASE WHEN due.n = {EXACT} THEN total.n * {_DUE_SHARE} END)::bigint AS n
     OFFSET 0
 ) ready, LATERAL (
     VALUES ('ready', ready.n, {NOW} - least(untimed.since, due.since)),
-           ('delayed', greatest(later.n, CASE WHEN later.n = {_FEW_TIMED} THEN total.n - ready.n END), NULL)
+           ('delayed', greatest(later.n, CASE WHEN later.n = {_MAX_TIMED} THEN total.n - ready.n END), NULL)
 ) figure
 """  # noqa: S608
 
 
 def _figures(ahead: str, due: str) -> str:
     """Returns SQL for the figures. ``ahead`` selects those of the events beyond the positions, and ``due`` is an
-    event's due time. Claims are few, but may have many numbers: then only some of these are looked up."""
+    event's due time. Claims are few, but may have many numbers: then only some of these are looked up.
+
+    After ``ahead``, the parts of the union count: events that were committed late, claimed events, delayed events
+    that are due, those that are not, dead letters, consumers, pauses and holds."""
     return f"""
-{_OF_ALL}, claimed AS MATERIALIZED (
+{_POSITIONS_OF_QUEUES}, claimed AS MATERIALIZED (
     SELECT id, queue, lane, {_FREE} AS free, seqs FROM postroom.claims JOIN positions USING (lane)
 ), step AS MATERIALIZED (
     SELECT 1 + coalesce(sum(cardinality(seqs)), 0) / {EXACT} AS size FROM claimed
@@ -214,7 +220,7 @@ def _figures(ahead: str, due: str) -> str:
 {ahead}
 UNION ALL
 SELECT queue, 'ready', count(*), {NOW} - min(coalesce(since, published))
-FROM positions, LATERAL {late_events("positions.lane", "positions", "*", _FEW)} e
+FROM positions, LATERAL {late_events("positions.lane", "positions", "*", _LIMIT)} e
 GROUP BY queue
 UNION ALL
 SELECT queue, field, count(*) * size, CASE WHEN field = 'ready' THEN {NOW} - min(since) END
@@ -295,7 +301,7 @@ SELECT name, number FROM unnest($1::text[]) name, LATERAL (
     delayed=f"SELECT {_count_delayed(_NOT_DUE, 'due')}",
     # The events of a lane wait while another session keeps this one out of it.
     waits=f"""
-{_OF_ONE}, fenced AS MATERIALIZED (
+{_POSITIONS_OF_QUEUE}, fenced AS MATERIALIZED (
     SELECT rtrim(lane, '#{URGENT}') AS lane FROM positions
     WHERE EXISTS (SELECT FROM postroom.claims WHERE id = ANY (held) AND NOT {_FREE})
 )
@@ -307,7 +313,7 @@ SELECT {is_open("$1")} AND (
         OR EXISTS (SELECT FROM positions, LATERAL (SELECT FROM {_OVERDUE_IN_LANE} LIMIT 1) d))
 """,  # noqa: S608
     peek=f"""
-{_OF_ONE}
+{_POSITIONS_OF_QUEUE}
 SELECT {_MESSAGE} FROM (
     SELECT CASE WHEN lane LIKE '%{URGENT}' THEN 0 ELSE 1 END AS kind, seq::float8 AS place, {_MESSAGE}
     FROM {_ready("ORDER BY e.seq LIMIT $2")} e
@@ -351,7 +357,7 @@ SELECT max((SELECT max(seq) FROM postroom.events e WHERE e.lane = wanted.lane)) 
 """,  # noqa: S608
     # The numbers come first, so that only one page of bodies is read, however many lanes there are.
     next_ready=f"""
-{_OF_ONE}, page AS MATERIALIZED (
+{_POSITIONS_OF_QUEUE}, page AS MATERIALIZED (
     SELECT positions.lane, e.seq FROM positions, LATERAL (
         SELECT seq FROM postroom.events e WHERE e.lane = positions.lane AND e.seq > $2 AND e.seq <= $3
         ORDER BY seq LIMIT $4) e
@@ -372,7 +378,7 @@ SELECT due, seq, due - {NOW}, {_MESSAGE} FROM {_LANES}, LATERAL (
 ORDER BY due, seq LIMIT $5
 """,  # noqa: S608
     in_place=f"""
-{_OF_ONE}
+{_POSITIONS_OF_QUEUE}
 SELECT e.seq, {_MESSAGE} FROM positions, LATERAL (
     SELECT *, {DUE} AS due FROM {_TIMED_AHEAD} AND {DUE} > (SELECT {NOW}) {_BY_DUE} LIMIT $2) e
 WHERE {_MAY_HAVE_TIMED} ORDER BY due, e.seq LIMIT $2
@@ -416,10 +422,10 @@ ADD_DEAD: Final = """
 INSERT INTO postroom.dead (queue, published, id, headers, body)
 SELECT $1, * FROM unnest($2::float8[], $3::text[], $4::text[], $5::bytea[])
 """
-_ITS_DELAYED: Final = f"FROM postroom.delayed WHERE lane IN (SELECT lane FROM {_LANES})"  # noqa: S608
-PURGE_DELAYED: Final = f"DELETE {_ITS_DELAYED}"
+_QUEUE_DELAYED: Final = f"FROM postroom.delayed WHERE lane IN (SELECT lane FROM {_LANES})"  # noqa: S608
+PURGE_DELAYED: Final = f"DELETE {_QUEUE_DELAYED}"
 PURGE_SOME_DELAYED: Final = f"""
-DELETE FROM postroom.delayed WHERE seq = ANY (ARRAY(SELECT seq {_ITS_DELAYED} LIMIT $2)) RETURNING {_MESSAGE}
+DELETE FROM postroom.delayed WHERE seq = ANY (ARRAY(SELECT seq {_QUEUE_DELAYED} LIMIT $2)) RETURNING {_MESSAGE}
 """  # noqa: S608
 
 # $1 lane, $2 number

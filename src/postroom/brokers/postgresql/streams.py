@@ -93,8 +93,9 @@ class Streams(DatabaseWatcher[ListeningLink, PendingRead]):
     def _failed(self, error: Exception) -> float:
         failure = faults.failure(error, self._server)
         fatal = failure.permanent and not self.heard
-        for read in self._reads if fatal else ():
-            read.fail(failure)
+        if fatal:
+            for read in self._reads:
+                read.fail(failure)
         return self._trouble.failed(str(failure), reported=fatal)
 
     def _rest(self) -> None:
@@ -125,11 +126,11 @@ class Reader:
         return silent_since if time.monotonic() - silent_since > SILENCE_TIMEOUT else None
 
     async def read(self) -> list[Entry]:
-        found: Future[list[Entry]] = Future()
+        future: Future[list[Entry]] = Future()
         self._waits_since = time.monotonic()
-        self._streams.add(PendingRead(self._stream, self._look, found))
+        self._streams.add(PendingRead(self._stream, self._look, future))
         try:
-            entries = await asyncio.wrap_future(found)
+            entries = await asyncio.wrap_future(future)
         finally:
             self._waits_since = None
         self._last = entries[-1].offset, entries[-1].message.id

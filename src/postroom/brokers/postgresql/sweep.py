@@ -119,10 +119,10 @@ def unreachable(connection: PostgreSQLConnection) -> dict[str, int]:
     """Returns, by queue, how many events no session holds and no claim would reach. Changes nothing. Raises
     psycopg.Error."""
     lanes = [lane for (lane,) in connection.execute("SELECT DISTINCT lane FROM postroom.positions")]
-    found: dict[str, int] = {}
+    counts: dict[str, int] = {}
     for lane, number in connection.execute(_UNREACHABLE, (lanes,)):
-        found[queue_of(lane)] = found.get(queue_of(lane), 0) + number
-    return found
+        counts[queue_of(lane)] = counts.get(queue_of(lane), 0) + number
+    return counts
 
 
 def _repair(connection: PostgreSQLConnection, lane: str) -> None:

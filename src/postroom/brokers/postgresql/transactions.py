@@ -47,9 +47,9 @@ UNANSWERED_RECHECK_INTERVAL: Final = 5.0
 """Seconds until the next check if the broker's own connection did not answer."""
 
 _STARTED: Final = "CAST(extract(epoch FROM pg_postmaster_start_time()) AS text)"
-_WHERE: Final = f"SELECT {_STARTED}, current_database()"
+_IDENTIFY_DATABASE: Final = f"SELECT {_STARTED}, current_database()"
 _IS_HERE: Final = f"{_STARTED} = coalesce(CAST(%s AS text), {_STARTED}) AND current_database() = %s"
-_SAME: Final = f"SELECT 1 WHERE {_IS_HERE}"
+_IS_SAME_DATABASE: Final = f"SELECT 1 WHERE {_IS_HERE}"
 
 
 def _may_insert(role: str) -> str:
@@ -83,6 +83,7 @@ _EVERY_ROLE_MAY_INSERT: Final = f"""
 {_MAY_INSERT} AND NOT EXISTS ({_ROLES} AND {_MAY_USE_OUTBOX} AND NOT {_may_insert("assumed.oid")}) AND {_IS_HERE}
 """
 _SOME_ROLE_MAY_INSERT: Final = f"SELECT 1 WHERE EXISTS ({_ROLES} AND {_may_insert('assumed.oid')}) AND {_IS_HERE}"
+# The role must be able to read and delete in all 3 tables.
 _MAY_CANCEL: Final = f"""
 SELECT 1 WHERE 3 = (
     SELECT count(*) FROM pg_class its JOIN pg_namespace ON pg_namespace.oid = relnamespace
@@ -90,6 +91,7 @@ SELECT 1 WHERE 3 = (
       AND has_table_privilege(its.oid, 'SELECT') AND has_table_privilege(its.oid, 'DELETE'))
 AND {_IS_HERE}
 """  # noqa: S608
+# The role needs 4 privileges on each of 2 tables, which makes 8 rows.
 _MAY_CHANGE_CONTROLS: Final = f"""
 SELECT 1 WHERE 8 = (
     SELECT count(*) FROM pg_class its JOIN pg_namespace ON pg_namespace.oid = relnamespace,
@@ -135,17 +137,22 @@ class PostgreSQLTransactions:
     ) -> Callable[[], None] | None:
         if queue == CONTROLS:
             return self._change_controls(place, execute, messages)
-        table = "entries" if is_stream(queue) else "delayed" if delay > 0 else "events"
+        if is_stream(queue):
+            table = "entries"
+        elif delay > 0:
+            table = "delayed"
+        else:
+            table = "events"
         values: list[Any] = [delay] if table == "delayed" else []
-        its_lanes = [queue if table == "entries" else lane_of(queue, message.headers) for message in messages]
-        for lane, message in zip(its_lanes, messages, strict=True):
+        message_lanes = [queue if table == "entries" else lane_of(queue, message.headers) for message in messages]
+        for lane, message in zip(message_lanes, messages, strict=True):
             headers = {**message.headers, IN_TRANSACTION: True} if table == "entries" else message.headers
             values += (message.published, lane, message.id, encoded(headers), message.body)
         statement = within(_insert(table, len(messages)), self._server.schema)
         if not self._if_here(place, execute, queue, statement, values):
             return None
         self._publisher.declare(queue)
-        return partial(self._publisher.notify, its_lanes, time.monotonic() + delay if delay else None)
+        return partial(self._publisher.notify, message_lanes, time.monotonic() + delay if delay else None)
 
     def _change_controls(
         self, place: ConnectionTarget, execute: Execute, messages: Sequence[Message]
@@ -169,7 +176,7 @@ class PostgreSQLTransactions:
         return execute(within(cancellations.REQUEST, self._server.schema), [how.value, *wanted, *wanted])
 
     def reaches(self, place: ConnectionTarget, execute: Execute) -> bool:
-        return self._if_here(place, execute, None, _SAME, [])
+        return self._if_here(place, execute, None, _IS_SAME_DATABASE, [])
 
     def is_at(self, place: ConnectionTarget) -> bool:
         hosts = str(self._address.get("host") or "").split(",")
@@ -215,31 +222,34 @@ class PostgreSQLTransactions:
     def _check(self, place: ConnectionTarget, execute: Execute) -> _ConnectionCheck:
         """Returns whether the application's connection leads to the broker and its roles may publish there, as a
         ``_ConnectionCheck``. Raises BrokerError if that cannot be determined and there is no outbox."""
-        outbox = _any_row(execute, _HAS_OUTBOX, [])
+        has_outbox = _any_row(execute, _HAS_OUTBOX, [])
         try:
-            (here,) = self._publisher.ask(lambda its: its.execute(_WHERE), CHECK_TIMEOUT if outbox else self._timeout)
+            (here,) = self._publisher.ask(
+                lambda connection: connection.execute(_IDENTIFY_DATABASE),
+                CHECK_TIMEOUT if has_outbox else self._timeout,
+            )
         except BrokerError:
             # The server may only refuse new connections, while the user's still works.
-            again, by_name = time.monotonic() + UNANSWERED_RECHECK_INTERVAL, (None, place.database)
-            if self.is_at(place) and (checked := self._check_roles(place, execute, by_name, again)) is not None:
+            valid_until = time.monotonic() + UNANSWERED_RECHECK_INTERVAL
+            by_name = (None, place.database)
+            if self.is_at(place) and (checked := self._check_roles(place, execute, by_name, valid_until)) is not None:
                 return checked
-            if not outbox:
+            if not has_outbox:
                 raise
-            return _ConnectionCheck(None, again)
-        return self._check_roles(place, execute, here, math.inf) or _ConnectionCheck(
-            None, time.monotonic() + RECHECK_INTERVAL
-        )
+            return _ConnectionCheck(None, valid_until)
+        checked = self._check_roles(place, execute, here, math.inf)
+        return checked or _ConnectionCheck(None, time.monotonic() + RECHECK_INTERVAL)
 
     def _check_roles(
-        self, place: ConnectionTarget, execute: Execute, here: tuple[str | None, str], again: float
+        self, place: ConnectionTarget, execute: Execute, here: tuple[str | None, str], valid_until: float
     ) -> _ConnectionCheck | None:
-        """Returns a ``_ConnectionCheck``, valid until ``again``, that says whether all or only some of the
+        """Returns a ``_ConnectionCheck``, valid until ``valid_until``, that says whether all or only some of the
         connection's roles may publish. Returns None if none may, or if the connection does not lead to ``here``."""
         schema = self._server.schema
         if _any_row(execute, _EVERY_ROLE_MAY_INSERT, [schema, place.user, schema, *here]):
-            return _ConnectionCheck(here, again)
+            return _ConnectionCheck(here, valid_until)
         if _any_row(execute, _SOME_ROLE_MAY_INSERT, [place.user, schema, *here]):
-            return _ConnectionCheck(here, again, depends_on_role=True)
+            return _ConnectionCheck(here, valid_until, depends_on_role=True)
         return None
 
 

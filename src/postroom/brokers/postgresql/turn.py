@@ -116,7 +116,7 @@ class PostgreSQLSubscription(TableSubscription, kw_only=True):
     @property
     def has_shards(self) -> bool:
         """Whether the session also consumes the lanes of events with keys."""
-        return len(self.lanes) > 2
+        return len(self.lanes) > 2  # Every queue has an ordinary lane and an urgent one.
 
     @property
     def is_idle(self) -> bool:
@@ -185,13 +185,13 @@ class PostgreSQLTurn:
         self._epoch = epoch
         self._subscriptions = subscriptions
         self._in_hand = in_hand
-        self._done: dict[str, tuple[list[int], list[int]]] = {}
+        self._done: dict[str, tuple[list[int], list[int]]] = {}  # the events and the claims to delete, by lane
         self._settled: dict[int, ClaimRow] = {}  # the events that this turn acknowledges or moves, in order
         self._locked: set[int] = set()  # the events whose rows are known to be locked
-        self._back: list[PendingStatement] = []
+        self._give_backs: list[PendingStatement] = []
         self._changes: list[PendingStatement] = []
         self._notify: set[str] = set()
-        self._empty: list[ClaimRow] = []  # claims whose events were all cancelled
+        self._empty_claims: list[ClaimRow] = []  # claims whose events were all cancelled
         self.changed: set[str] = set()
         """The queues whose subscriptions the commands have changed."""
         self.joined_or_left: set[str] = set()
@@ -220,13 +220,14 @@ class PostgreSQLTurn:
             for seq in numbers:
                 by_claim.setdefault(self._in_hand[seq], []).append(seq)
                 self._let_go(queue, seq)
-            for claim, back in by_claim.items():
+            for claim, returned in by_claim.items():
                 # The settled events stay too, because their settlement may be postponed.
-                stay = sorted(seq for seq, its in (self._in_hand | self._settled).items() if its is claim)
-                values = self._session, claim.id, sorted(back), stay, new_claim_id(self._session)
-                self._back.append(PendingStatement(claims.GIVE_BACK, values, queue if keyed is None else None))
-            for lane in self._subscriptions[queue].lanes.values() if keyed is None else ():
-                lane.empty = False
+                kept = sorted(seq for seq, owner in (self._in_hand | self._settled).items() if owner is claim)
+                values = self._session, claim.id, sorted(returned), kept, new_claim_id(self._session)
+                self._give_backs.append(PendingStatement(claims.GIVE_BACK, values, queue if keyed is None else None))
+            if keyed is None:
+                for lane in self._subscriptions[queue].lanes.values():
+                    lane.empty = False
         return True
 
     def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> PendingStatement:
@@ -255,7 +256,7 @@ class PostgreSQLTurn:
             self._subscriptions.activate(queue)
             self._keyed[queue].hold(line, seconds)
         else:  # before anything is given back or claimed; the empty notification makes all sessions poll
-            self._back.insert(0, PendingStatement(pauses.HOLD, (queue, seconds), ""))
+            self._give_backs.insert(0, PendingStatement(pauses.HOLD, (queue, seconds), ""))
             self.has_held_queue = True
         return True
 
@@ -270,36 +271,37 @@ class PostgreSQLTurn:
         return True
 
     def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None, beyond: int) -> bool:
-        known = self._subscriptions.get(queue)
+        subscription = self._subscriptions.get(queue)
         self.changed.add(queue)
         if prefetch == 0:
             self.subscribed = True
-            if known is not None:
-                known.prefetch = known.beyond = 0
-                self._change(UNSUBSCRIBE, (self._session, known.name))
+            if subscription is not None:
+                subscription.prefetch = subscription.beyond = 0
+                self._change(UNSUBSCRIBE, (self._session, subscription.name))
                 self.joined_or_left.add(queue)
             return True
-        if known is None:
+        if subscription is None:
             plain_lanes = {name: Lane(name) for name in (queue, beside(queue))}
             # The session's next poll, which follows at once, decides about keys.
-            known = PostgreSQLSubscription(queue, lanes=plain_lanes, keys_held_back=True)
-            self._subscriptions.put(known)
-        known.demand = keys
+            subscription = PostgreSQLSubscription(queue, lanes=plain_lanes, keys_held_back=True)
+            self._subscriptions.put(subscription)
+        subscription.demand = keys
         if keys is not None:
-            known.add_shards()
-        if known.prefetch == 0:
-            known.paused = False  # if it is paused, the session's thread will find that and report it
+            subscription.add_shards()
+        if subscription.prefetch == 0:
+            subscription.paused = False  # if it is paused, the session's thread will find that and report it
             self._change(DECLARE, ([queue],))
-            self._change(SUBSCRIBE, (self._session, [known.name]))
+            self._change(SUBSCRIBE, (self._session, [subscription.name]))
             self.joined_or_left.add(queue)
-        is_repeated = (known.prefetch, known.beyond) == (prefetch, beyond)
-        if known.prefetch == 0 or (keys is None and is_repeated):
-            self.subscribed = known.is_new = True
-            for lane in known.lanes.values():
+        is_repeated = (subscription.prefetch, subscription.beyond) == (prefetch, beyond)
+        if subscription.prefetch == 0 or (keys is None and is_repeated):
+            self.subscribed = subscription.is_new = True
+            for lane in subscription.lanes.values():
                 lane.empty = False
         elif keys is None:  # its events may have been announced to another session
-            known.lanes[queue].empty = False
-        known.prefetch, known.beyond = prefetch, beyond
+            subscription.lanes[queue].empty = False
+        subscription.prefetch = prefetch
+        subscription.beyond = beyond
         return True
 
     # The round trip.
@@ -318,19 +320,20 @@ class PostgreSQLTurn:
 
     def run(self) -> None:
         """Gives back, claims and settles events in one round trip, and adds the claimed ones to ``deliveries``.
-        Postpones the settlements whose rows are locked. Raises Lost if the session was removed, and psycopg.Error."""
+        Postpones the settlements whose rows are locked. Raises SessionLost if the session was removed, and
+        psycopg.Error."""
         claimed = False
         self._postpone()
         if len(self.joined_or_left) > MAX_ANNOUNCED_QUEUES:
             self._notify.add(SUBSCRIBERS)
         else:
             self._notify.update(f"{SUBSCRIBERS} {queue}" for queue in self.joined_or_left)
-        if self._back:  # another session may claim these events at once, and must see their attempts
-            self._back[:0] = [change for change in self._changes if change.statement is claims.NOTE]
+        if self._give_backs:  # another session may claim these events at once, and must see their attempts
+            self._give_backs[:0] = [change for change in self._changes if change.statement is claims.NOTE]
             self._changes = [change for change in self._changes if change.statement is not claims.NOTE]
         try:
             with self._connection.round_trip() as trip:
-                self._send(trip, self._back)  # first, or the claims would pass them over
+                self._send(trip, self._give_backs)  # first, or the claims would pass them over
                 trip.commit()
                 receive = self._claim(trip)
                 standing = self._settle(trip, self._changes, impatient=True)
@@ -357,7 +360,8 @@ class PostgreSQLTurn:
         """Counts the events of a claim from a queue's lines as held, and returns their deliveries. Deletes the claim
         if it has none."""
         subscription = self._subscriptions[queue_of(claim.lane)]
-        self.deliveries, self._empty = [], []
+        self.deliveries = []
+        self._empty_claims = []
         self._received(subscription, subscription.lanes[claim.lane], claim, rows)
         self._delete_empty()
         return self.deliveries
@@ -380,7 +384,7 @@ class PostgreSQLTurn:
     def _claim(self, trip: RoundTrip) -> Callable[[], None]:
         """Claims from each lane in a transaction of its own, and fetches all events in one more. Returns the function
         that reads the results."""
-        asked = []
+        requests = []
         for subscription in _next_in_turn(self._subscriptions.active()):
             for lane, limit in _shares(subscription):
                 claim = ClaimRow(new_claim_id(self._session), lane.name, 0)
@@ -394,24 +398,26 @@ class PostgreSQLTurn:
                     taken = trip.execute(line_statements.CLAIM_PAST_FENCE, values)
                 else:
                     taken = trip.execute(claims.CLAIM, (*values, False))
-                asked.append((subscription, lane, limit, claim, taken))
+                requests.append((subscription, lane, limit, claim, taken))
                 trip.commit()
-        fetched = [self._fetch(trip, claim) for *_, claim, _ in asked]
+        fetched = [self._fetch(trip, claim) for *_, claim, _ in requests]
         trip.commit()
 
         def receive() -> None:
-            for (subscription, lane, limit, claim, taken), events in zip(asked, fetched, strict=True):
+            for (subscription, lane, limit, claim, taken), events in zip(requests, fetched, strict=True):
                 rows = taken.fetchall()
                 if lane.drained:
                     size = rows[0][0] if rows else 0
-                    lane.empty, lane.blocked = bool(rows), False
+                    lane.empty = bool(rows)
+                    lane.blocked = False
                 elif lane.blocked:
                     size = rows[0][0] if rows else 0
                     lane.blocked = bool(rows)
                     lane.empty = lane.blocked and size < limit
                 else:
                     size, given_back = rows[0] if rows else (0, False)
-                    lane.empty, lane.blocked = size < limit and not given_back, bool(rows) and size == 0
+                    lane.empty = size < limit and not given_back
+                    lane.blocked = bool(rows) and size == 0
                     if size == limit and subscription.sessions > 1:
                         self.more.add(lane.name)
                 lane.drained = lane.empty and not lane.blocked
@@ -441,10 +447,10 @@ class PostgreSQLTurn:
             self.deliveries.append(Delivery(subscription.queue, message, returns, seq, epoch=self._epoch))
         subscription.claimed(claim.left, size, urgent=lane.urgent)
         if not claim.left:
-            self._empty.append(claim)
+            self._empty_claims.append(claim)
 
     def _delete_empty(self) -> None:
-        for claim in self._empty:
+        for claim in self._empty_claims:
             self._connection.execute(claims.SETTLE, (self._session, claim.lane, arrays.numbers([]), [claim.id]))
 
     def _settle(
@@ -466,8 +472,8 @@ class PostgreSQLTurn:
         """Repeats the settlements after a lock timeout or a data error, and postpones those of locked events. Returns
         the result of the last ``SETTLE`` statement, if any. Raises any other error."""
         while isinstance(error, errors.LockNotAvailable) or faults.is_data_error(error):
-            found = self._find_locked()
-            for seq in found:
+            locked = self._find_locked()
+            for seq in locked:
                 log.warning(
                     "%s: another transaction has locked the row of a finished job (postroom.events, seq %d). The"
                     " worker keeps the job until that transaction ends",
@@ -480,7 +486,7 @@ class PostgreSQLTurn:
             try:
                 with self._connection.round_trip() as trip:
                     # If no event is locked, the lock has ended, or it is on something that all settlements need.
-                    return self._settle(trip, self._changes, impatient=bool(found))
+                    return self._settle(trip, self._changes, impatient=bool(locked))
             except psycopg.Error as again:
                 error = again
         raise error
@@ -490,20 +496,27 @@ class PostgreSQLTurn:
         if not self._settled:
             return []
         lanes = list({claim.lane for claim in self._settled.values()})
-        found = [seq for (seq,) in self._connection.execute(claims.LOCKED, (lanes, arrays.numbers([*self._settled])))]
-        self._locked.update(found)
-        return found
+        locked = [
+            seq for (seq,) in self._connection.execute(claims.LOCKED, (lanes, arrays.numbers([*self._settled])))
+        ]
+        self._locked.update(locked)
+        return locked
 
     def _postpone(self) -> None:
         """Takes the settlements of locked events out of this turn. Those of later events of the same key wait too:
         otherwise the locked event would run again after them if this consumer stopped."""
-        waiting = [(each.queue, seq) for each in self._subscriptions.active() for seq in each.postponed]
+        waiting = [
+            (subscription.queue, seq)
+            for subscription in self._subscriptions.active()
+            for seq in subscription.postponed
+        ]
         if not (self._locked or waiting):
             return
         keys = {(queue, self._in_hand[seq].keys.get(seq)) for queue, seq in waiting}
         moves = {change.moves: change for change in self._changes}
         for seq, claim in list(self._settled.items()):
-            queue, key = queue_of(claim.lane), claim.keys.get(seq)
+            queue = queue_of(claim.lane)
+            key = claim.keys.get(seq)
             if seq not in self._locked and (key is None or (queue, key) not in keys):
                 continue
             keys.add((queue, key))
@@ -547,7 +560,8 @@ class PostgreSQLTurn:
     def _add_move(self, seq: int, change: PendingStatement) -> None:
         claim = self._settled[seq] = self._in_hand[seq]
         self._let_go(queue_of(claim.lane), seq)
-        change.moves, change.postponed = seq, False
+        change.moves = seq
+        change.postponed = False
         self._changes.append(change)
 
     def _send(self, trip: RoundTrip, changes: list[PendingStatement]) -> None:
@@ -583,6 +597,7 @@ class PostgreSQLTurn:
 
 
 def new_claim_id(session: int) -> int:
+    """Returns an id with the session in its upper 32 bits, and a counter in the lower ones."""
     return session << 32 | next(_claim_numbers) & 0xFFFFFFFF
 
 
@@ -605,12 +620,12 @@ def _next_in_turn(subscriptions: Iterable[PostgreSQLSubscription]) -> list[Postg
 
 def _first(count: int, subscriptions: Iterable[PostgreSQLSubscription]) -> list[PostgreSQLSubscription]:
     """Returns the first ``count`` different subscriptions."""
-    found: dict[PostgreSQLSubscription, None] = {}
+    distinct: dict[PostgreSQLSubscription, None] = {}
     for subscription in subscriptions:
-        found[subscription] = None
-        if len(found) == count:
+        distinct[subscription] = None
+        if len(distinct) == count:
             break
-    return list(found)
+    return list(distinct)
 
 
 def _shares(subscription: PostgreSQLSubscription) -> Iterable[tuple[Lane, int]]:
@@ -632,5 +647,5 @@ def _shares(subscription: PostgreSQLSubscription) -> Iterable[tuple[Lane, int]]:
 
 
 def _divided(lanes: Sequence[Lane], free: int, limit: int) -> list[tuple[Lane, int]]:
-    each = min(limit, max(1, free // len(lanes)))
-    return [(lane, each) for lane in lanes[:free]]
+    share = min(limit, max(1, free // len(lanes)))
+    return [(lane, share) for lane in lanes[:free]]
