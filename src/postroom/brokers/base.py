@@ -61,8 +61,8 @@ class Broker(Publishing, Storage, ConsumerQuestions, Inspection, Administration,
     def shows_in_hand(self, queue: str, event_id: str) -> bool:
         """Returns whether the broker knows that a consumer holds the event. It tells a consumer that does not answer
         a question from an event that no consumer has. Raises BrokerError."""
-        found = self.find(queue, event_id) if self.knows_consumers else None
-        return found is not None and found.state is EventState.IN_HAND
+        event = self.find(queue, event_id) if self.knows_consumers else None
+        return event is not None and event.state is EventState.IN_HAND
 
     @abstractmethod
     def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:

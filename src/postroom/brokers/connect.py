@@ -85,7 +85,7 @@ def _kind_of(url: str, *, has_database: bool) -> str:
     scheme, colon, rest = url.partition(":")
     # Anything else is not quoted, because it may be a password.
     if not (colon and re.fullmatch(r"[\w+.-]+", scheme) and (rest.startswith("//") or scheme.startswith(_PREFIXES))):
-        raise SettingsError(_no_url(url, has_database=has_database))
+        raise SettingsError(_explain_invalid_url(url, has_database=has_database))
     if scheme != "memory":
         refuse_windows()
     if scheme in _KINDS:
@@ -109,7 +109,7 @@ def _needing_psycopg() -> Iterator[None]:
         ) from error
 
 
-def _no_url(given: str, has_database: bool) -> str:
+def _explain_invalid_url(given: str, has_database: bool) -> str:
     from difflib import get_close_matches  # for mistakes only
 
     urls = "sqlite:///postroom.db, postgresql://user@host/database or amqp://user@host/vhost"

@@ -25,7 +25,7 @@ def reported_unfinished(broker: Broker, queue: str) -> UnfinishedEvents:
 
 
 def all_reported_unfinished(broker: Broker, figures: Mapping[str, Figures]) -> dict[str, UnfinishedEvents]:
-    """Returns the same for all queues that have these ``figures``, with one question to their consumers."""
+    """Like ``reported_unfinished``, for every queue in ``figures``. Asks all their consumers at once."""
     consumers = {queue: counts.consumers for queue, counts in figures.items() if not _is_halted(counts)}
     reports = _ask(broker, consumers) if consumers else {}
     return {queue: _unfinished(queue, counts, reports.get(queue, [])) for queue, counts in figures.items()}
@@ -41,7 +41,7 @@ def _unfinished(queue: str, figures: Figures, reports: list[ConsumerReport]) -> 
     ids = {running.event for report in reports for running in report.running}
     ids.update(event_id for report in reports for event_id in report.unfinished or ())
     is_known = not figures.ready and _have_all_answered(reports, queue, figures.consumers)
-    if is_known and all(map(_names_all, reports)):
+    if is_known and all(map(_lists_all_events, reports)):
         return UnfinishedEvents(frozenset(ids))
     return UnfinishedEvents(frozenset(ids), RunState.UNKNOWN)
 
@@ -74,6 +74,6 @@ def _have_all_answered(reports: list[ConsumerReport], queue: str, consumers: int
     return not consumers or have_all_answered(reports, {queue: consumers})
 
 
-def _names_all(report: ConsumerReport) -> bool:
-    """A consumer of release 0.5 names only running events."""
+def _lists_all_events(report: ConsumerReport) -> bool:
+    """Returns whether the report lists every event in hand. A consumer of release 0.5 lists only running ones."""
     return report.unfinished is not None or report.in_hand <= len(report.running)

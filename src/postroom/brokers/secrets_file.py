@@ -26,6 +26,7 @@ _NAMES_PASSWORD: Final = re.compile(
 _QUOTED: Final = re.compile(
     r"""(?:"((?:\\.|[^"\\])*)"|['\u2018](.*?)['\u2019]|["\u201c](.*?)["\u201d])\s*(?:[#;].*)?"""
 )
+"""Matches a quoted value and its comment. The groups are for double, single and typographic double quotes."""
 
 _tried_last: dict[tuple[str, str], str] = {}
 
@@ -65,10 +66,10 @@ def _readings(secrets: str, text: str, name: str) -> list[str]:
     """Returns the candidates for the password ``name`` in ``text``, with the most probable first and the literal one
     last. Raises SettingsError, which names the file ``secrets``, if the password is missing or ambiguous."""
     if (fields := _json_object(text)) is not None:
-        found = [fields[each] for each in (name, *_OTHER_NAMES[name]) if isinstance(fields.get(each), str)]
-        if not found:
+        candidates = [fields[alias] for alias in (name, *_OTHER_NAMES[name]) if isinstance(fields.get(alias), str)]
+        if not candidates:
             raise SettingsError(f'the secrets file {secrets} is JSON, but has no text under "{name}" or "password"')
-        return [found[0], text.strip()]
+        return [candidates[0], text.strip()]
     numbered = enumerate(map(strip_invisible, re.split(r"\r\n|\r|\n", text)), 1)
     lines = {number: line for number, line in numbered if line and not line.startswith(("#", ";"))}
     values = _values(lines, name)
@@ -82,6 +83,7 @@ def _readings(secrets: str, text: str, name: str) -> list[str]:
         is_settings = any(map(_NAMES_PASSWORD.match, lines.values())) or (
             len(lines) > 1 and any(map(_HEADER.fullmatch, lines.values()))
         )
+        # The whole file may be the password. So may a single line that looks like an assignment of it.
         literal = [] if is_settings and (len(lines) > 1 or not values) else [text.strip()]
         if not is_settings and len(lines) == 1:
             values = lines
@@ -92,6 +94,7 @@ def _readings(secrets: str, text: str, name: str) -> list[str]:
     if readings or literal:
         return [*readings, *literal]
     suspects = [number for number, line in lines.items() if not _HEADER.fullmatch(line)]
+    # Point at the likeliest mistake: an empty assignment, or else a line with the start of the name, as in a typo.
     suspects.sort(key=lambda number: (number not in values, name[:5] not in lines[number].lower()))
     where = f" (see line {suspects[0]})" if suspects else ""
     raise SettingsError(
@@ -110,13 +113,15 @@ def _json_object(text: str) -> dict[str, Any] | None:
 def _values(lines: dict[int, str], name: str) -> dict[int, str]:
     """Returns what is assigned to ``name``, or else to one of its other names, by the number of the line."""
     section = "secrets"
-    found: dict[str, dict[int, str]] = {}
+    assignments: dict[str, dict[int, str]] = {}
     for number, line in lines.items():
         if header := _HEADER.fullmatch(line):
             section = header[1].lower()
         elif section in ("secrets", "default") and (assignment := _ASSIGNMENT.fullmatch(line)):
-            found.setdefault(assignment[1].lower().replace("-", "_"), {})[number] = strip_invisible(assignment[2])
-    return next((found[each] for each in (name, *_OTHER_NAMES[name]) if each in found), {})
+            assignments.setdefault(assignment[1].lower().replace("-", "_"), {})[number] = strip_invisible(
+                assignment[2]
+            )
+    return next((assignments[alias] for alias in (name, *_OTHER_NAMES[name]) if alias in assignments), {})
 
 
 def _interpreted(value: str) -> list[str]:
@@ -126,4 +131,5 @@ def _interpreted(value: str) -> list[str]:
         inner = quoted[1] or quoted[2] or quoted[3] or ""
         return [re.sub(r'\\(["\\$])', r"\1", inner) if quoted[1] else inner, inner, value]
     comments = [comment.start() for comment in re.finditer(r"\s+[#;]", value)]
+    # The first # or ; may be part of the password, so the comment may also begin at the second.
     return [*(value[:start] for start in comments[:2]), value]

@@ -51,7 +51,7 @@ class Segment(Struct, array_like=True, gc=False):
 
     @property
     def size(self) -> int:
-        """About the bytes that its rows and their index entries take."""
+        """The estimated bytes on disk: its data, plus an overhead of 500 for the segment and 100 for each bucket."""
         return 500 + len(self.body) + sum(100 + len(hashes) for hashes in self.keys if hashes)
 
 
@@ -66,7 +66,7 @@ class GapRow(Struct, array_like=True, gc=False):
 
 
 def bucket_of(key: bytes) -> int:
-    """Returns the bucket of a hash."""
+    """Returns the bucket of a hash, by scaling its first byte to the number of buckets."""
     return key[0] * BUCKETS >> 8
 
 

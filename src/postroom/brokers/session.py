@@ -173,11 +173,13 @@ class Session(ABC):
     async def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
         """Records that these events of one queue are about to start, so that ``started`` finds them after a
         redelivery. Returns False if the connection was lost."""
-        return all([await self.note(each, each.message.headers | {h.STARTED: True}) for each in deliveries])
+        return all(
+            [await self.note(delivery, delivery.message.headers | {h.STARTED: True}) for delivery in deliveries]
+        )
 
     async def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
         """Returns those of one queue's deliveries for which any session has called ``note_starts``."""
-        return [each for each in deliveries if h.STARTED in each.message.headers]
+        return [delivery for delivery in deliveries if h.STARTED in delivery.message.headers]
 
     @abstractmethod
     def give_back(self, deliveries: Sequence[Delivery]) -> None:

@@ -16,12 +16,12 @@ def risk(check: str, what: str, remedy: str) -> tuple[str, Finding]:
 def low_disk(disk: Disk, user: str) -> Problem:
     """Returns the problem of a disk that is nearly full. ``user`` names what uses the disk, such as "PostgreSQL"."""
     level = Level.CRITICAL if disk.critical else Level.WARNING
-    what = f"{disk.describe()}, which {user} uses"
+    description = f"{disk.describe()}, which {user} uses"
     remedy = f"du -xh --max-depth=2 {shlex.quote(disk.path)}"
-    return Problem(level, CheckState.DISK_FULL, f"disk {disk.host}:{disk.path}", what, remedy)
+    return Problem(level, CheckState.DISK_FULL, f"disk {disk.host}:{disk.path}", description, remedy)
 
 
 def no_writes(why: str, remedy: str = "postroom doctor") -> Problem:
     """Returns the problem of a broker that answers, but stores nothing."""
-    what = f"it refuses writes, so jobs cannot be enqueued: {why}"
-    return Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", what, remedy)
+    description = f"it refuses writes, so jobs cannot be enqueued: {why}"
+    return Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", description, remedy)

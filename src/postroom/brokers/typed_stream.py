@@ -75,7 +75,11 @@ class TypedStream(Generic[T]):
             for record in self.records(page):
                 take(record)
 
-        start = (0 if age == math.inf else None) if after is None else after + 1
+        start: int | None = None
+        if after is not None:
+            start = after + 1
+        elif age == math.inf:
+            start = 0
         self.broker.read_range(self.name, start, age, newest.offset, take_page)
         return offset
 
