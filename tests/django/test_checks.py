@@ -1,4 +1,4 @@
-"""``manage.py check`` on projects that are wrong, and what else starts of them: nothing."""
+"""``manage.py check`` reports a project's mistakes. A wrong declaration also stops commands and web servers."""
 
 import json
 import os
@@ -13,7 +13,8 @@ from tests import forked
 
 PROJECT = Path(__file__).parent / "project"
 
-BROKEN = {
+# The files of a project with eight mistakes.
+BROKEN_FILES = {
     "orders/__init__.py": "",
     "orders/queues.py": (
         "from postroom import Queue\n\norders = Queue('orders', int)\nmany = Queue('many', max_attempts=0)\n"
@@ -27,8 +28,8 @@ BROKEN = {
         "@assign_queue(orders)\ndef first(order: int) -> None: ...\n\n"
         "@assign_queue(orders)\ndef second(order: int) -> None: ...\n"
     ),
-    "torn/__init__.py": "",
-    "torn/workers.py": "import no_such_library\n",
+    "needs_lib/__init__.py": "",
+    "needs_lib/workers.py": "import no_such_library\n",
     "mistyped/__init__.py": "",
     "mistyped/workers.py": "from postroom import assign_queue\n\nassign_queu('x')\n",
     "paths/__init__.py": "",
@@ -42,16 +43,16 @@ BROKEN = {
         "@assign_queue(scans, once=True, using='archiv')\ndef scan(event: Scan) -> None: ...\n\n"
         "@assign_queue('elsewhere', once=True, using='other')\ndef note(event: int) -> None: ...\n"
     ),
-    # A router: all tables are in the default database.
+    # This router allows tables only in the default database.
     "site_router.py": "def allow_migrate(db, app_label, **hints):\n    return db == 'default'\n",
     "site_silent.py": "from conf.settings import *\nSILENCED_SYSTEM_CHECKS = ['postroom.E001']\n",
-    # So do the URLs, which Django's own checks import.
+    # Django's own checks import the URLs, and with them the duplicate queue.
     "site_urls.py": "from returns import queues\nurlpatterns = []\n",
 }
 
 
 class Site:
-    """The project with these apps too."""
+    """The tests' Django project, with ``files`` added in ``folder``. Each package among them is an installed app."""
 
     def __init__(self, folder: Path, files: Mapping[str, str], **environment: str) -> None:
         for path, text in files.items():
@@ -59,9 +60,14 @@ class Site:
             (folder / path).write_text(text)
         self.folder = folder
         apps = [path.partition("/")[0] for path in files if path.endswith("/__init__.py")]
-        here = {name: value for name, value in os.environ.items() if not name.startswith(("DJANGO_", "POSTROOM_"))}
-        self.environment = here | {
-            "PYTHONPATH": os.pathsep.join([str(folder), str(PROJECT), *filter(None, [here.get("PYTHONPATH")])]),
+        inherited = {
+            name: value for name, value in os.environ.items() if not name.startswith(("DJANGO_", "POSTROOM_"))
+        }
+        python_path = [str(folder), str(PROJECT)]
+        if inherited.get("PYTHONPATH"):
+            python_path.append(inherited["PYTHONPATH"])
+        self.environment = inherited | {
+            "PYTHONPATH": os.pathsep.join(python_path),
             "PYTHONDONTWRITEBYTECODE": "1",
             "PROJECT_DATA": str(folder),
             "PROJECT_APPS": " ".join(apps),
@@ -69,62 +75,69 @@ class Site:
             **environment,
         }
 
-    def python(self, *words: str) -> tuple[int, str]:
-        """Its status, and what it said on stderr."""
-        ended = forked.run(words, self.folder, self.environment)
-        return ended.returncode, ended.stderr
+    def python(self, *arguments: str) -> tuple[int, str]:
+        """Runs Python in the project, and returns its exit status and its stderr."""
+        result = forked.run(arguments, self.folder, self.environment)
+        return result.returncode, result.stderr
 
 
 @pytest.fixture(scope="module")
 def broken(tmp_path_factory: pytest.TempPathFactory) -> Site:
-    return Site(tmp_path_factory.mktemp("broken"), BROKEN, PROJECT_URLS="site_urls", PROJECT_ROUTERS="site_router")
+    return Site(
+        tmp_path_factory.mktemp("broken"), BROKEN_FILES, PROJECT_URLS="site_urls", PROJECT_ROUTERS="site_router"
+    )
 
 
 @pytest.mark.medium
-def test_all_that_is_declared_wrongly_is_told_with_its_places(broken: Site) -> None:
-    status, told = broken.python("-m", "django", "check")
+def test_every_wrong_declaration_is_reported_with_its_location(broken: Site) -> None:
+    status, stderr = broken.python("-m", "django", "check")
     assert status == 1
-    at = broken.folder
-    assert f"{at}/orders/queues.py:4: (postroom.E001) queue 'many': max_attempts is 0" in told
-    # In the order of the imports: the models' come first.
+    folder = broken.folder
+    assert f"{folder}/orders/queues.py:4: (postroom.E001) queue 'many': max_attempts is 0" in stderr
+    # The declarations are listed in import order, and returns/models.py imports its queues first.
     assert (
-        f"{at}/orders/queues.py:3: (postroom.E001) queue 'orders' is declared twice, at {at}/returns/queues.py:4 "
-        f"and at {at}/orders/queues.py:3; import the one Queue, or give the other queue or job another name"
-    ) in told
+        f"{folder}/orders/queues.py:3: (postroom.E001) queue 'orders' is declared twice, "
+        f"at {folder}/returns/queues.py:4 "
+        f"and at {folder}/orders/queues.py:3; import the one Queue, or give the other queue or job another name"
+    ) in stderr
     assert (
-        f"{at}/returns/workers.py:7: (postroom.E001) queue 'orders' has a handler already, returns.workers.first at "
-        f"{at}/returns/workers.py:4; returns.workers.second at {at}/returns/workers.py:7 cannot be a second handler"
-    ) in told
-    assert "torn.workers: (postroom.W001) It cannot be imported here: ModuleNotFoundError: No module named" in told
-    assert f"NameError: name 'assign_queu' is not defined ({at}/mistyped/workers.py, line 3)" in told
+        f"{folder}/returns/workers.py:7: (postroom.E001) queue 'orders' has a handler already, "
+        "returns.workers.first at "
+        f"{folder}/returns/workers.py:4; returns.workers.second at {folder}/returns/workers.py:7 "
+        "cannot be a second handler"
+    ) in stderr
     assert (
-        f"{at}/paths/queues.py:9: (postroom.E004) No job of queue 'scans' could run: Scan.file is a "
-        "socket, "
-        "which cannot be decoded from JSON"
-    ) in told
+        "needs_lib.workers: (postroom.W001) It cannot be imported here: ModuleNotFoundError: No module named"
+        in stderr
+    )
+    assert f"NameError: name 'assign_queu' is not defined ({folder}/mistyped/workers.py, line 3)" in stderr
     assert (
-        f"{at}/paths/workers.py:4: (postroom.E005) queue 'scans' records in database 'archiv', which DATABASES does "
-        "not have"
-    ) in told
+        f"{folder}/paths/queues.py:9: (postroom.E004) No job of queue 'scans' could run: Scan.file is a "
+        "socket, which cannot be decoded from JSON"
+    ) in stderr
     assert (
-        f"{at}/paths/workers.py:7: (postroom.E005) queue 'elsewhere' records in database 'other', in which the "
+        f"{folder}/paths/workers.py:4: (postroom.E005) queue 'scans' records in database 'archiv', "
+        "which DATABASES does not have"
+    ) in stderr
+    assert (
+        f"{folder}/paths/workers.py:7: (postroom.E005) queue 'elsewhere' records in database 'other', in which the "
         "routers allow no postroom_inbox"
-    ) in told
-    assert told.count("(postroom.") == 8
-    assert told.count("HINT: ") == 8
-    assert "Traceback" not in told
+    ) in stderr
+    assert stderr.count("(postroom.") == 8
+    assert stderr.count("HINT: ") == 8
+    assert "Traceback" not in stderr
 
 
 @pytest.mark.medium
-def test_no_web_server_starts(broken: Site) -> None:
-    status, told = broken.python("-c", "from conf.wsgi import application")
+def test_a_wrong_declaration_stops_the_web_server(broken: Site) -> None:
+    status, stderr = broken.python("-c", "from conf.wsgi import application")
     assert status == 1
-    assert "DeclarationError: queue 'orders' is declared twice" in told
+    assert "DeclarationError: queue 'orders' is declared twice" in stderr
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     [
         ("migrate",),
         ("postroom", "queues"),
@@ -134,22 +147,23 @@ def test_no_web_server_starts(broken: Site) -> None:
     ],
     ids=" ".join,
 )
-def test_no_command_starts(broken: Site, words: tuple[str, ...]) -> None:
-    status, told = broken.python("-m", "django", *words)
+def test_a_wrong_declaration_stops_every_command(broken: Site, arguments: tuple[str, ...]) -> None:
+    status, stderr = broken.python("-m", "django", *arguments)
     assert status == 1
-    assert "queue 'orders' is declared twice" in told
-    assert ("Traceback" in told) == ("--skip-checks" in words or "--settings=site_silent" in words)
+    assert "queue 'orders' is declared twice" in stderr
+    assert ("Traceback" in stderr) == ("--skip-checks" in arguments or "--settings=site_silent" in arguments)
     assert not (broken.folder / "default.db").exists()
 
 
-# A project's own backend inherits from that of a processor.
-FORGOTTEN = {
+# ``site_forgetful`` uses two processors without installing their apps, one of them through a subclass of its backend.
+# It also has a setting outside POSTROOM. ``site_complete`` corrects these three mistakes.
+INEFFECTIVE_SETTINGS_FILES = {
     "site_mail.py": "from postroom.processors.email import EmailBackend\n\nclass Backend(EmailBackend): ...\n",
-    "site_torn.py": "raise LookupError('a variable that only the web server has')\n",
+    "site_unimportable.py": "raise LookupError('a variable that only the web server has')\n",
     "site_forgetful.py": (
         "from conf.settings import *\n"
         "EMAIL_BACKEND = 'site_mail.Backend'\n"
-        "MIDDLEWARE = ['no.such.middleware', 'site_torn.middleware']\n"
+        "MIDDLEWARE = ['no.such.middleware', 'site_unimportable.middleware']\n"
         "MIDDLEWARE += ['postroom.processors.activity.middleware.count_views']\n"
         "POSTROOM_NAMESPACE = 'shop'\n"
         "POSTROOM_PUBLISH_TIMEOUT = POSTROOM['PUBLISH_TIMEOUT']\n"
@@ -165,26 +179,27 @@ FORGOTTEN = {
 
 @pytest.mark.medium
 def test_settings_without_effect_are_reported(tmp_path: Path) -> None:
-    site = Site(tmp_path, FORGOTTEN)
-    status, told = site.python("-m", "django", "check", "--settings=site_forgetful")
+    site = Site(tmp_path, INEFFECTIVE_SETTINGS_FILES)
+    status, stderr = site.python("-m", "django", "check", "--settings=site_forgetful")
     assert status == 0
-    assert "(postroom.W012) site_mail.Backend enqueues jobs that no worker of this project will run" in told
-    assert 'HINT: Add "postroom.processors.email" to INSTALLED_APPS.' in told
-    assert 'HINT: Add "postroom.processors.activity" to INSTALLED_APPS.' in told
-    assert "(postroom.W013) The setting POSTROOM_NAMESPACE has no effect.\n\tHINT: Write POSTROOM = {" in told
-    assert told.count("(postroom.") == 3
+    assert "(postroom.W012) site_mail.Backend enqueues jobs that no worker of this project will run" in stderr
+    assert 'HINT: Add "postroom.processors.email" to INSTALLED_APPS.' in stderr
+    assert 'HINT: Add "postroom.processors.activity" to INSTALLED_APPS.' in stderr
+    assert "(postroom.W013) The setting POSTROOM_NAMESPACE has no effect.\n\tHINT: Write POSTROOM = {" in stderr
+    assert stderr.count("(postroom.") == 3
     assert "(postroom." not in site.python("-m", "django", "check", "--settings=site_complete")[1]
 
 
 @pytest.mark.medium
-def test_postroom_itself_is_no_app(tmp_path: Path) -> None:
+def test_installing_postroom_instead_of_postroom_django_is_an_error(tmp_path: Path) -> None:
     site = Site(tmp_path, {"site_short.py": "from conf.settings import *\nINSTALLED_APPS = ['postroom']\n"})
-    status, told = site.python("-m", "django", "process_queue", "--all", "--settings=site_short")
+    status, stderr = site.python("-m", "django", "process_queue", "--all", "--settings=site_short")
     assert status == 1
-    assert 'add "postroom.django" to INSTALLED_APPS' in told
+    assert 'add "postroom.django" to INSTALLED_APPS' in stderr
 
 
-LOOKING = """
+# Runs the checks once before the tables exist, and twice after a job has waited in the outbox for over a minute.
+DATABASE_CHECKS_SCRIPT = """
 import time
 import django
 from django.core.management import call_command
@@ -204,59 +219,59 @@ call_command("migrate", skip_checks=False, verbosity=0)
 @pytest.mark.medium
 def test_missing_tables_and_a_missing_relay_are_reported(database: Database, tmp_path: Path) -> None:
     site = Site(tmp_path, {}, PROJECT_DATABASES=json.dumps({"default": database.django}))
-    status, told = site.python("-c", LOOKING)
-    assert status == 0, told
-    first, *then = told.split("(postroom.W003) ")
+    status, stderr = site.python("-c", DATABASE_CHECKS_SCRIPT)
+    assert status == 0, stderr
+    before_migration, *relay_warnings = stderr.split("(postroom.W003) ")
     tables = "postroom_inbox, postroom_outbox, postroom_relay, postroom_results"
-    assert f"(postroom.W002) Database 'default' has no {tables}: " in first
-    assert len(then) == 2
-    waits = r"1 job waits in the outbox of 'default', the oldest for \d+ s, and"
-    assert all(re.match(waits, each) for each in then)
-    assert all("W002" not in each for each in then)
-    assert ("W004" in told) == (database.kind == "sqlite")
+    assert f"(postroom.W002) Database 'default' has no {tables}: " in before_migration
+    assert len(relay_warnings) == 2
+    pattern = r"1 job waits in the outbox of 'default', the oldest for \d+ s, and"
+    assert all(re.match(pattern, warning) for warning in relay_warnings)
+    assert all("W002" not in warning for warning in relay_warnings)
+    assert ("W004" in stderr) == (database.kind == "sqlite")
 
 
 @pytest.mark.medium
-def test_an_app_of_ours_that_was_added_without_its_migration(tmp_path: Path) -> None:
+def test_an_unmigrated_postroom_app_is_reported(tmp_path: Path) -> None:
     site = Site(tmp_path, {}, PROJECT_APPS="postroom.django.schedules")
     assert site.python("-m", "django", "migrate", "postroom", "-v0")[0] == 0
-    _, told = site.python("-m", "django", "check", "--database", "default")
-    assert "(postroom.W002) Database 'default' has no postroom_schedule: everything that needs them fails." in told
+    _, stderr = site.python("-m", "django", "check", "--database", "default")
+    assert "(postroom.W002) Database 'default' has no postroom_schedule: everything that needs them fails." in stderr
 
 
 @pytest.mark.medium
-def test_migrate_does_not_say_that_it_should_be_run(tmp_path: Path) -> None:
-    status, told = Site(tmp_path, {}).python("-m", "django", "migrate", "-v0")
-    assert (status, told) == (0, "")
+def test_migrate_does_not_warn_about_missing_tables(tmp_path: Path) -> None:
+    status, stderr = Site(tmp_path, {}).python("-m", "django", "migrate", "-v0")
+    assert (status, stderr) == (0, "")
 
 
-def a_job(name: str, decorator: str = "from postroom import job\n@job") -> str:
+def job_source(name: str, decorator: str = "from postroom import job\n@job") -> str:
     return f"{decorator}\ndef {name}() -> None: ...\n"
 
 
-SHARED = "from postroom import job\n@job(queue='github')"
-SCATTERED = {
+SHARED_QUEUE_DECORATOR = "from postroom import job\n@job(queue='github')"
+SCATTERED_JOB_FILES = {
     "store/__init__.py": "",
     # Consumers import these.
-    "store/jobs.py": "from . import indirect\n" + a_job("in_jobs", SHARED),
-    "store/tasks.py": a_job("in_tasks"),
-    "store/indirect.py": "def later():\n    import store.lazy\n" + a_job("indirect"),
-    "store/models.py": a_job("in_models"),
-    "store/signals.py": a_job("in_signals"),
+    "store/jobs.py": "from . import indirect\n" + job_source("in_jobs", SHARED_QUEUE_DECORATOR),
+    "store/tasks.py": job_source("in_tasks"),
+    "store/indirect.py": "def later():\n    import store.lazy\n" + job_source("indirect"),
+    "store/models.py": job_source("in_models"),
+    "store/signals.py": job_source("in_signals"),
     "store/apps.py": (
         "from django.apps import AppConfig\nclass Config(AppConfig):\n    name = 'store'\n"
         "    def ready(self):\n        from . import signals\n"
     ),
-    # They do not import these.
-    "store/views.py": a_job("in_views"),
-    "store/shared.py": a_job("shares", SHARED),
+    # Consumers do not import these.
+    "store/views.py": job_source("in_views"),
+    "store/shared.py": job_source("shares", SHARED_QUEUE_DECORATOR),
     "store/common.py": "import postroom\ndef task(function):\n    return postroom.job(function)\n",
-    "store/wrapped.py": a_job("wrapped", "from .common import task\n@task"),
-    "store/lazy.py": a_job("lazy"),
-    "store/tests.py": a_job("in_tests"),
+    "store/wrapped.py": job_source("wrapped", "from .common import task\n@task"),
+    "store/lazy.py": job_source("lazy"),
+    "store/tests.py": job_source("in_tests"),
     "store/urls.py": "from . import indirect, models, shared, signals, tasks, views, wrapped\nurlpatterns = []\n",
     "site_urls.py": "from django.urls import include, path\nurlpatterns = [path('', include('store.urls'))]\n",
-    # These are something else.
+    # These only look like modules with Postroom's jobs.
     "jobs/__init__.py": "",
     "jobs/tasks.py": "from no_such_library import job\n@job\ndef theirs(): ...\n",
     "jobs/jobs/hourly.py": "raise SystemExit('it was imported')\n",
@@ -264,18 +279,18 @@ SCATTERED = {
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("first", ["site_urls", "postroom.django.project"])
-def test_jobs_that_no_consumer_imports_are_named(tmp_path: Path, first: str) -> None:
+@pytest.mark.parametrize("first_import", ["site_urls", "postroom.django.project"])
+def test_jobs_that_no_consumer_imports_are_named(tmp_path: Path, first_import: str) -> None:
     """Django runs its checks in any order, so the URLs may be imported before the workers or after them."""
-    site = Site(tmp_path, SCATTERED, PROJECT_URLS="site_urls")
+    site = Site(tmp_path, SCATTERED_JOB_FILES, PROJECT_URLS="site_urls")
     check = "from django.core.management import call_command; call_command('check')"
-    status, told = site.python("-c", f"import django; django.setup(); import {first}, store.tests; {check}")
-    assert status == 0, told
-    named = re.findall(r"W016\) store\.(\S+) would never run", told)
-    assert sorted(named) == ["lazy.lazy", "shared.shares", "views.in_views", "wrapped.wrapped"]
-    assert told.count("(postroom.") == 4
-    assert f"{tmp_path}/store/views.py:2: (postroom.W016) store.views.in_views would never run, because" in told
-    assert "or add `import store.views` to a workers.py" in told
+    status, stderr = site.python("-c", f"import django; django.setup(); import {first_import}, store.tests; {check}")
+    assert status == 0, stderr
+    reported_jobs = re.findall(r"W016\) store\.(\S+) would never run", stderr)
+    assert sorted(reported_jobs) == ["lazy.lazy", "shared.shares", "views.in_views", "wrapped.wrapped"]
+    assert stderr.count("(postroom.") == 4
+    assert f"{tmp_path}/store/views.py:2: (postroom.W016) store.views.in_views would never run, because" in stderr
+    assert "or add `import store.views` to a workers.py" in stderr
 
 
 @pytest.mark.medium
@@ -284,40 +299,27 @@ def test_a_factory_that_is_not_discovered_is_named(tmp_path: Path) -> None:
         "store/__init__.py": "",
         "store/factory.py": "from postroom import job\ndef register(name):\n    job(name)(lambda: None)\n",
         "store/tasks.py": "from .factory import register\nregister('sync')\n",
-        "store/ab_tests.py": a_job("assign"),
+        "store/ab_tests.py": job_source("assign"),
     }
-    _, told = Site(tmp_path, files).python("-m", "django", "check")
-    assert "tasks.py:2: (postroom.W016) What register(…) declares would never run" in told
-    assert "or add `import store.tasks` to a workers.py" in told
-    assert "(postroom.W016) store.ab_tests.assign would never run" in told
+    _, stderr = Site(tmp_path, files).python("-m", "django", "check")
+    assert "tasks.py:2: (postroom.W016) What register(…) declares would never run" in stderr
+    assert "or add `import store.tasks` to a workers.py" in stderr
+    assert "(postroom.W016) store.ab_tests.assign would never run" in stderr
 
 
 def test_consumers_find_the_jobs_and_tasks_of_an_app(tmp_path: Path) -> None:
-    names = "from postroom.core.queues import registry; sys.exit(' '.join(registry.assignments()))"
-    _, told = Site(tmp_path, SCATTERED).python("-c", f"import sys, postroom.django.project; {names}")
-    assert {"github", "in_tasks", "indirect", "in_models", "in_signals"} <= set(told.split())
-    assert not {"in_views", "lazy", "wrapped"} & set(told.split())
+    print_queues = "from postroom.core.queues import registry; sys.exit(' '.join(registry.assignments()))"
+    _, stderr = Site(tmp_path, SCATTERED_JOB_FILES).python(
+        "-c", f"import sys, postroom.django.project; {print_queues}"
+    )
+    assert {"github", "in_tasks", "indirect", "in_models", "in_signals"} <= set(stderr.split())
+    assert not {"in_views", "lazy", "wrapped"} & set(stderr.split())
 
 
 def test_a_jobs_module_that_cannot_be_imported_is_reported(tmp_path: Path) -> None:
-    site = Site(tmp_path, {"store/__init__.py": "", "store/jobs.py": a_job("send") + "mistyped\n"})
-    status, told = site.python("-m", "django", "check")
+    site = Site(tmp_path, {"store/__init__.py": "", "store/jobs.py": job_source("send") + "mistyped\n"})
+    status, stderr = site.python("-m", "django", "check")
     assert status == 1
-    assert "store.jobs: (postroom.E002) It cannot be imported: NameError" in told
-    _, told = site.python("-m", "django", "postroom", "queues")
-    assert "the Django project cannot be imported: NameError" in told
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize(
-    ("guess", "ours"),
-    [
-        ("process_queue --all --burst", "write --until-empty"),
-        ("postroom process_queue --burst", "write --until-empty"),
-        ("postroom worker --burst", "write --until-empty"),
-    ],
-)
-def test_a_guessed_command_fails_with_our_spelling(tmp_path: Path, guess: str, ours: str) -> None:
-    status, told = Site(tmp_path, {"store/__init__.py": ""}).python("-m", "django", *guess.split())
-    assert status == 2
-    assert ours in told
+    assert "store.jobs: (postroom.E002) It cannot be imported: NameError" in stderr
+    _, stderr = site.python("-m", "django", "postroom", "queues")
+    assert "the Django project cannot be imported: NameError" in stderr

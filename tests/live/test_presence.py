@@ -1,4 +1,4 @@
-"""What a live server tells the application about its users."""
+"""A live server reports to the application which users are connected and which have left."""
 
 import asyncio
 from typing import Any
@@ -10,23 +10,39 @@ from postroom.core.runtime import runtime
 from postroom.live import presence
 from testbed.waiting import PATIENCE
 
+USER = "7"
+ANONYMOUS = ""  # a client whose token names no user; it is never reported
+REPEATS = 3
+INTERVAL = 0.01  # seconds
 
-def test_who_stays_connected_is_reported_again(postroom: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+
+def test_a_user_is_reported_repeatedly_until_they_leave(postroom: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("LOOK_EVERY", "REPEAT_EVERY", "AWAY_AFTER"):
-        monkeypatch.setattr(presence, name, 0.01)
-    users = ["7", ""]
+        monkeypatch.setattr(presence, name, INTERVAL)
 
-    async def listen() -> None:
-        reporting = asyncio.create_task(presence.report(lambda: users))
-        async with asyncio.timeout(PATIENCE):
-            while len(postroom.published(queue)) < 3:
-                await asyncio.sleep(0.01)
-            users.clear()
-            while not postroom.published(queue)[-1]["left"]:
-                await asyncio.sleep(0.01)
-        reporting.cancel()
+    async def stay_then_leave(queue: Queue[dict[str, Any]]) -> None:
+        connected_users = [USER, ANONYMOUS]
+        reporter = asyncio.create_task(presence.report(lambda: connected_users))
+        try:
+            async with asyncio.timeout(PATIENCE):
+                while len(postroom.published(queue)) < REPEATS:
+                    await asyncio.sleep(INTERVAL)
+                connected_users.clear()
+                while not postroom.published(queue)[-1]["left"]:
+                    await asyncio.sleep(INTERVAL)
+        finally:
+            reporter.cancel()
 
-    before = runtime.swap(runtime.current().copy())
-    queue = Queue("presence", dict[str, Any])
-    asyncio.run(listen())
-    runtime.swap(before)
+    # The queue is declared in a copy of the runtime, so that later tests do not see it.
+    original_runtime = runtime.swap(runtime.current().copy())
+    try:
+        queue = Queue("presence", dict[str, Any])
+        asyncio.run(stay_then_leave(queue))
+        *earlier_reports, last_report = postroom.published(queue)
+    finally:
+        runtime.swap(original_runtime)
+
+    assert len(earlier_reports) >= REPEATS
+    for report in earlier_reports:
+        assert (report["came"], report["left"]) == ([USER], [])
+    assert (last_report["came"], last_report["left"]) == ([], [USER])

@@ -1,45 +1,63 @@
-"""Seeded days of the soak ``ordinary-day``, and its checker."""
+"""Runs the soak ``ordinary-day`` with fixed seeds, and tests its checker on hand-written days."""
 
 import json
+import math
 import subprocess
 import sys
 
 import pytest
 
-from soaks.ordinary_day.checker import Consumer, Day, Event, Run, check
+from soaks.ordinary_day.checker import MAX_IDLE, Consumer, Day, Event, Run, check
 from soaks.ordinary_day.plan import Command
 from testbed.scene import ROOT
 
+WORKER = Command(is_worker=True)
+# Times are seconds since the start of the day.
+EVENT_DUE = 10.0
+END_OF_DAY = 100.0
 
-def play(seed, *flags):
+
+def run_soak(seed, *flags):
     command = [sys.executable, "-m", "soaks", "ordinary-day", "--seed", str(seed), *flags]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-    assert ended.returncode == 0, ended.stderr
-    assert json.loads(ended.stdout)["figures"]["events"] > 0
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout)["figures"]["events"] > 0
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("seed", [4, 5])
 def test_a_short_day_keeps_the_promises(seed):
-    play(seed, "--short")
+    run_soak(seed, "--short")
 
 
 @pytest.mark.slow
 def test_a_day_with_jobs_of_twenty_minutes_keeps_the_promises():
-    play(1)
+    run_soak(seed=1)
 
 
-def broken(*runs, stopped=1000.0):
-    consumer = Consumer("one", Command(is_worker=True), started=0.0, stopped=stopped)
-    return list(check(Day({"one": consumer}, {"a": Event("mail", due=10.0)}, list(runs), ended=100.0)))
+def first_attempt(*, began, ended, outcome="done"):
+    return Run(event="a", queue="mail", node="one", attempt=1, began=began, ended=ended, outcome=outcome)
+
+
+def violated_rules(*runs, stop_requested=math.inf):
+    """Checks a day with one worker and one event, and returns the names of the rules that ``runs`` violate."""
+    consumer = Consumer(node="one", command=WORKER, started=0.0, stopped=stop_requested)
+    event = Event(queue="mail", due=EVENT_DUE)
+    day = Day(consumers={"one": consumer}, events={"a": event}, runs=list(runs), ended=END_OF_DAY)
+    return list(check(day))
 
 
 def test_the_checker_finds_an_event_that_waits_beside_a_free_slot():
-    assert broken(Run("a", "mail", "one", 1, 12.0, 13.0, "done")) == []
-    assert broken(Run("a", "mail", "one", 1, 30.0, 31.0, "done")) == ["free_slots"]
+    in_time = EVENT_DUE + MAX_IDLE / 2
+    too_late = EVENT_DUE + MAX_IDLE * 2
+    assert violated_rules(first_attempt(began=in_time, ended=in_time + 1)) == []
+    assert violated_rules(first_attempt(began=too_late, ended=too_late + 1)) == ["free_slots"]
 
 
 def test_the_checker_accepts_a_second_run_only_after_a_grace_period():
-    runs = Run("a", "mail", "one", 1, 10.0, 40.0, "interrupted"), Run("a", "mail", "one", 1, 41.0, 42.0, "done")
-    assert broken(*runs, stopped=15.0) == []
-    assert broken(*runs, stopped=20.0) == ["run_once"]
+    interrupted = first_attempt(began=EVENT_DUE, ended=40.0, outcome="interrupted")
+    repeated = first_attempt(began=interrupted.ended + 1, ended=interrupted.ended + 2)
+    # If the worker was asked to stop any later than this, it has interrupted the job within its grace period.
+    latest_stop = interrupted.ended - WORKER.grace
+    assert violated_rules(interrupted, repeated, stop_requested=latest_stop) == []
+    assert violated_rules(interrupted, repeated, stop_requested=latest_stop + 1) == ["run_once"]
