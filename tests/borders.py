@@ -144,8 +144,8 @@ def _uses_of_suffixes(module, tree):
 
 
 def _may_import(module, other):
-    own, its = (re.split("[.:]", name)[1] for name in (module, other))
-    return own == its or _RANKS[own] < _RANKS[its]
+    own, imported = (re.split("[.:]", name)[1] for name in (module, other))
+    return own == imported or _RANKS[own] < _RANKS[imported]
 
 
 _LAYERS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["importlinter"]["contracts"][0][

@@ -207,8 +207,10 @@ def _import_all() -> None:
 
     for package in pkgutil.iter_modules(postroom.__path__):
         if package.name not in APART:
-            its = importlib.import_module(f"postroom.{package.name}")
-            for module in pkgutil.walk_packages(getattr(its, "__path__", []), f"{its.__name__}."):
+            imported_module = importlib.import_module(f"postroom.{package.name}")
+            for module in pkgutil.walk_packages(
+                getattr(imported_module, "__path__", []), f"{imported_module.__name__}."
+            ):
                 if not module.name.endswith("__main__"):
                     importlib.import_module(module.name)
     for name in DJANGO:

@@ -123,8 +123,8 @@ class Project:
 
     def figures(self, queue: str) -> dict[str, Any]:
         """What ``queues --json`` tells of one queue."""
-        found = json.loads(self.ok("queues", queue, "--json"))
-        figures: dict[str, Any] = found["queues"][0]
+        listing = json.loads(self.ok("queues", queue, "--json"))
+        figures: dict[str, Any] = listing["queues"][0]
         return figures
 
     def look(self, queue: str) -> Figures:

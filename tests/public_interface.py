@@ -14,9 +14,9 @@ STARTED = "Modules that a running process starts"
 
 def listed(*headings):
     """Returns the names of each module in the tables under these headings."""
-    found = defaultdict(set)
+    names_by_module = defaultdict(set)
     for heading in headings:
         section = PAGE.read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
         for module, cell in re.findall(r"^\| `([\w.]+)` \|([^|]*)\|", section, re.MULTILINE):
-            found[module] |= set(postroom.__all__ if module == "postroom" else re.findall(r"`(\w+)`", cell))
-    return dict(found)
+            names_by_module[module] |= set(postroom.__all__ if module == "postroom" else re.findall(r"`(\w+)`", cell))
+    return dict(names_by_module)

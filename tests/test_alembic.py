@@ -105,9 +105,9 @@ def test_autogenerate_drops_only_what_the_application_has_removed(database: Data
     with engine.begin() as connection:
         for name in ("by_name", "by_object", "events"):
             connection.exec_driver_sql(f"CREATE TABLE {name} (id int)")
-    status, said = alembic(tmp_path, database.url, "check")
+    status, output = alembic(tmp_path, database.url, "check")
     assert status != 0
-    assert said.count("remove_table") == said.count("('remove_table', Table('events'") > 0, said
+    assert output.count("remove_table") == output.count("('remove_table', Table('events'") > 0, output
 
 
 @pytest.mark.slow
@@ -126,18 +126,18 @@ def test_autogenerate_keeps_our_tables_only_in_supported_setups(
     database: Database, tmp_path: Path, plugin: bool, more: str, passes: bool
 ) -> None:
     create_tables(create_engine(database.url, poolclass=NullPool))
-    status, said = alembic(tmp_path, database.url, "check", more=more, plugin=plugin)
-    assert (status == 0, "remove_table" not in said) == (passes, passes), said
+    status, output = alembic(tmp_path, database.url, "check", more=more, plugin=plugin)
+    assert (status == 0, "remove_table" not in output) == (passes, passes), output
 
 
 @pytest.mark.medium
 def test_a_revision_creates_the_tables(database: Database, tmp_path: Path) -> None:
     revise(tmp_path, "broker=False")
-    status, said = alembic(tmp_path, database.url, "upgrade", "head")
-    assert status == 0, said
-    found = inspect(create_engine(database.url, poolclass=NullPool))
-    assert set(found.get_table_names()) == {*TABLES, "alembic_version"}
-    assert "postroom" not in found.get_schema_names()
+    status, output = alembic(tmp_path, database.url, "upgrade", "head")
+    assert status == 0, output
+    inspector = inspect(create_engine(database.url, poolclass=NullPool))
+    assert set(inspector.get_table_names()) == {*TABLES, "alembic_version"}
+    assert "postroom" not in inspector.get_schema_names()
 
 
 @pytest.fixture
@@ -168,14 +168,14 @@ def test_a_role_that_may_not_create_tables_works_after_a_revision(
             broker.declare("jobs", keys=False)
         revise(tmp_path, f"role={name!r}, namespace={namespace!r}")
         url = postgres_server.address(name).replace(":", "+asyncpg:" if way == "asyncpg" else "+psycopg:", 1)
-        status, said = alembic(tmp_path, url, "upgrade", "head", *(["--sql"] if way == "offline" else []))
-        assert status == 0, said
+        status, output = alembic(tmp_path, url, "upgrade", "head", *(["--sql"] if way == "offline" else []))
+        assert status == 0, output
         if way == "offline":
-            postgres_server.execute(said, name)
+            postgres_server.execute(output, name)
         broker.publish("jobs", messages(2), 0, STARTING)
         assert broker.figures("jobs").ready == 2
-    status, said = alembic(tmp_path, url, "check")
-    assert status == 0, said
+    status, output = alembic(tmp_path, url, "check")
+    assert status == 0, output
     with psycopg.connect(postgres_server.address(name, name)) as connection:
         connection.execute("INSERT INTO postroom_outbox (queue, published, meta, body) VALUES ('a', 0, '', '')")
         for table in TABLES:

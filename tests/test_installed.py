@@ -76,10 +76,10 @@ def run(*command: str | Path, cwd: Path, **variables: str) -> subprocess.Complet
 
 
 def run_with_index(*arguments: str | Path, cwd: Path) -> None:
-    ended = run(sys.executable, "-m", *arguments, cwd=cwd)
-    if ended.returncode and "connection broken by" in ended.stdout and os.environ.get("CI") != "true":
+    result = run(sys.executable, "-m", *arguments, cwd=cwd)
+    if result.returncode and "connection broken by" in result.stdout and os.environ.get("CI") != "true":
         pytest.skip("THE INSTALLATION IS NOT TESTED: the package index cannot be reached")
-    assert ended.returncode == 0, ended.stdout
+    assert result.returncode == 0, result.stdout
 
 
 def new_environment(folder: Path) -> Path:
@@ -170,8 +170,8 @@ def bare_python(pinned_python: Path, tmp_path_factory: pytest.TempPathFactory) -
 
 @pytest.mark.slow
 def test_the_wheel_and_the_sdist_pass_twine(wheel: Path) -> None:
-    ended = run(sys.executable, "-m", "twine", "check", "--strict", wheel, f"{NAME}.tar.gz", cwd=wheel.parent)
-    assert ended.returncode == 0, ended.stdout
+    result = run(sys.executable, "-m", "twine", "check", "--strict", wheel, f"{NAME}.tar.gz", cwd=wheel.parent)
+    assert result.returncode == 0, result.stdout
 
 
 @pytest.mark.medium
@@ -213,9 +213,9 @@ def test_a_missing_extra_is_named(
 ) -> None:
     broker = {"POSTROOM_BROKER": f"postgresql:///shop?host={tmp_path}"} if extra == "postgresql" else {}
     python = bare_python if extra in ("dashboard", "django") else pinned_python
-    ended = run(python, USE, use, cwd=tmp_path, **broker)
-    assert ended.returncode == 1, ended.stdout
-    assert f"pip install 'postroom[{extra}]'" in ended.stdout.strip().splitlines()[-1], ended.stdout
+    result = run(python, USE, use, cwd=tmp_path, **broker)
+    assert result.returncode == 1, result.stdout
+    assert f"pip install 'postroom[{extra}]'" in result.stdout.strip().splitlines()[-1], result.stdout
 
 
 @pytest.mark.slow
@@ -236,8 +236,8 @@ def test_an_extra_works_alone_with_the_newest_versions(
         broker["POSTROOM_BROKER"] = server.address("installed")
     for use in USES[extra]:
         (tmp_path / use).mkdir()
-        ended = run(python, USE, use, cwd=tmp_path / use, **broker)
-        assert ended.returncode == 0, ended.stdout
+        result = run(python, USE, use, cwd=tmp_path / use, **broker)
+        assert result.returncode == 0, result.stdout
 
 
 @pytest.mark.slow

@@ -211,8 +211,8 @@ def test_round_trips_and_commits_of_other_operations(flow, database, postgres_se
     app = "tests.apps.counted.operations"
     with PostgresProxy(postgres_server.port, latency=0.001) as proxy:
         env = environment(proxy, database)
-        ended = forked.run(["-c", f"from {app} import {flow}; {flow}.enqueue({JOBS})"], ROOT, env)
-        assert ended.returncode == 0, ended.stderr
+        result = forked.run(["-c", f"from {app} import {flow}; {flow}.enqueue({JOBS})"], ROOT, env)
+        assert result.returncode == 0, result.stderr
         queues = [f"--queue={queue}" for queue in (flow, "children", "jobs")]
         trips = consume(proxy, app, env, *queues, "--processes=1", "--threads=1")
         assert usual(with_whole_pipelines(trips)) == OPERATIONS[flow]
@@ -225,8 +225,8 @@ def test_round_trips_and_commits_of_steps(flow, database, postgres_server):
     # Without latency, the answer to a pipeline's first transaction could arrive before its second one is sent.
     with PostgresProxy(postgres_server.port, latency=0.02 if STEPS[flow] is ITEM else 0.0) as proxy:
         env = environment(proxy, database)
-        ended = forked.run(["-c", f"from {app} import {flow}; {flow}.enqueue({JOBS})"], ROOT, env)
-        assert ended.returncode == 0, ended.stderr
+        result = forked.run(["-c", f"from {app} import {flow}; {flow}.enqueue({JOBS})"], ROOT, env)
+        assert result.returncode == 0, result.stderr
         assert usual(consume(proxy, app, env, "--queue", flow)) == STEPS[flow]
 
 
@@ -241,8 +241,8 @@ def test_round_trips_and_commits(case, database, postgres_server):
             env["COUNTED_DJANGO"] = json.dumps({**database.django, "PORT": proxy.port})
             env["DJANGO_SETTINGS_MODULE"] = "tests.apps.counted.settings"
 
-        ended = forked.run(["-c", f"{imports}; requests({job!r}, {JOBS})"], ROOT, env)
-        assert ended.returncode == 0, ended.stderr
+        result = forked.run(["-c", f"{imports}; requests({job!r}, {JOBS})"], ROOT, env)
+        assert result.returncode == 0, result.stderr
         trips = proxy.take()
         # A thread wakes the consumers after the commit. The request does not wait for that.
         wakes = [trip for trip in trips if any(each.startswith("SELECT pg_notify") for each in trip.statements)]

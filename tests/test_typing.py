@@ -20,15 +20,15 @@ Refusals = dict[str, set[int]]
 @pytest.fixture(scope="module")
 def refused_by_mypy() -> Refusals:
     """With what ``make check`` has cached."""
-    told = _run("mypy", "--config-file", ROOT / "pyproject.toml", "-O", "json", *SAMPLES)
-    errors = [each for each in map(json.loads, told.splitlines()) if each["severity"] == "error"]
+    output = _run("mypy", "--config-file", ROOT / "pyproject.toml", "-O", "json", *SAMPLES)
+    errors = [each for each in map(json.loads, output.splitlines()) if each["severity"] == "error"]
     return _by_sample((ROOT / each["file"], each["line"]) for each in errors)
 
 
 @pytest.fixture(scope="module")
 def refused_by_pyright() -> Refusals:
-    told = json.loads(_run("pyright", "--pythonpath", sys.executable, "--outputjson", *SAMPLES))
-    errors = [each for each in told["generalDiagnostics"] if each["severity"] == "error"]
+    report = json.loads(_run("pyright", "--pythonpath", sys.executable, "--outputjson", *SAMPLES))
+    errors = [each for each in report["generalDiagnostics"] if each["severity"] == "error"]
     return _by_sample((Path(each["file"]), each["range"]["start"]["line"] + 1) for each in errors)
 
 

@@ -1,4 +1,4 @@
-"""What the workers of these applications do: whatever the event tells them."""
+"""The shared body of the test applications' workers. Each event's payload names the action to perform."""
 
 import ctypes
 import json
@@ -223,17 +223,17 @@ def stop_the_loop(event: Act) -> None:
 
 
 def events_of_the_past(event: Act) -> None:
-    its = current_event()
+    running_event = current_event()
     note(
         "event",
-        id=its.id,
-        queue=its.queue,
-        attempt=its.attempt,
-        headers=its.headers,
-        age=its.age,
-        first_failed=its.first_failed,
+        id=running_event.id,
+        queue=running_event.queue,
+        attempt=running_event.attempt,
+        headers=running_event.headers,
+        age=running_event.age,
+        first_failed=running_event.first_failed,
     )
-    if its.attempt == 1:
+    if running_event.attempt == 1:
         raise ValueError("once")
 
 

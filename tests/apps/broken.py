@@ -1,3 +1,3 @@
-"""Cannot be imported."""
+"""An application that fails when it is imported."""
 
 1 / 0  # noqa: B018

@@ -1,4 +1,4 @@
-"""The shapes, and functions that are called with each event that is given up."""
+"""The queues of ``shapes.py``, with hooks that are called for each dead letter."""
 
 import os
 import signal

@@ -26,9 +26,9 @@ def state() -> dict[str, str]:
 
 def state_in(status: str) -> dict[str, str]:
     fields = (line.partition(":") for line in status.splitlines())
-    found = {name: value.strip() for name, _, value in fields if name in LINES}
-    masks = {name: hex(int(mask, 16) & ~RESERVED) for name, mask in found.items() if name.startswith("Sig")}
-    return found | masks
+    status_fields = {name: value.strip() for name, _, value in fields if name in LINES}
+    masks = {name: hex(int(mask, 16) & ~RESERVED) for name, mask in status_fields.items() if name.startswith("Sig")}
+    return status_fields | masks
 
 
 def send(pipe: Connection) -> None:
@@ -40,8 +40,8 @@ def inherited(how: str) -> dict[str, str]:
     if how == "subprocess":
         return state_in(subprocess.run(["cat", "/proc/self/status"], stdout=subprocess.PIPE, text=True).stdout)
     if how == "shell":
-        said = os.popen("cat /proc/self/status; echo Umask: $(umask) $(ls /proc/self/fd | wc -l)").read()
-        return state_in(said)
+        output = os.popen("cat /proc/self/status; echo Umask: $(umask) $(ls /proc/self/fd | wc -l)").read()
+        return state_in(output)
     if how == "asyncio":
         return asyncio.run(by_asyncio())
     ours, theirs = multiprocessing.Pipe()
@@ -60,8 +60,8 @@ def inherited(how: str) -> dict[str, str]:
 
 async def by_asyncio() -> dict[str, str]:
     child = await asyncio.create_subprocess_exec("cat", "/proc/self/status", stdout=subprocess.PIPE)
-    said, _ = await child.communicate()
-    return state_in(said.decode())
+    output, _ = await child.communicate()
+    return state_in(output.decode())
 
 
 def terminated(how: str) -> int:

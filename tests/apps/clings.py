@@ -1,4 +1,4 @@
-"""A worker whose thread never ends, recycled soon."""
+"""A worker that leaves a thread running forever, and whose executor is soon recycled."""
 
 import threading
 import time

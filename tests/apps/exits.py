@@ -1,4 +1,4 @@
-"""Ends the process that imports it."""
+"""An application that ends the process that imports it."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The shapes, in an application that has started Sentry's SDK."""
+"""The queues of ``shapes.py``, in an application that has started Sentry's SDK."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""One queue for each shape that a worker may have."""
+"""One queue for each way of writing a worker."""
 
 import time
 from typing import Any

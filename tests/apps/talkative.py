@@ -1,4 +1,4 @@
-"""Workers that log in all the ways that Python has. TALKS_ITSELF: the application sets up its logging."""
+"""Workers that log in every way that Python offers. With TALKS_ITSELF set, the application configures logging."""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""An async function behind a decorator that hides that it is one."""
+"""An async function behind a decorator that makes it look synchronous."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -41,7 +41,7 @@ def test_a_password_may_have_any_character() -> None:
         ("postgresql+asyncpg:app:secret@db1", "starts with"),
     ],
 )
-def test_what_cannot_be_the_broker_is_refused(url: Any, told: str) -> None:
+def test_an_invalid_broker_setting_is_refused(url: Any, told: str) -> None:
     configure(broker=url)
     with pytest.raises(SettingsError, match=told) as raised:
         runtime.broker()

@@ -101,7 +101,7 @@ def test_a_file_that_has_its_namespace_twice_stays_in_use(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("wrong", ["a.b", "a:b", "a b", "-" * 3, "x" * 41, "ä"])
-def test_what_is_no_namespace_is_refused(wrong: str, namespace: str) -> None:
+def test_an_invalid_namespace_is_refused(wrong: str, namespace: str) -> None:
     override(namespace=wrong)
     with pytest.raises(SettingsError, match="namespace from flag is"):
         settings()

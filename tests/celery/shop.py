@@ -92,8 +92,8 @@ class Shop:
 
     def records(self, kind: object = None) -> list[list[Any]]:
         lines = (self.folder / "records").read_text().split("\n")[:-1]
-        found = [json.loads(line) for line in lines]
-        return found if kind is None else [each[1:] for each in found if each[0] == kind]
+        new_records = [json.loads(line) for line in lines]
+        return new_records if kind is None else [each[1:] for each in new_records if each[0] == kind]
 
     def until(self, true) -> None:
         """Waits until something is so, as long as the worker lives."""

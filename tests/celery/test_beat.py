@@ -47,7 +47,7 @@ def test_a_crontab_has_celerys_meaning(site: Site) -> None:
         friday_13 = crontab(minute=0, hour=1, day_of_month=13, day_of_week="fri")
         app.conf.beat_schedule = {"unlucky": {"task": "tasks.same", "schedule": friday_13}}
     """)
-    found = site.client("""
+    output = site.client("""
         import json
         from datetime import UTC, datetime
         from postroom.core.queues import registry
@@ -57,7 +57,7 @@ def test_a_crontab_has_celerys_meaning(site: Site) -> None:
         first = schedule.after(datetime(2027, 1, 1, tzinfo=UTC))
         print(json.dumps([str(first), str(schedule.after(first))]))
     """)
-    assert json.loads(found) == ["2027-08-12 19:30:00+00:00", "2028-10-12 19:30:00+00:00"]
+    assert json.loads(output) == ["2027-08-12 19:30:00+00:00", "2028-10-12 19:30:00+00:00"]
 
 
 @pytest.mark.slow

@@ -63,8 +63,8 @@ def test_a_failed_chord_continues_when_its_dead_letter_is_requeued(site: Site) -
     assert "no such customer" in error
     eventually(site.notes)
     site.wait_until_empty()
-    said = site.command("dead", "requeue", "celery.celery", "--all", "--yes")
-    eventually(lambda: site.notes() == ["errback", "[1, 2]"], said)
+    output = site.command("dead", "requeue", "celery.celery", "--all", "--yes")
+    eventually(lambda: site.notes() == ["errback", "[1, 2]"], output)
 
 
 @pytest.mark.medium
@@ -101,8 +101,8 @@ def test_a_failed_chord_continues_after_its_results_have_expired(site: Site, fir
     site.client(f"chord([{first}, fail_once.s()], noted.s().on_error(noted.si('errback')))()")
     eventually(site.notes)
     site.wait_until_empty()
-    said = site.command("dead", "requeue", "celery.celery", "--all", "--yes")
-    eventually(lambda: site.notes() == ["errback", values], said)
+    output = site.command("dead", "requeue", "celery.celery", "--all", "--yes")
+    eventually(lambda: site.notes() == ["errback", values], output)
 
 
 @pytest.mark.medium

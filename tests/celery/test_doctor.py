@@ -110,8 +110,10 @@ def receive(**_): ...
 
 def findings(app):
     """Returns the warnings and problems as lines. This module only seems to read from Redis."""
-    found = [each for each in Doctor(app).diagnose(None) if each.level != "ok" and "from Redis" not in each.what]
-    return [f"{each.level}: {each.what}: {each.remedy}" for each in found]
+    new_findings = [
+        each for each in Doctor(app).diagnose(None) if each.level != "ok" and "from Redis" not in each.what
+    ]
+    return [f"{each.level}: {each.what}: {each.remedy}" for each in new_findings]
 
 
 @pytest.mark.parametrize(

@@ -42,12 +42,12 @@ def test_accept_content_is_honoured(serializer: str, accepted: str) -> None:
         body_of(CODEC.decode(published([], {}, serializer)), {accepted})
 
 
-def test_a_file_name_that_is_no_unicode_can_be_an_argument() -> None:
+def test_a_file_name_that_is_not_unicode_can_be_an_argument() -> None:
     content_type, encoding, body = serialization.dumps((["caf\udce9"], {}, CANVAS), "json")
     packed = pack(body, content_type, encoding, {"task": "add", "argsrepr": "('caf\udce9',)"}, {})
     message = CODEC.decode(CODEC.encode("q", packed))
     assert (body_of(message, {JSON})[0], headers_of(message)["argsrepr"]) == (["caf\udce9"], r"('caf\udce9',)")
 
 
-def test_an_option_that_is_no_json_is_left_out() -> None:
+def test_an_option_that_is_not_json_is_left_out() -> None:
     assert properties_of(CODEC.decode(published([], {}, priority=3, other=object()))) == {"priority": 3}

@@ -31,8 +31,8 @@ def test_celerys_settings_say_what_the_history_keeps() -> None:
 
 
 def test_any_name_makes_a_queue() -> None:
-    made = [celery_queue(name) for name in ("mail", "mail:eu", "dead", "a.stream")]
-    assert made == ["celery.mail", "celery.mail-3a-eu", "celery.--dead", "celery.a-2e-stream"]
+    queues = [celery_queue(name) for name in ("mail", "mail:eu", "dead", "a.stream")]
+    assert queues == ["celery.mail", "celery.mail-3a-eu", "celery.--dead", "celery.a-2e-stream"]
 
 
 @pytest.mark.parametrize(

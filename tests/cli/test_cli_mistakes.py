@@ -96,7 +96,7 @@ def test_a_new_file_that_nobody_has_named_is_named(local: Project) -> None:
 
 
 @pytest.mark.medium
-def test_a_reader_who_has_seen_enough_is_no_error(local: Project) -> None:
+def test_a_closed_pipe_is_not_an_error(local: Project) -> None:
     local.ok("publish", local.invites, stdin='{"email":"x","team":1}\n' * 3000)
     command = f"{sys.executable} -m postroom peek {local.invites} -n 3000 --json | head -1"
     done = subprocess.run(

@@ -70,10 +70,10 @@ for settings, commands in json.load(sys.stdin):
 
 def pieces(password: str) -> set[str]:
     """All of its parts of four characters that could not be anything else, as they are and as output escapes them."""
-    told = {password[start : start + 4] for start in range(len(password) - 3)}
+    fragments = {password[start : start + 4] for start in range(len(password) - 3)}
     if password.startswith("61749"):  # four digits can be part of a process id or a size
-        told = told - {"6174", "1749"} | {"61749"}
-    return {piece for piece in told if any(char.isalnum() for char in piece) and piece not in ("://", "[::1")}
+        fragments = fragments - {"6174", "1749"} | {"61749"}
+    return {piece for piece in fragments if any(char.isalnum() for char in piece) and piece not in ("://", "[::1")}
 
 
 def run_all(folder: Path, runs: list[object]) -> str:
@@ -141,9 +141,9 @@ def test_no_command_shows_any_part_of_a_password(tmp_path: Path, kind: str) -> N
 def test_a_url_is_taken_apart_at_its_last_at_sign() -> None:
     for password in PASSWORDS:
         if password.isprintable() or password.isascii():
-            found = split(f"amqps://me@corp.com:{password}@mq1,[::1]:5673/a%2Fb?heartbeat=5")
-            assert (found.user, found.password) == ("me@corp.com", password.replace("%2F", "/"))
-            assert (found.hosts, found.path, found.query) == ("mq1,[::1]:5673", "a%2Fb", "heartbeat=5")
+            parts = split(f"amqps://me@corp.com:{password}@mq1,[::1]:5673/a%2Fb?heartbeat=5")
+            assert (parts.user, parts.password) == ("me@corp.com", password.replace("%2F", "/"))
+            assert (parts.hosts, parts.path, parts.query) == ("mq1,[::1]:5673", "a%2Fb", "heartbeat=5")
         assert masked(f"amqp://shop:{password}@mq1/prod") == "amqp://shop:***@mq1/prod"
         assert password not in repr(Settings(broker=f"amqp://shop:{password}@mq1/prod"))
     for plain in (

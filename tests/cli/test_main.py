@@ -1,4 +1,4 @@
-"""Commands start often: what they import is what they need."""
+"""Commands import only the modules that they need, so that they start quickly."""
 
 import subprocess
 import sys

@@ -48,7 +48,7 @@ def test_a_closed_pipe_ends_a_command_quietly(tmp_path: Path, line: str) -> None
     reading, writing = os.pipe()
     os.close(reading)
     try:
-        ended = postroom(tmp_path, line, stdout=writing)
+        result = postroom(tmp_path, line, stdout=writing)
     finally:
         os.close(writing)
-    assert (ended.returncode, ended.stderr) == (128 + signal.SIGPIPE, "")
+    assert (result.returncode, result.stderr) == (128 + signal.SIGPIPE, "")

@@ -28,9 +28,9 @@ from tests.core.consumer.stage import ROOT, Stage
 
 @pytest.fixture
 def stage(tmp_path: Path) -> Iterator[Stage]:
-    its = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
-    yield its
-    its.end()
+    own_stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    yield own_stage
+    own_stage.end()
 
 
 def command(stage: Stage, *words: str, err: str = "", status: int = 0) -> str:

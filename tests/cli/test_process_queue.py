@@ -14,23 +14,23 @@ BAD = '{"email":"ada@example.com","team":13}\n'
 
 @pytest.mark.medium
 @pytest.mark.parametrize("options", [(), ("--in-process",)])
-def test_it_consumes_until_sigterm(project: Project, options: tuple[str, ...]) -> None:
+def test_process_queue_consumes_until_sigterm(project: Project, options: tuple[str, ...]) -> None:
     project.ok("publish", project.invites, stdin=GOOD * 20 + BAD)
     # The last event is buried after the others are done. An empty queue would not show that: a consumer that is
     # stopped gives back the events it has not started.
-    ended = project.consume_until(lambda: project.look(project.invites).dead == 1, *options)
-    assert ended.status == 0, ended
+    result = project.consume_until(lambda: project.look(project.invites).dead == 1, *options)
+    assert result.status == 0, result
     assert project.figures(project.invites)["ready"] == 0
-    assert ended.out == ""  # a line an event is for terminals
+    assert result.out == ""  # a line an event is for terminals
 
 
 @pytest.mark.medium
 def test_a_buried_event_is_a_line_on_stderr(local: Project) -> None:
     event_id = local.ok("publish", local.invites, '{"email":"x","team":13}').strip()
-    ended = local.consume_until(lambda: local.look(local.invites).dead == 1)
-    line = next(line for line in ended.err.splitlines() if " error " in line)
+    result = local.consume_until(lambda: local.look(local.invites).dead == 1)
+    line = next(line for line in result.err.splitlines() if " error " in line)
     assert re.match(rf"\d{{4}}-\d\d-\d\d \d\d:\d\d:\d\d error {local.invites} {event_id} is a dead letter: ", line)
-    assert "\x1b" not in ended.err
+    assert "\x1b" not in result.err
     assert "\\x1b[31m13" in line
 
 

@@ -1,4 +1,4 @@
-"""Each verb, as its user types it."""
+"""Runs each subcommand of ``postroom`` as a user would."""
 
 import json
 import re
@@ -150,8 +150,8 @@ def test_purge_asks_first_and_prints_the_count(project: Project) -> None:
     assert "Delete 3 jobs of" in shown.out
     assert own_events(shown.out).endswith(f"3 jobs of {project.invites} deleted\n")
     assert project.figures(project.invites)["ready"] == 0
-    told = project.ok("purge_queue", project.invites, "--yes")
-    assert own_events(told) == f"0 jobs of {project.invites} deleted\n"
+    output = project.ok("purge_queue", project.invites, "--yes")
+    assert own_events(output) == f"0 jobs of {project.invites} deleted\n"
 
 
 @pytest.mark.medium
@@ -203,12 +203,12 @@ def own_events(told: str) -> str:
 def test_purge_warns_of_delayed_events_where_they_stay(project: Project) -> None:
     project.ok("publish", project.invites, TEAM_7)
     project.ok("publish", project.invites, TEAM_7, "--delay", "120")
-    told = project.ok("purge_queue", project.invites, "--yes")
+    output = project.ok("purge_queue", project.invites, "--yes")
     if not project.broker.startswith("amqp"):
-        assert told == f"2 jobs of {project.invites} deleted\n"
+        assert output == f"2 jobs of {project.invites} deleted\n"
     else:
-        assert "1 job of" in told
-        assert "will still arrive" in told
+        assert "1 job of" in output
+        assert "will still arrive" in output
         assert "scheduled jobs of all queues together: " in project.ok("queues", project.invites)
 
 

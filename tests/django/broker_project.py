@@ -38,9 +38,9 @@ class Shop(Site):
 
     def runs(self, script: str, **env: str) -> str:
         """A process of the project's, to its end."""
-        ended = self.python("-c", HEAD + script, env=env)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout
+        result = self.python("-c", HEAD + script, env=env)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def invited(self) -> list[str]:
         """Those whose invites wait, in order."""
@@ -55,9 +55,9 @@ class Shop(Site):
 @pytest.fixture(scope="module")
 def migrated_database(tmp_path_factory: pytest.TempPathFactory, postgres_server: Postgres) -> Iterator[str]:
     """Its name. To copy it takes less time than ``manage.py migrate``."""
-    its = Shop(tmp_path_factory.mktemp("migrated"), postgres_server.create("migrated"), postgres_server)
-    its.manage("migrate", "-v0")
-    its.broker.close()
+    shop = Shop(tmp_path_factory.mktemp("migrated"), postgres_server.create("migrated"), postgres_server)
+    shop.manage("migrate", "-v0")
+    shop.broker.close()
     yield "migrated"
     postgres_server.drop("migrated")
 
@@ -66,6 +66,6 @@ def migrated_database(tmp_path_factory: pytest.TempPathFactory, postgres_server:
 def shop(tmp_path: Path, database: Database, postgres_server: Postgres, migrated_database: str) -> Iterator[Shop]:
     name = str(database.django["NAME"])
     postgres_server.drop(name)
-    its = Shop(tmp_path, postgres_server.create(name, migrated_database), postgres_server)
-    yield its
-    its.broker.close()
+    new_shop = Shop(tmp_path, postgres_server.create(name, migrated_database), postgres_server)
+    yield new_shop
+    new_shop.broker.close()

@@ -130,9 +130,9 @@ def unmigrated(tmp_path: Path, database: Database) -> Iterator[Shop]:
 def migrated_ledger(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An SQLite database after ``manage.py migrate``, which takes longer than a copy. Do not write to it."""
     folder = tmp_path_factory.mktemp("ledger")
-    its = Shop(folder, sqlite_database(folder / "database.db"))
-    its.migrate()
-    its.end()
+    shop = Shop(folder, sqlite_database(folder / "database.db"))
+    shop.migrate()
+    shop.end()
     return folder / "database.db"
 
 

@@ -38,9 +38,9 @@ class Site:
 
     def manage(self, *words: str, lines: str = "") -> str:
         """Runs ``manage.py``, which must succeed, from a folder that is not the project's."""
-        ended = self.python(str(PROJECT / "manage.py"), *words, cwd=self.data, lines=lines)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout
+        result = self.python(str(PROJECT / "manage.py"), *words, cwd=self.data, lines=lines)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     @contextlib.contextmanager
     def running(self, *command: str, cwd: Path) -> "Iterator[subprocess.Popen[str]]":

@@ -54,9 +54,9 @@ def test_only_a_pool_that_is_too_small_gets_a_warning(tmp_path, postgres_server,
     ]
     env = os.environ | {"DJANGO_SETTINGS_MODULE": "settings"}
     try:
-        ended = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=PATIENCE)
+        result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=PATIENCE)
     finally:
         postgres_server.drop(name)
-    assert ended.returncode == 0, ended.stderr
-    lines = [line for line in ended.stderr.splitlines() if "Django's pool" in line]
-    assert [warning in line for line in lines] == [True] * (warning is not None), ended.stderr
+    assert result.returncode == 0, result.stderr
+    lines = [line for line in result.stderr.splitlines() if "Django's pool" in line]
+    assert [warning in line for line in lines] == [True] * (warning is not None), result.stderr

@@ -38,7 +38,7 @@ def test_its_url_needs_no_relay_either(shop: Shop, database: Database, postgres_
 
 
 def test_a_publish_is_a_row_of_the_transaction(shop: Shop) -> None:
-    said = shop.runs(
+    output = shop.runs(
         """
 from postroom.core.runtime.runtime import broker
 def ready():
@@ -70,7 +70,7 @@ sys.stdout.flush()
 os._exit(0)  # nothing is left to do
 """
     )
-    assert said.split() == ["0", "2"]
+    assert output.split() == ["0", "2"]
     assert shop.invited() == ["a@x", "b@x", *(f"{number}@x" for number in range(1000)), "c@x", "d@x"]
     assert shop.broker.peek("invites", 1)[0].headers == {"tenant": "ada"}
     assert shop.in_outbox() == 0
@@ -84,7 +84,7 @@ def test_a_delayed_event_is_due_by_the_servers_clock(shop: Shop) -> None:
 
 
 def test_an_entry_of_a_stream_is_part_of_the_transaction_too(shop: Shop) -> None:
-    said = shop.runs(
+    output = shop.runs(
         """
 from postroom.core.runtime.runtime import broker
 from postroom.core.publish.publish import send_messages
@@ -97,12 +97,12 @@ with transaction.atomic():
 print(broker().newest("things.stream").message.id == event.id)
 """
     )
-    assert said.split() == ["True", "True"]
+    assert output.split() == ["True", "True"]
     assert shop.in_outbox() == 0
 
 
 def test_consumers_are_woken_after_the_commit(shop: Shop, database: Database) -> None:
-    said = shop.runs(
+    output = shop.runs(
         """
 listener = connection.copy()
 with listener.cursor() as cursor:
@@ -120,7 +120,7 @@ with transaction.atomic():
 print(heard(60))
 """
     )
-    assert said.splitlines() == ["['invites']", "[]", "['invites']", "['due']"]
+    assert output.splitlines() == ["['invites']", "[]", "['invites']", "['due']"]
 
 
 @pytest.mark.slow
@@ -183,7 +183,7 @@ def test_the_environment_can_name_it(shop: Shop) -> None:
 
 
 def test_cancelling_is_part_of_the_transaction(shop: Shop) -> None:
-    said = shop.runs(
+    output = shop.runs(
         """
 from postroom import cancel_event
 ids = {name: invite(name, delay=3600) for name in ("kept", "cancelled")}
@@ -195,7 +195,7 @@ with transaction.atomic():
     transaction.set_rollback(True)
 """
     )
-    assert said.split() == ["None", "None"]
+    assert output.split() == ["None", "None"]
     eventually(lambda: len(shop.broker.peek_delayed("invites", 9)) == 1)
     assert json.loads(shop.broker.peek_delayed("invites", 9)[0][1].body)["email"] == "kept"
 
@@ -278,7 +278,7 @@ def test_the_url_has_the_connection_settings(shop: Shop, database: Database) -> 
             "service": {**engine, "OPTIONS": {"service": "jobs", "assume_role": "shop owner"}},
         }
     )
-    said = shop.runs(
+    output = shop.runs(
         """
 from postroom.core.runtime.runtime import current
 url_of_database = current().configuration.url_of_database
@@ -286,7 +286,7 @@ for alias in "login", "socket", "hosts", "service":
     print(url_of_database(f"database:{alias}")[0])
 """
     )
-    assert said.split() == [
+    assert output.split() == [
         "postgresql://a%20b:p%40ss%2F%3A%25@db.example:6/shop",
         "postgresql:///shop?sslmode=disable&host=%2Frun%2Fpg",
         "postgresql:///shop?host=db1%2Cdb2&port=1%2C2",
@@ -365,9 +365,9 @@ def test_its_tests_have_a_broker_of_their_own(shop: Shop, words: list[str]) -> N
         words = [*words, "-o", "addopts=-q -p no:cacheprovider -p no:asyncio", str(project)]
     else:
         words = [str(PROJECT / "manage.py"), *words[1:], str(project)]
-    ended = shop.python(*words, cwd=PROJECT)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    assert "5 passed" in ended.stdout or "Ran 5 tests" in ended.stderr
+    result = shop.python(*words, cwd=PROJECT)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "5 passed" in result.stdout or "Ran 5 tests" in result.stderr
     assert shop.invited() == []
 
 
@@ -380,8 +380,8 @@ def test_its_tests_have_a_broker_of_their_own(shop: Shop, words: list[str]) -> N
 )
 def test_a_database_that_cannot_be_the_broker_is_refused(shop: Shop, broker: str, said: str) -> None:
     shop.env["PROJECT_BROKER"] = broker
-    ended = shop.python(str(PROJECT / "manage.py"), "check")
-    assert said in ended.stderr
+    result = shop.python(str(PROJECT / "manage.py"), "check")
+    assert said in result.stderr
 
 
 @pytest.mark.parametrize("has_outbox", [False, True])
@@ -425,6 +425,6 @@ class Migration(migrations.Migration):
     script += "from django.core.management import call_command; call_command('migrate')"
     shop = Shop(tmp_path, database, postgres_server)
     with closing(shop.broker):
-        ended = shop.python("-c", script, env={"PROJECT_APPS": "early"})
-        assert ended.returncode == 0, ended.stderr
+        result = shop.python("-c", script, env={"PROJECT_APPS": "early"})
+        assert result.returncode == 0, result.stderr
         assert shop.invited() == ["a@x"]

@@ -45,15 +45,15 @@ def with_passwords(tmp_path: Path) -> Iterator[tuple[Shop, Postgres]]:
         server.execute("SELECT pg_reload_conf()")
         server.execute("CREATE ROLE web1 LOGIN SUPERUSER PASSWORD 'secret1'")
         database = server.create("shop")
-        its = Shop(tmp_path, database, server)
-        its.databases({"default": {**database.django, "ENGINE": "vault"}})
+        shop = Shop(tmp_path, database, server)
+        shop.databases({"default": {**database.django, "ENGINE": "vault"}})
         (tmp_path / "vault").mkdir()
         (tmp_path / "vault/base.py").write_text(VAULT)
-        its.env["PYTHONPATH"] = str(tmp_path)
+        shop.env["PYTHONPATH"] = str(tmp_path)
         (tmp_path / "login").write_text("web1 secret1")
-        its.manage("migrate", "-v0")
-        yield its, server
-        its.broker.close()
+        shop.manage("migrate", "-v0")
+        yield shop, server
+        shop.broker.close()
 
 
 EXPIRE = """

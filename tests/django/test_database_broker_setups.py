@@ -28,9 +28,9 @@ def add_module(shop: Shop, name: str, text: str) -> None:
 def tenant(shop: Shop, database: Database, postgres_server: Postgres, migrated_database: str) -> Iterator[Shop]:
     """The same project on a second database, whose name is in the variable TENANT of ``shop``."""
     name = shop.env["TENANT"] = f"{database.django['NAME']}_tenant"
-    its = Shop(shop.data, postgres_server.create(name, migrated_database), postgres_server)
-    yield its
-    its.broker.close()
+    new_shop = Shop(shop.data, postgres_server.create(name, migrated_database), postgres_server)
+    yield new_shop
+    new_shop.broker.close()
     postgres_server.drop(name)
 
 
@@ -157,9 +157,9 @@ class Two(One):
 def test_parallel_tests_pass_with_djangos_pool(shop: Shop, database: Database) -> None:
     shop.databases({"default": {**database.django, "OPTIONS": {"pool": True}}})
     add_module(shop, "test_pooled.py", PARALLEL)
-    ended = shop.python(MANAGE, "test", "--parallel", "2", str(shop.data / "modules"))
-    assert ended.returncode == 0, ended.stderr
-    assert "Ran 2 tests" in ended.stderr
+    result = shop.python(MANAGE, "test", "--parallel", "2", str(shop.data / "modules"))
+    assert result.returncode == 0, result.stderr
+    assert "Ran 2 tests" in result.stderr
 
 
 TENANTS = """

@@ -43,9 +43,9 @@ def ask(sql):
 
 
 def run(site: Site, script: str) -> list[str]:
-    ended = site.python("-c", HEAD + script)
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout.split()
+    result = site.python("-c", HEAD + script)
+    assert result.returncode == 0, result.stderr
+    return result.stdout.split()
 
 
 @pytest.mark.slow
@@ -171,7 +171,7 @@ def test_a_tenant_ends_with_its_event_but_the_connection_stays(
 SHARED_APPS = INSTALLED_APPS = [*INSTALLED_APPS, "django.contrib.contenttypes"]
 TENANT_LIMIT_SET_CALLS = True
 """
-    its = {**database.django, "ENGINE": "django_tenants.postgresql_backend", "CONN_MAX_AGE": max_age}
+    database_settings = {**database.django, "ENGINE": "django_tenants.postgresql_backend", "CONN_MAX_AGE": max_age}
     script = """
 pids = set()
 for schema in ("ada", "bob", "ada"):
@@ -181,7 +181,7 @@ for schema in ("ada", "bob", "ada"):
         pids.add(ask("SELECT pg_backend_pid()"))
 print(len(pids))
 """
-    assert run(project(tmp_path, its, settings), script) == ["public", "public", "public", "1"]
+    assert run(project(tmp_path, database_settings, settings), script) == ["public", "public", "public", "1"]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

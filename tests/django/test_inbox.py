@@ -1,4 +1,4 @@
-"""Workers that are ``once=True`` in real processes: what is delivered twice is done once."""
+"""With ``once=True``, an event that is delivered twice takes effect once. These tests use real processes."""
 
 import contextlib
 import re

@@ -1,4 +1,4 @@
-"""Publishing in transactions, in real processes: what is committed arrives, whatever becomes of them."""
+"""An event from a committed transaction arrives, whatever happens to the process that published it."""
 
 import json
 import os
@@ -41,9 +41,9 @@ class Shop(Site):
 
     def runs(self, script: str, **env: str) -> str:
         """A process of the project's, to its end."""
-        ended = self.python("-c", HEAD + script, env=env)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout
+        result = self.python("-c", HEAD + script, env=env)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def invited(self) -> list[str]:
         """Those whose invites wait, in order."""
@@ -57,13 +57,13 @@ class Shop(Site):
 
 @pytest.fixture
 def shop(tmp_path: Path, database: Database, migrated_file: Path) -> Iterator[Shop]:
-    its = Shop(tmp_path, database)
+    new_shop = Shop(tmp_path, database)
     if database.kind == "sqlite":
         shutil.copy(migrated_file, database.django["NAME"])
     else:
-        its.manage("migrate", "-v0")
-    yield its
-    its.broker.close()
+        new_shop.manage("migrate", "-v0")
+    yield new_shop
+    new_shop.broker.close()
 
 
 @pytest.mark.medium
@@ -205,8 +205,8 @@ with transaction.atomic():
     invite("no@x")
     os.kill(os.getpid(), signal.SIGKILL)
 """
-    ended = shop.python("-c", HEAD + script, env=AWAY)
-    assert ended.returncode == -signal.SIGKILL, ended.stderr
+    result = shop.python("-c", HEAD + script, env=AWAY)
+    assert result.returncode == -signal.SIGKILL, result.stderr
     assert shop.invited() == []
     shop.relays_until(5)
     assert shop.invited() == [f"{number}@x" for number in range(5)]
@@ -326,14 +326,14 @@ transaction.commit()
 @on_sqlite
 def test_an_unmigrated_or_unknown_database_gets_a_clear_error(tmp_path: Path, database: Database) -> None:
     shop = Shop(tmp_path, database)
-    ended = shop.python("-c", HEAD + "with transaction.atomic():\n    invite('a@x')")
-    assert ended.returncode == 1
-    assert ended.stderr.strip().splitlines()[-1] == (
+    result = shop.python("-c", HEAD + "with transaction.atomic():\n    invite('a@x')")
+    assert result.returncode == 1
+    assert result.stderr.strip().splitlines()[-1] == (
         "postroom.errors.OutboxError: database 'default' has no outbox for the job of queue 'invites': "
         "`manage.py migrate --database default` creates it"
     )
-    ended = shop.python("-c", HEAD + "invite('a@x', using='elsewhere')")
-    assert "using='elsewhere' names no database of DATABASES; there are default, other" in ended.stderr
+    result = shop.python("-c", HEAD + "invite('a@x', using='elsewhere')")
+    assert "using='elsewhere' names no database of DATABASES; there are default, other" in result.stderr
 
 
 ENQUEUING_MIGRATION = """
@@ -357,12 +357,12 @@ def test_a_migration_that_enqueues_too_early_is_told_its_dependency(tmp_path: Pa
     dependency = '("postroom", "0003_results")'
 
     migration.write_text(ENQUEUING_MIGRATION % "")
-    ended = shop.python("-c", script, env={"PROJECT_APPS": "early"})
-    assert ended.stderr.strip().endswith(f"add {dependency} to its dependencies")
+    result = shop.python("-c", script, env={"PROJECT_APPS": "early"})
+    assert result.stderr.strip().endswith(f"add {dependency} to its dependencies")
 
     migration.write_text(ENQUEUING_MIGRATION % dependency)
-    ended = shop.python("-c", script, env={"PROJECT_APPS": "early"})
-    assert ended.returncode == 0, ended.stderr
+    result = shop.python("-c", script, env={"PROJECT_APPS": "early"})
+    assert result.returncode == 0, result.stderr
     assert shop.invited() == ["a@x"]
 
 
@@ -389,7 +389,7 @@ def test_other_relays_take_over_from_a_killed_one(shop: Shop) -> None:
 @pytest.mark.medium
 @on_sqlite
 def test_cancelling_is_part_of_the_transaction(shop: Shop) -> None:
-    said = shop.runs(
+    output = shop.runs(
         """
 from postroom import cancel_event
 class No(Exception): pass
@@ -409,7 +409,7 @@ with transaction.atomic():
 print(cancel_event("invites", event))
 """
     )
-    assert said.split() == ["True", "False", "None", "None", "True"]
+    assert output.split() == ["True", "False", "None", "None", "True"]
     eventually(lambda: len(shop.broker.peek_delayed("invites", 9)) == 1)
     ((_, left),) = shop.broker.peek_delayed("invites", 9)
     assert json.loads(left.body)["email"] == "kept"
@@ -418,7 +418,7 @@ print(cancel_event("invites", event))
 @pytest.mark.slow
 @on_sqlite
 def test_without_a_broker_nothing_overtakes_what_was_committed(shop: Shop) -> None:
-    said = shop.runs(
+    output = shop.runs(
         """
 from postroom import cancel_event
 from postroom.errors import BrokerError
@@ -432,7 +432,7 @@ for act in lambda: invite("second"), lambda: cancel_event("invites", event):
 """,
         **AWAY,
     )
-    published, cancelled = said.splitlines()
+    published, cancelled = output.splitlines()
     assert "would overtake others that wait in the outbox" in published
     assert cancelled.startswith("invites: ")
     assert "cannot be cancelled now" in cancelled
@@ -472,7 +472,7 @@ outbox = read_outboxes(sources())[0]
 print(bool(outbox.error))
 print(outbox.risk)
 """
-    said, bad, risk = in_container('mount --bind "$shared" "$app/postroom.db"', app, tmp_path / "shared.db", script)
+    output, bad, risk = in_container('mount --bind "$shared" "$app/postroom.db"', app, tmp_path / "shared.db", script)
     assert "postroom.db is mounted by itself" in risk
     assert bad == str(journal == "wal")
-    assert said == ("published" if journal == "delete" else f"database 'default': {risk}")
+    assert output == ("published" if journal == "delete" else f"database 'default': {risk}")

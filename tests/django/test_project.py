@@ -36,15 +36,15 @@ def migrated(site: Site, migrated_file: Path) -> Site:
 @pytest.mark.slow
 def test_a_test_that_runs_alone_finds_workers_in_a_package(site: Site) -> None:
     which = "checks/check_fixture.py::test_the_transaction_counts_as_committed"
-    ended = site.python("-m", "pytest", *pytest_options(GUESTS), which)
-    assert ended.returncode == 0, ended.stdout
+    result = site.python("-m", "pytest", *pytest_options(GUESTS), which)
+    assert result.returncode == 0, result.stdout
 
 
 @pytest.mark.slow
 def test_the_projects_tests_pass_under_djangos_runner(site: Site) -> None:
-    ended = site.python("manage.py", "test", "-p", "check_testcase.py")
-    assert ended.returncode == 0, ended.stderr
-    assert "Ran 11 tests" in ended.stderr
+    result = site.python("manage.py", "test", "-p", "check_testcase.py")
+    assert result.returncode == 0, result.stderr
+    assert "Ran 11 tests" in result.stderr
 
 
 @pytest.mark.slow
@@ -54,9 +54,9 @@ def test_the_eager_runner_makes_every_test_eager(site: Site, processes: int) -> 
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(site.data / "default.db")}
     site.env["PROJECT_DATABASES"] = json.dumps({"default": database})
     runner = "--testrunner=postroom.testing.django.EagerRunner"
-    ended = site.python("manage.py", "test", "-p", "check_eager.py", runner, f"--parallel={processes}")
-    assert ended.returncode == 0, ended.stderr
-    assert "Ran 14 tests" in ended.stderr
+    result = site.python("manage.py", "test", "-p", "check_eager.py", runner, f"--parallel={processes}")
+    assert result.returncode == 0, result.stderr
+    assert "Ran 14 tests" in result.stderr
 
 
 def test_process_queue_replaces_itself_and_ignores_the_current_folder(migrated: Site) -> None:
@@ -100,8 +100,8 @@ def test_an_app_can_override_process_queue(site: Site) -> None:
         "class Command(BaseCommand):\n    def handle(self, **options): return 'its own'\n"
     )
     (site.data / "own_first.py").write_text("INSTALLED_APPS = ['own', 'postroom.django']")
-    ended = site.python("-m", "django", "process_queue", "--settings=own_first", cwd=site.data)
-    assert ended.stdout == "its own\n", ended.stderr
+    result = site.python("-m", "django", "process_queue", "--settings=own_first", cwd=site.data)
+    assert result.stdout == "its own\n", result.stderr
 
 
 @pytest.mark.slow
@@ -134,8 +134,8 @@ def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> N
             eventually(lambda: all(each in log.read_text() for each in started))  # noqa: B023
             consumer.send_signal(signal.SIGUSR1)
             assert consumer.wait(PATIENCE) == 0
-    ended = site.python("-m", "django", "purge_queue", "--all", "--yes", "--skip-checks", cwd=site.data)
-    assert ended.stdout == "0 jobs of a deleted\n0 jobs of b deleted\n", ended.stderr
+    result = site.python("-m", "django", "purge_queue", "--all", "--yes", "--skip-checks", cwd=site.data)
+    assert result.stdout == "0 jobs of a deleted\n0 jobs of b deleted\n", result.stderr
 
 
 @pytest.mark.medium
@@ -165,10 +165,10 @@ def test_postroom_without_manage_does_not_use_another_broker(site: Site) -> None
         (["process_queue", "--all", "--app", "guests.queues"], project, NOTHING),
         (["peek", "invites"], site.data, elsewhere),
     ):
-        ended = site.python("-m", "postroom", *words, cwd=cwd, env=env)
-        assert ended.returncode == 1
-        assert f"type manage.py postroom {words[0]}, or name the broker with --broker" in ended.stderr
-        assert ended.stderr.count("\n") == 1
+        result = site.python("-m", "postroom", *words, cwd=cwd, env=env)
+        assert result.returncode == 1
+        assert f"type manage.py postroom {words[0]}, or name the broker with --broker" in result.stderr
+        assert result.stderr.count("\n") == 1
     assert forsaken.figures("invites").ready == 1
     named = site.python("-m", "postroom", "queues", "--broker", "sqlite:///postroom.db", cwd=project)
     assert (named.returncode, named.stderr) == (0, "")
@@ -228,8 +228,8 @@ def test_workers_have_all_that_manage_sets_up(site: Site) -> None:
     admin = ["-m", "shop.admin", "staging"]
 
     def publish(number: int) -> None:
-        ended = site.python(*admin, "postroom", "publish", "parts", str(number), "--settings", "own_settings")
-        assert ended.returncode == 0, ended.stderr
+        result = site.python(*admin, "postroom", "publish", "parts", str(number), "--settings", "own_settings")
+        assert result.returncode == 0, result.stderr
 
     def done() -> str:
         file = site.data / "parts.txt"
@@ -380,7 +380,7 @@ def test_forked_gunicorn_workers_can_publish(migrated: Site) -> None:
 )
 def test_wrong_settings_are_reported_in_one_line(site: Site, settings: str, message: str) -> None:
     (site.data / "wrong.py").write_text(f"from conf.settings import *\n{settings}\n")
-    ended = site.python(
+    result = site.python(
         "-m",
         "postroom",
         "queues",
@@ -388,9 +388,9 @@ def test_wrong_settings_are_reported_in_one_line(site: Site, settings: str, mess
         "django",
         env={"DJANGO_SETTINGS_MODULE": "wrong", "PYTHONPATH": str(site.data)},
     )
-    assert ended.returncode == 1
-    assert message in ended.stderr
-    assert ended.stderr.count("\n") == 1
+    assert result.returncode == 1
+    assert message in result.stderr
+    assert result.stderr.count("\n") == 1
 
 
 @pytest.mark.parametrize(
@@ -402,10 +402,10 @@ def test_wrong_settings_are_reported_in_one_line(site: Site, settings: str, mess
     ],
 )
 def test_missing_settings_are_reported_in_one_line(site: Site, env: dict[str, str], message: str) -> None:
-    ended = site.python("-m", "postroom", "queues", "--app", "django", env=env)
-    assert ended.returncode == 1
-    assert message in ended.stderr
-    assert ended.stderr.count("\n") == 1
+    result = site.python("-m", "postroom", "queues", "--app", "django", env=env)
+    assert result.returncode == 1
+    assert message in result.stderr
+    assert result.stderr.count("\n") == 1
 
 
 @pytest.mark.medium
@@ -417,8 +417,8 @@ def test_without_the_app_nothing_is_published(site: Site) -> None:
         "from postroom import Queue, queue_json_publish\n"
         "queue_json_publish(Queue('invites'), 1)"
     )
-    ended = site.python("-c", code, cwd=site.data)
-    assert '"postroom.django" is not in INSTALLED_APPS: add it' in ended.stderr
+    result = site.python("-c", code, cwd=site.data)
+    assert '"postroom.django" is not in INSTALLED_APPS: add it' in result.stderr
     assert not (site.data / "postroom.db").exists()
     chosen = f"import postroom; postroom.configure(broker='memory://')\n{code}"
     assert site.python("-c", chosen, cwd=site.data).stderr == "", "who has told where the broker is may do without"
@@ -458,17 +458,17 @@ def test_relative_paths_start_at_base_dir_or_beside_the_settings_package(site: S
 
 
 @pytest.mark.medium
-def test_what_an_apps_queues_raise_passes_through(site: Site) -> None:
+def test_an_error_in_an_apps_queues_module_propagates(site: Site) -> None:
     (site.data / "broken").mkdir()
     (site.data / "broken" / "__init__.py").touch()
     (site.data / "broken" / "queues.py").write_text("import nothing_of_that_name\n")
     (site.data / "wrong.py").write_text("from conf.settings import *\nINSTALLED_APPS = [*INSTALLED_APPS, 'broken']\n")
-    ended = site.python(
+    result = site.python(
         "-c",
         "import django; django.setup()",
         env={"DJANGO_SETTINGS_MODULE": "wrong", "PYTHONPATH": f"{site.data}:{PROJECT}"},
     )
-    assert "No module named 'nothing_of_that_name'" in ended.stderr
+    assert "No module named 'nothing_of_that_name'" in result.stderr
 
 
 @pytest.mark.slow

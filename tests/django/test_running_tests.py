@@ -27,9 +27,9 @@ def run_suite(folder: Path, tests: str, command: str) -> str:
     env = {name: value for name, value in os.environ.items() if not name.startswith(("POSTROOM", "PYTEST"))}
     env |= {"DJANGO_SETTINGS_MODULE": "settings", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     words = [sys.executable, "-m", *command.split()]
-    ended = subprocess.run(words, cwd=folder, env=env, capture_output=True, text=True, check=False, timeout=120)
-    output = ended.stdout + ended.stderr
-    assert ended.returncode == 0, output
+    result = subprocess.run(words, cwd=folder, env=env, capture_output=True, text=True, check=False, timeout=120)
+    output = result.stdout + result.stderr
+    assert result.returncode == 0, output
     assert " passed" in output or "\nOK" in output, output
     assert not (folder / "real.db").exists()
     return output

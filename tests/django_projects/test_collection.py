@@ -24,9 +24,9 @@ def ids_of_all_tests(config: pytest.Config) -> str:
     limited = any(config.getoption(name, None) for name in ("ignore", "ignore_glob", "lf"))
     if config.args == config.getini("testpaths") and not limited:
         return "\n".join(config.stash[TIERS])
-    ended = run_pytest(ROOT, "--collect-only", "--verbosity=-1")
-    assert ended.returncode == 0, ended.stdout
-    return ended.stdout
+    result = run_pytest(ROOT, "--collect-only", "--verbosity=-1")
+    assert result.returncode == 0, result.stdout
+    return result.stdout
 
 
 @pytest.mark.slow
@@ -96,8 +96,8 @@ def test_each_test_reports_its_own_result(tmp_path: Path) -> None:
     (tmp_path / checks / "check_it.py").write_text(CHECKS)
     (tmp_path / checks / "check_broken.py").write_text("import nothing_of_that_name")
 
-    ended = run_pytest(tmp_path, checks, "-rA", "-m", "not slow", "--continue-on-collection-errors")
-    assert set(re.findall(rf"^([A-Z]+) {checks}/(\S+)", ended.stdout, re.MULTILINE)) == {
+    result = run_pytest(tmp_path, checks, "-rA", "-m", "not slow", "--continue-on-collection-errors")
+    assert set(re.findall(rf"^([A-Z]+) {checks}/(\S+)", result.stdout, re.MULTILINE)) == {
         ("ERROR", "check_broken.py"),
         ("PASSED", "check_it.py::test_number[1]"),
         ("FAILED", "check_it.py::test_number[2]"),
@@ -105,9 +105,9 @@ def test_each_test_reports_its_own_result(tmp_path: Path) -> None:
         ("FAILED", "check_it.py::test_dies"),
         ("PASSED", "check_it.py::InClass::test_after_the_death"),
         ("FAILED", "check_it.py::InClass::test_subtests"),
-    }, ended.stdout + ended.stderr
+    }, result.stdout + result.stderr
     for text in ("assert 2 == 1", "the output of 2", "in the teardown", "for a reason", "nothing_of_that_name"):
-        assert text in ended.stdout
+        assert text in result.stdout
 
     one = run_pytest(tmp_path, f"{checks}/check_it.py::test_number[1]")
     assert one.stdout.splitlines()[-1].startswith("1 passed in "), one.stdout

@@ -1,4 +1,4 @@
-"""The pages of the documentation, taken apart: their headings, links and fenced blocks."""
+"""Parses the documentation's pages into headings, links and fenced blocks."""
 
 import re
 from collections.abc import Iterator

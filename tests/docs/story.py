@@ -1,4 +1,4 @@
-"""Doing what a page says: its files are written, its commands run, and what they print is compared.
+"""Follows a page of the documentation: writes its files, runs its commands, and compares their output.
 
 - ``python`` whose first line is ``# path.py``: a file, written into the page's folder; ``# path.py, at its end``
   adds to one that is there. Any other ``python`` is a snippet: all snippets of a page are run together at its end.
@@ -219,11 +219,11 @@ class Background:
     def _await(self, wanted: re.Pattern[str], text: str) -> None:
         deadline = time.monotonic() + PATIENCE
         with self._more:
-            while (found := wanted.search(told(self._printed), self._seen)) is None:
+            while (match := wanted.search(told(self._printed), self._seen)) is None:
                 left = deadline - time.monotonic()
                 assert left > 0, f"it printed\n{self._printed[self._seen :]}\nand not\n{text}"
                 self._more.wait(min(left, 1.0))
-            self._seen = found.end()
+            self._seen = match.end()
 
     def _read(self) -> None:
         while True:

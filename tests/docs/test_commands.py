@@ -1,4 +1,4 @@
-"""Every command of ``postroom`` that the documentation shows, run or not, is one that it would take."""
+"""``postroom`` accepts every command line that the documentation shows."""
 
 import argparse
 import re

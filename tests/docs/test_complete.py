@@ -1,4 +1,4 @@
-"""The reference names everything that there is."""
+"""The reference documents the whole public interface."""
 
 import inspect
 import re

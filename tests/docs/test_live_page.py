@@ -1,4 +1,4 @@
-"""The page that the how-to makes live is live: what one browser writes, another shows."""
+"""On the live page that the how-to builds, one browser shows what another writes."""
 
 import os
 import subprocess

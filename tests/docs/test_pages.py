@@ -1,4 +1,4 @@
-"""What the documentation says to write and to run does what it says."""
+"""The documentation's examples run, and behave as their pages describe."""
 
 import re
 import shutil
@@ -77,12 +77,12 @@ def test_the_example_of_the_primer_works(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_guide_to_djangos_tasks_runs(tmp_path: Path) -> None:
     """On Django 5.2 with the changes that the page names."""
-    told = steps(TASKS)
+    blocks = steps(TASKS)
     if django.VERSION < (6,):
         changes = {"django.tasks": "django_tasks", 'processors.tasks"]': 'processors.tasks", "django_tasks"]'}
         for old, new in changes.items():
-            told = [structs.replace(block, text=block.text.replace(old, new)) for block in told]
-    Story(tmp_path).tell(told)
+            blocks = [structs.replace(block, text=block.text.replace(old, new)) for block in blocks]
+    Story(tmp_path).tell(blocks)
 
 
 @pytest.mark.rabbitmq

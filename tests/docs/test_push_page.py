@@ -82,18 +82,20 @@ class Site:
 def _deliverer(page: Page, origin: str) -> Any:
     """A function that does what the browser's push service does."""
     tools = page.context.new_cdp_session(page)
-    found: list[str] = []
+    registration_ids: list[str] = []
 
     def note(event: Any) -> None:
-        found.extend(each["registrationId"] for each in event["registrations"] if each["scopeURL"].endswith("/push/"))
+        registration_ids.extend(
+            each["registrationId"] for each in event["registrations"] if each["scopeURL"].endswith("/push/")
+        )
 
     tools.on("ServiceWorker.workerRegistrationUpdated", note)
     tools.send("ServiceWorker.enable")
 
     def deliver(content: dict[str, Any]) -> None:
-        while not found:
+        while not registration_ids:
             page.wait_for_timeout(10)  # the browser's events arrive meanwhile
-        message = {"origin": origin, "registrationId": found[0], "data": json.dumps(content)}
+        message = {"origin": origin, "registrationId": registration_ids[0], "data": json.dumps(content)}
         tools.send("ServiceWorker.deliverPushMessage", message)
 
     return deliver

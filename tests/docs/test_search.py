@@ -65,5 +65,5 @@ def test_questions_find_their_page_and_no_page_for_contributors(built_site, site
     for question, answer in QUESTIONS.items():
         page.goto(f"{site_url}/index.html")
         page.locator(".md-search__button").click()
-        found = first_results(page, question)
-        assert any(link.startswith(f"{site_url}/{answer}.html") for link in found), (question, found)
+        results = first_results(page, question)
+        assert any(link.startswith(f"{site_url}/{answer}.html") for link in results), (question, results)

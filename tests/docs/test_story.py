@@ -1,4 +1,4 @@
-"""A page that says something wrong fails."""
+"""The runner of the documentation's examples fails on a page that is wrong."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ def tell(folder: Path, *blocks: tuple[str, str]) -> None:
     Story(folder).tell([Block(language, text, 1, run=True) for language, text in blocks])
 
 
-def test_what_is_right_passes(tmp_path: Path) -> None:
+def test_a_correct_page_passes(tmp_path: Path) -> None:
     tell(tmp_path, ("python", "# hello.py\nprint('hello, world')\n"), ("console", "$ python hello.py\nhello, …\n"))
     tell(tmp_path, ("python", "# hello.py, at its end\nprint('bye')\n"), ("console", "$ python hello.py\n…\nbye\n"))
     assert "bye" in (tmp_path / "hello.py").read_text()
@@ -34,7 +34,7 @@ def test_a_line_of_a_file_is_replaced(tmp_path: Path) -> None:
         ("python", "raise ValueError\n"),
     ],
 )
-def test_what_is_wrong_fails(tmp_path: Path, language: str, text: str) -> None:
+def test_a_wrong_page_fails(tmp_path: Path, language: str, text: str) -> None:
     with pytest.raises(AssertionError):
         tell(tmp_path, (language, text))
 

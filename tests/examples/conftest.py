@@ -47,9 +47,9 @@ class Run:
 
     @property
     def url(self) -> str:
-        found = re.search(r"The chat is at (\S+)", self.said())
-        assert found is not None, self.said()
-        return found[1]
+        match = re.search(r"The chat is at (\S+)", self.said())
+        assert match is not None, self.said()
+        return match[1]
 
     def end(self) -> None:
         """Stops it, and prints what it has said."""
@@ -68,14 +68,14 @@ class Run:
 
     def processes(self) -> dict[int, str]:
         """All processes of this run, by what their environment says."""
-        found = {}
+        command_by_pid = {}
         for folder in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
                 if f"TMPDIR={self.tmp}\0".encode() in (folder / "environ").read_bytes():
                     command = (folder / "cmdline").read_bytes().replace(b"\0", b" ").decode()
                     if command:
-                        found[int(folder.name)] = command
-        return found
+                        command_by_pid[int(folder.name)] = command
+        return command_by_pid
 
 
 @pytest.fixture

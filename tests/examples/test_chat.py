@@ -148,7 +148,7 @@ SOON = {"CHAT_PUSH_AFTER": "1", "CHAT_MAIL_AFTER": "3", "CHAT_REMIND_AFTER": "86
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="by the parent's death signal")
 @pytest.mark.parametrize("kind", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-def test_it_goes_on_without_the_broker_until_it_is_killed(
+def test_the_chat_goes_on_without_the_broker_until_it_is_killed(
     start: Callable[..., Run], kind: str, request: pytest.FixtureRequest
 ) -> None:
     """Requests succeed during an outage of the broker. Afterwards each mail is sent once, and can be answered."""
@@ -222,7 +222,7 @@ def test_a_part_that_dies_is_started_again_and_mails_go_out(start: Callable[...,
 
 
 @pytest.mark.slow
-def test_it_can_be_stopped_while_it_starts(start: Callable[..., Run]) -> None:
+def test_the_chat_can_be_stopped_while_it_starts(start: Callable[..., Run]) -> None:
     """SIGINT and SIGTERM have the same handler, and other tests send them."""
     run = start("--port", str(free_ports(1)[0]), until="chat-")
     run.process.send_signal(signal.SIGHUP)

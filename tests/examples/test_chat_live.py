@@ -183,7 +183,7 @@ SHOWN = """async () => {
 }"""
 
 
-def test_who_is_away_gets_a_notification_until_they_are_back(
+def test_an_absent_user_gets_notifications_until_they_return(
     start: Callable[..., Run], notified_browser: Browser, tmp_path: Path
 ) -> None:
     with PushServices(tmp_path) as services:
@@ -217,7 +217,7 @@ def test_errors_of_pages_workers_and_browsers_are_listed(chat: Run, browser: Bro
     eventually(lambda: page.goto(f"{url}errors/") and all(each in page.inner_text("main") for each in messages))
 
 
-def test_it_works_without_javascript(chat: Run, browser: Browser) -> None:
+def test_the_chat_works_without_javascript(chat: Run, browser: Browser) -> None:
     url = chat.url
     page = sign_in(browser, url, "demo@example.com", java_script_enabled=False)
     page.fill("#text", "no script")

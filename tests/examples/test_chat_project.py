@@ -20,13 +20,13 @@ def chat(*words: str, **more: str) -> "subprocess.CompletedProcess[str]":
 
 @pytest.mark.slow
 def test_its_migrations_are_complete(tmp_path: Path) -> None:
-    ended = chat("manage.py", "makemigrations", "--check", "--dry-run", CHAT_DIR=str(tmp_path / "new"))
-    assert ended.returncode == 0, ended.stdout + ended.stderr
+    result = chat("manage.py", "makemigrations", "--check", "--dry-run", CHAT_DIR=str(tmp_path / "new"))
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.medium
 def test_check_finds_a_wrong_name_in_live_audiences(tmp_path: Path) -> None:
     """Otherwise the first page would fail."""
-    ended = chat("manage.py", "check", CHAT_DIR=str(tmp_path / "new"), POSTROOM_LIVE_AUDIENCES="teams.live.nobody")
-    assert ended.returncode == 1
-    assert "LIVE_AUDIENCES is 'teams.live.nobody', which cannot be imported" in ended.stderr
+    result = chat("manage.py", "check", CHAT_DIR=str(tmp_path / "new"), POSTROOM_LIVE_AUDIENCES="teams.live.nobody")
+    assert result.returncode == 1
+    assert "LIVE_AUDIENCES is 'teams.live.nobody', which cannot be imported" in result.stderr

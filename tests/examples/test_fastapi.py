@@ -41,7 +41,7 @@ def client(folder, monkeypatch):
 
 
 @pytest.mark.slow
-def test_it_is_tested_without_a_broker(client, postroom):
+def test_the_example_is_tested_without_a_broker(client, postroom):
     answer_id = client.post("/acme/questions", json=QUESTION).json()
     events = client.get(f"/acme/answers/{answer_id}").text
     assert 'data: "forty-two. "' in events
@@ -74,7 +74,7 @@ def site(folder):
 
 
 @pytest.mark.slow
-def test_it_works_in_a_browser(site, folder, browser):
+def test_the_example_works_in_a_browser(site, folder, browser):
     from playwright.sync_api import expect
 
     expect.set_options(timeout=PATIENCE * 1000)

@@ -85,9 +85,9 @@ def test_results_are_kept(postroom: Room) -> None:
     assert event_status("reports", done) == EventStatus("done", result={"pages": 7})
     assert event_status("reports", wrong).state == "done"
     assert "its result was not kept: the result is not JSON" in event_status("reports", wrong).error
-    found = broker().find("reports", buried)
-    assert found is not None
-    assert str(found.message.headers[TRACEBACK]).startswith(
+    inspected = broker().find("reports", buried)
+    assert inspected is not None
+    assert str(inspected.message.headers[TRACEBACK]).startswith(
         f'Traceback (most recent call last):\n  File "{__file__}"'
     )
 

@@ -1,4 +1,4 @@
-"""A call means the same on every way: its values arrive equal and of the same type, or every way refuses them."""
+"""However a job is called, its arguments arrive with the same values and types, or are always refused."""
 
 import enum
 import logging

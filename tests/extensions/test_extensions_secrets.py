@@ -53,9 +53,9 @@ def pages_of_dashboard(stage):
 @pytest.mark.slow
 def test_no_plain_text_after_a_success_a_retry_a_dead_letter_and_a_replay(anywhere, saas, request, monkeypatch):
     def command(*words):
-        ended = forked.run(["-m", "postroom", *words, "--app", SAAS], Path.cwd(), os.environ)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout
+        result = forked.run(["-m", "postroom", *words, "--app", SAAS], Path.cwd(), os.environ)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def lengths():
         return whole_lines(anywhere.folder / "lengths")

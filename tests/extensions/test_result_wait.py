@@ -152,7 +152,7 @@ def test_a_failure_is_raised_with_its_reason(postroom, error, reason, state, is_
     assert (raised.value.reason, failing.status(event_id).state) == (reason, state)
 
 
-def test_a_single_failed_attempt_is_said_once(postroom):
+def test_a_single_failed_attempt_is_reported_once(postroom):
     divide = job("divide", keep_results=60, max_attempts=1)(lambda: 1 / 0)
     with pytest.raises(JobFailed, match="of job 'divide' has no result: it failed: ZeroDivisionError"):
         divide.result(divide.enqueue())

@@ -14,9 +14,9 @@ from tests.core.consumer.stage import Stage
 
 @pytest.fixture
 def stage(tmp_path: Path) -> Iterator[Stage]:
-    its = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
-    yield its
-    its.end()
+    own_stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    yield own_stage
+    own_stage.end()
 
 
 @pytest.mark.slow
@@ -28,10 +28,10 @@ def test_a_publish_its_consume_and_what_follows_are_one_trace(stage: Stage) -> N
     assert stage.start("-m", "postroom", "publish", "--app", "tests.apps.traced", "first", "7").wait(PATIENCE) == 0
     stage.until(lambda: len(spans()) == 5)
     assert stage.stop(consumer) == 0
-    found = {span["context"]["span_id"]: span for span in spans()}
-    assert len({span["context"]["trace_id"] for span in found.values()}) == 1
-    parents = {id: found.get(span["parent_id"], {"name": ""})["name"] for id, span in found.items()}
-    assert sorted((parents[id], span["name"], span["status"]["status_code"]) for id, span in found.items()) == [
+    span_by_id = {span["context"]["span_id"]: span for span in spans()}
+    assert len({span["context"]["trace_id"] for span in span_by_id.values()}) == 1
+    parents = {id: span_by_id.get(span["parent_id"], {"name": ""})["name"] for id, span in span_by_id.items()}
+    assert sorted((parents[id], span["name"], span["status"]["status_code"]) for id, span in span_by_id.items()) == [
         ("", "send first", "UNSET"),
         ("process first", "send second", "UNSET"),
         ("send first", "process first", "UNSET"),

@@ -41,7 +41,7 @@ def create_app(name: str = "shop") -> Flask:
 
 
 def test_each_attempt_has_its_own_context_and_teardown(postroom: Room) -> None:
-    ended = []
+    teardowns = []
 
     @around_consume  # before init_app, as with a factory
     def remember(queue: str, events: Any) -> Iterator[None]:
@@ -49,7 +49,7 @@ def test_each_attempt_has_its_own_context_and_teardown(postroom: Room) -> None:
         g.queue = queue
         yield
 
-    create_app().teardown_appcontext(lambda error: ended.append((g.get("queue"), g.get("got"), error is None)))
+    create_app().teardown_appcontext(lambda error: teardowns.append((g.get("queue"), g.get("got"), error is None)))
 
     @assign_queue(Queue("a", int, max_attempts=1))
     def plain(number: int) -> None:
@@ -67,7 +67,7 @@ def test_each_attempt_has_its_own_context_and_teardown(postroom: Room) -> None:
     for queue in "abc":
         queue_json_publish_many(queue, [0, 1])
     postroom.drain(raises=False)
-    assert [each for each in ended if each[0]] == [
+    assert [each for each in teardowns if each[0]] == [
         *(("a", None, False), ("a", 1, True)),
         *(("b", 0, True), ("b", 1, True)),
         *(("c", None, False), ("c", None, False), ("c", [1], True)),

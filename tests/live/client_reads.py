@@ -14,13 +14,13 @@ TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")
 
 async def take(client: LiveClient, count: int) -> list[Any]:
     """The next events."""
-    found: list[Any] = []
+    received: list[Any] = []
     async with asyncio.timeout(PATIENCE):
         async for event in client:
-            found.append(event)
-            if len(found) == count:
+            received.append(event)
+            if len(received) == count:
                 break
-    return found
+    return received
 
 
 async def position(server: Server) -> str:

@@ -1,4 +1,4 @@
-"""Events that browsers publish: which ones get into their queue, and what their publishers hear of them."""
+"""Tests which events from browsers are accepted, and the responses that the browsers get."""
 
 import asyncio
 import sqlite3
@@ -104,10 +104,10 @@ def test_an_accepted_event_is_in_its_queue_with_the_name_of_its_user(start: Star
     server = start()
     again = event(event_id="7:b", payload={"text": "and again"})
     assert asyncio.run(send(server, publisher(), event(), again, again)) == [(202, "")] * 3
-    found = [(each.id, each.body, each.headers) for each in server.broker.peek("notes", 10)]
+    stored_events = [(each.id, each.body, each.headers) for each in server.broker.peek("notes", 10)]
     of_seven = {PUBLISHER: "7"}
-    assert found[0] == ("7:a", b'{"text":"hello"}', of_seven)
-    assert found[1:] == [("7:b", b'{"text":"and again"}', of_seven)] * 2  # the same id: a worker can tell
+    assert stored_events[0] == ("7:a", b'{"text":"hello"}', of_seven)
+    assert stored_events[1:] == [("7:b", b'{"text":"and again"}', of_seven)] * 2  # the same id: a worker can tell
 
 
 REFUSED = {
@@ -127,7 +127,7 @@ REFUSED = {
 
 @both_ways
 @on_sqlite
-def test_what_is_refused_with_a_reason_and_disturbs_nothing(start: Start, send: Any, monkeypatch: Any) -> None:
+def test_a_refused_event_gets_a_reason_and_disturbs_nothing(start: Start, send: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr("postroom.live.server.REFUSED_AFTER", 0.0)
     server = start()
     answers = asyncio.run(send(server, publisher(), *(sent for sent, _, _ in REFUSED.values()), event()))
@@ -142,9 +142,9 @@ def test_what_is_refused_with_a_reason_and_disturbs_nothing(start: Start, send: 
 def test_a_cancellation_is_in_the_queue_behind_its_event(start: Start, send: Any) -> None:
     server = start()
     assert asyncio.run(send(server, publisher(), event(), event(cancel=True))) == [(202, "")] * 2
-    found = server.broker.peek("notes", 10)
-    assert [each.id for each in found] == ["7:a"] * 2
-    assert [CANCELS in each.headers for each in found] == [False, True]
+    messages = server.broker.peek("notes", 10)
+    assert [each.id for each in messages] == ["7:a"] * 2
+    assert [CANCELS in each.headers for each in messages] == [False, True]
 
 
 @both_ways
@@ -237,9 +237,7 @@ def test_a_page_of_another_port_can_read_why_its_event_is_refused(start: Start) 
 
 @both_ways
 @on_sqlite
-def test_who_publishes_too_often_is_asked_to_wait_and_others_are_not(
-    start: Start, send: Any, monkeypatch: Any
-) -> None:
+def test_only_the_client_that_publishes_too_often_is_asked_to_wait(start: Start, send: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr("postroom.live.server.REFUSED_AFTER", 0.0)
     monkeypatch.setattr("postroom.live.from_browsers.EVENTS_AT_ONCE", 3)
     monkeypatch.setattr("postroom.live.from_browsers.EVENTS_EACH_SECOND", 0.01)  # however slowly the test sends
@@ -331,7 +329,7 @@ def test_events_of_the_application_itself_tell_nobody(notes: Queue[Note], postro
     assert told() == []
 
 
-def test_of_a_batch_each_event_is_told_of(notes: Queue[Note], postroom: Room, told: Any) -> None:
+def test_each_event_of_a_batch_is_reported(notes: Queue[Note], postroom: Room, told: Any) -> None:
     @assign_queue(notes)
     class Read(BatchWorker[Note]):
         def consume_batch(self, events: list[Note]) -> None:
@@ -374,7 +372,7 @@ def test_the_outcome_of_an_async_worker_is_sent_inside_the_transaction(notes: Qu
     eventually(lambda: outcomes == [0, 1])
 
 
-def test_a_worker_does_not_run_again_because_its_user_cannot_be_told(
+def test_a_worker_does_not_run_again_because_its_user_cannot_be_notified(
     notes: Queue[Note], postroom: Room, told: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     read: list[Note] = []

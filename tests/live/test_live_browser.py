@@ -141,7 +141,7 @@ def test_a_websocket_that_is_neither_let_through_nor_refused_is_given_up(
 
 @pytest.mark.parametrize("transport", BLOCKED)
 @on_sqlite
-def test_it_falls_back_and_resumes_after_being_offline(
+def test_the_client_falls_back_and_resumes_after_being_offline(
     start: Callable[..., Server], site: Site, context: BrowserContext, transport: str
 ) -> None:
     context.add_init_script(BLOCKED[transport])
@@ -228,7 +228,7 @@ def test_revoked_it_fetches_a_new_token_and_misses_nothing(
 
 
 @on_sqlite
-def test_revoked_it_is_told_only_when_the_application_answers_again(
+def test_a_revocation_is_reported_only_when_the_application_answers_again(
     start: Callable[..., Server], site: Site, context: BrowserContext
 ) -> None:
     page = show(site, context, start())
@@ -321,9 +321,9 @@ def test_a_failure_is_kept_until_it_is_tried_again_or_forgotten(
     until(page, "published.at(-1).state === 'failed'")
     page.evaluate("live.forget(published[0].id)")
     until(page, "sessionStorage.getItem('postroom-published') === '[]'")  # the server knows
-    found = server.broker.peek("notes", 10)
-    assert [each.id for each in found] == [failed] * 3
-    assert [CANCELS in each.headers for each in found] == [False, False, True]
+    messages = server.broker.peek("notes", 10)
+    assert [each.id for each in messages] == [failed] * 3
+    assert [CANCELS in each.headers for each in messages] == [False, False, True]
 
 
 @on_sqlite

@@ -60,7 +60,7 @@ def test_events_arrive_in_order_also_those_sent_while_away_and_by_another_server
 
 
 @on_sqlite
-def test_an_event_source_needs_no_script_of_ours(start: Start) -> None:
+def test_an_event_source_needs_no_postroom_script(start: Start) -> None:
     """As the HTML standard has it: the cookie, Accept, and Last-Event-ID after an interruption."""
     server = start()
 
@@ -91,7 +91,9 @@ def test_an_event_source_needs_no_script_of_ours(start: Start) -> None:
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_whose_position_is_not_known_is_told_to_reload_and_goes_on(start: Start, transport: Transport) -> None:
+def test_a_client_with_an_unknown_position_is_told_to_reload_and_continues(
+    start: Start, transport: Transport
+) -> None:
     server = start()
 
     async def listen() -> None:
@@ -264,7 +266,7 @@ REFUSED = {
 @pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSED)
 @on_sqlite
-def test_who_may_not_listen_is_refused_on_every_way(start: Start, case: str) -> None:
+def test_an_unauthorised_client_is_refused_on_every_transport(start: Start, case: str) -> None:
     server = start()
     headers, status = REFUSED[case]
 
@@ -282,7 +284,7 @@ def test_who_may_not_listen_is_refused_on_every_way(start: Start, case: str) -> 
 
 
 @on_sqlite
-def test_a_password_for_a_proxy_is_no_token(start: Start) -> None:
+def test_a_proxy_password_is_not_taken_for_a_token(start: Start) -> None:
     server = start()
 
     async def ask() -> None:
@@ -403,19 +405,19 @@ def test_polls_leave_no_gap_if_more_was_missed_than_fits_into_one_answer(start: 
     server = start()
 
     async def listen() -> list[int]:
-        since, found = await position(server), []
+        since, numbers = await position(server), []
         for number in range(12):
             await asend_event([number, "x" * 30_000], to="all")
         async with LiveClient(server.url, token(), since) as client:
             await take(client, 12)  # the server has them all
         async with LiveClient(server.url, token(), since, "poll") as client, asyncio.timeout(PATIENCE):
             async for number, _ in client:
-                found.append(number)
+                numbers.append(number)
                 if number == 0:
                     await asend_event([12, "the last"], to="all")
                 elif number == 12:
                     break
-        return found
+        return numbers
 
     assert asyncio.run(listen()) == list(range(13))
 

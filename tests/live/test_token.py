@@ -1,4 +1,4 @@
-"""Who may listen to what."""
+"""Tests the tokens that say which audiences a user may listen to."""
 
 import zlib
 from base64 import urlsafe_b64encode
@@ -14,7 +14,7 @@ from postroom.live.token import BadToken, check, issue, own_audience
 SECRET = "a secret of at least 32 characters"
 
 
-def test_it_names_the_user_and_the_audiences() -> None:
+def test_a_token_names_the_user_and_the_audiences() -> None:
     claims = check(SECRET, issue(SECRET, 7, ["user:7", "team:1", "user:7"]))
     assert (claims.user, claims.audiences) == ("7", ("user:7", "team:1"))
 
@@ -23,15 +23,15 @@ def test_the_queues_are_the_third_argument_or_the_fourth(monkeypatch: pytest.Mon
     monkeypatch.setenv("POSTROOM_LIVE_SECRET", SECRET)
     kept = runtime.swap(runtime.current().copy())
     notes = Queue("notes")
-    made = [
+    tokens = [
         token(7, ["team:1"], [notes]),
         token(7, "team:1", "notes"),
         token(7, ["team:1"], 4e9, [notes]),
         token(7, ["team:1"], publish=notes),
     ]
     runtime.swap(kept)
-    assert {check(SECRET, each).queues for each in made} == {("notes",)}
-    assert {check(SECRET, each).audiences for each in made} == {("team:1", own_audience("7"))}
+    assert {check(SECRET, each).queues for each in tokens} == {("notes",)}
+    assert {check(SECRET, each).audiences for each in tokens} == {("team:1", own_audience("7"))}
     assert check(SECRET, token(7, ["team:1"], 4e9)).issued == 4e9
 
 

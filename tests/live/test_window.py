@@ -1,4 +1,4 @@
-"""What a client that was away gets, decided without any network."""
+"""Tests which missed events a reconnecting client gets. No network is involved."""
 
 import random
 
@@ -17,12 +17,12 @@ def entry(offset: int, to: str = "all", key: str = "", event_id: str = "", body:
 
 def offsets(window: Window, position: str, *audiences: str) -> list[int]:
     """Of all that comes after the position, piece by piece."""
-    found: list[int] = []
+    new_offsets: list[int] = []
     while events := window.since(position, audiences or ("all",)):
         assert sum(len(event.data) for event in events[:-1]) <= window_module.AT_ONCE
-        found += [event.offset for event in events]
+        new_offsets += [event.offset for event in events]
         position = events[-1].position
-    return found
+    return new_offsets
 
 
 def test_a_client_gets_what_came_after_its_position_in_order_and_once() -> None:
@@ -81,7 +81,7 @@ def test_its_size_is_bounded_and_what_is_dropped_is_missed() -> None:
 
 
 @pytest.mark.parametrize("body", [b"{", b'"\xff"', b"", b"NaN", b"[" * 3000 + b"]" * 3000, b'"%s"' % (b"x" * 70_000)])
-def test_what_is_no_json_is_no_event(body: bytes) -> None:
+def test_invalid_json_is_not_an_event(body: bytes) -> None:
     """Another program has published it."""
     assert Window().add(entry(0, body=body)) is None
 
@@ -104,7 +104,7 @@ def test_json_of_several_lines_is_sent_on_one() -> None:
 
 
 @pytest.mark.medium
-def test_who_has_missed_very_much_gets_it_in_pieces() -> None:
+def test_a_client_that_is_far_behind_catches_up_in_batches() -> None:
     """So that a client that connects again and again, and does not read, takes little memory."""
     window = Window()
     for offset in range(2000):

@@ -42,14 +42,14 @@ class Site:
 @pytest.fixture(scope="module")
 def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     folder: Path = tmp_path_factory.mktemp("stage")
-    its = Stage(folder, f"sqlite:///{folder}/postroom.db")
-    yield its
-    its.end()
+    own_stage = Stage(folder, f"sqlite:///{folder}/postroom.db")
+    yield own_stage
+    own_stage.end()
 
 
 @pytest.fixture(scope="module", params=["uvicorn", "sync"])
 def site(stage: Stage, request: pytest.FixtureRequest) -> Iterator[Site]:
     """FastAPI with uvicorn, and Flask with gunicorn's single thread."""
-    its = Site(stage, request.param)
-    yield its
-    stage.stop(its.process)
+    new_site = Site(stage, request.param)
+    yield new_site
+    stage.stop(new_site.process)

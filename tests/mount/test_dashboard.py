@@ -88,7 +88,7 @@ def test_another_process_accepts_the_form_behind_a_proxy_with_a_path_and_tls(sit
     site.stage.stop(proxied.process)
 
 
-def test_it_works_in_a_browser(site: Site, browser: Browser) -> None:
+def test_the_dashboard_works_in_a_browser(site: Site, browser: Browser) -> None:
     with browser.new_context() as context:
         context.set_default_timeout(PATIENCE * 1000)
         context.add_cookies([{"name": "who", "value": "root", "url": site.url}])

@@ -74,7 +74,7 @@ def test_under_gevent_all_but_the_server_works(stage: Stage) -> None:
 
 
 @pytest.mark.medium
-def test_who_may_not_is_refused(site: Site) -> None:
+def test_an_unauthorised_user_is_refused(site: Site) -> None:
     with site.client() as nobody, site.client("customer") as customer:
         assert nobody.get("/live/token").headers["Location"] == "/login"
         assert nobody.get("/live/").status_code == 401

@@ -165,7 +165,7 @@ def run(folder: Path, *arguments: str) -> str:
 
 
 @pytest.mark.slow
-def test_each_kind_of_application_works_under_the_fixture_and_is_no_django_project(tmp_path: Path) -> None:
+def test_each_kind_of_application_works_under_the_fixture_and_is_not_a_django_project(tmp_path: Path) -> None:
     (tmp_path / "test_site.py").write_text(IN_A_TEST)
     assert "7 passed" in run(tmp_path, "-m", "pytest", "-p", "no:django", "-p", "no:cacheprovider")
 

@@ -38,8 +38,8 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="postroom-mutants-") as folder:
         copy = Path(shutil.copytree(ROOT, Path(folder, "project"), ignore=shutil.ignore_patterns(".*")))
         tests = {name: args.tests or [mutants[name].caught_by] for name in args.names or mutants}
-        if (ended := _pytest(copy, args.tests or [each for (each,) in tests.values()])).returncode:
-            sys.exit(f"{ended.stdout}{ended.stderr}These tests must pass without a mutant, or they prove nothing.")
+        if (result := _pytest(copy, args.tests or [each for (each,) in tests.values()])).returncode:
+            sys.exit(f"{result.stdout}{result.stderr}These tests must pass without a mutant, or they prove nothing.")
         for name, its in tests.items():
             verdicts[name], evidence = _try(mutants[name], copy, its)
             print(f"{name}: {verdicts[name]}\n{evidence}", file=sys.stderr, flush=True)
@@ -55,18 +55,18 @@ def _try(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
     for path, text in mutated.items():
         path.write_text(text)
     try:
-        ended = _pytest(copy, tests)
+        result = _pytest(copy, tests)
     finally:
         for path, text in originals.items():
             path.write_text(text)
-    lines = ended.stdout.splitlines()
+    lines = result.stdout.splitlines()
     failed = [line for line in lines if line.startswith("FAILED ")]
     errors = [line for line in lines if ERROR.match(line)]
     evidence = "\n".join(f"    {line[:200]}" for line in [*failed, *errors[:2]] or lines[-1:])
-    if ended.returncode == 0:
+    if result.returncode == 0:
         return "survived", evidence
     if not failed:
-        return "its tests could not run", evidence + ended.stderr
+        return "its tests could not run", evidence + result.stderr
     if any(map(STALE.search, errors)):
         return "it uses a name that does not exist", evidence
     if any(map(GAVE_UP.search, errors)):

@@ -24,12 +24,12 @@ def change(key, **values):
 
 
 def problems(queue=QUEUE):
-    found = ProblemFinder(broker()).find_in_queues(list_queues(broker(), [queue], []))
-    return {problem.state: problem for problem in found if problem.queue == queue}
+    reported_problems = ProblemFinder(broker()).find_in_queues(list_queues(broker(), [queue], []))
+    return {problem.state: problem for problem in reported_problems if problem.queue == queue}
 
 
 @pytest.mark.medium
-def test_a_paused_key_is_no_backlog_but_can_be_forgotten(simulated):
+def test_a_paused_key_is_not_a_backlog_but_can_be_forgotten(simulated):
     app = importlib.import_module(APP)
     change("4711", paused=True)
     first, *_ = app.per_tenant.enqueue_many([(4711,)] * 300)
@@ -63,7 +63,7 @@ def test_a_retry_reports_the_hold_of_its_key_until_that_is_resumed(simulated):
 @pytest.mark.parametrize(
     ("queue", "key", "setting"), [("shared_quota", None, None), (QUEUE, None, "total_rate"), (QUEUE, "7", "rate")]
 )
-def test_a_low_rate_is_no_stall(simulated, queue, key, setting):
+def test_a_low_rate_is_not_a_stall(simulated, queue, key, setting):
     app = importlib.import_module(APP)
     if setting:
         change(key, **{setting: "6/h"})
@@ -103,5 +103,5 @@ def test_a_move_carries_all_controls_and_a_listing_is_bounded(tmp_path):
         old.controls.change([Control("q", "999", Setting.PAUSED, 1, "key", 1.0)])
         list(move_events(old, new, ["q"], 5, lambda _: None))
         assert len(new.controls.of_queue("q", 2000)) == 1501
-        found = limits.read_limits(new.controls, "q", 2)
-        assert ([key.key for key in found.keys], found.has_more_keys) == (["999", "0"], True)
+        stored_limits = limits.read_limits(new.controls, "q", 2)
+        assert ([key.key for key in stored_limits.keys], stored_limits.has_more_keys) == (["999", "0"], True)

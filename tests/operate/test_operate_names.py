@@ -22,9 +22,9 @@ from tests.core.consumer.stage import Stage
 
 @pytest.fixture
 def stage(tmp_path: Path) -> Iterator[Stage]:
-    its = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
-    yield its
-    its.end()
+    own_stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    yield own_stage
+    own_stage.end()
 
 
 def command(stage: Stage, *words: str) -> str:

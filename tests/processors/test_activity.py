@@ -48,7 +48,7 @@ record_view("/")
 def run(code: str, folder: Path) -> str:
     """What a process of the site says."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("POSTROOM", "DJANGO"))}
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", SITE + code],
         cwd=folder,
         env=environment,
@@ -56,8 +56,8 @@ def run(code: str, folder: Path) -> str:
         text=True,
         timeout=PATIENCE,
     )
-    assert ended.returncode == 0, ended.stderr
-    return ended.stderr
+    assert result.returncode == 0, result.stderr
+    return result.stderr
 
 
 @pytest.mark.slow
@@ -77,7 +77,7 @@ def test_views_are_published_once_at_the_end_but_not_those_of_a_test(
 
 @pytest.mark.slow
 def test_what_is_lost_because_the_process_ends_is_in_the_log(tmp_path: Path) -> None:
-    said = run(BROKER_AWAY, tmp_path)
-    assert "page views wait in memory until they can be enqueued" in said
-    assert "page views were lost, because this process ended before 1 jobs could be enqueued" in said
-    assert said.count("refused\n") <= 3  # there is a pause between the tries
+    output = run(BROKER_AWAY, tmp_path)
+    assert "page views wait in memory until they can be enqueued" in output
+    assert "page views were lost, because this process ended before 1 jobs could be enqueued" in output
+    assert output.count("refused\n") <= 3  # there is a pause between the tries

@@ -1,4 +1,4 @@
-"""Whom the activity report takes for a person."""
+"""Tests how the activity report distinguishes people from robots."""
 
 import sys
 

@@ -160,10 +160,10 @@ def test_mentions_are_resolved_in_one_lookup() -> None:
         return {"ada": "", "Bob-B": "/p/?a&b"}
 
     text = "@ada, @Bob-B. @ada \\@ada `@ada` [@ada](/x) @eve ada@ada.example #ada #general"
-    found = render(text, people=people, channels=lambda names: {"general": f"/{len(names)}"})
+    rendered = render(text, people=people, channels=lambda names: {"general": f"/{len(names)}"})
     assert asked == [{"ada", "Bob-B", "eve"}]
-    assert found.mentions == ["ada", "Bob-B"]
-    assert found.html == (
+    assert rendered.mentions == ["ada", "Bob-B"]
+    assert rendered.html == (
         '<p><b class="mention">@ada</b>, <a class="mention" href="/p/?a&amp;b">@Bob-B</a>. '
         '<b class="mention">@ada</b> @ada <code>@ada</code> <a href="/x" rel="nofollow noreferrer">@ada</a> @eve '
         "ada@ada.example #ada "
@@ -237,9 +237,9 @@ def test_the_plain_text_has_no_markup() -> None:
     "text", ["*a* <b>" * MAX_TEXT_LENGTH, f"[a]: /{'b' * 1900}\n\n*a* <b>{'[a]' * 1000}"], ids=["text", "html"]
 )
 def test_what_is_too_long_is_shown_as_it_was_written(text: str) -> None:
-    found = render(text)
-    assert found.text == text
-    assert "*a* &lt;b&gt;" in found.html
+    rendered = render(text)
+    assert rendered.text == text
+    assert "*a* &lt;b&gt;" in rendered.html
 
 
 @pytest.mark.medium
@@ -254,8 +254,8 @@ def test_missing_libraries_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "emoji", None)
     monkeypatch.delitem(sys.modules, "postroom.processors.markdown.parser", raising=False)
     monkeypatch.delitem(sys.modules, "postroom.processors.markdown.emoji_codes", raising=False)
-    (found,) = check_libraries()
-    assert (found.id, found.hint) == (
+    (warning,) = check_libraries()
+    assert (warning.id, warning.hint) == (
         "postroom.W011",
         "pip install 'postroom[markdown]' on each machine that renders messages.",
     )

@@ -1,4 +1,4 @@
-"""Names that a project may have too: of its apps, templates and addresses."""
+"""The processors' app labels, templates and URLs do not clash with those of a project."""
 
 import os
 import sqlite3
@@ -47,9 +47,9 @@ class Site:
 
     def _run(self, *words: str) -> str:
         env = {name: value for name, value in os.environ.items() if not name.startswith(("POSTROOM", "DJANGO"))}
-        ended = forked.run(words, self.folder, env)
-        assert ended.returncode == 0, ended.stdout + ended.stderr
-        return ended.stdout
+        result = forked.run(words, self.folder, env)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
 
 MODELS = """

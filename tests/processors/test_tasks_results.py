@@ -97,8 +97,8 @@ class Site:
 
     def migrate_and_run(self, code):
         setup = "import django.core.management as m, django; django.setup(); m.call_command('migrate')"
-        ended = forked.run(["-c", f"{setup}\nfrom shop import *\n{code}"], self.folder, self.env)
-        assert ended.returncode == 0, ended.stderr
+        result = forked.run(["-c", f"{setup}\nfrom shop import *\n{code}"], self.folder, self.env)
+        assert result.returncode == 0, result.stderr
 
     def column(self, query):
         with closing(self.database.connect()) as connection:

@@ -136,9 +136,9 @@ class Shop:
 
     def run(self, code: str) -> str:
         setup = "import django, postroom; django.setup(); from shop import tasks, workers\n"
-        ended = forked.run(["-c", setup + code], self.folder, self.env)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout.strip()
+        result = forked.run(["-c", setup + code], self.folder, self.env)
+        assert result.returncode == 0, result.stderr
+        return result.stdout.strip()
 
     def start(self) -> None:
         words = ["-m", "postroom", "worker", "--app", "django", "--grace", "1"]

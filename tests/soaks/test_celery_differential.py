@@ -65,8 +65,8 @@ def test_each_allowed_difference_is_a_row_of_the_manual(name):
     ],
 )
 def test_a_rule_allows_only_its_own_difference(subject, celery, postroom, rule):
-    found = differences(facts(celery), facts(postroom))
-    assert {rule_for(program(*subject.split()), each) for each in found} == {rule}
+    mismatches = differences(facts(celery), facts(postroom))
+    assert {rule_for(program(*subject.split()), each) for each in mismatches} == {rule}
 
 
 @pytest.mark.medium

@@ -183,7 +183,7 @@ class TestLiveness:
         assert Story().publish("a").run("a", at).broken() == broken
 
     @pytest.mark.medium
-    def test_it_may_wait_for_its_delay_for_a_fault_or_for_other_events(self):
+    def test_an_event_may_wait_for_its_delay_for_a_fault_or_for_other_events(self):
         assert Story().publish("a", delay=65).run("a", 70).broken() == []
         assert Story().publish("a").fault(Harm.DISCONNECT, 5, 65).run("a", 70).broken() == []
         assert Story().publish("a").publish("b").run("b", 1, 65).run("a", 70).broken() == []
@@ -706,7 +706,7 @@ class TestPhantom:
         assert Story().publish("a", outcome=outcome).run("a", 1).broken() == ["phantom"]
 
     @pytest.mark.medium
-    def test_nor_does_the_transaction_of_a_killed_publisher(self):
+    def test_the_transaction_of_a_killed_publisher_does_not_run(self):
         assert Story().publish("a", outcome=None, transaction=True).run("a", 1).broken() == ["phantom"]
 
 
@@ -766,7 +766,7 @@ class TestDuplicate:
         return Story(broker).publish("a", 20, **options).run("a", 21, 22).run("a", 60, node=TWO)
 
     @pytest.mark.medium
-    def test_it_needs_a_reason(self):
+    def test_a_duplicate_needs_a_reason(self):
         assert self.twice().broken() == ["duplicate"]
 
     @pytest.mark.medium
@@ -780,7 +780,7 @@ class TestDuplicate:
 
     @pytest.mark.medium
     @pytest.mark.parametrize("harm", [Harm.STALL, Harm.STOP])
-    def test_a_short_freeze_or_a_graceful_stop_is_none(self, harm):
+    def test_a_short_freeze_or_a_graceful_stop_is_not_a_reason(self, harm):
         assert self.twice().fault(harm, 21.5, 23).broken() == ["duplicate"]
 
     @pytest.mark.medium
@@ -1487,7 +1487,7 @@ class TestCancelledFlows:
         assert self.begun(True).step(COMPENSATION, 4, effect=True).broken() == []
 
     @pytest.mark.medium
-    def test_it_does_not_end_as_done(self):
+    def test_a_cancelled_flow_does_not_end_as_done(self):
         story = FlowStory(STEP).cancel("f", 1, True).step(0, 2).returns("f:0")
         assert story.broken() == ["flow_cancel"]
 

@@ -21,17 +21,19 @@ SOURCE = Path(postroom.__file__).parent
 def test_no_other_module_uses_a_private_name() -> None:
     classes = (sqlalchemy.Engine, sqlalchemy.Connection, Session, SessionTransaction)
     private = {name for each in classes for name in [*dir(each), *each.__annotations__] if name.startswith("_")}
-    found = []
+    private_uses = []
     for path in SOURCE.rglob("*.py"):
         source = path.read_text()
         if "sqlalchemy" not in source or path.name == "internals.py":
             continue
-        found += [(path.name, name) for name in ("sqlalchemy.util", "sqlalchemy import util") if name in source]
+        private_uses += [
+            (path.name, name) for name in ("sqlalchemy.util", "sqlalchemy import util") if name in source
+        ]
         for node in ast.walk(ast.parse(source)):
             is_foreign = isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self"
             if is_foreign and node.attr in private and not node.attr.endswith("__"):
-                found.append((path.name, node.attr))
-    assert found == []
+                private_uses.append((path.name, node.attr))
+    assert private_uses == []
 
 
 def test_the_private_methods_that_are_overridden_exist() -> None:
@@ -55,5 +57,5 @@ del sqlalchemy.SingletonThreadPool  # these versions have it only in sqlalchemy.
 from postroom.sqlalchemy import bind
 bind(sqlalchemy.create_engine("sqlite://"))
 """
-    said = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True).stderr
-    assert f"needs SQLAlchemy 2.0.24 or newer, and {version} is installed" in said
+    stderr = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True).stderr
+    assert f"needs SQLAlchemy 2.0.24 or newer, and {version} is installed" in stderr

@@ -70,9 +70,9 @@ def test_events_follow_the_session_of_an_async_dependency(shop: Shop, with_app: 
         await everyone.wait()
         if number % 2:
             raise HTTPException(409)
-        session.add(its := Order())
+        session.add(new_order := Order())
         await session.commit()
-        await session.refresh(its)
+        await session.refresh(new_order)
         await aqueue_json_publish(shop.jobs, 10 + number)
         later.add_task(shop.publish, 20 + number)
 

@@ -124,7 +124,7 @@ def test_sessions_may_commit_in_any_order(app: Ledger) -> None:
 
 
 @everywhere
-def test_a_session_that_reads_with_any_statement_is_no_writer(app: Ledger) -> None:
+def test_a_session_that_reads_with_any_statement_is_not_a_writer(app: Ledger) -> None:
     read = text("WITH own AS (SELECT number FROM ledger_entry) SELECT * FROM own")
 
     def act() -> None:
@@ -343,7 +343,7 @@ def test_what_cannot_work_is_refused_at_the_start(app: Ledger, declare: Callable
 
 
 @everywhere
-def test_so_is_an_engine_in_autocommit(app: Ledger) -> None:
+def test_an_engine_in_autocommit_is_refused_at_the_start(app: Ledger) -> None:
     bind(engine := create_engine(app.outside.url, isolation_level="AUTOCOMMIT"))
     with pytest.raises(DeclarationError, match="in autocommit mode"):
         runtime.current().database.inbox("q", None).start()

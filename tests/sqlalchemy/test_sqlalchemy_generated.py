@@ -102,8 +102,8 @@ def smallest(
     """Leaves out steps for as long as the request has the same first problem."""
     kind = result[0][0].partition("(")[0]
     for smaller in request.smaller():
-        if (its := site.play(smaller))[0] and its[0][0].startswith(kind):
-            return smallest(site, smaller, its)
+        if (smaller_outcome := site.play(smaller))[0] and smaller_outcome[0][0].startswith(kind):
+            return smallest(site, smaller, smaller_outcome)
     return request, *result
 
 

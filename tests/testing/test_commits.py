@@ -152,30 +152,30 @@ def test_a_connection_to_mariadb_uses_the_outbox(
 @pytest.mark.parametrize("kind", ["connection", "session", "create_savepoint", "conditional_savepoint"])
 def test_events_follow_commits_rollbacks_and_savepoints(engine: Engine, postroom: Room, kind: Any) -> None:
     with engine.connect() as connection:
-        its: Any = connection if kind == "connection" else Session(engine)
+        session: Any = connection if kind == "connection" else Session(engine)
         if kind.endswith("savepoint"):
             connection.begin()
-            its = Session(bind=connection, join_transaction_mode=kind)
-        with suppress(KeyError), its.begin_nested():
-            with its.begin_nested():
-                publish(1, its)
+            session = Session(bind=connection, join_transaction_mode=kind)
+        with suppress(KeyError), session.begin_nested():
+            with session.begin_nested():
+                publish(1, session)
             raise KeyError
-        with its.begin_nested():
-            publish(2, its)
-            with suppress(KeyError), its.begin_nested():
-                publish(3, its)
+        with session.begin_nested():
+            publish(2, session)
+            with suppress(KeyError), session.begin_nested():
+                publish(3, session)
                 raise KeyError
         assert postroom.published("jobs") == []
-        its.commit()
-        its.execute(text("SELECT 1"))
-        its.rollback()
+        session.commit()
+        session.execute(text("SELECT 1"))
+        session.rollback()
         assert postroom.published("jobs") == [2]
-        publish(4, its)
-        its.rollback()
-        publish(5, its)
-        its.commit()
-        publish(6, its)
-        its.close()
+        publish(4, session)
+        session.rollback()
+        publish(5, session)
+        session.commit()
+        publish(6, session)
+        session.close()
         assert postroom.published("jobs") == [2, 5]
 
 

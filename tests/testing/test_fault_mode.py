@@ -1,4 +1,4 @@
-"""Fault mode: what it deals, that a seed repeats it, and that it tells who bears it from who does not."""
+"""Fault mode injects faults, repeats them for the same seed, and exposes workers that cannot tolerate them."""
 
 import asyncio
 import os
@@ -42,25 +42,25 @@ def _own_queues() -> Iterator[None]:
 def listed(**options: int) -> tuple[Queue[int], list[int]]:
     """A queue, and what its worker got, in order."""
     queue = Queue("numbers", int, **options)  # type: ignore[call-overload]
-    got: list[int] = []
+    received: list[int] = []
 
     @assign_queue(queue)
     def take(number: int) -> None:
-        got.append(number)
+        received.append(number)
 
-    return queue, got
+    return queue, received
 
 
 def batches(size: int) -> tuple[Queue[int], list[list[int]]]:
     queue = Queue("numbers", int)
-    got: list[list[int]] = []
+    received: list[list[int]] = []
 
     @assign_queue(queue, batch_size=size)
     class Take(BatchWorker[int]):
         def consume_batch(self, events: list[int]) -> None:
-            got.append(list(events))
+            received.append(list(events))
 
-    return queue, got
+    return queue, received
 
 
 @pytest.mark.parametrize("seed", [7, 8, *range(100, 130)])
@@ -82,29 +82,29 @@ def test_a_worker_that_is_not_idempotent_is_caught_and_one_that_is_passes(postro
 
 
 def test_a_seed_repeats_the_same_faults(postroom: Room) -> None:
-    queue, got = listed()
+    queue, received = listed()
 
     def deal(seed: int | None) -> tuple[FaultCounts, list[int]]:
-        got.clear()
+        received.clear()
         queue_json_publish_many(queue, NUMBERS)
         with faults(twice=0.3, out_of_order=0.3, late=0.3, crash_after_effect=0.3, seed=seed) as dealt:
             postroom.drain()
-        return dealt, list(got)
+        return dealt, list(received)
 
     first = deal(7)
     assert deal(7) == first
     assert deal(8)[1] != first[1]
     by_chance = deal(None)
     assert deal(by_chance[0].seed) == by_chance
-    assert {*got} == {*NUMBERS}
+    assert {*received} == {*NUMBERS}
 
 
 def test_twice_delivers_every_event_again(postroom: Room) -> None:
-    queue, got = listed()
+    queue, received = listed()
     queue_json_publish_many(queue, NUMBERS)
     with faults(twice=1) as dealt:
         assert postroom.drain() == Drained(done=40)
-    assert sorted(got) == sorted(NUMBERS * 2)
+    assert sorted(received) == sorted(NUMBERS * 2)
     assert dealt.twice == 40
     assert broker().figures("numbers").ready == broker().figures("numbers").in_hand == 0
 
@@ -140,22 +140,22 @@ def test_a_crash_after_the_effect_restarts_the_handler_and_repeats_the_event(
 
 
 def test_out_of_order_shuffles_events_and_loses_none(postroom: Room) -> None:
-    queue, got = listed()
+    queue, received = listed()
     queue_json_publish_many(queue, NUMBERS)
     with faults(out_of_order=0.5, seed=1) as dealt:
         postroom.drain()
-    assert got != NUMBERS
-    assert sorted(got) == NUMBERS
+    assert received != NUMBERS
+    assert sorted(received) == NUMBERS
     assert dealt.out_of_order > 5
-    got.clear()
+    received.clear()
     queue_json_publish_many(queue, NUMBERS)
     with faults(out_of_order=1):  # and it ends
         postroom.drain()
-    assert sorted(got) == NUMBERS
+    assert sorted(received) == NUMBERS
 
 
 def test_late_events_come_after_the_others(postroom: Room) -> None:
-    queue, got = listed()
+    queue, received = listed()
     queue_json_publish_many(queue, NUMBERS)
     before = broker().figures("numbers")
     with faults(late=0.2, seed=1) as dealt:
@@ -163,47 +163,47 @@ def test_late_events_come_after_the_others(postroom: Room) -> None:
     on_time = 40 - dealt.late
     assert before.ready == 40
     assert 0 < dealt.late < 40
-    assert got[:on_time] == sorted(got[:on_time])
-    assert got[on_time:] != sorted(got[on_time:])  # each as late as it is
-    assert sorted(got) == NUMBERS
+    assert received[:on_time] == sorted(received[:on_time])
+    assert received[on_time:] != sorted(received[on_time:])  # each as late as it is
+    assert sorted(received) == NUMBERS
 
 
 def test_order_by_keeps_the_order_of_a_key(postroom: Room) -> None:
     queue = Queue("steps", dict[str, int], order_by="key")
-    got: dict[int, list[int]] = {0: [], 1: [], 2: []}
+    received: dict[int, list[int]] = {0: [], 1: [], 2: []}
 
     @assign_queue(queue)
     def take(step: dict[str, int]) -> None:
-        got[step["key"]].append(step["number"])
+        received[step["key"]].append(step["number"])
 
     queue_json_publish_many(queue, [{"key": number % 3, "number": number} for number in range(60)])
     with faults(twice=0.3, out_of_order=0.3, late=0.3, crash_after_effect=0.3, seed=3) as dealt:
         assert postroom.drain() == Drained(done=60)
     assert min(dealt.twice, dealt.late, dealt.crashed) > 0, dealt
-    for key, numbers in got.items():
+    for key, numbers in received.items():
         assert numbers == sorted(numbers)
         assert {*numbers} == {*range(key, 60, 3)}
-    assert sum(map(len, got.values())) == 60 + dealt.twice + dealt.crashed
+    assert sum(map(len, received.values())) == 60 + dealt.twice + dealt.crashed
 
 
 def test_duplicates_arrive_within_and_after_a_batch(postroom: Room) -> None:
-    queue, got = batches(size=15)
+    queue, received = batches(size=15)
     queue_json_publish_many(queue, NUMBERS)
     with faults(twice=1, seed=4) as dealt:
         assert postroom.drain() == Drained(done=40)
     assert dealt.twice == 40
-    assert sorted(number for batch in got for number in batch) == sorted(NUMBERS * 2)
-    assert max(map(len, got)) == 15
-    assert any(len({*batch}) < len(batch) for batch in got)
-    assert any(len({*batch}) == len(batch) for batch in got)
+    assert sorted(number for batch in received for number in batch) == sorted(NUMBERS * 2)
+    assert max(map(len, received)) == 15
+    assert any(len({*batch}) < len(batch) for batch in received)
+    assert any(len({*batch}) == len(batch) for batch in received)
 
 
 def test_a_batch_crashes_as_one_and_comes_in_halves(postroom: Room) -> None:
-    queue, got = batches(size=4)
+    queue, received = batches(size=4)
     queue_json_publish_many(queue, [1, 2, 3, 4])
     with faults(crash_after_effect=1) as dealt:
         assert postroom.drain() == Drained(done=4)
-    assert got == [[1, 2, 3, 4], [1, 2], [1], [2], [3, 4], [3], [4]]
+    assert received == [[1, 2, 3, 4], [1, 2], [1], [2], [3, 4], [3], [4]]
     assert dealt.crashed == 3
 
 
@@ -243,11 +243,11 @@ def test_failures_and_retries_go_on_as_without(postroom: Room) -> None:
 
 def test_faults_apply_to_async_handlers_and_tests(postroom: Room) -> None:
     queue = Queue("numbers", int)
-    got: list[int] = []
+    received: list[int] = []
 
     @assign_queue(queue)
     async def take(number: int) -> None:
-        got.append(number)
+        received.append(number)
 
     async def test() -> None:
         await aqueue_json_publish(queue, 1)
@@ -255,45 +255,45 @@ def test_faults_apply_to_async_handlers_and_tests(postroom: Room) -> None:
             assert await postroom.adrain() == Drained(done=1)
 
     asyncio.run(test())
-    assert got == [1] * 4
+    assert received == [1] * 4
 
 
 def test_a_request_is_answered_all_the_same(postroom: Room) -> None:
     queue = Queue("squares", int)
-    got: list[int] = []
+    received: list[int] = []
 
     @assign_queue(queue)
     def square(number: int) -> int:
-        got.append(number)
+        received.append(number)
         return number * number
 
     with faults(twice=1, late=1, crash_after_effect=1):
         assert queue_json_request(queue, 7) == 49
-    assert got == [7] * 4
+    assert received == [7] * 4
 
 
 @faults(twice=1, seed=5)
 def test_faults_works_as_a_decorator(postroom: Room) -> None:
-    queue, got = listed()
+    queue, received = listed()
     queue_json_publish(queue, 1)
     postroom.drain()
-    assert got == [1, 1]
+    assert received == [1, 1]
 
 
-def test_it_ends_where_it_ends(postroom: Room) -> None:
-    queue, got = listed()
+def test_fault_mode_ends_with_its_block(postroom: Room) -> None:
+    queue, received = listed()
     with faults(twice=1):
         pass
     queue_json_publish(queue, 1)
     postroom.drain()
-    assert got == [1]
+    assert received == [1]
 
 
-def test_it_can_be_shown_before_it_begins() -> None:
+def test_fault_mode_can_be_shown_before_it_begins() -> None:
     assert str(faults(twice=1))
 
 
-def test_mistakes_are_told() -> None:
+def test_mistakes_are_reported() -> None:
     with pytest.raises(ValueError, match=r"crash_after_effect is 1\.5; give 0 to 1"):
         faults(crash_after_effect=1.5)
     with pytest.raises(ValueError, match="simulates nothing"):
@@ -336,22 +336,24 @@ class Tests(PostroomMixin, unittest.TestCase):
 
 
 @pytest.mark.medium
-def test_the_seed_of_a_test_that_fails_is_told(tmp_path: Path) -> None:
+def test_the_seed_of_a_test_that_fails_is_reported(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILING)
     words = ["-m", "pytest", "-p", "no:cacheprovider", "test_it.py"]
     # Under CI pytest repeats what failed, whole, at the end.
     env = {name: value for name, value in os.environ.items() if name not in ("CI", "BUILD_NUMBER")}
-    ended = forked.run(words, tmp_path, env)
-    assert "2 failed" in ended.stdout, ended.stdout + ended.stderr
-    told = "by postroom.testing.faults: Dealt(seed={0}, twice=1, out_of_order=0, late=0, crashed=0); with seed={0}"
-    assert ended.stdout.count(told.format(123)) == 1
-    assert ended.stdout.count(told.format(456)) == 1
-    assert "AssertionError: Dealt(seed=123, twice=1" in ended.stdout
+    result = forked.run(words, tmp_path, env)
+    assert "2 failed" in result.stdout, result.stdout + result.stderr
+    expected_text = (
+        "by postroom.testing.faults: Dealt(seed={0}, twice=1, out_of_order=0, late=0, crashed=0); with seed={0}"
+    )
+    assert result.stdout.count(expected_text.format(123)) == 1
+    assert result.stdout.count(expected_text.format(456)) == 1
+    assert "AssertionError: Dealt(seed=123, twice=1" in result.stdout
 
 
 @pytest.mark.medium
-def test_the_seed_is_told_by_unittest_too(tmp_path: Path) -> None:
+def test_the_seed_is_reported_by_unittest_too(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILING)
     words = ["-m", "unittest", "test_it.Tests.test_inside"]
-    ended = forked.run(words, tmp_path, os.environ)
-    assert "with seed=123 you get the same again" in ended.stderr
+    result = forked.run(words, tmp_path, os.environ)
+    assert "with seed=123 you get the same again" in result.stderr

@@ -41,15 +41,17 @@ def anyio_backend() -> str:
 @pytest.fixture
 def engine(postgres_server: Postgres) -> AsyncEngine:
     """An engine whose pooled connections belong to one loop, and a worker that uses it."""
-    its = create_async_engine(make_url(postgres_server.address("postgres")).set(drivername="postgresql+asyncpg"))
+    async_engine = create_async_engine(
+        make_url(postgres_server.address("postgres")).set(drivername="postgresql+asyncpg")
+    )
 
     @assign_queue("queries")
     async def query(last: bool) -> None:
-        await select_one(its)
+        await select_one(async_engine)
         if last:
-            await its.dispose()
+            await async_engine.dispose()
 
-    return its
+    return async_engine
 
 
 async def select_one(engine: AsyncEngine) -> None:
@@ -104,7 +106,7 @@ async def test_adrain_runs_everything_async_on_the_callers_loop(postroom: Room) 
 
 @pytest.mark.anyio
 async def test_adrain_with_faults_stays_on_the_tests_loop(postroom: Room) -> None:
-    got: list[int] = []
+    received: list[int] = []
     loop = asyncio.get_running_loop()
 
     @assign_queue("batches", batch_size=4)
@@ -114,14 +116,14 @@ async def test_adrain_with_faults_stays_on_the_tests_loop(postroom: Room) -> Non
 
         async def consume_batch(self, events: list[int]) -> None:
             assert self.loop is loop
-            got.extend(events)
+            received.extend(events)
 
     with faults(twice=0.3, crash_after_effect=0.3, seed=1):
         for number in range(30):
             await aqueue_json_publish("batches", number)
         assert (await postroom.adrain()).done == 30
-    assert set(got) == set(range(30))
-    assert len(got) > 30
+    assert set(received) == set(range(30))
+    assert len(received) > 30
 
 
 @pytest.mark.postgres

@@ -50,27 +50,27 @@ def _own_queues() -> Iterator[None]:
 def worker_that(*outcomes: Exception | None, **queue_options: Any) -> tuple[Queue[Parcel], list[Parcel]]:
     """A queue whose worker raises these in turn (None: it succeeds), and then succeeds; and what it got."""
     parcels = Queue("parcels", Parcel, **queue_options)
-    got: list[Parcel] = []
+    received: list[Parcel] = []
     left = list(outcomes)
 
     @assign_queue(parcels)
     def carry(parcel: Parcel) -> None:
-        got.append(parcel)
+        received.append(parcel)
         outcome = left.pop(0) if left else None
         if outcome is not None:
             raise outcome
 
-    return parcels, got
+    return parcels, received
 
 
 def test_published_lists_events_and_drain_runs_them(postroom: Room) -> None:
-    parcels, got = worker_that()
+    parcels, received = worker_that()
     queue_json_publish(parcels, Parcel("ada"))
     queue_json_publish("parcels", {"to": "bob", "weight": 2})
     assert postroom.published(parcels) == postroom.published("parcels") == [Parcel("ada"), Parcel("bob", 2)]
-    assert got == []
+    assert received == []
     assert postroom.drain() == Drained(done=2)
-    assert got == [Parcel("ada"), Parcel("bob", 2)]
+    assert received == [Parcel("ada"), Parcel("bob", 2)]
     assert len(postroom.published(parcels)) == 2
     assert postroom.drain() == Drained()
     queue_json_publish(Queue("unassigned"), "nobody comes")
@@ -84,7 +84,7 @@ def test_each_test_begins_empty(postroom: Room) -> None:
     assert settings().broker.startswith("memory:")
 
 
-def test_an_unknown_name_is_told(postroom: Room) -> None:
+def test_an_unknown_name_is_reported(postroom: Room) -> None:
     worker_that()
     with pytest.raises(UnknownQueue, match="did you mean 'parcels'"):
         postroom.published("parsels")
@@ -92,7 +92,7 @@ def test_an_unknown_name_is_told(postroom: Room) -> None:
 
 def test_a_workers_error_is_the_tests(postroom: Room) -> None:
     error = ZeroDivisionError("heavy")
-    parcels, got = worker_that(error)
+    parcels, received = worker_that(error)
     queue_json_publish(parcels, Parcel("ada"))
     with pytest.raises(ZeroDivisionError) as caught:
         postroom.drain()
@@ -100,14 +100,14 @@ def test_a_workers_error_is_the_tests(postroom: Room) -> None:
     assert caught.traceback[-1].name == "carry"
     # It was put off as in production, and succeeds the second time.
     assert postroom.drain() == Drained(done=1)
-    assert got == [Parcel("ada")] * 2
+    assert received == [Parcel("ada")] * 2
 
 
 def test_retries_run_at_once_until_it_is_buried(postroom: Room) -> None:
-    parcels, got = worker_that(*[ValueError(str(n)) for n in range(9)], max_attempts=4, backoff=3600)
+    parcels, received = worker_that(*[ValueError(str(n)) for n in range(9)], max_attempts=4, backoff=3600)
     queue_json_publish(parcels, Parcel("ada"))
     assert postroom.drain(raises=False) == Drained(failed=4, buried=1)
-    assert len(got) == 4
+    assert len(received) == 4
     assert broker().figures("parcels").dead == 1
 
 
@@ -119,34 +119,34 @@ def test_retries_run_at_once_until_it_is_buried(postroom: Room) -> None:
         (Retry(after=86_400), Drained(done=1, retried=1)),
     ],
 )
-def test_what_a_worker_decides_is_no_error(postroom: Room, signal: Exception, drained: Drained) -> None:
+def test_a_workers_own_decision_is_not_an_error(postroom: Room, signal: Exception, drained: Drained) -> None:
     parcels, _ = worker_that(signal)
     queue_json_publish(parcels, Parcel("ada"))
     assert postroom.drain() == drained
 
 
 def test_events_expire_by_the_clock_of_the_test(postroom: Room) -> None:
-    parcels, got = worker_that()
+    parcels, received = worker_that()
     queue_json_publish(parcels, Parcel("late"), delay=60, expires=30)
     queue_json_publish(parcels, Parcel("in time"), delay=60, expires=90)
     assert postroom.drain() == Drained(done=1, dropped=1)
     # The drain has set its clock forward. That does not make later events older.
     queue_json_publish(parcels, Parcel("new"), expires=30)
     assert postroom.drain() == Drained(done=1)
-    assert got == [Parcel("in time"), Parcel("new")]
+    assert received == [Parcel("in time"), Parcel("new")]
 
 
 def test_delayed_events_are_due_at_once_and_in_order(postroom: Room) -> None:
-    parcels, got = worker_that()
+    parcels, received = worker_that()
     queue_json_publish(parcels, Parcel("last"), delay=30 * 86_400)
     queue_json_publish(parcels, Parcel("second"), delay=60)
     queue_json_publish(parcels, Parcel("first"))
     assert postroom.drain() == Drained(done=3)
-    assert [parcel.to for parcel in got] == ["first", "second", "last"]
+    assert [parcel.to for parcel in received] == ["first", "second", "last"]
 
 
 def test_workers_publish_to_one_another(postroom: Room) -> None:
-    parcels, got = worker_that()
+    parcels, received = worker_that()
 
     @assign_queue("orders")
     def order(to: str) -> None:
@@ -154,7 +154,7 @@ def test_workers_publish_to_one_another(postroom: Room) -> None:
 
     queue_json_publish("orders", "ada")
     assert postroom.drain() == Drained(done=2)
-    assert postroom.published(parcels) == got == [Parcel("ada")]
+    assert postroom.published(parcels) == received == [Parcel("ada")]
 
 
 def test_no_end_is_an_error(postroom: Room, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,7 +169,7 @@ def test_no_end_is_an_error(postroom: Room, monkeypatch: pytest.MonkeyPatch) -> 
         postroom.drain()
 
 
-def test_a_body_that_is_no_payload_is_buried_and_raised(postroom: Room) -> None:
+def test_a_body_that_is_not_a_payload_is_buried_and_raised(postroom: Room) -> None:
     worker_that()
     for number in range(2):
         broker().publish("parcels", [Message(f"m{number}", b'{"weight": 1}', {}, 0.0)], 0, 5)
@@ -178,12 +178,12 @@ def test_a_body_that_is_no_payload_is_buried_and_raised(postroom: Room) -> None:
     assert postroom.drain(raises=False) == Drained(failed=1, buried=1)
 
 
-def test_what_is_given_up_is_told(postroom: Room) -> None:
-    told = []
+def test_a_dead_letter_is_reported(postroom: Room) -> None:
+    calls = []
 
     @on_buried
     def note(letter: DeadLetter) -> None:
-        told.append((letter.queue, letter.payload, letter.reason))
+        calls.append((letter.queue, letter.payload, letter.reason))
         if letter.payload == "broken":
             raise ValueError("this function is broken")
 
@@ -193,31 +193,31 @@ def test_what_is_given_up_is_told(postroom: Room) -> None:
 
     queue_json_publish("letters", "hello")
     assert postroom.drain() == Drained(buried=1)
-    assert told == [("letters", "hello", "the handler buried it: nobody lives there")]
+    assert calls == [("letters", "hello", "the handler buried it: nobody lives there")]
     queue_json_publish("letters", "broken")
     with pytest.raises(ValueError, match="this function is broken"):
         postroom.drain()
 
 
 def test_drain_runs_and_retries_async_handlers(postroom: Room) -> None:
-    got = []
+    received = []
 
     @assign_queue("letters", concurrency=4)
     async def carry(parcel: Parcel) -> None:
         await asyncio.sleep(0)
-        got.append((parcel, current_event().attempt))
-        if len(got) == 1:
+        received.append((parcel, current_event().attempt))
+        if len(received) == 1:
             raise LookupError("no such house")
 
     queue_json_publish("letters", {"to": "ada"})
     with pytest.raises(LookupError):
         postroom.drain()
     assert postroom.drain() == Drained(done=1)
-    assert got == [(Parcel("ada"), 1), (Parcel("ada"), 2)]
+    assert received == [(Parcel("ada"), 1), (Parcel("ada"), 2)]
 
 
 def test_an_async_test_must_use_adrain(postroom: Room) -> None:
-    parcels, got = worker_that()
+    parcels, received = worker_that()
 
     async def test() -> Drained:
         await aqueue_json_publish(parcels, Parcel("ada"))
@@ -226,7 +226,7 @@ def test_an_async_test_must_use_adrain(postroom: Room) -> None:
         return await postroom.adrain()
 
     assert asyncio.run(test()) == Drained(done=1)
-    assert got == [Parcel("ada")]
+    assert received == [Parcel("ada")]
 
 
 def test_a_batch_is_one_consume_and_its_bad_event_stands_alone(postroom: Room) -> None:
@@ -284,34 +284,34 @@ def test_the_plugin_loads_nothing_until_it_is_used() -> None:
         "loaded &= set(sys.modules)\n"
         "sys.exit(repr(loaded) if loaded else 0)"
     )
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert ended.returncode == 0, ended.stderr
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
 
 
 def test_a_drain_keeps_the_order_of_a_key(postroom: Room) -> None:
-    parcels, got = worker_that(ValueError("not at first"), None, Retry(after=30.0), order_by="to")
+    parcels, received = worker_that(ValueError("not at first"), None, Retry(after=30.0), order_by="to")
     queue_json_publish_many(parcels, [Parcel("ada", 1), Parcel("ada", 2), Parcel("bob", 3)])
     postroom.drain(raises=False)
-    assert [parcel.weight for parcel in got] == [1, 3, 1, 1, 2]
+    assert [parcel.weight for parcel in received] == [1, 3, 1, 1, 2]
 
 
 def test_what_is_retried_in_its_place_is_still_there_for_the_next_drain(postroom: Room) -> None:
-    parcels, got = worker_that(ValueError("once"), order_by="to", max_attempts=2)
+    parcels, received = worker_that(ValueError("once"), order_by="to", max_attempts=2)
     queue_json_publish_many(parcels, [Parcel("ada", 1), Parcel("ada", 2)])
     with pytest.raises(ValueError, match="once"):
         postroom.drain()
     assert postroom.drain() == Drained(done=2)
-    assert [parcel.weight for parcel in got] == [1, 1, 2]
+    assert [parcel.weight for parcel in received] == [1, 1, 2]
 
 
 def test_attempts_in_its_place_count_over_several_drains(postroom: Room) -> None:
-    parcels, got = worker_that(*[ValueError("always")] * 5, order_by="to", max_attempts=2)
+    parcels, received = worker_that(*[ValueError("always")] * 5, order_by="to", max_attempts=2)
     queue_json_publish(parcels, Parcel("ada"))
     for _ in range(2):
         with pytest.raises(ValueError, match="always"):
             postroom.drain()
     assert postroom.drain() == Drained()
-    assert len(got) == 2
+    assert len(received) == 2
     assert broker().figures("parcels").dead == 1
 
 
@@ -336,11 +336,11 @@ def test_drain_survives_an_async_handler_that_cancels_all_tasks(postroom: Room) 
 
 
 def test_an_event_that_has_expired_does_not_run(postroom: Room) -> None:
-    parcels, got = worker_that()
+    parcels, received = worker_that()
     queue_json_publish(parcels, Parcel("ada"), expires=0)
     queue_json_publish(parcels, Parcel("grace"), expires=60)
     drained = postroom.drain()
-    assert (got, drained.done, drained.dropped) == ([Parcel("grace")], 1, 1)
+    assert (received, drained.done, drained.dropped) == ([Parcel("grace")], 1, 1)
 
 
 def test_a_test_sees_no_live_event_of_the_one_before() -> None:

@@ -1,4 +1,4 @@
-"""Requests in tests: the worker of their queue answers here and now."""
+"""In a test, the queue's worker answers a request immediately."""
 
 import asyncio
 from collections.abc import Iterator

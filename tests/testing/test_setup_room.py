@@ -39,11 +39,11 @@ def run_suite(folder: Path, tests: str, ini: str = "", command: tuple[str, ...] 
         (folder / name).write_text(text)
     env = {name: value for name, value in os.environ.items() if not name.startswith(("POSTROOM", "PYTEST"))}
     env |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "POSTROOM_PUBLISH_TIMEOUT": "30"}
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", *command], cwd=folder, env=env, capture_output=True, text=True, check=False
     )
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    return ended.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 def notes(folder: Path) -> list[str]:

@@ -263,7 +263,7 @@ def test_without_a_fixture():
 def test_an_ini_option_makes_the_suite_eager(tmp_path: Path) -> None:
     (tmp_path / "pytest.ini").write_text("[pytest]\npostroom_eager = true\n")
     (tmp_path / "test_suite.py").write_text(SUITE)
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False
     )
-    assert ended.returncode == 0, ended.stdout
+    assert result.returncode == 0, result.stdout

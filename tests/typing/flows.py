@@ -1,4 +1,4 @@
-"""What the types of flows accept, and what they refuse: the lines that say so, and no others."""
+"""Type-checking samples for flows. Exactly the lines that are marked as refused must fail."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -1,4 +1,4 @@
-"""What the types of progress, status and figures accept, and what they refuse: the marked lines, and no others."""
+"""Type-checking samples for progress, status and figures. Exactly the marked lines must fail."""
 
 from decimal import Decimal
 

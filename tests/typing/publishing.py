@@ -1,4 +1,4 @@
-"""What the types of publishing accept, and what they refuse: the lines that say so, and no others."""
+"""Type-checking samples for publishing. Exactly the lines that are marked as refused must fail."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""What the types of workers accept, and what they refuse: the lines that say so, and no others."""
+"""Type-checking samples for workers. Exactly the lines that are marked as refused must fail."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""Who is to blame when an executor dies."""
+"""Tests which event is blamed when an executor dies."""
 
 import signal
 

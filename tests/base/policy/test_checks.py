@@ -1,4 +1,4 @@
-"""What the checks make of the figures: burst, steady, stuck, just started, silent, deaf, nobody."""
+"""Tests how health checks judge a queue's backlog and the state of its consumers."""
 
 from typing import Any
 
@@ -279,7 +279,7 @@ def test_dead_letters_are_a_problem_only_above_the_threshold() -> None:
     assert has_problem(2, CheckThresholds(dead=1))
 
 
-def test_what_is_not_known_is_worse_than_a_warning() -> None:
+def test_an_unknown_status_is_worse_than_a_warning() -> None:
     assert max(Level.UNKNOWN, Level.WARNING, key=checks.SEVERITY.index) is Level.UNKNOWN
     assert max(Level.UNKNOWN, Level.CRITICAL, key=checks.SEVERITY.index) is Level.CRITICAL
     assert max(Level.OK, Level.UNKNOWN, key=checks.SEVERITY.index) is Level.UNKNOWN
@@ -314,10 +314,10 @@ def test_an_outbox_is_unrelayed_after_a_minute_without_a_relay() -> None:
 @pytest.mark.parametrize("consumers", [0, 1])
 def test_a_restart_does_not_make_an_old_backlog_fine(consumers: int) -> None:
     new = make_report(up=1.0, mean=None, quiet=None, emptied=None)
-    found = checks.judge_backlog(
+    verdict = checks.judge_backlog(
         QueueObservation(40, consumers, 0, paused=False, reports=[new], oldest=600.0), CheckThresholds()
     )
-    assert (found.level, found.state) == (Level.WARNING, CheckState.STARTING)
+    assert (verdict.level, verdict.state) == (Level.WARNING, CheckState.STARTING)
 
 
 IDLE: dict[str, Any] = {"in_hand": 0, "emptied": 0.5}

@@ -1,4 +1,4 @@
-"""Which errors are the same."""
+"""Tests which errors are grouped together."""
 
 import pytest
 

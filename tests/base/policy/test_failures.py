@@ -1,4 +1,4 @@
-"""When a worker is said to fail with every event."""
+"""Tests when a worker is reported as failing on every event."""
 
 import pytest
 

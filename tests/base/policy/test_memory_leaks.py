@@ -11,18 +11,18 @@ MB = 1_000_000
 
 def growths(size: Callable[[float], float], seconds: int) -> list[float]:
     """Returns the growth in MB a minute after each sample."""
-    trend, found = MemoryTrend(), []
+    trend, growth_rates = MemoryTrend(), []
     for now in range(0, seconds, int(INTERVAL)):
         trend.add(now, int(MB * (80 + size(now))))
-        found.append(60 * trend.growth / MB)
-    return found
+        growth_rates.append(60 * trend.growth / MB)
+    return growth_rates
 
 
 def test_a_leak_is_found_within_three_minutes_and_ends_with_the_growth() -> None:
-    found = growths(lambda now: min(max(0, now - 300), 180) / 2, 560)
-    assert not any(found[:60])
-    assert found[(300 + 175) // 5] == pytest.approx(30)
-    assert found[-1] == 0
+    growth_rates = growths(lambda now: min(max(0, now - 300), 180) / 2, 560)
+    assert not any(growth_rates[:60])
+    assert growth_rates[(300 + 175) // 5] == pytest.approx(30)
+    assert growth_rates[-1] == 0
 
 
 def test_a_slow_leak_is_found_beneath_garbage() -> None:
@@ -39,7 +39,7 @@ def test_a_slow_leak_is_found_beneath_garbage() -> None:
         pytest.param(lambda now: now / 100, id="hardly anything"),
     ],
 )
-def test_memory_that_does_not_keep_growing_is_no_leak(size: Callable[[float], float]) -> None:
+def test_memory_that_does_not_keep_growing_is_not_a_leak(size: Callable[[float], float]) -> None:
     assert not any(growths(size, 1800))
 
 

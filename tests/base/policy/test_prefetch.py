@@ -1,4 +1,4 @@
-"""How many events are held, and how many handed ahead."""
+"""Tests how many events a consumer prefetches, and how many it sends to an executor in advance."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What the reports of several consumers say together."""
+"""Tests how the reports of several consumers are combined."""
 
 import pytest
 

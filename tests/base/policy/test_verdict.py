@@ -1,4 +1,4 @@
-"""What becomes of an event after its outcome."""
+"""Tests how the outcome of an attempt decides what happens to its event."""
 
 import signal
 
@@ -36,9 +36,9 @@ NOW = Moment(1000.0, "here", 0.5)
 
 
 def message(**headers: str | float) -> Message:
-    its: Headers = {"tenant": "ada"}
-    its.update({h.PREFIX + name.replace("_", "-"): value for name, value in headers.items()})
-    return Message("id", b"{}", its, 900.0)
+    event_headers: Headers = {"tenant": "ada"}
+    event_headers.update({h.PREFIX + name.replace("_", "-"): value for name, value in headers.items()})
+    return Message("id", b"{}", event_headers, 900.0)
 
 
 def after(kind: FailureKind, message: Message, after: float = 0.0, limits: RetryOptions = LIMITS) -> Verdict:

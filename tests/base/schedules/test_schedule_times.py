@@ -38,10 +38,10 @@ def berlin(text: str) -> datetime:
 
 
 def times(schedule: ScheduleTimes, start: datetime, count: int) -> list[datetime]:
-    found = [start]
+    due_times = [start]
     for _ in range(count):
-        found.append(schedule.after(found[-1]))
-    return found[1:]
+        due_times.append(schedule.after(due_times[-1]))
+    return due_times[1:]
 
 
 @pytest.mark.parametrize(
@@ -57,25 +57,27 @@ def times(schedule: ScheduleTimes, start: datetime, count: int) -> list[datetime
 def test_an_interval_comes_at_its_multiples(every: Any, seconds: float, text: str) -> None:
     schedule = declared(every)
     assert str(schedule) == text
-    found = times(schedule, datetime(2027, 3, 1, 10, 17, 3, 123456, UTC), 5)
-    assert {(later - earlier).total_seconds() for earlier, later in pairwise(found)} == {seconds}
-    assert found[0].timestamp() % seconds == 0
+    due_times = times(schedule, datetime(2027, 3, 1, 10, 17, 3, 123456, UTC), 5)
+    assert {(later - earlier).total_seconds() for earlier, later in pairwise(due_times)} == {seconds}
+    assert due_times[0].timestamp() % seconds == 0
 
 
 def test_cron_keeps_the_local_time_of_its_zone() -> None:
     schedule = declared(cron("0 7 * * mon", timezone="Europe/Berlin"))
-    found = [each.astimezone(BERLIN) for each in times(schedule, datetime(2027, 3, 1, tzinfo=UTC), 6)]
-    assert {(each.hour, each.minute, each.weekday()) for each in found} == {(7, 0, 0)}
-    assert {(later.date() - earlier.date()).days for earlier, later in pairwise(found)} == {7}
+    due_times = [each.astimezone(BERLIN) for each in times(schedule, datetime(2027, 3, 1, tzinfo=UTC), 6)]
+    assert {(each.hour, each.minute, each.weekday()) for each in due_times} == {(7, 0, 0)}
+    assert {(later.date() - earlier.date()).days for earlier, later in pairwise(due_times)} == {7}
 
 
 def test_where_the_clocks_change_each_day_has_its_event() -> None:
     """At 02:00 on 28 March 2027 they go to 03:00, and at 03:00 on 31 October back to 02:00."""
     schedule = declared(cron("30 2 * * *", timezone="Europe/Berlin"))
     for start, change in (("2027-03-26T12:00", "2027-03-28"), ("2027-10-29T12:00", "2027-10-31")):
-        found = [each.astimezone(BERLIN) for each in times(schedule, berlin(start).astimezone(UTC), 4)]
-        assert [each.date() for each in found] == [berlin(start).date() + timedelta(days=day) for day in range(1, 5)]
-        assert {f"{each:%H:%M}" for each in found if str(each.date()) != change} == {"02:30"}
+        due_times = [each.astimezone(BERLIN) for each in times(schedule, berlin(start).astimezone(UTC), 4)]
+        assert [each.date() for each in due_times] == [
+            berlin(start).date() + timedelta(days=day) for day in range(1, 5)
+        ]
+        assert {f"{each:%H:%M}" for each in due_times if str(each.date()) != change} == {"02:30"}
     within = datetime(2027, 10, 31, 1, 10, tzinfo=UTC)  # 02:10 for the second time
     assert schedule.after(within).astimezone(BERLIN) == berlin("2027-11-01T02:30")
 
@@ -254,5 +256,5 @@ def test_unambiguous_six_fields_raise_no_doubt(expression: str) -> None:
 def test_doctor_reports_a_doubt() -> None:
     declared("7d")
     runtime.override(app=None, broker="memory://")
-    (found,) = [each for each in diagnose_application() if each.about.startswith("schedule ")]
-    assert (found.level, "Thursdays" in found.what, "0 0 * * thu" in found.remedy) == ("warning", True, True)
+    (finding,) = [each for each in diagnose_application() if each.about.startswith("schedule ")]
+    assert (finding.level, "Thursdays" in finding.what, "0 0 * * thu" in finding.remedy) == ("warning", True, True)

@@ -1,4 +1,4 @@
-"""What a container allows."""
+"""Tests reading a container's resource limits."""
 
 import os
 from pathlib import Path

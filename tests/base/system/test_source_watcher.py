@@ -1,4 +1,4 @@
-"""What ``--reload`` takes for a saved file."""
+"""Tests which file changes trigger ``--reload``."""
 
 import asyncio
 

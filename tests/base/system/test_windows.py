@@ -133,8 +133,8 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def python(*words: str) -> tuple[int, str]:
     """Returns the exit status and all output."""
-    ended = subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=2 * PATIENCE)
-    return ended.returncode, ended.stdout + ended.stderr
+    result = subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=2 * PATIENCE)
+    return result.returncode, result.stdout + result.stderr
 
 
 def script(text: str) -> tuple[int, str]:

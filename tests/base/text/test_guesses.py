@@ -1,4 +1,4 @@
-"""What a newcomer guesses from another task queue fails with Postroom's spelling."""
+"""A name from another task queue fails with an error that gives Postroom's equivalent."""
 
 import re
 from typing import Any

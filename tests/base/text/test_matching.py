@@ -1,4 +1,4 @@
-"""Which payloads and texts have a value."""
+"""Tests searching payloads and texts for a value."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Between typed payloads and JSON, both ways, and what is refused."""
+"""Tests encoding typed payloads as JSON, decoding them, and rejecting invalid ones."""
 
 import datetime
 import enum

@@ -26,7 +26,7 @@ def test_there_is_no_current_event_outside_a_handler() -> None:
         current_event()
 
 
-def test_progress_outside_a_consumer_does_nothing_and_refuses_what_is_no_number() -> None:
+def test_progress_outside_a_consumer_does_nothing_but_requires_a_number() -> None:
     event = event_of("q", Message("id", b"{}", {}, 0))
     event.progress()
     event.progress(Decimal(3), 10)

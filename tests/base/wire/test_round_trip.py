@@ -1,4 +1,4 @@
-"""Ordinary values pass the check of faithfulness, and a result that fails it can be repaired."""
+"""Ordinary values survive encoding and decoding unchanged, and a result that does not can be repaired."""
 
 import sys
 from collections import OrderedDict
@@ -239,7 +239,7 @@ class NumpyLikeFloat(float):
         return int(float(self) == other)
 
 
-def test_a_float_whose_comparison_is_no_bool_arrives_without_a_warning(postroom, caplog):
+def test_a_float_whose_comparison_is_not_a_bool_arrives_without_a_warning(postroom, caplog):
     echo = declare_echo(Point)
     assert echo.result(echo.enqueue(Point(NumpyLikeFloat(1.5)))) == Point(1.5)
     assert "arrives" not in caplog.text
@@ -323,7 +323,7 @@ def test_the_check_of_rows_makes_no_calls_for_each_row(postroom, annotation):
     assert count_calls(100) + 1000 > count_calls(20_000)
 
 
-def test_a_kept_subclass_is_no_error_in_the_status_or_the_log(postroom, caplog):
+def test_a_kept_subclass_is_not_an_error_in_the_status_or_the_log(postroom, caplog):
     @job(keep_results=60)
     def charge() -> Payment:
         return Declined(1)

@@ -1,4 +1,4 @@
-"""Work in a forked child, with whatever the parent had open."""
+"""Runs code in a forked child, which inherits the parent's open connections."""
 
 import faulthandler
 import os

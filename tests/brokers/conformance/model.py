@@ -1,8 +1,8 @@
-"""What a queue with one consumer may do: where each event is, and what of it is certain."""
+"""A model of a queue with one consumer. It tracks the states that each event may be in."""
 
 from msgspec import Struct
 
-from postroom.base.wire import headers as past
+from postroom.base.wire import headers as wire_headers
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.session import Delivery
@@ -137,7 +137,7 @@ class Model:
         if fate is SweepAction.DROP:
             del self._events[letter.id]
         else:
-            self.published([Message(letter.id, b"", past.for_requeue(letter.headers), 0)], 0, 0)
+            self.published([Message(letter.id, b"", wire_headers.for_requeue(letter.headers), 0)], 0, 0)
 
     def waiting(self) -> int:
         return len(self._of(WAITING))

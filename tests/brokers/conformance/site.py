@@ -1,4 +1,4 @@
-"""The brokers under test. Whoever adds one adds a site here and a line to ``SITES``, and no test."""
+"""The brokers under test. A new broker needs a site here and a line in ``SITES``, but no new test."""
 
 import itertools
 import os
@@ -223,14 +223,14 @@ def ids(events: list[Message] | list[Delivery]) -> list[str]:
 
 def letters(broker: Broker, queue: str) -> list[Message]:
     """The queue's dead letters, oldest first, which stay."""
-    found: list[Message] = []
+    messages: list[Message] = []
 
     def judge(letter: Message) -> SweepAction:
-        found.append(letter)
+        messages.append(letter)
         return SweepAction.KEEP
 
-    assert broker.sweep_dead(queue, judge)[SweepAction.KEEP] == len(found)
-    return found
+    assert broker.sweep_dead(queue, judge)[SweepAction.KEEP] == len(messages)
+    return messages
 
 
 def new_queue() -> str:

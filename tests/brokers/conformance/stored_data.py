@@ -38,8 +38,8 @@ class StoredData:
             assert {control.setting: control.value for control in broker.controls.of_queue(self.idle, 9)} == CONTROLS
         eventually(lambda: broker.figures(self.queue).ready >= 3, "the events are ready, with the one that was held")
         consumer = self.site.consumer()
-        got = ids(consumer.take(self.queue, 4, prefetch=10))
+        delivered_ids = ids(consumer.take(self.queue, 4, prefetch=10))
         assert time.time() >= self.due
-        assert sorted(got) == sorted(ids([self.held, *self.ready, self.delayed]))
+        assert sorted(delivered_ids) == sorted(ids([self.held, *self.ready, self.delayed]))
         dead = [(letter.id, letter.headers) for letter in letters(broker, self.queue)]
         assert dead == [(self.buried.id, {"reason": "test"})]

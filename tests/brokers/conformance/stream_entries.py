@@ -15,11 +15,11 @@ def messages(count: int) -> list[Message]:
 
 async def read(reader: StreamReader, count: int) -> list[Entry]:
     """At least so many entries."""
-    found: list[Entry] = []
+    entries: list[Entry] = []
     async with asyncio.timeout(30):
-        while len(found) < count:
-            found += await reader.read()
-    return found
+        while len(entries) < count:
+            entries += await reader.read()
+    return entries
 
 
 def ids(entries: list[Entry]) -> list[str]:

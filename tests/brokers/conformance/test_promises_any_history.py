@@ -1,4 +1,4 @@
-"""Whatever happens, in whatever order: a simple model says what each broker may do next, and every event's end."""
+"""Each broker agrees with a simple model through generated sequences of operations."""
 
 import os
 import sys
@@ -18,7 +18,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from postroom.base.wire import headers as past
+from postroom.base.wire import headers as wire_headers
 from postroom.base.wire.message import Message
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.session import Delivery
@@ -90,8 +90,8 @@ class History(RuleBasedStateMachine):
         if not self.in_hand:
             return
         delivery = self.pick(which)
-        attempts = past.number(delivery.message.headers, past.ATTEMPTS) + 1
-        headers = past.rescheduled(delivery.message.headers, attempts=attempts)
+        attempts = wire_headers.number(delivery.message.headers, wire_headers.ATTEMPTS) + 1
+        headers = wire_headers.rescheduled(delivery.message.headers, attempts=attempts)
         self.model.rescheduled(delivery, headers, delay, time.time())
         assert self.consumer.reschedule(delivery, headers, delay)
         self.replaced = time.time()
@@ -100,7 +100,7 @@ class History(RuleBasedStateMachine):
     def bury(self, which: int, count: int) -> None:
         for _ in range(min(count, len(self.in_hand))):
             delivery = self.pick(which)
-            headers = past.rescheduled(delivery.message.headers, attempts=2, died=1.5, reason="history")
+            headers = wire_headers.rescheduled(delivery.message.headers, attempts=2, died=1.5, reason="history")
             self.model.buried(delivery, headers)
             assert self.consumer.bury(delivery, headers)
         self.replaced = time.time()

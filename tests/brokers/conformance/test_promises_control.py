@@ -6,7 +6,7 @@ import time
 import pytest
 
 from postroom.base.policy.report import ConsumerReport, HeldEventReport
-from postroom.base.wire import headers as past
+from postroom.base.wire import headers as wire_headers
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.states import EventState
@@ -42,14 +42,14 @@ def test_a_pause_stops_every_consumer_and_a_resume_starts_them(site: Site, broke
     assert not broker.figures(queue).paused
     for consumer in consumers:
         consumer.wait_resumed(queue)
-    got: list[str] = []
+    delivered_ids: list[str] = []
 
     def all_there() -> bool:
-        got.extend(ids(consumers[0].rest() + consumers[1].rest()))
-        return len(got) == 3
+        delivered_ids.extend(ids(consumers[0].rest() + consumers[1].rest()))
+        return len(delivered_ids) == 3
 
     eventually(all_there, "the three are delivered")
-    assert sorted(got) == sorted(ids(sent))
+    assert sorted(delivered_ids) == sorted(ids(sent))
 
 
 def test_a_hold_stops_every_consumer_and_is_never_shortened(site, broker, queue):
@@ -79,11 +79,11 @@ def test_many_queues_are_counted_at_once(broker: Broker, queue: str) -> None:
     names = [f"{queue}.{number}" for number in range(30)]
     for number, name in enumerate(names[:5]):
         broker.publish(name, messages(number + 1), 0, 30)
-    found = broker.all_figures(names)
-    assert list(found) == names
-    assert [its.ready for its in found.values() if isinstance(its, Figures)][:5] == [1, 2, 3, 4, 5]
+    all_figures = broker.all_figures(names)
+    assert list(all_figures) == names
+    assert [its.ready for its in all_figures.values() if isinstance(its, Figures)][:5] == [1, 2, 3, 4, 5]
     # Those that do not exist are empty, or the error of each says so.
-    rest = list(found.values())[5:]
+    rest = list(all_figures.values())[5:]
     assert all(isinstance(its, MissingQueue) or (isinstance(its, Figures) and not its.ready) for its in rest)
 
 
@@ -107,7 +107,7 @@ def test_a_pause_outlives_restarts_and_meets_new_consumers(site: Site, queue: st
     assert ids(consumer.next(queue, 2)) == ids(sent)
 
 
-def test_each_subscription_to_a_paused_queue_is_told(site: Site, broker: Broker, queue: str) -> None:
+def test_each_subscription_to_a_paused_queue_is_notified(site: Site, broker: Broker, queue: str) -> None:
     broker.declare(queue)
     broker.pause(queue)
     consumer = site.consumer()
@@ -120,16 +120,16 @@ def test_each_subscription_to_a_paused_queue_is_told(site: Site, broker: Broker,
     assert len(consumer.take(queue, 1)) == 1
 
 
-def test_what_is_in_hand_at_a_pause_can_be_settled(site: Site, broker: Broker, queue: str) -> None:
+def test_events_held_at_a_pause_can_be_settled(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, messages(5), 0, 30)
     consumer = site.consumer()
-    got = consumer.take(queue, 4)
+    deliveries = consumer.take(queue, 4)
     broker.pause(queue)
     consumer.wait_paused(queue)
-    consumer.ack(got[:1])
-    consumer.give_back(got[1:2])
-    assert consumer.reschedule(got[2], past.rescheduled({}), 0)
-    assert consumer.bury(got[3], {})
+    consumer.ack(deliveries[:1])
+    consumer.give_back(deliveries[1:2])
+    assert consumer.reschedule(deliveries[2], wire_headers.rescheduled({}), 0)
+    assert consumer.bury(deliveries[3], {})
     eventually(lambda: broker.figures(queue).ready == 3, "three wait: the one given back, the copy, the fifth")
     assert broker.figures(queue).dead == 1
     assert not consumer.rest()
@@ -146,9 +146,9 @@ def test_peek_consumes_nothing_and_keeps_the_order(site: Site, broker: Broker, q
         assert ids(looked) == ids(sent[:limit])
         assert looked[0].body == sent[0].body
         eventually(lambda: broker.figures(queue).ready == 20, "all are ready")
-    got = site.consumer().take(queue, 20)
-    assert ids(got) == ids(sent)
-    assert not any(delivery.returns for delivery in got) or not site.can.shows_events
+    deliveries = site.consumer().take(queue, 20)
+    assert ids(deliveries) == ids(sent)
+    assert not any(delivery.returns for delivery in deliveries) or not site.can.shows_events
 
 
 def test_browsing_reads_each_state_and_can_stop_early(site: Site, broker: Broker, queue: str) -> None:
@@ -190,15 +190,15 @@ def test_purge_spares_what_is_in_hand(site: Site, broker: Broker, queue: str) ->
     broker.publish(queue, messages(12), 0, 30)
     broker.publish(other := queue + ".other", messages(1), 0, 30)
     consumer = site.consumer()
-    got = consumer.take(queue, 5)
+    deliveries = consumer.take(queue, 5)
     consumer.unsubscribe(queue)
     assert broker.purge(queue) == 7
     assert broker.figures(queue).ready == 0
     assert broker.figures(other).ready == 1
-    consumer.ack(got[:2])
+    consumer.ack(deliveries[:2])
     consumer.close()
     eventually(lambda: broker.figures(queue).ready == 3, "those in hand came back")
-    assert ids(broker.peek(queue, 9)) == ids(got[2:])
+    assert ids(broker.peek(queue, 9)) == ids(deliveries[2:])
 
 
 def test_purge_takes_delayed_events_where_it_can_tell_them(site: Site, broker: Broker, queue: str) -> None:
@@ -218,7 +218,7 @@ def bury(site: Site, broker: Broker, queue: str, events: list[Message]) -> None:
     broker.publish(queue, events, 0, 30)
     consumer = site.consumer()
     for delivery in consumer.take(queue, len(events), prefetch=500 if len(events) > 500 else len(events)):
-        headers = past.rescheduled(delivery.message.headers, attempts=3, died=1.5, reason="test", host="h")
+        headers = wire_headers.rescheduled(delivery.message.headers, attempts=3, died=1.5, reason="test", host="h")
         assert consumer.bury(delivery, headers)
     consumer.close()
 
@@ -242,13 +242,16 @@ def test_each_dead_letter_meets_its_fate(site: Site, broker: Broker, queue: str)
 
     assert broker.sweep_dead(queue, judge) == {SweepAction.KEEP: 3, SweepAction.REQUEUE: 3, SweepAction.DROP: 3}
     assert ids(seen) == ids(sent)  # oldest first
-    assert all(letter.headers[past.REASON] == "test" and letter.headers[past.ATTEMPTS] == 3 for letter in seen)
+    assert all(
+        letter.headers[wire_headers.REASON] == "test" and letter.headers[wire_headers.ATTEMPTS] == 3
+        for letter in seen
+    )
     eventually(lambda: broker.figures(queue).dead == 3, "the kept ones are there")
-    got = site.consumer().take(queue, 3)
-    assert ids(got) == ids(sent[0::3])
-    for delivery in got:
+    deliveries = site.consumer().take(queue, 3)
+    assert ids(deliveries) == ids(sent[0::3])
+    for delivery in deliveries:
         headers = delivery.message.headers
-        assert headers == {"mine": headers["mine"], past.GENERATION: 2}  # its past is forgotten
+        assert headers == {"mine": headers["mine"], wire_headers.GENERATION: 2}  # its past is forgotten
         assert delivery.returns == 0
     assert ids(letters(broker, queue)) == ids(sent[2::3])
     eventually(lambda: broker.figures(queue).dead == 3, "the kept ones are there")
@@ -260,9 +263,9 @@ def test_each_dead_letter_meets_its_fate(site: Site, broker: Broker, queue: str)
 def test_one_dead_letter_is_found_by_its_id(site: Site, broker: Broker, queue: str) -> None:
     sent = [message(number, mine=number) for number in range(3)]
     bury(site, broker, queue, sent)
-    found = broker.dead_letter(queue, sent[1].id)
-    assert found is not None
-    assert (found.id, found.body, found.headers["mine"]) == (sent[1].id, sent[1].body, 1)
+    letter = broker.dead_letter(queue, sent[1].id)
+    assert letter is not None
+    assert (letter.id, letter.body, letter.headers["mine"]) == (sent[1].id, sent[1].body, 1)
     assert broker.dead_letter(queue, "other") is None
     assert broker.figures(queue).dead == 3
 
@@ -286,8 +289,8 @@ def test_two_thousand_dead_letters_are_swept(site: Site, broker: Broker, queue: 
     sent = messages(count)
     broker.publish(queue, sent, 0, 30)
     consumer = site.consumer()
-    got = consumer.take(queue, count)
-    consumer.bury_all(got, past.rescheduled({}, died=1.5, reason="test"))
+    deliveries = consumer.take(queue, count)
+    consumer.bury_all(deliveries, wire_headers.rescheduled({}, died=1.5, reason="test"))
     consumer.close()
     assert broker.figures(queue).dead == count
     number = iter(range(count))
@@ -309,8 +312,8 @@ def test_figures_count_the_events_in_each_state(site: Site, broker: Broker, queu
     broker.publish(queue, events, 0, 30)
     broker.publish(queue, messages(2), 60, 30)
     consumer = site.consumer()
-    got = consumer.take(queue, 3)
-    assert consumer.bury(got[0], {})
+    deliveries = consumer.take(queue, 3)
+    assert consumer.bury(deliveries[0], {})
     consumer.next(queue, 1)  # in the room that the buried one has left
     eventually(lambda: broker.figures(queue).ready == 3, "three are ready")
     figures = broker.figures(queue)
@@ -358,10 +361,10 @@ def test_consumers_answer_with_their_reports(site: Site) -> None:
     broker.declare(queue)
     eventually(lambda: broker.figures(queue).consumers == 2, "both are subscribed")
     began = time.monotonic()
-    told = broker.reports({queue: 2}, PATIENCE)
+    reports = broker.reports({queue: 2}, PATIENCE)
     assert time.monotonic() - began < PATIENCE / 2, "it has not waited for others"
-    assert sorted((each.consumer, each.queue) for each in told) == [("consumer 0", queue), ("consumer 1", queue)]
-    assert told[0].mean == 0.25
+    assert sorted((each.consumer, each.queue) for each in reports) == [("consumer 0", queue), ("consumer 1", queue)]
+    assert reports[0].mean == 0.25
     eventually(lambda: len(broker.reports({queue: 3}, 0.5)) == 2, "both have answered in time, and no third")
     assert broker.reports({new_queue(): 1}, 0.2) == []
 
@@ -439,14 +442,18 @@ def test_an_event_is_found_wherever_it_is(site: Site, broker: Broker, queue: str
     consumer = site.consumer()
     _, dies = consumer.take(queue, 2)
     consumer.unsubscribe(queue)
-    consumer.bury(dies, {past.REASON: "too old"})
-    assert (found := broker.find(queue, delayed.id)) is not None
-    assert (found.state, found.message.headers, found.message.body) == ("delayed", {"shop": "7"}, delayed.body)
-    assert 2900 < found.due <= 3001
-    assert (found := broker.find(queue, dead.id)) is not None
-    assert (found.state, found.message.headers) == ("dead", {past.REASON: "too old"})
+    consumer.bury(dies, {wire_headers.REASON: "too old"})
+    assert (inspected := broker.find(queue, delayed.id)) is not None
+    assert (inspected.state, inspected.message.headers, inspected.message.body) == (
+        "delayed",
+        {"shop": "7"},
+        delayed.body,
+    )
+    assert 2900 < inspected.due <= 3001
+    assert (inspected := broker.find(queue, dead.id)) is not None
+    assert (inspected.state, inspected.message.headers) == ("dead", {wire_headers.REASON: "too old"})
     if site.can.shows_events:
-        found_in = [(its := broker.find(queue, each.id)) and its.state for each in (held, ready)]
+        found_in = [(located := broker.find(queue, each.id)) and located.state for each in (held, ready)]
         assert found_in == ["in hand", "ready"]
     assert broker.find(queue, "unknown") is None
     assert broker.find(new_queue(), held.id) is None

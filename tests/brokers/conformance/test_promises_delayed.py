@@ -17,9 +17,9 @@ def test_the_next_ones_are_shown_first(broker: Broker, queue: str) -> None:
     for delay, message in sent.items():
         broker.publish(queue, [message], delay, 30)
     broker.publish(f"{queue}.other", [event()], 30, 30)
-    found = broker.peek_delayed(queue, 2)
-    assert [message.id for _, message in found] == [sent[7].id, sent[50].id]
-    assert 0 < found[0][0] <= 8 < found[1][0] <= 51
+    delayed_events = broker.peek_delayed(queue, 2)
+    assert [message.id for _, message in delayed_events] == [sent[7].id, sent[50].id]
+    assert 0 < delayed_events[0][0] <= 8 < delayed_events[1][0] <= 51
     assert len(broker.peek_delayed(queue, 10)) == 3
 
 

@@ -1,4 +1,4 @@
-"""Publishing where a signal's handler raises, or publishes, between any two steps."""
+"""Publishing stays correct if a signal handler raises or publishes in the middle of it."""
 
 import random
 import signal
@@ -70,10 +70,10 @@ def test_a_handler_that_raises_leaves_the_publisher_as_it_was(site: Site, queue:
         start = time.monotonic()
         assert all(publish() for _ in range(20))
         assert time.monotonic() - start < TIMEOUT
-        found = Counter(ids(broker.peek(queue, 1_000_000)))
-        assert {found[each] for each in confirmed} == {1}
-        assert max(found.values()) == 1
-        assert not found.keys() & set(refused)
+        id_counts = Counter(ids(broker.peek(queue, 1_000_000)))
+        assert {id_counts[each] for each in confirmed} == {1}
+        assert max(id_counts.values()) == 1
+        assert not id_counts.keys() & set(refused)
         broker.purge(queue)
         broker.close()
 
@@ -102,8 +102,8 @@ def test_a_publish_that_interrupts_another_publish_stores_each_event_once(site: 
             assert time.monotonic() - start < TIMEOUT
             published.append(event.id)
         signal.setitimer(signal.ITIMER_REAL, 0)
-        found = Counter(ids(broker.peek(queue, 1_000_000)))
-        assert {found[each] for each in published} == {1}
+        id_counts = Counter(ids(broker.peek(queue, 1_000_000)))
+        assert {id_counts[each] for each in published} == {1}
         broker.purge(queue)
         broker.close()
 

@@ -180,8 +180,8 @@ def test_an_ordered_retry_holds_its_key_back_in_any_consumer(site, broker, queue
     assert ids(consume(after, queue, 1)) == [sent[2].id]
     assert settled(after, queue, 2) == []
     assert after.key_backlog(queue).behind_retries == 1
-    found = broker.find(queue, failed.message.id)
-    assert (found.state, found.message.headers[h.ATTEMPTS]) == (EventState.DELAYED, 1)
+    inspected = broker.find(queue, failed.message.id)
+    assert (inspected.state, inspected.message.headers[h.ATTEMPTS]) == (EventState.DELAYED, 1)
 
 
 @pytest.mark.medium

@@ -1,10 +1,10 @@
-"""Events with a key are had in the order of their publish, and by one consumer at a time."""
+"""Events with the same key are delivered in the order of publishing, to one consumer at a time."""
 
 import time
 
 import pytest
 
-from postroom.base.wire import headers as past
+from postroom.base.wire import headers
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
@@ -15,22 +15,22 @@ from tests.brokers.conformance.site import Site, ids, letters
 
 
 def keyed(*keys: str) -> list[Message]:
-    return [Message(new_id(), b'{"key": "%s"}' % key.encode(), {past.KEY: key}, time.time()) for key in keys]
+    return [Message(new_id(), b'{"key": "%s"}' % key.encode(), {headers.KEY: key}, time.time()) for key in keys]
 
 
 def of(key: str, events: list[Message] | list[Delivery]) -> list[str]:
     """The ids of the events of one key."""
     carried = [event.message if isinstance(event, Delivery) else event for event in events]
-    return [message.id for message in carried if message.headers[past.KEY] == key]
+    return [message.id for message in carried if message.headers[headers.KEY] == key]
 
 
 def consumed(consumer: Consumer, queue: str, count: int) -> list[Delivery]:
     """So many events, each acknowledged when it has come."""
-    got: list[Delivery] = []
-    while len(got) < count:
-        got += (new := consumer.next(queue, 1))
+    deliveries: list[Delivery] = []
+    while len(deliveries) < count:
+        deliveries += (new := consumer.next(queue, 1))
         consumer.ack(new)
-    return got
+    return deliveries
 
 
 def test_events_of_a_key_come_in_order(site: Site, broker: Broker, queue: str) -> None:
@@ -39,9 +39,9 @@ def test_events_of_a_key_come_in_order(site: Site, broker: Broker, queue: str) -
     consumer = site.consumer()
     consumer.subscribe_ordered(queue, 10)
     broker.publish(queue, sent[50:], 0, 30)
-    got = consumed(consumer, queue, 100)
+    delivered_ids = consumed(consumer, queue, 100)
     for key in "abc":
-        assert of(key, got) == of(key, sent)
+        assert of(key, delivered_ids) == of(key, sent)
     eventually(lambda: broker.figures(queue).ready == 0, "nothing waits")
 
 
@@ -92,11 +92,11 @@ def test_events_of_a_dead_consumer_come_before_later_ones_of_their_key(
     heir.subscribe_ordered(queue, 10)
     dying.crash()
     site.skip_lease(dying)
-    got = consumed(heir, queue, 4)
-    assert of("a", got) == of("a", sent)
+    delivered_ids = consumed(heir, queue, 4)
+    assert of("a", delivered_ids) == of("a", sent)
 
 
-def test_what_is_given_back_comes_before_its_followers(site: Site, broker: Broker, queue: str) -> None:
+def test_a_returned_event_comes_before_later_ones(site: Site, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
     broker.publish(queue, sent := keyed("a", "a"), 0, 30)
     consumer.subscribe_ordered(queue, 1)
@@ -112,7 +112,7 @@ def test_a_buried_event_lets_its_followers_pass(site: Site, broker: Broker, queu
     broker.publish(queue, sent := keyed("a", "a"), 0, 30)
     consumer.subscribe_ordered(queue, 1)
     (bad,) = consumer.next(queue, 1)
-    assert consumer.bury(bad, past.rescheduled(bad.message.headers, reason="it is bad"))
+    assert consumer.bury(bad, headers.rescheduled(bad.message.headers, reason="it is bad"))
     assert ids(consumed(consumer, queue, 1)) == ids(sent[1:])
     assert ids(letters(broker, queue)) == ids(sent[:1])
     consumer.close()
@@ -121,7 +121,7 @@ def test_a_buried_event_lets_its_followers_pass(site: Site, broker: Broker, queu
     again.subscribe_ordered(queue, 1)
     (revived,) = again.next(queue, 1)
     assert revived.message.id == sent[0].id
-    assert past.key(revived.message.headers) == "a"
+    assert headers.key(revived.message.headers) == "a"
 
 
 def test_a_pause_holds_for_events_with_keys(site: Site, broker: Broker, queue: str) -> None:
@@ -158,9 +158,9 @@ def test_other_keys_are_had_by_others(site: Site, broker: Broker, queue: str) ->
     def both_have_had_some() -> bool:
         broker.publish(queue, keyed(*keys), 0, 30)
         for consumer in seen:
-            got = consumer.rest()
-            seen[consumer] += len(got)
-            consumer.ack(got)
+            deliveries = consumer.rest()
+            seen[consumer] += len(deliveries)
+            consumer.ack(deliveries)
         return all(seen.values())
 
     eventually(both_have_had_some, "both consumers have had events")
@@ -176,6 +176,6 @@ def test_attempts_that_are_noted_reach_the_consumer_that_takes_the_key_over(
     consumer.subscribe_ordered(queue, 1)
     (delivery,) = consumer.next(queue, 1)
     for attempts in range(1, 4):
-        assert consumer.note_and_give_back(delivery, {past.KEY: "a", "attempts": attempts})
+        assert consumer.note_and_give_back(delivery, {headers.KEY: "a", "attempts": attempts})
         (delivery,) = consumer.next(queue, 1)
         assert delivery.message.headers["attempts"] == attempts

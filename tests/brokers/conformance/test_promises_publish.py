@@ -1,4 +1,4 @@
-"""Published is safe, whole, in order and on time."""
+"""Published events are durable, and arrive intact, in order and on time."""
 
 import os
 import threading
@@ -47,15 +47,15 @@ def test_one_consumer_gets_events_in_the_order_of_publication(site: Site, broker
     consumer = site.consumer()
     consumer.subscribe(queue, 10)
     sent = messages(200)
-    got: list[Delivery] = []
+    deliveries: list[Delivery] = []
     for start in range(0, 200, 40):
         broker.publish(queue, sent[start : start + 40], 0, 30)
-    while len(got) < 200:
+    while len(deliveries) < 200:
         batch = consumer.next(queue, 1)
         batch += [delivery for delivery in consumer.rest() if delivery.queue == queue]
-        got += batch
+        deliveries += batch
         consumer.ack(batch)
-    assert ids(got) == ids(sent)
+    assert ids(deliveries) == ids(sent)
 
 
 def test_many_in_one_call_keep_their_order(site: Site, broker: Broker, queue: str) -> None:
@@ -73,7 +73,7 @@ def test_many_in_one_call_keep_their_order(site: Site, broker: Broker, queue: st
     ],
     ids=["texts", "floats", "numbers"],
 )
-def test_what_publishers_may_send_is_carried(site: Site, broker: Broker, queue: str, headers: Headers) -> None:
+def test_every_valid_message_is_carried(site: Site, broker: Broker, queue: str, headers: Headers) -> None:
     """Of what a broker refuses an outbox would never be rid."""
     event = message()
     event.id, event.headers = "信" * 85, headers
@@ -145,10 +145,10 @@ def test_any_text_is_an_id_and_two_may_be_alike(site: Site, broker: Broker, queu
     names = ["order 7", "same", "same", "ü" * 100, "same"]
     broker.publish(queue, [Message(name, b"%d" % place, {}, 1.0) for place, name in enumerate(names)], 0, 30)
     consumer = site.consumer()
-    got = consumer.take(queue, 5)
-    assert ids(got) == names
-    assert [delivery.message.body for delivery in got] == [b"0", b"1", b"2", b"3", b"4"]
-    consumer.ack(got[1:2])
+    deliveries = consumer.take(queue, 5)
+    assert ids(deliveries) == names
+    assert [delivery.message.body for delivery in deliveries] == [b"0", b"1", b"2", b"3", b"4"]
+    consumer.ack(deliveries[1:2])
     consumer.close()
     again = site.consumer().take(queue, 4)
     assert [delivery.message.body for delivery in again] == [b"0", b"2", b"3", b"4"]
@@ -212,11 +212,11 @@ def test_many_threads_publish_through_one_broker(site: Site, broker: Broker, que
     for thread in threads:
         thread.join()
     assert not errors
-    got = ids(site.consumer().take(queue, 200))
+    delivered_ids = ids(site.consumer().take(queue, 200))
     for mine in sent:
         wanted = set(ids(mine))
-        assert [each for each in got if each in wanted] == ids(mine)  # each thread's in its order
-    assert len(set(got)) == 200
+        assert [each for each in delivered_ids if each in wanted] == ids(mine)  # each thread's in its order
+    assert len(set(delivered_ids)) == 200
 
 
 def test_a_forked_child_publishes_while_its_parent_goes_on(site: Site, broker: Broker, queue: str) -> None:
@@ -233,8 +233,8 @@ def test_a_forked_child_publishes_while_its_parent_goes_on(site: Site, broker: B
         for event in ours:
             broker.publish(queue, [event], 0, 30)
     broker.publish(queue, after := messages(2), 0, 30)
-    got = ids(site.consumer().take(queue, 44))
-    assert sorted(got) == sorted(ids(before + theirs + ours + after))
+    delivered_ids = ids(site.consumer().take(queue, 44))
+    assert sorted(delivered_ids) == sorted(ids(before + theirs + ours + after))
 
 
 def test_a_closed_broker_connects_again(site: Site, broker: Broker, queue: str) -> None:
@@ -256,11 +256,11 @@ def test_an_unreachable_broker_is_an_error_in_time(site: Site, queue: str) -> No
         broker.publish(queue, events := messages(2), 0, 2.0)
     assert time.monotonic() - start < 10
     assert list(caught.value.unpublished) == ids(events)
-    said = str(caught.value)
-    assert site.names_unreachable in said
-    assert queue in said
-    assert "\n" not in said
-    assert "hushhush" not in said + repr(caught.value) + broker.url
+    error_text = str(caught.value)
+    assert site.names_unreachable in error_text
+    assert queue in error_text
+    assert "\n" not in error_text
+    assert "hushhush" not in error_text + repr(caught.value) + broker.url
     broker.close()
 
 

@@ -1,4 +1,4 @@
-"""A request is an event whose publisher waits for a reply: the first that comes, and none that comes too late."""
+"""The publisher of a request gets the first reply, and no reply that comes too late."""
 
 import gc
 import sys
@@ -68,7 +68,7 @@ def test_the_first_reply_counts_and_no_other_reaches_anybody(site: Site, broker:
     assert b"number" in later.result(PATIENCE).body
 
 
-def test_who_gives_up_gets_nothing_and_disturbs_nobody(site: Site, broker: Broker, queue: str) -> None:
+def test_an_abandoned_request_gets_no_reply_and_disturbs_no_other(site: Site, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
     given_up, kept = ask(broker, queue), ask(broker, queue)
     taken = consumer.take(queue, 2)
@@ -175,7 +175,7 @@ def test_a_closed_broker_leaves_nothing_open(site: Site, queue: str) -> None:
     eventually(lambda: ask_and_close() <= at_first, "files and sockets stay open")
 
 
-def test_a_reply_to_nobody_is_no_trouble(site: Site, queue: str) -> None:
+def test_a_reply_that_nobody_awaits_is_harmless(site: Site, queue: str) -> None:
     """The caller's process is gone."""
     if not site.other_processes:
         pytest.skip("no other process can ask")

@@ -1,4 +1,4 @@
-"""All that is promised outlives every process."""
+"""A broker's guarantees still hold after every process has restarted."""
 
 import pytest
 

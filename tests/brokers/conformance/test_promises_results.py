@@ -1,4 +1,4 @@
-"""The table of what flows remember."""
+"""Tests the table in which flows store their checkpoints."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -54,15 +54,18 @@ def test_a_wrong_statement_fails_alone(broker: Broker, queue: str) -> None:
 
 
 def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str) -> None:
-    its = Results(table(broker), queue)
-    its.set_own("ended", FlowState.DONE, "", b"1", retention=-1)
-    its.add("ended", "pay", 0, StepState.DONE, "", b"1")
-    its.set_own("alive", FlowState.RUNNING, "", b"1")
-    its.add("alive", "?paid", 1, StepState.DONE, "", b"1", retention=-1)
-    its.add("never begun", "?paid", 1, StepState.DONE, "", b"1", retention=-1)
-    its.add("never begun", "?paid", 2, StepState.DONE, "", b"1", retention=60)
-    delete_expired_results(its.table)
-    left = [(its.one(event) is not None, len(its.read_steps(event))) for event in ("ended", "alive", "never begun")]
+    results = Results(table(broker), queue)
+    results.set_own("ended", FlowState.DONE, "", b"1", retention=-1)
+    results.add("ended", "pay", 0, StepState.DONE, "", b"1")
+    results.set_own("alive", FlowState.RUNNING, "", b"1")
+    results.add("alive", "?paid", 1, StepState.DONE, "", b"1", retention=-1)
+    results.add("never begun", "?paid", 1, StepState.DONE, "", b"1", retention=-1)
+    results.add("never begun", "?paid", 2, StepState.DONE, "", b"1", retention=60)
+    delete_expired_results(results.table)
+    left = [
+        (results.one(event) is not None, len(results.read_steps(event)))
+        for event in ("ended", "alive", "never begun")
+    ]
     assert left == [(False, 0), (True, 1), (False, 1)]
 
 

@@ -1,4 +1,4 @@
-"""Streams: what is published to one stays for many readers, in one order."""
+"""A stream keeps its entries for many readers, who all see the same order."""
 
 import asyncio
 from pathlib import Path
@@ -20,10 +20,10 @@ def test_every_reader_gets_every_entry_in_the_order_of_publish(broker: Broker) -
 
     async def both() -> list[list[Entry]]:
         readers = [broker.reader(name, start) for _ in range(2)]
-        found = [await read(reader, 251) for reader in readers]
+        entries_by_reader = [await read(reader, 251) for reader in readers]
         for reader in readers:
             await reader.close()
-        return found
+        return entries_by_reader
 
     first, second = asyncio.run(both())
     assert ids(first)[1:] == [each.id for each in sent]
@@ -73,7 +73,7 @@ def descriptors() -> int:
     return len(list(Path("/dev/fd").iterdir()))
 
 
-def test_a_stream_is_no_queue(broker: Broker, site: Site) -> None:
+def test_a_stream_is_not_a_queue(broker: Broker, site: Site) -> None:
     name = stream()
     broker.publish(name, messages(1), 0, 10)
     assert name not in broker.queues()
@@ -88,12 +88,12 @@ def test_a_reader_goes_on_after_its_connection_was_lost(fault: str, site: Site) 
     async def follow() -> list[Entry]:
         reader = broker.reader(name, start)
         await asyncio.to_thread(broker.publish, name, sent[:20], 0, 10)
-        found = await read(reader, 21)
+        entries = await read(reader, 21)
         if (lose := getattr(site, fault)) is not None:
             await asyncio.to_thread(lose)
         await asyncio.to_thread(broker.publish, name, sent[20:], 0, 20)
-        found += await read(reader, 20)
+        entries += await read(reader, 20)
         await reader.close()
-        return found
+        return entries
 
     assert ids(asyncio.run(follow()))[1:] == [each.id for each in sent]

@@ -30,12 +30,12 @@ def publish(broker, queue, keys, headers=None):
 
 def outcomes(consumer, queue, count):
     """Acknowledges so many events, and returns for each id the one that has replaced it, or "ran"."""
-    found = {}
+    outcome_by_id = {}
     for _ in range(count):
         (delivery,) = consumer.next(queue, 1)
         consumer.ack([delivery])
-        found[delivery.message.id] = delivery.replaced_by if delivery.is_duplicate else "ran"
-    return found
+        outcome_by_id[delivery.message.id] = delivery.replaced_by if delivery.is_duplicate else "ran"
+    return outcome_by_id
 
 
 def test_a_newer_event_replaces_one_that_awaits_its_retry(site, broker, queue):
@@ -73,8 +73,8 @@ def test_an_expiring_event_is_merged_and_an_expired_one_displaces_none(site, bro
 
 def test_each_duplicate_of_a_burst_names_the_event_that_is_kept(site, broker, queue):
     kept, *others = publish(broker, queue, "a" * 300)
-    found = outcomes(subscribed(site, queue, unique(keep="first")), queue, 300)
-    assert found == {kept: "ran"} | dict.fromkeys(others, kept)
+    outcome_by_id = outcomes(subscribed(site, queue, unique(keep="first")), queue, 300)
+    assert outcome_by_id == {kept: "ran"} | dict.fromkeys(others, kept)
 
 
 def test_the_kept_event_gets_the_higher_priority(site, broker, queue):
@@ -116,15 +116,15 @@ def test_a_first_event_owns_its_key_until_it_ends_in_a_stopping_consumer(site, b
     (later,) = publish(broker, queue, "a")
     assert stopping.rest() == []
     stopping.close()
-    found = outcomes(subscribed(site, queue, unique(keep="first")), queue, 3)
-    assert found == dict.fromkeys(duplicates, first) | {later: "ran"}
+    outcome_by_id = outcomes(subscribed(site, queue, unique(keep="first")), queue, 3)
+    assert outcome_by_id == dict.fromkeys(duplicates, first) | {later: "ran"}
 
 
 def test_a_debounced_event_is_delayed_until_its_key_is_quiet(site, broker, queue):
     (event,) = publish(broker, queue, "a")
     await_backlog(subscribed(site, queue, unique(debounce=600, debounce_max=6000)), queue, 1)
-    found = broker.find(queue, event)
-    assert (found.state, found.due) == (EventState.DELAYED, pytest.approx(600, abs=60))
+    inspected = broker.find(queue, event)
+    assert (inspected.state, inspected.due) == (EventState.DELAYED, pytest.approx(600, abs=60))
 
 
 def test_expired_and_unstarted_events_use_up_no_rate(site, broker, queue):

@@ -19,12 +19,12 @@ def urgent(count: int, **headers: str) -> list[Message]:
 
 def consumed(consumer: Consumer, queue: str, count: int) -> list[str]:
     """The ids of so many events, each acknowledged when it has come."""
-    got: list[str] = []
-    while len(got) < count:
+    delivered_ids: list[str] = []
+    while len(delivered_ids) < count:
         new = consumer.next(queue, 1)
         consumer.ack(new)
-        got += ids(new)
-    return got
+        delivered_ids += ids(new)
+    return delivered_ids
 
 
 def test_they_come_first_and_in_order(site: Site, broker: Broker, queue: str) -> None:
@@ -35,10 +35,10 @@ def test_they_come_first_and_in_order(site: Site, broker: Broker, queue: str) ->
     eventually(lambda: broker.figures(queue).ready == 23, "all are ready")
     consumer = site.consumer()
     consumer.subscribe(queue, 1)
-    got = consumed(consumer, queue, 23)
-    assert got[0] == hurried[0].id
-    assert [each for each in got[:10] if each in ids(hurried)] == ids(hurried)
-    assert [each for each in got if each not in ids(hurried)] == ids(others)
+    delivered_ids = consumed(consumer, queue, 23)
+    assert delivered_ids[0] == hurried[0].id
+    assert [each for each in delivered_ids[:10] if each in ids(hurried)] == ids(hurried)
+    assert [each for each in delivered_ids if each not in ids(hurried)] == ids(others)
 
 
 def test_they_come_beyond_the_prefetch(site: Site, broker: Broker, queue: str) -> None:
@@ -67,9 +67,9 @@ def test_a_flood_of_them_lets_others_pass(site: Site, broker: Broker, queue: str
     broker.publish(queue, hurried := urgent(60), 0, 30)
     consumer = site.consumer()
     consumer.subscribe(queue, 1)
-    got = consumed(consumer, queue, 40)
-    assert set(ids(others)) <= set(got)
-    assert [each for each in got if each not in ids(others)] == ids(hurried)[:35]
+    delivered_ids = consumed(consumer, queue, 40)
+    assert set(ids(others)) <= set(delivered_ids)
+    assert [each for each in delivered_ids if each not in ids(others)] == ids(hurried)[:35]
 
 
 def test_others_pass_also_if_a_consumer_takes_urgent_ones_beyond_its_prefetch(
@@ -81,13 +81,13 @@ def test_others_pass_also_if_a_consumer_takes_urgent_ones_beyond_its_prefetch(
     held = consumer.next(queue, 4)
     broker.publish(queue, urgent(60), 0, 30)
     held += consumer.next(queue, 1)
-    got = ids(held)
+    delivered_ids = ids(held)
     for _ in range(30):
         consumer.ack([held.pop(0)])
         if len(held) < 4:
             held += (new := consumer.next(queue, 1))
-            got += ids(new)
-    assert set(ids(others)) <= set(got)
+            delivered_ids += ids(new)
+    assert set(ids(others)) <= set(delivered_ids)
 
 
 def test_others_that_come_while_a_consumer_is_full_come_later(site: Site, broker: Broker, queue: str) -> None:
@@ -119,8 +119,8 @@ def test_they_stay_urgent(site: Site, broker: Broker, queue: str) -> None:
     eventually(lambda: broker.figures(queue).ready == 25, "all are due")
     heir = site.consumer()
     heir.subscribe(queue, 1)
-    got = consumed(heir, queue, 15)  # RabbitMQ delivers both kinds side by side, and not strictly in turn
-    assert sorted(each for each in got if each not in ids(others)) == sorted(ids([*sent, delayed]))
+    delivered_ids = consumed(heir, queue, 15)  # RabbitMQ delivers both kinds side by side, and not strictly in turn
+    assert sorted(each for each in delivered_ids if each not in ids(others)) == sorted(ids([*sent, delayed]))
 
 
 def test_commands_see_one_queue(site: Site, broker: Broker, queue: str) -> None:

@@ -46,10 +46,10 @@ def test_large_numbers_are_estimated(broker: Broker, queue: str, insert: Insert)
     insert("delayed", other, 5_000, ", due, published", ", 1, 1")
     insert("dead", queue, 15_000, ", published", ", 1")
     figures = broker.all_figures([queue, other])
-    its, others = figures[queue], figures[other]
-    assert its.ready == pytest.approx(35_000, rel=0.05)
-    assert its.delayed == broker.delayed() == pytest.approx(30_000, rel=0.05)
-    assert its.dead == pytest.approx(15_000, rel=0.05)
+    own_figures, others = figures[queue], figures[other]
+    assert own_figures.ready == pytest.approx(35_000, rel=0.05)
+    assert own_figures.delayed == broker.delayed() == pytest.approx(30_000, rel=0.05)
+    assert own_figures.dead == pytest.approx(15_000, rel=0.05)
     assert others.ready == pytest.approx(35_000, rel=0.05)
     assert (others.delayed, others.dead) == (0, 0)
 
@@ -127,8 +127,8 @@ def test_an_event_is_either_cancelled_or_delivered(site: PostgreSQL, broker: Bro
     cancelled: set[str] = set()
 
     def cancel(events: list[Message]) -> None:
-        its = site.broker()
-        cancelled.update(event.id for event in events if its.cancel(queue, event.id, running=False))
+        own_broker = site.broker()
+        cancelled.update(event.id for event in events if own_broker.cancel(queue, event.id, running=False))
 
     threads = [threading.Thread(target=cancel, args=(sent[start::-3],)) for start in (-1, -2, -3)]
     for thread in threads:
@@ -136,9 +136,9 @@ def test_an_event_is_either_cancelled_or_delivered(site: PostgreSQL, broker: Bro
     delivered: set[str] = set()
     consumer.subscribe(queue, 2)
     while len(delivered | cancelled) < len(sent) or any(thread.is_alive() for thread in threads):
-        got = consumer.rest()
-        consumer.ack(got)
-        delivered.update(ids(got))
+        deliveries = consumer.rest()
+        consumer.ack(deliveries)
+        delivered.update(ids(deliveries))
         time.sleep(0.01)  # the threads meet the consumer half way
     assert not delivered & cancelled
     assert delivered
@@ -154,13 +154,13 @@ def test_each_event_is_delivered_or_purged_or_moved(site: PostgreSQL, broker: Br
     over = threading.Event()
 
     def repeat(command: Callable[[Broker], object]) -> None:
-        its = site.broker()
+        own_broker = site.broker()
         while not over.wait(0.05):
-            command(its)
+            command(own_broker)
 
     commands: list[Callable[[Broker], object]] = [
-        lambda its: purged.append(its.purge(queue)),
-        lambda its: its.move_out(queue, lambda events, delay, dead: moved.extend(ids(events))),
+        lambda own_broker: purged.append(own_broker.purge(queue)),
+        lambda own_broker: own_broker.move_out(queue, lambda events, delay, dead: moved.extend(ids(events))),
     ]
     consumer = site.consumer()
     consumer.subscribe(queue, 50)
@@ -169,9 +169,9 @@ def test_each_event_is_delivered_or_purged_or_moved(site: PostgreSQL, broker: Br
         thread.start()
 
     def take() -> None:
-        got = consumer.rest()
-        consumer.ack(got)
-        delivered.extend(ids(got))
+        deliveries = consumer.rest()
+        consumer.ack(deliveries)
+        delivered.extend(ids(deliveries))
 
     def publish() -> bool:
         nonlocal published

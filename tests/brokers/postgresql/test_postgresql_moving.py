@@ -68,9 +68,9 @@ def test_a_replica_that_lacks_the_last_events_takes_over(queue: str) -> None:
         consumer.wait_regained()
         broker.publish(queue, fresh := [message(number) for number in range(5)], 0, 30)
         consumer.ack(held)
-        got = consumer.next(queue, 9)
-        assert sorted(ids(got)) == sorted(ids([*kept, *fresh]))
-        consumer.ack(got[1:])
+        deliveries = consumer.next(queue, 9)
+        assert sorted(ids(deliveries)) == sorted(ids([*kept, *fresh]))
+        consumer.ack(deliveries[1:])
         eventually(lambda: broker.figures(queue).in_hand == 1, "all others are done")
         site.close()
 

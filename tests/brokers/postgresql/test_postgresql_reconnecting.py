@@ -1,4 +1,4 @@
-"""What a session keeps when its connection ends, and how it learns that the database has lost its past."""
+"""Tests how a session recovers from a lost connection, and how it detects that the database has lost commits."""
 
 import subprocess
 import threading

@@ -35,8 +35,10 @@ def test_no_timeout_of_the_role_applies(site: PostgreSQL, bouncer: PgBouncer, po
     timeouts = [name for name in site.settings if name.endswith("_timeout")]
     with closing(PostgreSQLConnection(server(url))) as connection:
         assert connection.direct != pooled
-        found = {name: connection.execute("SELECT current_setting($1)", (name,))[0][0] for name in timeouts}
-    assert found == dict.fromkeys(timeouts, "0") | {"lock_timeout": "1min"}
+        session_settings = {
+            name: connection.execute("SELECT current_setting($1)", (name,))[0][0] for name in timeouts
+        }
+    assert session_settings == dict.fromkeys(timeouts, "0") | {"lock_timeout": "1min"}
 
 
 @pytest.mark.medium
@@ -70,7 +72,7 @@ def test_a_transaction_fails_as_a_whole(connection: PostgreSQLConnection) -> Non
 
 
 @pytest.mark.medium
-def test_what_is_interrupted_is_not_committed(site: PostgreSQL, connection: PostgreSQLConnection) -> None:
+def test_an_interrupted_transaction_is_not_committed(site: PostgreSQL, connection: PostgreSQLConnection) -> None:
     def interrupted() -> None:
         with connection.round_trip() as trip:
             trip.execute(BURY, ("whole", b""))

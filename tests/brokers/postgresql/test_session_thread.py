@@ -1,5 +1,4 @@
-"""What a consumer learns from notifications and from its claims, without a look around; and what it does after a time
-in which nobody could look."""
+"""Tests how a consumer finds events by notifications and claims alone, and how it resumes after a gap."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""What an idle consumer makes the server send, for which some hosts charge."""
+"""Tests how much traffic an idle consumer causes, because some hosts charge for it."""
 
 import time
 from collections.abc import Iterator

@@ -42,7 +42,7 @@ def wait_for_cleanup(broker, name):
 
 
 @pytest.mark.medium
-def test_what_is_committed_late_comes_late_and_to_everybody(site: PostgreSQL, broker: Broker) -> None:
+def test_an_entry_that_is_committed_late_reaches_every_reader(site: PostgreSQL, broker: Broker) -> None:
     name = stream()
     start = broker.newest(name).offset + 1
     early = broker.reader(name, start)
@@ -146,7 +146,7 @@ def test_a_mistake_in_the_url_is_raised(site: PostgreSQL) -> None:
 
 @pytest.mark.medium
 @pytest.mark.parametrize("then", [3, 40])
-def test_who_reads_an_emptied_stream_hears_of_it(site: PostgreSQL, broker: Broker, then: int) -> None:
+def test_the_reader_of_an_emptied_stream_is_notified(site: PostgreSQL, broker: Broker, then: int) -> None:
     name = stream()
     reader = broker.reader(name, broker.newest(name).offset)
     broker.publish(name, messages(20), 0, 10)
@@ -294,9 +294,9 @@ def test_a_stream_grows_quickly_from_nothing(broker: Broker) -> None:
         broker.publish(name, messages(1000), 0, 10)
     began = time.monotonic()
     newest = broker.newest(name)
-    found = read_now(reader, 10_000)
-    assert len(found) == 10_000
-    assert found[-1] == newest.message.id
+    entries = read_now(reader, 10_000)
+    assert len(entries) == 10_000
+    assert entries[-1] == newest.message.id
     assert time.monotonic() - began < 20
 
 

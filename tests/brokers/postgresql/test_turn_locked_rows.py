@@ -238,7 +238,7 @@ def scene(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
     indirect=["scene"],
 )
 def test_a_locked_row_holds_up_only_its_own_event(scene: Scene, row: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    ended = ROWS[row](scene)
+    has_ended = ROWS[row](scene)
     scene.others_go_on()
 
     rounds: list[float] = []
@@ -249,9 +249,9 @@ def test_a_locked_row_holds_up_only_its_own_event(scene: Scene, row: str, monkey
     eventually(lambda: len(rounds) > 8, "the session keeps working")
     assert rounds[8] - rounds[0] > 0.15, "the session is in a busy loop"
 
-    assert not ended()
+    assert not has_ended()
     scene.other.commit()
-    eventually(ended, "it goes on after the lock has ended")
+    eventually(has_ended, "it goes on after the lock has ended")
 
 
 @pytest.mark.medium

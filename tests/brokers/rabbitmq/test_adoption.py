@@ -25,9 +25,9 @@ MAX_RUNS = 8
 
 @pytest.fixture
 def stage(tmp_path: Path, rabbit_node: RabbitNode, rabbit_vhost: str) -> Iterator[Stage]:
-    its = Stage(tmp_path, rabbit_vhost)
-    yield its
-    its.end()
+    own_stage = Stage(tmp_path, rabbit_vhost)
+    yield own_stage
+    own_stage.end()
     rabbit_node.wait_for_declarations()
     with pika.BlockingConnection(pika.URLParameters(rabbit_vhost)) as connection:
         for name in ("plain", "plain.dead"):
@@ -154,10 +154,10 @@ def test_the_doctors_conversion_keeps_delayed_events_and_dead_letters(
     stage.until(lambda: stage.dead("plain"))
     stage.stop(consumer)
     stage.broker.publish("plain", [Message(new_id(), b'{"n": "delayed"}', {}, time.time())], 3000, PATIENCE)
-    told = postroom(stage, "doctor")
-    assert f"warning  queue plain: it is a {form} queue" in told
-    assert f"rabbitmqctl delete_queue -p VHOST {' '.join(flags)}" in told
-    assert "other properties" not in told
+    output = postroom(stage, "doctor")
+    assert f"warning  queue plain: it is a {form} queue" in output
+    assert f"rabbitmqctl delete_queue -p VHOST {' '.join(flags)}" in output
+    assert "other properties" not in output
     rabbit_node.control("delete_queue", "-p", stage.url.rpartition("/")[2], *flags)
     postroom(stage, "declare", "plain")  # the publisher of this test was not stopped, and must accept the change
     stage.consumer("--queue", "plain")

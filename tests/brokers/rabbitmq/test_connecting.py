@@ -1,4 +1,4 @@
-"""A fleet whose broker is away, or was: it tries again, spread out, and is back soon."""
+"""After a broker outage, clients spread out their connection attempts and reconnect soon."""
 
 import asyncio
 import math
@@ -49,9 +49,9 @@ class Door:
 
 @pytest.fixture
 def door() -> Iterator[Door]:
-    its = Door()
-    yield its
-    its.close()
+    new_door = Door()
+    yield new_door
+    new_door.close()
 
 
 class WaitingClock(selectors.DefaultSelector):

@@ -1,4 +1,4 @@
-"""TLS to RabbitMQ: whom it trusts, what it says of others, and certificates that are renewed under way."""
+"""Tests TLS to RabbitMQ: trusted certificates, errors for untrusted ones, and renewal at run time."""
 
 import asyncio
 import shutil
@@ -125,13 +125,13 @@ def site(
     request: pytest.FixtureRequest, rabbit_installed: None, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
     folder = tmp_path_factory.mktemp("tls")
-    its = Site(folder, request.getfixturevalue("rabbit_node")) if request.param == "proxy" else OwnTLS(folder)
-    yield its
-    its.end()
+    new_site = Site(folder, request.getfixturevalue("rabbit_node")) if request.param == "proxy" else OwnTLS(folder)
+    yield new_site
+    new_site.end()
 
 
 @pytest.mark.slow
-def test_who_is_not_trusted_is_refused_with_the_reason(site: Site) -> None:
+def test_an_untrusted_peer_is_refused_with_the_reason(site: Site) -> None:
     cases = (
         (site.url(site.second.ca), "its certificate is not trusted"),
         (site.url(site.first.ca, "127.0.0.1"), r"its certificate is not trusted \(IP address mismatch"),

@@ -1,4 +1,4 @@
-"""What RabbitMQ itself has left of a queue that was removed."""
+"""Tests what remains in RabbitMQ after a queue is deleted."""
 
 import re
 

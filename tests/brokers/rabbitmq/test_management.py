@@ -1,4 +1,4 @@
-"""What the management API adds to what AMQP tells, on a real node that has it."""
+"""Tests the information that only RabbitMQ's management API provides, on a real node."""
 
 import json
 import os
@@ -66,10 +66,10 @@ def test_numbers_that_may_be_old_come_from_the_samples(node: RabbitNode, broker:
     broker.pause("sampled")
 
     def figures() -> Figures:
-        found = broker.all_figures(["sampled", "missing"], age=5)
-        assert isinstance(found["missing"], MissingQueue)
-        assert isinstance(found["sampled"], Figures)
-        return found["sampled"]
+        all_figures = broker.all_figures(["sampled", "missing"], age=5)
+        assert isinstance(all_figures["missing"], MissingQueue)
+        assert isinstance(all_figures["sampled"], Figures)
+        return all_figures["sampled"]
 
     eventually(lambda: (figures().ready, figures().dead, figures().paused) == (7, 1, True))
     broker.resume("sampled")
@@ -113,7 +113,7 @@ def test_without_an_answer_amqp_must_do(
 
 
 @pytest.mark.medium
-def test_it_is_asked_again_after_a_failure(
+def test_the_api_is_asked_again_after_a_failure(
     node: RabbitNode, broker: Broker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A process may live for months, and the API may restart meanwhile."""
@@ -134,8 +134,8 @@ def test_it_is_asked_again_after_a_failure(
 @pytest.mark.slow
 def test_the_doctor_tells_that_it_answers(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     publish(broker, "looked-at", 1)
-    told = command(node, tmp_path, "doctor", management=node.management_url).stdout
-    assert f"ok       management: {node.management_url} answers, and lists" in told
+    output = command(node, tmp_path, "doctor", management=node.management_url).stdout
+    assert f"ok       management: {node.management_url} answers, and lists" in output
 
 
 @pytest.mark.medium
@@ -196,18 +196,18 @@ def test_the_doctor_names_policies_that_break_promises(node: RabbitNode, broker:
 
     queues = [name for name, _, _, kind in harmful if kind == "queues"]
     eventually(lambda: all(node.manage(f"queues/%2F/{name}").get("policy") == name for name in queues))
-    told = command(node, tmp_path, "doctor", management=node.management_url).stdout
+    output = command(node, tmp_path, "doctor", management=node.management_url).stdout
     for name, *_ in harmful:
         node.clear_policy(name)
     if rabbit_version(node) >= (4, 3):
         node.clear_policy("ledger.16.4")
-    assert "queue ledger.16.3: a policy sets delivery-limit = 5" in told
-    assert "queue postroom.delay.03: a policy sets dead-letter-routing-key = elsewhere: delayed jobs" in told
-    assert "exchange postroom: the policy 'postroom' applies to it: with an alternate-exchange" in told
-    assert "queue ledger.dead: a policy" not in told
+    assert "queue ledger.16.3: a policy sets delivery-limit = 5" in output
+    assert "queue postroom.delay.03: a policy sets dead-letter-routing-key = elsewhere: delayed jobs" in output
+    assert "exchange postroom: the policy 'postroom' applies to it: with an alternate-exchange" in output
+    assert "queue ledger.dead: a policy" not in output
     if rabbit_version(node) >= (4, 3):
-        assert "queue ledger.16.4: a policy sets delayed-retry-type = all" in told
-        assert "order_by does not hold" in told
+        assert "queue ledger.16.4: a policy sets delayed-retry-type = all" in output
+        assert "order_by does not hold" in output
 
 
 def rabbit_version(node: RabbitNode) -> tuple[int, ...]:

@@ -97,14 +97,14 @@ class Host:
         return buried
 
     def letters(self, action: SweepAction = SweepAction.KEEP) -> list[str]:
-        found = []
+        letter_ids = []
 
         def judge(letter: Message) -> SweepAction:
-            found.append(letter.id)
+            letter_ids.append(letter.id)
             return action
 
         self.broker.sweep_dead("mails", judge)
-        return found
+        return letter_ids
 
     def names(self) -> set[str]:
         """Returns the names of the queues. Unlike a passive declaration, this does not count as using them."""
@@ -114,8 +114,8 @@ class Host:
         return "\n".join(f"{each.about}: {each.what}" for each in self.monitor.diagnose() if each.level != "ok")
 
     def problems(self) -> str:
-        found = self.monitor.hazards()
-        return "\n".join(each.what for each in found if each.state is CheckState.HARMFUL_POLICY)
+        hazards = self.monitor.hazards()
+        return "\n".join(each.what for each in hazards if each.state is CheckState.HARMFUL_POLICY)
 
     def command(self, folder: Path, *words: str, management: str = "") -> tuple[int, str]:
         environment = {**os.environ, "POSTROOM_BROKER": self.url}
@@ -337,8 +337,8 @@ def test_check_and_doctor_name_a_policy_or_say_that_they_cannot_see_it(host: Hos
         details = host.command(tmp_path, *words, management=api)[1].partition("\n")[2]
         assert details.count(named) == 1, details
         assert "they are unknown" not in details
-    status, told = host.command(tmp_path, "doctor")
-    assert (status, "warning  policies: they are unknown" in told) == (0, True), told
+    status, output = host.command(tmp_path, "doctor")
+    assert (status, "warning  policies: they are unknown" in output) == (0, True), output
 
 
 @pytest.mark.slow

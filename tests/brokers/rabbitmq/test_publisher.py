@@ -1,4 +1,4 @@
-"""Publishing on RabbitMQ from many threads by one connection, whose ends may be gone."""
+"""Many threads publish to RabbitMQ over one connection, which may break."""
 
 import ctypes
 import hashlib
@@ -87,9 +87,9 @@ def together(count: int, work: Callable[[int], None]) -> None:
 
 def whole(broker: RabbitMQBroker, queue: str, sent: list[Message]) -> bool:
     """Whether exactly these are in the queue, each with the body that it was sent with."""
-    found = broker.peek(queue, len(sent) + 10)
-    assert all(each.id == hashlib.sha256(each.body).hexdigest() for each in found)
-    return sorted(each.id for each in found) == sorted(each.id for each in sent)
+    messages = broker.peek(queue, len(sent) + 10)
+    assert all(each.id == hashlib.sha256(each.body).hexdigest() for each in messages)
+    return sorted(each.id for each in messages) == sorted(each.id for each in sent)
 
 
 @pytest.mark.medium
@@ -113,15 +113,15 @@ def test_threads_do_not_write_into_each_other(broker: RabbitMQBroker, queue: str
 def test_each_thread_keeps_its_order_over_many_windows(broker: RabbitMQBroker, queue: str) -> None:
     sent = [[message(b"%d" % number) for number in range(3500)] for _ in range(3)]
     together(3, lambda number: broker.publish(queue, sent[number], 0, 20))
-    found = [each.id for each in broker.peek(queue, 11_000)]
-    assert len(found) == 10_500
+    stored_ids = [each.id for each in broker.peek(queue, 11_000)]
+    assert len(stored_ids) == 10_500
     for mine in sent:
         wanted = {each.id for each in mine}
-        assert [each for each in found if each in wanted] == [each.id for each in mine]
+        assert [each for each in stored_ids if each in wanted] == [each.id for each in mine]
 
 
 @pytest.mark.slow
-def test_what_the_socket_does_not_take_at_once_follows(
+def test_a_partial_socket_write_is_completed_later(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plain = socket.socket.connect
@@ -206,8 +206,8 @@ def test_closing_meanwhile_leaves_nobody_in_the_dark(broker: RabbitMQBroker, que
         thread.join(PATIENCE)
     assert not any(thread.is_alive() for thread in threads)
     assert refused <= {"the connection was closed by this program"}
-    found = {each.id for each in broker.peek(queue, 100_000)}
-    assert set(confirmed) <= found <= set(confirmed) | set(unsure)
+    stored_ids = {each.id for each in broker.peek(queue, 100_000)}
+    assert set(confirmed) <= stored_ids <= set(confirmed) | set(unsure)
 
 
 @pytest.mark.slow
@@ -258,8 +258,8 @@ def test_an_interrupted_publisher_loses_no_confirmed_event(
         thread.join(PATIENCE)
     broker.publish(queue, [message()], 0, 30)
     assert next(interrupted) > 5
-    found = {each.id for each in broker.peek(queue, 100_000)}
-    assert set(confirmed) <= found
+    stored_ids = {each.id for each in broker.peek(queue, 100_000)}
+    assert set(confirmed) <= stored_ids
 
 
 @pytest.mark.slow
@@ -291,8 +291,8 @@ def test_a_publish_reconnects_after_the_connection_died_in_silence(
 def test_publishes_that_a_dead_connection_took_none_of_go_out_by_the_next(broker: RabbitMQBroker, queue: str) -> None:
     """They waited for the end of an alarm, and are written together before the loss is noticed."""
     broker.publish(queue, [message()], 0, 30)
-    its = broker._publisher._io.service
-    connection = its._connection
+    io_service = broker._publisher._io.service
+    connection = io_service._connection
     assert connection is not None
     connection.blocked = True
 
@@ -301,15 +301,15 @@ def test_publishes_that_a_dead_connection_took_none_of_go_out_by_the_next(broker
 
     threads = threading.Thread(target=together, args=(8, publish))
     threads.start()
-    eventually(lambda: len(its._queues[queue].waiting) == 8)
+    eventually(lambda: len(io_service._queues[queue].waiting) == 8)
     busy, go_on = threading.Event(), threading.Event()
-    its._loop.call_soon_threadsafe(busy.set)
-    its._loop.call_soon_threadsafe(go_on.wait, PATIENCE)
+    io_service._loop.call_soon_threadsafe(busy.set)
+    io_service._loop.call_soon_threadsafe(go_on.wait, PATIENCE)
     assert busy.wait(PATIENCE)
     connection._transport._sock.shutdown(socket.SHUT_RDWR)
     connection.blocked = False
     try:
-        its.write()
+        io_service.write()
     finally:
         go_on.set()
     threads.join(PATIENCE)
@@ -366,9 +366,9 @@ def test_a_full_queue_refuses_and_the_error_names_which(
             broker.publish(queue, sent[-50:], 0, 30)
         except NotPublished as error:
             refused += error.unpublished
-            said = str(error)
+            error_text = str(error)
     rabbit_node.clear_policy(queue)
-    assert "RabbitMQ refused it: the queue is full" in said
+    assert "RabbitMQ refused it: the queue is full" in error_text
     assert {each.id for each in broker.peek(queue, 1100)} == {each.id for each in sent} - set(refused)
 
 

@@ -1,4 +1,4 @@
-"""What is RabbitMQ's own: its wire, its failures, its connection. The contract itself is tested for all brokers."""
+"""Tests RabbitMQ's wire format, failures and connections. The conformance suite covers what all brokers share."""
 
 import asyncio
 import importlib
@@ -31,7 +31,7 @@ from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError, Unsupported
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE, STARTING
-from testbed.waiting import eventually as wait
+from testbed.waiting import eventually as wait_until
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.rabbitmq.sessions import Recorder, consuming, message
 
@@ -196,8 +196,8 @@ def test_any_amqp_program_can_read_a_publication(broker: RabbitMQBroker, rabbit_
     sent = message(b'{"a":1}', text="t", flag=True, count=7)
     broker.publish(queue, [sent], 0, 30)
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
-        found: tuple[Any, Any, Any] = connection.channel().basic_get(queue, auto_ack=True)
-    _, properties, body = found
+        response: tuple[Any, Any, Any] = connection.channel().basic_get(queue, auto_ack=True)
+    _, properties, body = response
     assert body == b'{"a":1}'
     assert properties.content_type == "application/json"
     assert properties.delivery_mode == 2
@@ -449,7 +449,9 @@ def test_a_marked_event_that_comes_while_a_session_closes_is_not_counted_as_retu
 
         recorder.act = replace
         hold.ack(recorder.deliveries)
-        wait(lambda: broker.figures(queue).ready == 0)  # it holds up the loop, which has not read the second one yet
+        wait_until(
+            lambda: broker.figures(queue).ready == 0
+        )  # it holds up the loop, which has not read the second one yet
         hold.unsubscribe(queue)
 
     async def look(hold: RabbitMQSession, recorder: Recorder) -> None:

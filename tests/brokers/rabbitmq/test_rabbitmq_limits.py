@@ -1,4 +1,4 @@
-"""A RabbitMQ that takes less than usual: smaller frames, or smaller messages."""
+"""Tests a RabbitMQ node with lowered limits on the size of frames or messages."""
 
 import asyncio
 import time

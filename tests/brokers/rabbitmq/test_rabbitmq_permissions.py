@@ -81,10 +81,10 @@ def accounts(rabbit_node: RabbitNode) -> Accounts:
 @pytest.fixture
 def stage(accounts: Accounts, tmp_path: Path) -> Iterator[Stage]:
     """Its consumers run with the account for workers, and it publishes with the one for that."""
-    its = Stage(tmp_path, accounts.url("shop-worker"))
-    its.broker = connect(accounts.url("shop-web"))
-    yield its
-    its.end()
+    own_stage = Stage(tmp_path, accounts.url("shop-worker"))
+    own_stage.broker = connect(accounts.url("shop-web"))
+    yield own_stage
+    own_stage.end()
 
 
 def message() -> Message:
@@ -92,7 +92,9 @@ def message() -> Message:
 
 
 @pytest.mark.slow
-def test_what_is_not_declared_is_said_with_who_may(accounts: Accounts, stage: Stage) -> None:
+def test_a_missing_declaration_is_reported_with_the_account_that_may_make_it(
+    accounts: Accounts, stage: Stage
+) -> None:
     """And a worker may be kept to its own queues."""
     accounts.start_over()
     own = r"^(amq\.gen.*|postroom\..*|cancelled\.stream|plain)$"
@@ -153,7 +155,7 @@ def test_one_declares_one_runs_and_one_publishes(accounts: Accounts, stage: Stag
 
 
 @pytest.mark.medium
-def test_who_may_not_make_queues_leaves_it_to_others_to_free_the_delay_queues(
+def test_a_restricted_account_leaves_freeing_the_delay_queues_to_others(
     accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each worker would read all delayed events, again and again."""
@@ -177,7 +179,7 @@ def test_who_may_not_make_queues_leaves_it_to_others_to_free_the_delay_queues(
 
 
 @pytest.mark.slow
-def test_who_may_not_declare_sends_delayed_events_by_the_queue_itself(accounts: Accounts) -> None:
+def test_a_restricted_account_sends_delayed_events_through_the_queue_itself(accounts: Accounts) -> None:
     """It cannot see whether the shards get them: an older version may have declared these."""
     deploy, web = (connect(accounts.url(f"shop-{name}")) for name in ("deploy", "web"))
     deploy.declare("limited", keys=True)
@@ -189,7 +191,7 @@ def test_who_may_not_declare_sends_delayed_events_by_the_queue_itself(accounts: 
 
 
 @pytest.mark.slow
-def test_who_may_not_declare_goes_on_with_what_an_older_version_has_declared(accounts: Accounts) -> None:
+def test_a_restricted_account_uses_the_declarations_of_an_older_version(accounts: Accounts) -> None:
     """That version has no exchange ``KNOWN``. ``shop-maker`` may make the queue, but not this exchange."""
     url = accounts.node.add_vhost("upgraded")
     accounts.node.add_user("shop-maker", "secret")
@@ -225,14 +227,16 @@ def ask(broker: Broker, queue: str) -> Reply:
 
 
 @pytest.mark.slow
-def test_who_publishes_may_ask_and_who_runs_may_answer(accounts: Accounts, stage: Stage) -> None:
+def test_the_publishing_account_may_request_and_the_worker_account_may_reply(
+    accounts: Accounts, stage: Stage
+) -> None:
     accounts.command("shop-deploy", "declare", "asks")
     stage.consumer("--queue", "asks", app="tests.apps.answers")
     assert ask(stage.broker, "asks").body == b"{}"
 
 
 @pytest.mark.slow
-def test_what_keeps_who_runs_from_answering_is_said(accounts: Accounts, stage: Stage) -> None:
+def test_the_reason_why_the_worker_account_cannot_reply_is_reported(accounts: Accounts, stage: Stage) -> None:
     accounts.command("shop-deploy", "declare", "asks")
     accounts.node.add_user("silent", "secret")
     accounts.node.set_permissions("prod", "silent", "^amq.gen.*", "^amq.gen.*", ".*")
@@ -299,7 +303,7 @@ def test_two_workers_do_not_share_dead_letters(accounts: Accounts) -> None:
 
 
 @pytest.mark.medium
-def test_who_only_publishes_cannot_consume(accounts: Accounts, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_publishing_account_cannot_consume(accounts: Accounts, caplog: pytest.LogCaptureFixture) -> None:
     accounts.command("shop-deploy", "declare", "plain")
 
     async def consume() -> None:
@@ -385,9 +389,9 @@ def test_live_events_work_with_these_accounts(accounts: Accounts) -> None:
     async def read() -> list[str]:
         reader = worker.reader("live.stream", first.offset + 1)
         async with asyncio.timeout(PATIENCE):
-            found = [entry.message.id for entry in await reader.read()]
+            stored_ids = [entry.message.id for entry in await reader.read()]
         await reader.close()
-        return found
+        return stored_ids
 
     assert asyncio.run(read()) == [sent.id]
     for broker in (deploy, web, worker):

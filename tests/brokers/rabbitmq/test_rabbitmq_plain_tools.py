@@ -85,7 +85,7 @@ def test_events_of_amqp_publish_are_processed_and_bad_ones_buried(shop: Shop) ->
     assert all("its payload does not fit the queue" in str(letter["reason"]) for letter in letters)
 
 
-def test_events_of_ours_are_read_by_amqp_get_and_amqp_consume(shop: Shop) -> None:
+def test_postroom_events_are_read_by_amqp_get_and_amqp_consume(shop: Shop) -> None:
     for team in (1, 2, 3):
         shop.ok("publish", shop.invites, json.dumps({"email": "ada@example.com", "team": team}))
     assert json.loads(shop.tool("amqp-get", "-q", shop.invites)) == {"email": "ada@example.com", "team": 1}
@@ -104,12 +104,12 @@ def test_a_queue_deleted_under_its_worker_is_made_again(shop: Shop) -> None:
         shop.ok("publish", shop.invites, '{"email": "ada@example.com", "team": 13}')
         eventually(lambda: (now := shop.figures(shop.invites))["ready"] == 0 and now["dead"] == 1, worker)
         worker.terminate()
-        _, told = worker.communicate(timeout=PATIENCE)
+        _, stderr = worker.communicate(timeout=PATIENCE)
     finally:
         worker.kill()
     assert worker.returncode == 0
-    assert shop.invites in told
-    assert "RabbitMQ took the queue" in told
+    assert shop.invites in stderr
+    assert "RabbitMQ took the queue" in stderr
 
 
 def test_rabbitmqadmin_publishes_reads_and_lists(shop: Shop) -> None:

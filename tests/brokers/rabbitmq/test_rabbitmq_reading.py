@@ -59,10 +59,10 @@ class Host:
 
 @pytest.fixture
 def host(rabbit_node: RabbitNode) -> Iterator[Host]:
-    its = Host(rabbit_node)
-    yield its
-    its.broker.close()
-    rabbit_node.delete_vhost(its.name)
+    new_host = Host(rabbit_node)
+    yield new_host
+    new_host.broker.close()
+    rabbit_node.delete_vhost(new_host.name)
 
 
 @pytest.mark.slow
@@ -324,16 +324,16 @@ def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
         threading.Timer(IDLE_TIMEOUT + 0.3, setattr, (proxy.down, "held", False)).start()
         return browser
 
-    subscribe, found = QueueBrowser.on, []
+    subscribe, messages = QueueBrowser.on, []
     large = Message(new_id(), b'"%s"' % (b"x" * 4_000_000), {}, time.time())  # so it is still on its way at the stall
     host.broker.publish("mails", [large], 0, PATIENCE)
     monkeypatch.setattr(QueueBrowser, "on", subscribe_and_stall)
     with closing(Proxy(host.node.port)) as proxy, closing(RabbitMQBroker(proxy.through(host.url), None)) as far:
         if how == "peek":
-            found += far.peek("mails", 10)
+            messages += far.peek("mails", 10)
         else:
-            far.move_out("mails", lambda events, *_: found.extend(events))
-    assert ids(found) == [large.id]
+            far.move_out("mails", lambda events, *_: messages.extend(events))
+    assert ids(messages) == [large.id]
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Requests over RabbitMQ: plain AMQP programs that ask, and a connection that does not do what it should."""
+"""Tests requests over RabbitMQ, from plain AMQP clients and over faulty connections."""
 
 import json
 import socket
@@ -36,19 +36,19 @@ def ask(broker: RabbitMQBroker, queue: str, timeout: float = 30.0) -> "Future[Re
 
 @pytest.fixture
 def broker(rabbit_node: RabbitNode) -> Iterator[RabbitMQBroker]:
-    its = RabbitMQBroker(rabbit_node.url, None)
-    yield its
-    its.close()
+    own_broker = RabbitMQBroker(rabbit_node.url, None)
+    yield own_broker
+    own_broker.close()
 
 
 @pytest.fixture
 def stage(tmp_path: Path, rabbit_node: RabbitNode) -> Iterator[Stage]:
-    its = Stage(tmp_path, rabbit_node.url)
-    its.broker.declare("asks")
-    its.broker.purge("asks")
-    its.broker.purge_dead("asks")
-    yield its
-    its.end()
+    own_stage = Stage(tmp_path, rabbit_node.url)
+    own_stage.broker.declare("asks")
+    own_stage.broker.purge("asks")
+    own_stage.broker.purge_dead("asks")
+    yield own_stage
+    own_stage.end()
 
 
 class Foreign:
@@ -126,7 +126,7 @@ def test_a_foreign_program_answers(broker: RabbitMQBroker, rabbit_node: RabbitNo
 
 
 @pytest.mark.medium
-def test_a_lost_connection_is_told_at_once_and_the_next_request_has_another(
+def test_a_lost_connection_is_reported_at_once_and_the_next_request_reconnects(
     broker: RabbitMQBroker, rabbit_node: RabbitNode
 ) -> None:
     queue = new_queue()
@@ -154,17 +154,17 @@ def test_a_request_that_a_dead_connection_did_not_take_goes_out_by_the_next(brok
     """The connection is found to be dead when the request is written, before its loss is noticed."""
     queue = new_queue()
     ask(broker, queue)
-    its = broker._requests._io.service
+    io_service = broker._requests._io.service
     busy, go_on = threading.Event(), threading.Event()
-    its._loop.call_soon_threadsafe(busy.set)
-    its._loop.call_soon_threadsafe(go_on.wait, PATIENCE)
+    io_service._loop.call_soon_threadsafe(busy.set)
+    io_service._loop.call_soon_threadsafe(go_on.wait, PATIENCE)
     assert busy.wait(PATIENCE)
-    its._connection._transport._sock.shutdown(socket.SHUT_RDWR)
+    io_service._connection._transport._sock.shutdown(socket.SHUT_RDWR)
     reply: Future[Reply] = Future()
     asking = threading.Thread(target=broker.request, args=(queue, message(), PATIENCE, reply))
     asking.start()
     try:
-        eventually(lambda: its._queues[queue].waiting)
+        eventually(lambda: io_service._queues[queue].waiting)
     finally:
         go_on.set()
     asking.join(PATIENCE)
@@ -204,7 +204,7 @@ def test_where_nothing_listens_it_is_not_published() -> None:
 
 
 @pytest.mark.medium
-def test_a_wrong_password_is_told_at_once(rabbit_node: RabbitNode) -> None:
+def test_a_wrong_password_is_reported_at_once(rabbit_node: RabbitNode) -> None:
     broker = RabbitMQBroker(rabbit_node.url.replace("guest:guest", "guest:wrong"), None)
     with pytest.raises(NotPublished, match="the login of user 'guest' was refused"):
         ask(broker, "q", timeout=30.0).result(PATIENCE)
@@ -212,7 +212,7 @@ def test_a_wrong_password_is_told_at_once(rabbit_node: RabbitNode) -> None:
 
 
 @pytest.mark.medium
-def test_an_alarm_is_told(broker: RabbitMQBroker, rabbit_node: RabbitNode) -> None:
+def test_an_alarm_is_reported(broker: RabbitMQBroker, rabbit_node: RabbitNode) -> None:
     """Of a broker that takes no publishes, within the time; and afterwards all is well."""
     queue = new_queue()
     consumer = Consumer(broker)

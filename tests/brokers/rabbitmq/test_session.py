@@ -83,7 +83,7 @@ def test_a_queue_that_answers_late_is_tried_again_alone(
 
 
 @pytest.mark.slow
-def test_it_consumes_more_queues_than_a_connection_has_channels(rabbit_node, broker):
+def test_a_session_consumes_more_queues_than_a_connection_has_channels(rabbit_node, broker):
     queues = [new_queue() for _ in range(10)]
     rabbit_node.evaluate("application:set_env(rabbit, channel_max, 8)")
     try:

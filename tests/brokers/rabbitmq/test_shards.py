@@ -1,4 +1,4 @@
-"""The shards of an ordered queue on RabbitMQ: who takes from which, and that none is left over."""
+"""Tests how the shards of an ordered RabbitMQ queue are divided among consumers, so that each has one."""
 
 import time
 from collections.abc import Iterator
@@ -79,9 +79,9 @@ def test_no_shard_is_left_over_by_a_member_that_takes_none(
     def all_have_come() -> bool:
         nonlocal seen
         foreign.connection.process_data_events(0)
-        got = consumer.rest()
-        seen += len(got)
-        consumer.ack(got)
+        deliveries = consumer.rest()
+        seen += len(deliveries)
+        consumer.ack(deliveries)
         return seen == len(KEYS)
 
     eventually(all_have_come, "every shard has been taken from")
@@ -98,9 +98,9 @@ def test_shares_follow_who_comes_and_goes(broker: RabbitMQBroker, queue: str) ->
         shards: list[set[str]] = [set() for _ in having]
         while sum(map(len, shards)) < 16:
             for consumer, its in zip(having, shards, strict=True):
-                got = consumer.rest()
-                its.update(topology.target(queue, delivery.message.headers) for delivery in got)
-                consumer.ack(got)
+                deliveries = consumer.rest()
+                its.update(topology.target(queue, delivery.message.headers) for delivery in deliveries)
+                consumer.ack(deliveries)
             time.sleep(0.01)
         return shards
 
@@ -169,16 +169,16 @@ def test_a_standby_is_owed_nothing(broker: RabbitMQBroker, queue: str) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_on_its_way_when_a_shard_is_given_up_keeps_its_place(broker: RabbitMQBroker, queue: str) -> None:
+def test_events_in_transit_keep_their_order_when_a_shard_is_released(broker: RabbitMQBroker, queue: str) -> None:
     """The acknowledgements make RabbitMQ send more, to a consumer that is about to leave."""
     sent = [Message(new_id(), b"{}", {KEY: "a"}, time.time()) for _ in range(600)]
     broker.publish(queue, sent, 0, 30)
     first, second = Consumer(broker), Consumer(broker)
     first.subscribe_ordered(queue, 10)
-    got = first.next(queue, 256)
-    first.ack(got[:50])
+    deliveries = first.next(queue, 256)
+    first.ack(deliveries[:50])
     first.unsubscribe(queue)
-    first.give_back(got[50:])
+    first.give_back(deliveries[50:])
     second.subscribe_ordered(queue, 10)
     seen: list[str] = []
     while not seen or seen[-1] != sent[-1].id:
@@ -342,9 +342,9 @@ def test_queues_without_a_leader_stop_no_others(broker: RabbitMQBroker, queue: s
     seen: set[str] = set()
 
     def all_have_come() -> bool:
-        got = consumer.rest()
-        seen.update(each.message.id for each in got)
-        consumer.ack(got)
+        deliveries = consumer.rest()
+        seen.update(each.message.id for each in deliveries)
+        consumer.ack(deliveries)
         return len(seen) == len(KEYS)
 
     def is_consumed(name: str) -> bool:

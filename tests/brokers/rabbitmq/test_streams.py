@@ -1,4 +1,4 @@
-"""A reader whose stream is replaced says so: otherwise entries would be missing, and nobody would know."""
+"""A reader reports that its stream was replaced, so that no entries are lost silently."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -73,11 +73,11 @@ def test_an_entry_without_an_id_has_the_same_one_for_every_reader(rabbit_node: R
         connection = await broker._connect("test")
         (await connection.channel()).publish("postroom", name, b"1")
         readers = [broker.reader(name, start) for _ in range(2)]
-        found = [[entry.message.id for entry in await read(reader, 2)] for reader in readers]
+        ids_by_reader = [[entry.message.id for entry in await read(reader, 2)] for reader in readers]
         await connection.close()
         for reader in readers:
             await reader.close()
-        return found
+        return ids_by_reader
 
     one, other = asyncio.run(ids())
     assert one == other

@@ -35,7 +35,7 @@ def takes_urgent(broker: RabbitMQBroker, queue: str) -> bool:
 
 
 @pytest.mark.medium
-def test_it_stays_while_a_consumer_is_busy_for_a_moment(broker, queue, monkeypatch) -> None:
+def test_the_subscription_stays_while_a_consumer_is_briefly_busy(broker, queue, monkeypatch) -> None:
     """Each end would count a return for the urgent events that are on their way."""
     monkeypatch.setattr(subscription, "BUSY_TIMEOUT", 3600)
     broker.publish(queue, messages(1), 0, 30)
@@ -47,7 +47,7 @@ def test_it_stays_while_a_consumer_is_busy_for_a_moment(broker, queue, monkeypat
 
 
 @pytest.mark.medium
-def test_it_ends_during_a_long_event_and_is_back_after_its_burial(broker, queue) -> None:
+def test_the_subscription_ends_during_a_long_event_and_returns_after_its_burial(broker, queue) -> None:
     broker.publish(queue, messages(1), 0, 30)
     consumer = Consumer(broker)
     (held,) = consumer.take(queue, 1)

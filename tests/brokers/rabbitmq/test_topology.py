@@ -1,4 +1,4 @@
-"""What is declared in RabbitMQ: its arguments, what is said where something else is there, and connections' names."""
+"""Tests declarations in RabbitMQ: their arguments, the errors for conflicts, and the names of connections."""
 
 import json
 import os
@@ -89,9 +89,9 @@ def test_a_worker_and_the_doctor_name_the_difference(stage: Stage, rabbit_node: 
     declare(rabbit_node, "tasks", {"x-message-ttl": 5})
     consumer = stage.consumer("--queue", "tasks")
     stage.until(lambda: "the queue 'tasks' exists in RabbitMQ with other properties" in stage.log(consumer))
-    told = postroom(rabbit_node, tmp_path, "doctor", "--app", "tests.apps.shapes")
-    assert "problem  queue tasks: the queue 'tasks' exists in RabbitMQ with other properties" in told.stdout
-    assert told.returncode == 1
+    output = postroom(rabbit_node, tmp_path, "doctor", "--app", "tests.apps.shapes")
+    assert "problem  queue tasks: the queue 'tasks' exists in RabbitMQ with other properties" in output.stdout
+    assert output.returncode == 1
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
         connection.channel().queue_delete("tasks")  # other tests' workers have one too
 
@@ -117,10 +117,10 @@ def test_replicas_and_leaders_are_stated(broker: RabbitMQBroker, rabbit_node: Ra
     broker.publish(queue, [message()], 1, 30)
     broker.declare(queue)
     for name in (queue, f"{queue}.dead", "postroom.delay.00"):
-        told = rabbit_node.manage(f"queues/%2F/{name}")
-        assert told["arguments"]["x-quorum-initial-group-size"] == 3
-        assert told["arguments"]["x-queue-leader-locator"] == "balanced"
-        assert len(told["members"]) == 1
+        listing = rabbit_node.manage(f"queues/%2F/{name}")
+        assert listing["arguments"]["x-quorum-initial-group-size"] == 3
+        assert listing["arguments"]["x-queue-leader-locator"] == "balanced"
+        assert len(listing["members"]) == 1
 
 
 @pytest.mark.medium
@@ -131,10 +131,10 @@ def test_connections_tell_program_host_and_queues(stage: Stage, rabbit_node: Rab
     stage.until(lambda: stage.ns() == [1])
     eventually(lambda: f"more (pid {every.pid})" in rabbit_node.client_properties())
     eventually(lambda: f"batch (pid {some.pid})" in rabbit_node.client_properties())
-    told = rabbit_node.client_properties()
+    properties = rabbit_node.client_properties()
     host = os.uname().nodename
-    assert f'"postroom: tests.apps.shapes@{host} consumer plain, batch (pid ' in told
-    assert f"@{host} publisher" in told
+    assert f'"postroom: tests.apps.shapes@{host} consumer plain, batch (pid ' in properties
+    assert f"@{host} publisher" in properties
 
 
 @pytest.mark.medium
@@ -159,9 +159,9 @@ def test_relaxed_redeclaration_hides_nothing_from_us(tmp_path: Path) -> None:
 
 @pytest.fixture
 def stage(tmp_path: Path, rabbit_node: RabbitNode) -> Iterator[Stage]:
-    its = Stage(tmp_path, rabbit_node.url)
-    yield its
-    its.end()
+    own_stage = Stage(tmp_path, rabbit_node.url)
+    yield own_stage
+    own_stage.end()
     rabbit_node.wait_for_declarations()
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
         for name in ("plain", "batch", "threads", "tasks"):

@@ -1,4 +1,4 @@
-"""A SQLite broker for each test, and what closes the consumers that a test opens."""
+"""Fixtures that give each test an SQLite broker, and close the consumers that it opens."""
 
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""What a session claims from the SQLite broker: in which order, and whatever other programs wrote."""
+"""Tests the order in which a session claims events from SQLite, and rows that other programs wrote."""
 
 import logging
 import time

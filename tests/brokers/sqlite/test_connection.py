@@ -1,4 +1,4 @@
-"""What is done to the SQLite broker's files while they are in use costs no event: copies, deletions, forks."""
+"""Copying or deleting the SQLite broker's open files, or forking, loses no event."""
 
 import os
 import random
@@ -310,8 +310,8 @@ os._exit(0)
     child.wait(PATIENCE)  # for the parent
     if parent != "pass":  # the last reader deletes the log's index, in some versions of SQLite
         assert seen_elsewhere(path) == []
-    said, _ = child.communicate()
-    assert b"restart this process" in said
+    output, _ = child.communicate()
+    assert b"restart this process" in output
 
 
 @pytest.mark.parametrize("deleted", ["-wal", "-shm"])
@@ -389,9 +389,9 @@ def test_a_command_that_root_runs_leaves_the_files_to_their_owner() -> None:
         consumer = Consumer(broker)
         consumer.subscribe("q", 1)
         broker.publish("q", messages(1), 0, 30)
-        made = [path.parent, *path.parent.rglob("*")]
-        assert len(made) == 8
-        assert {file.stat().st_uid for file in made} == {NOBODY}
+        paths = [path.parent, *path.parent.rglob("*")]
+        assert len(paths) == 8
+        assert {file.stat().st_uid for file in paths} == {NOBODY}
         consumer.close()
         broker.close()
 

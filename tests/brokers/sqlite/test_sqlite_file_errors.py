@@ -25,7 +25,7 @@ from tests.brokers.sqlite.conftest import Opened, other_program
 NOBODY = 65534
 
 
-def test_a_full_disk_is_said_and_costs_nothing(
+def test_a_full_disk_is_reported_and_loses_nothing(
     broker: SQLiteBroker, opened: Opened, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker.publish("q", messages(5), 0, 30)
@@ -180,7 +180,7 @@ def test_a_missing_folder_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("of", ["folder", "file"])
-def test_what_may_not_be_written_is_named(of: str) -> None:
+def test_an_unwritable_path_is_named(of: str) -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         owner = SQLiteBroker(f"sqlite:///{folder}/postroom.db")

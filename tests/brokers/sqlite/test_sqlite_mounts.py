@@ -98,8 +98,8 @@ found = SQLiteBroker("sqlite:///" + sys.argv[1]).diagnose()
 print(*[finding.what for finding in found if finding.level == "warning"])
 """
     (tmp_path / "shared").mkdir()
-    (said,) = in_container(mounts, app, tmp_path / "shared", script)
-    assert warning in said
+    (output,) = in_container(mounts, app, tmp_path / "shared", script)
+    assert warning in output
 
 
 def test_a_link_leads_to_the_same_queues(broker: SQLiteBroker, path: Path, tmp_path: Path) -> None:

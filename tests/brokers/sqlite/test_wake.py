@@ -1,4 +1,4 @@
-"""Datagrams between the processes of one user."""
+"""Tests the datagrams with which one user's processes wake each other."""
 
 import contextlib
 import errno
@@ -110,7 +110,7 @@ def test_a_socket_is_made_as_soon_as_it_can_be(
     registration.close()
 
 
-def test_a_datagram_that_is_no_question_does_no_harm(database) -> None:
+def test_a_malformed_datagram_does_no_harm(database) -> None:
     with (
         contextlib.closing(wake.WakeSocket(database)) as mine,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other,

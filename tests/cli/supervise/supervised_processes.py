@@ -41,10 +41,10 @@ class Running:
     def until(self, pattern: str, seconds: float = PATIENCE) -> "re.Match[str]":
         """Waits until it has printed this."""
         deadline = time.monotonic() + seconds
-        while (found := re.search(pattern, self.printed(), re.MULTILINE)) is None:
+        while (match := re.search(pattern, self.printed(), re.MULTILINE)) is None:
             assert time.monotonic() < deadline, f"no {pattern!r} in\n{self.printed()}"
             time.sleep(0.02)
-        return found
+        return match
 
     def end(self) -> int:
         """SIGTERM; the exit status."""

@@ -71,12 +71,12 @@ class Shop:
         return [(version, event) for version, event in (line.split() for line in lines)]
 
     def consumer(self) -> int:
-        found = []
+        pids = []
         for pid in descendants(self.running.process.pid):
             with suppress(FileNotFoundError, ProcessLookupError):  # A replaced executor may exit at any moment.
                 if b"process_queue" in Path(f"/proc/{pid}/cmdline").read_bytes():
-                    found.append(pid)
-        (pid,) = found
+                    pids.append(pid)
+        (pid,) = pids
         return pid
 
 
@@ -117,31 +117,31 @@ def shop(project: Project, running: Callable[[], Running]) -> Iterator[Callable[
 
 @pytest.mark.medium
 def test_a_saved_worker_takes_over_and_the_connection_stays(shop: Callable[..., Shop]) -> None:
-    its = shop()
-    consumer = its.consumer()
-    first = its.publish()
-    eventually(lambda: its.done() == [("one", first)], its.running.printed)
-    its.save("two")
-    its.running.until("loaded the new code")
-    second = its.publish()
-    eventually(lambda: its.done() == [("one", first), ("two", second)], its.running.printed)
-    assert its.consumer() == consumer
-    assert "connected to RabbitMQ again" not in its.running.printed()
-    assert its.running.end() == 0
+    running_shop = shop()
+    consumer = running_shop.consumer()
+    first = running_shop.publish()
+    eventually(lambda: running_shop.done() == [("one", first)], running_shop.running.printed)
+    running_shop.save("two")
+    running_shop.running.until("loaded the new code")
+    second = running_shop.publish()
+    eventually(lambda: running_shop.done() == [("one", first), ("two", second)], running_shop.running.printed)
+    assert running_shop.consumer() == consumer
+    assert "connected to RabbitMQ again" not in running_shop.running.printed()
+    assert running_shop.running.end() == 0
 
 
 @pytest.mark.medium
-def test_what_is_in_hand_is_finished_by_the_old_code_and_the_new_has_the_rest(shop: Callable[..., Shop]) -> None:
-    its = shop(version="one", waits=True)
-    events = [its.publish() for _ in range(3)]
-    eventually((its.project.folder / "begun").exists, its.running.printed)
-    its.save("two")
-    its.running.until("loaded the new code")
-    (its.project.folder / "gate").touch()
-    eventually(lambda: len(its.done()) == 3, its.running.printed)
-    assert its.running.end() == 0
-    assert sorted(event for _, event in its.done()) == sorted(events)
-    versions = dict(event[::-1] for event in its.done())
+def test_the_old_code_finishes_running_events_and_the_new_code_runs_the_rest(shop: Callable[..., Shop]) -> None:
+    running_shop = shop(version="one", waits=True)
+    events = [running_shop.publish() for _ in range(3)]
+    eventually((running_shop.project.folder / "begun").exists, running_shop.running.printed)
+    running_shop.save("two")
+    running_shop.running.until("loaded the new code")
+    (running_shop.project.folder / "gate").touch()
+    eventually(lambda: len(running_shop.done()) == 3, running_shop.running.printed)
+    assert running_shop.running.end() == 0
+    assert sorted(event for _, event in running_shop.done()) == sorted(events)
+    versions = dict(event[::-1] for event in running_shop.done())
     assert versions[events[0]] == "one"
     assert versions[events[2]] == "two"
 
@@ -151,58 +151,58 @@ def test_what_is_in_hand_is_finished_by_the_old_code_and_the_new_has_the_rest(sh
 def test_two_saves_within_a_second_are_two(project: Project, shop: Callable[..., Shop]) -> None:
     """Python takes what it has compiled for that of any source of the same size and second."""
     project.environment.pop("PYTHONDONTWRITEBYTECODE", None)
-    its = shop()
+    running_shop = shop()
     workers = project.folder / "shop" / "workers.py"
     saved = project.folder / "saved"
     saved.write_text(WORKER.format(version="two", waits=False))
     shutil.copystat(workers, saved)
     saved.rename(workers)
-    its.running.until("loaded the new code")
-    event = its.publish()
-    eventually(lambda: its.done() == [("two", event)], its.running.printed)
-    assert its.running.end() == 0
+    running_shop.running.until("loaded the new code")
+    event = running_shop.publish()
+    eventually(lambda: running_shop.done() == [("two", event)], running_shop.running.printed)
+    assert running_shop.running.end() == 0
 
 
 @pytest.mark.slow
 def test_a_new_queue_in_a_new_file_is_running(shop: Callable[..., Shop]) -> None:
-    its = shop()
-    name = its.project.invites.replace("invites", "greetings")
-    workers = its.project.folder / "shop" / "workers"
-    text = (its.project.folder / "shop" / "workers.py").read_text().replace("from .", "from ..")
+    running_shop = shop()
+    name = running_shop.project.invites.replace("invites", "greetings")
+    workers = running_shop.project.folder / "shop" / "workers"
+    text = (running_shop.project.folder / "shop" / "workers.py").read_text().replace("from .", "from ..")
     workers.mkdir()
     (workers / "__init__.py").write_text("")
     (workers / "invites.py").write_text(text)
-    (its.project.folder / "shop" / "workers.py").unlink()
-    its.running.until("loaded the new code")
+    (running_shop.project.folder / "shop" / "workers.py").unlink()
+    running_shop.running.until("loaded the new code")
     (workers / "greetings.py").write_text(ANOTHER.format(queue=name))
-    its.running.until(f"loaded the new code .*{name}")
-    its.project.ok("publish", name, '{"name": "Ada"}')
-    greeted = its.project.folder / "greeted"
-    eventually(lambda: greeted.exists() and greeted.read_text() == "Ada", its.running.printed)
-    event = its.publish()
-    eventually(lambda: ("one", event) in its.done(), its.running.printed)
+    running_shop.running.until(f"loaded the new code .*{name}")
+    running_shop.project.ok("publish", name, '{"name": "Ada"}')
+    greeted = running_shop.project.folder / "greeted"
+    eventually(lambda: greeted.exists() and greeted.read_text() == "Ada", running_shop.running.printed)
+    event = running_shop.publish()
+    eventually(lambda: ("one", event) in running_shop.done(), running_shop.running.printed)
     (workers / "greetings.py").unlink()
-    its.running.until(
-        rf"loaded the new code .*{name}[\s\S]*loaded the new code in \S+ s: consuming {its.project.invites}$"
+    running_shop.running.until(
+        rf"loaded the new code .*{name}[\s\S]*loaded the new code in \S+ s: consuming {running_shop.project.invites}$"
     )
-    assert its.running.end() == 0
+    assert running_shop.running.end() == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("project", ["sqlite"], indirect=True)
 def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> None:
-    its = shop()
-    (its.project.folder / "shop" / "workers.py").write_text("def broken(:\n")
-    its.running.until("the new code cannot start")
-    its.running.until("SyntaxError")
-    assert "importlib" not in its.running.printed()  # the way to it is nobody's concern
-    event = its.publish()
-    eventually(lambda: its.done() == [("one", event)], its.running.printed)
-    its.save("two")
-    its.running.until("loaded the new code")
-    another = its.publish()
-    eventually(lambda: its.done()[-1] == ("two", another), its.running.printed)
-    assert its.running.end() == 0
+    running_shop = shop()
+    (running_shop.project.folder / "shop" / "workers.py").write_text("def broken(:\n")
+    running_shop.running.until("the new code cannot start")
+    running_shop.running.until("SyntaxError")
+    assert "importlib" not in running_shop.running.printed()  # the way to it is nobody's concern
+    event = running_shop.publish()
+    eventually(lambda: running_shop.done() == [("one", event)], running_shop.running.printed)
+    running_shop.save("two")
+    running_shop.running.until("loaded the new code")
+    another = running_shop.publish()
+    eventually(lambda: running_shop.done()[-1] == ("two", another), running_shop.running.printed)
+    assert running_shop.running.end() == 0
 
 
 @pytest.mark.slow
@@ -212,14 +212,14 @@ def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[
     application has no worker."""
     workers = project.folder / "shop" / "workers.py"
     workers.write_text("import no_such_thing\n")
-    its = running()
-    its.until("waiting for a file to be saved")
-    assert "no_such_thing" in its.printed()
+    supervisor = running()
+    supervisor.until("waiting for a file to be saved")
+    assert "no_such_thing" in supervisor.printed()
     workers.write_text("")
-    its.until("there is nothing to run")
+    supervisor.until("there is nothing to run")
     workers.write_text(WORKER.format(version="one", waits=False))
-    its.until("consuming")
-    assert its.end() == 0
+    supervisor.until("consuming")
+    assert supervisor.end() == 0
 
 
 @pytest.mark.slow
@@ -229,7 +229,7 @@ def test_a_save_before_it_waits_for_one_counts(project: Project, running: Callab
     (project.folder / "shop" / "workers.py").write_text(
         f"with open(__file__, 'w') as its:\n    its.write({mended!r})\nraise ImportError('saved while this was read')"
     )
-    its = running()
-    its.until("consuming")
-    assert "saved while this was read" in its.printed()
-    assert its.end() == 0
+    supervisor = running()
+    supervisor.until("consuming")
+    assert "saved while this was read" in supervisor.printed()
+    assert supervisor.end() == 0

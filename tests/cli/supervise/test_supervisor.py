@@ -1,4 +1,4 @@
-"""``postroom run``: programs kept running together, and none left behind."""
+"""``postroom run`` keeps its programs running, and leaves no process behind when it stops."""
 
 import json
 import os
@@ -77,11 +77,11 @@ def test_killed_it_leaves_no_orphan(local: Project, run: Callable[..., Running])
 
 
 @pytest.mark.slow
-def test_what_ends_is_started_again_and_a_crash_loop_is_told(run: Callable[..., Running]) -> None:
+def test_a_program_that_exits_is_restarted_and_a_crash_loop_is_reported(run: Callable[..., Running]) -> None:
     running = run(bad=["python", "-c", "print('out of cheese'); raise SystemExit(3)"])
     running.until(r"^bad     \| ended with status 3 after \d\.\d s; it is started again in \d\.\d s$")
-    told = running.until(r"^bad     \| it has not lasted 10 s in 5 attempts; (.*)$")
-    assert "Its command is" in told[1]
+    match = running.until(r"^bad     \| it has not lasted 10 s in 5 attempts; (.*)$")
+    assert "Its command is" in match[1]
     assert running.printed().count("out of cheese") >= 5
     assert running.end() == 0
 
@@ -95,7 +95,7 @@ def test_the_supervisor_survives_a_program_killed_by_a_nameless_signal(run: Call
 
 
 @pytest.mark.medium
-def test_a_program_that_does_not_exist_is_told(run: Callable[..., Running]) -> None:
+def test_a_program_that_does_not_exist_is_reported(run: Callable[..., Running]) -> None:
     running = run(web=["no-such-program"])
     running.until(r"^web     \| cannot be started \(.*no-such-program.*\)")
     assert running.end() == 0

@@ -1,4 +1,4 @@
-"""The stage of each test."""
+"""Fixtures that give each test a ``Stage``: a folder, a broker and consumers."""
 
 from collections.abc import Iterator
 from pathlib import Path

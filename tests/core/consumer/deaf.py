@@ -1,4 +1,4 @@
-"""A consumer that is deaf, and one whose watchdog is in a hurry.
+"""Runs a consumer that receives no deliveries, or one whose watchdog has short timeouts.
 
 ``python -m tests.core.consumer.deaf LOOK_SECONDS [FAULT] process_queue …``.
 The fault ``thread`` breaks the thread of a SQLite hold at its first turn.

@@ -1,4 +1,4 @@
-"""What a consumer keeps open does not grow with what it has been through."""
+"""A consumer does not leak open resources as it runs."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What workers say about how far they are."""
+"""Tests the progress that workers report."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The same over RabbitMQ: outcomes, crashes, stops, and a broker that goes away."""
+"""Tests a consumer on RabbitMQ: outcomes, crashes, stops and broker outages."""
 
 import datetime
 import decimal
@@ -196,8 +196,8 @@ def returns(url: str, queue: str, count: int) -> list[int]:
     connection = pika.BlockingConnection(pika.URLParameters(url))
     try:
         channel = connection.channel()
-        got = [channel.basic_get(queue) for _ in range(count)]
-        return [(one.headers or {}).get("x-delivery-count", 0) for _, one, _ in got if one is not None]
+        responses = [channel.basic_get(queue) for _ in range(count)]
+        return [(one.headers or {}).get("x-delivery-count", 0) for _, one, _ in responses if one is not None]
     finally:
         connection.close()
 

@@ -1,4 +1,4 @@
-"""Facts whose delivery the broker takes back while their executor still has them."""
+"""Tests events whose delivery the broker takes back while an executor still has them."""
 
 import asyncio
 from collections.abc import Callable

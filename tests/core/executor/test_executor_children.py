@@ -1,4 +1,4 @@
-"""What workers start behaves as it does without Postroom."""
+"""A worker's child processes behave as they would without Postroom."""
 
 import os
 import signal
@@ -25,7 +25,7 @@ from tests.core.consumer.stage import Stage, children
     ],
     ids=["main thread", "thread", "task", "in process"],
 )
-def test_children_inherit_nothing_of_ours(stage: Stage, flags: tuple[str, ...]) -> None:
+def test_children_inherit_nothing_from_postroom(stage: Stage, flags: tuple[str, ...]) -> None:
     plain = stage.start("-m", "tests.apps.children")
     assert plain.wait() == 0, stage.log(plain)
     stage.publish(flags[1], 1)
@@ -70,6 +70,8 @@ def test_the_memory_of_a_parent_does_not_count() -> None:
     held = bytearray(b"x") * 200_000_000
     del held
     assert peak() > 200_000_000
-    said = subprocess.run([sys.executable, "-c", GROWS], stdout=subprocess.PIPE, check=True, timeout=PATIENCE).stdout
-    small, grown = map(int, said.split())
+    output = subprocess.run(
+        [sys.executable, "-c", GROWS], stdout=subprocess.PIPE, check=True, timeout=PATIENCE
+    ).stdout
+    small, grown = map(int, output.split())
     assert small < 80_000_000 < grown < 180_000_000

@@ -13,8 +13,8 @@ def test_each_event_begins_with_the_context_of_its_worker(stage: Stage, flags: t
         stage.publish(queue, "ada", "bob", "eve", "dan", "joe")
     stage.consumer("--all", *flags, app="tests.apps.contexts")
     stage.until(lambda: all(stage.empty(queue) for queue in queues))
-    found = {(each["queue"], each["user"], each["started"]) for each in stage.effects("found")}
-    assert found == {(queue, "nobody", queue == "single") for queue in queues}
+    contexts = {(each["queue"], each["user"], each["started"]) for each in stage.effects("found")}
+    assert contexts == {(queue, "nobody", queue == "single") for queue in queues}
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Workers that break what runs them: each costs its own event at most, never a slot of the executor."""
+"""A worker that damages its executor fails at most its own event, and the executor loses no slot."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Executors start often: what they import is what their workers need."""
+"""Executors import only the modules that their workers need, so that they start quickly."""
 
 import subprocess
 import sys

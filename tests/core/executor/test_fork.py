@@ -95,13 +95,13 @@ def test_an_application_that_cannot_be_forked_is_imported_by_each_executor(stage
 @pytest.mark.medium
 def test_a_thread_of_postroom_that_has_ended_does_not_prevent_forking(stage):
     """Such a thread creates the broker. Before Python 3.13, ``threading.enumerate`` lists it for ever."""
-    ended = """
+    ended_thread_code = """
 from postroom.base.system.threads import call_with_timeout
 task = f"/proc/self/task/{call_with_timeout(threading.get_native_id, 'postroom-imports', 60)}"
 while os.path.exists(task):
     time.sleep(0.01)
 """
-    write(stage, ended)
+    write(stage, ended_thread_code)
     start(stage)
     occupy(stage, 2)
     assert len(stage.effects("import")) == 1

@@ -1,4 +1,4 @@
-"""What workers log appears as the consumer's own lines do, unless the application sets up its logging."""
+"""Workers' log records are formatted like the consumer's, unless the application configures logging."""
 
 import json
 import re
@@ -36,21 +36,21 @@ def test_every_line_is_json(stage: Stage, place: tuple[str, ...]) -> None:
     consumer = stage.consumer("--queue", "talks", "--json", *place, app=APP, NOISY="1", PYTHONPATH=path)
     stage.until(lambda: '"the end"' in stage.log() and stage.empty("talks"))
     assert stage.stop(consumer) == 0
-    told = {line["message"]: line for line in lines(stage)}
-    assert place or told["from start"]["queue"] == "talks"
+    line_by_message = {line["message"]: line for line in lines(stage)}
+    assert place or line_by_message["from start"]["queue"] == "talks"
     known = ("an info of 7", "without a logger", "an exception", "a library warns", "the end")
     threads = () if place else ("from a thread", "from a pool")
     for message in (*known, *threads):
-        assert (told[message]["queue"], told[message]["event"]) == ("talks", event)
-    assert "from a thread" in told
-    assert told["an info of 7"]["level"] == "info"
-    assert told["an info of 7"]["logger"] == APP
-    assert told["an exception"]["exception"].endswith("ValueError: two\nlines")
-    assert any("UserWarning: old code" in message for message in told)
-    assert any(message.startswith("does not fit") for message in told)
-    assert any("ZeroDivisionError" in line.get("exception", "") for line in told.values())
-    assert "a request was sent" not in told
-    assert "never" not in told
+        assert (line_by_message[message]["queue"], line_by_message[message]["event"]) == ("talks", event)
+    assert "from a thread" in line_by_message
+    assert line_by_message["an info of 7"]["level"] == "info"
+    assert line_by_message["an info of 7"]["logger"] == APP
+    assert line_by_message["an exception"]["exception"].endswith("ValueError: two\nlines")
+    assert any("UserWarning: old code" in message for message in line_by_message)
+    assert any(message.startswith("does not fit") for message in line_by_message)
+    assert any("ZeroDivisionError" in line.get("exception", "") for line in line_by_message.values())
+    assert "a request was sent" not in line_by_message
+    assert "never" not in line_by_message
 
 
 @pytest.mark.medium
@@ -125,11 +125,11 @@ def test_lines_logged_in_django_name_their_queue_and_event(stage: Stage, environ
     consumer = stage.consumer("--all", app="django", TZ="UTC", **environment)
     stage.until(lambda: "Not found" in stage.log() and stage.empty("sales"))
     assert stage.stop(consumer) == 0
-    told = [line for line in stage.log().splitlines() if line.endswith(("sold", "Not found"))]
+    log_lines = [line for line in stage.log().splitlines() if line.endswith(("sold", "Not found"))]
     if "OWN" in environment:
-        assert told == ["MINE sold", "MINE Not found"]
+        assert log_lines == ["MINE sold", "MINE Not found"]
         return
-    assert [line[20:] for line in told] == [f"info sales {event} sold", f"warning sales {event} Not found"]
+    assert [line[20:] for line in log_lines] == [f"info sales {event} sold", f"warning sales {event} Not found"]
     # Django changes the executor's time zone, where it is 14 hours later.
-    written = datetime.strptime(told[0][:19], "%Y-%m-%d %H:%M:%S").replace(tzinfo=UTC)
+    written = datetime.strptime(log_lines[0][:19], "%Y-%m-%d %H:%M:%S").replace(tzinfo=UTC)
     assert abs(time.time() - written.timestamp()) < 3600

@@ -1,4 +1,4 @@
-"""How executors take it if their consumer has another version, or is killed."""
+"""Tests how an executor reacts if its consumer has another version, or is killed."""
 
 import socket
 import subprocess

@@ -1,4 +1,4 @@
-"""What real consumers record, and what a recorder admits when its store fails."""
+"""Tests the history that real consumers record, and the gaps that are reported when its store fails."""
 
 import shutil
 import threading
@@ -35,10 +35,10 @@ def test_every_attempt_of_a_burst_is_recorded(anywhere):  # noqa: F811
     anywhere.until(lambda: store.find(id=ids[-1]) and store.find(id=ids[1499]))
     assert anywhere.stop(consumer) == 0
     assert sorted(each.id for each in store_at(anywhere).find(since=began, limit=2000)) == sorted(ids)
-    (found,) = store.find(value="4711", since=began)
-    assert (found.id, found.outcome, found.release, found.pid) == (ids[1511], "consumed", "v7", consumer.pid)
-    assert began <= found.published <= found.started <= found.ended
-    assert (found.payload, found.log) == (None, [])
+    (record,) = store.find(value="4711", since=began)
+    assert (record.id, record.outcome, record.release, record.pid) == (ids[1511], "consumed", "v7", consumer.pid)
+    assert began <= record.published <= record.started <= record.ended
+    assert (record.payload, record.log) == (None, [])
     assert store_at(anywhere).gaps(["batches"], time.time()) == []
 
 
@@ -147,19 +147,19 @@ def test_a_store_that_is_away_blocks_nothing_and_the_overflow_is_a_gap(stage, mo
         return append(*write)
 
     monkeypatch.setattr(store, "append", append_unless_away)
-    its = recorder.HistoryRecorder(store, {"mails": recorder.RecordOptions()}, "")
+    history_recorder = recorder.HistoryRecorder(store, {"mails": recorder.RecordOptions()}, "")
     assert tried.acquire(timeout=PATIENCE)
     times = {}
     for n in range(50):
         before = time.time()
-        its.record(delivery(str(n)), 0.1, "consumed")
+        history_recorder.record(delivery(str(n)), 0.1, "consumed")
         times[str(n)] = before, time.time()
         if limit == "MAX_UNWRITTEN":
             while tried.acquire(blocking=False):
                 pass
             assert tried.acquire(timeout=PATIENCE)
     back.set()
-    its.close(PATIENCE)
+    history_recorder.close(PATIENCE)
     missing = times.keys() - {each.id for each in store.find()}
     gaps = store.gaps()
     assert 0 < len(missing) < 50
@@ -171,14 +171,14 @@ def test_writes_that_the_database_has_lost_are_a_gap(stage, monkeypatch):  # noq
     monkeypatch.setattr(recorder, "WRITE_INTERVAL", 0.001)
     store = store_at(stage)
     stage.broker.declare("mails")
-    its = recorder.HistoryRecorder(store, {"mails": recorder.RecordOptions()}, "")
+    history_recorder = recorder.HistoryRecorder(store, {"mails": recorder.RecordOptions()}, "")
     eventually(lambda: len(store.gaps()) == 2, "the recorder has registered")
     backup = shutil.copy(store.where, stage.folder / "backup")
-    its.record(delivery("lost"), 0.1, "consumed")
+    history_recorder.record(delivery("lost"), 0.1, "consumed")
     eventually(store.find, "it is written")
     (lost,) = store.find()
     Path(backup).replace(store.where)
-    its.close(PATIENCE)
+    history_recorder.close(PATIENCE)
     assert store.find() == []
     assert [gap.kind for gap in store.gaps() if gap.since <= lost.ended <= gap.until] == ["overflow"]
 

@@ -1,4 +1,4 @@
-"""The history in each kind of store: what is found, what is admitted as missing, and its bounds."""
+"""Tests each history store: searches, reported gaps and size limits."""
 
 import os
 import sqlite3

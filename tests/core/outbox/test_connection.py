@@ -43,11 +43,11 @@ def jobs() -> Iterator[Queue[Any]]:
 @pytest.fixture
 def shop(tmp_path: Path, database: Database) -> Iterator[Shop]:
     """With its tables made."""
-    its = Shop(tmp_path, database)
-    made = its.postroom("relay", "--create-tables")
-    assert made.returncode == 0, made.stderr
-    yield its
-    its.broker.close()
+    new_shop = Shop(tmp_path, database)
+    result = new_shop.postroom("relay", "--create-tables")
+    assert result.returncode == 0, result.stderr
+    yield new_shop
+    new_shop.broker.close()
 
 
 connect: Callable[[], Any]
@@ -244,7 +244,9 @@ SUPPORTED = "PostgreSQL (psycopg, psycopg2), MariaDB or MySQL (mysqlclient, PyMy
         (lambda: sqlite3.connect(":memory:").cursor(), "sqlite3.Cursor"),
     ],
 )
-def test_an_object_that_is_no_connection_is_refused(jobs: Queue[Any], wrong: Callable[[], Any], named: str) -> None:
+def test_an_object_that_is_not_a_connection_is_refused(
+    jobs: Queue[Any], wrong: Callable[[], Any], named: str
+) -> None:
     with pytest.raises(PostroomError) as caught:
         queue_json_publish(jobs, 1, connection=wrong())
     assert str(caught.value) == (

@@ -49,19 +49,23 @@ async def transaction(shop: Shop, kind: str) -> AsyncIterator[Any]:
             yield connection
     elif kind == "asyncpg":
         async with contextlib.AsyncExitStack() as stack:
-            its = await asyncpg.connect(shop.address)
-            stack.push_async_callback(its.close)
-            await stack.enter_async_context(its.transaction())
-            yield its
+            opened_connection = await asyncpg.connect(shop.address)
+            stack.push_async_callback(opened_connection.close)
+            await stack.enter_async_context(opened_connection.transaction())
+            yield opened_connection
     elif kind == "asyncpg pool":
-        async with asyncpg.create_pool(shop.address, min_size=1) as pool, pool.acquire() as its, its.transaction():
-            yield its
+        async with (
+            asyncpg.create_pool(shop.address, min_size=1) as pool,
+            pool.acquire() as opened_connection,
+            opened_connection.transaction(),
+        ):
+            yield opened_connection
     elif kind == "psycopg":
-        async with await psycopg.AsyncConnection.connect(shop.address) as its:
-            yield its
+        async with await psycopg.AsyncConnection.connect(shop.address) as opened_connection:
+            yield opened_connection
     elif kind == "blocking":
-        with Session(shop.engine) as its, its.begin():
-            yield its
+        with Session(shop.engine) as opened_connection, opened_connection.begin():
+            yield opened_connection
     else:
         scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
         async with scoped() as session, session.begin():

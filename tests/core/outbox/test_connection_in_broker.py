@@ -169,10 +169,10 @@ class Roles:
 @pytest.fixture
 def roles(database: Database, broker: Broker, postgres_server: Postgres) -> Iterator[Roles]:
     broker.declare("jobs")
-    its = Roles(postgres_server, str(database.django["NAME"]))
-    yield its
-    names = f'"{its.login}", "{its.strong}", "{its.weak}"'
-    its.run(f"DROP OWNED BY {names}; DROP ROLE {names}")
+    new_roles = Roles(postgres_server, str(database.django["NAME"]))
+    yield new_roles
+    names = f'"{new_roles.login}", "{new_roles.strong}", "{new_roles.weak}"'
+    new_roles.run(f"DROP OWNED BY {names}; DROP ROLE {names}")
 
 
 def publish_as(url: str, role: str, queue: Queue[Any], payload: Any, driver: str = "psycopg") -> None:

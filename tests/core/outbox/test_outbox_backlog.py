@@ -1,4 +1,4 @@
-"""What a long time without a broker leaves behind."""
+"""Tests the backlog that a long broker outage leaves in the outbox."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A registry of each test's own, and the brokers that processes can share."""
+"""Fixtures that give each test its own registry, and brokers that processes can share."""
 
 import sqlite3
 import uuid

@@ -130,8 +130,8 @@ def test_a_bound_session_is_joined(partner, database, url, local, has_outbox):
     engine.dispose()
     broker = local.broker if has_outbox else url
     environment = local.environment | {"POSTROOM_BROKER": broker}
-    ended = forked.run(["-c", BOUND_APP, database.url, broker], local.folder, environment, "")
-    assert ended.returncode == 0, ended.stderr
+    result = forked.run(["-c", BOUND_APP, database.url, broker], local.folder, environment, "")
+    assert result.returncode == 0, result.stderr
     configure(broker=broker)
     assert limits() == {"commit": 10}
 
@@ -149,8 +149,8 @@ def test_until_empty_forwards_a_change_from_the_outbox(partner, local):
             partner.set_limits(key=ending, limit=10, connection=connection)
             getattr(connection, ending)()
     assert limits() == {}
-    ended = local.command("process_queue", "--queue", local.invites, "--until-empty")
-    assert ended.status == 0, ended
+    result = local.command("process_queue", "--queue", local.invites, "--until-empty")
+    assert result.status == 0, result
     assert limits() == {"commit": 10}
 
 

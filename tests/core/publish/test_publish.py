@@ -1,4 +1,4 @@
-"""The way in: what is checked before anything is sent, and what is told when it fails."""
+"""Tests the validation before a publish, and the errors of a publish that fails."""
 
 import asyncio
 import math
@@ -51,15 +51,15 @@ class Sent(list[tuple[str, Message, float]]):
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
-    its = Sent()
-    monkeypatch.setattr(runtime.current().configuration, "database", its)
-    return its
+    new_sent = Sent()
+    monkeypatch.setattr(runtime.current().configuration, "database", new_sent)
+    return new_sent
 
 
 def test_publish_sends_body_headers_and_delay(invites: Queue[Invite], sent: Sent) -> None:
-    its = queue_json_publish(invites, Invite("a@x"), delay=3, headers={"tenant": "ada", "n": 1})
+    event_id = queue_json_publish(invites, Invite("a@x"), delay=3, headers={"tenant": "ada", "n": 1})
     ((queue, message, delay),) = sent
-    assert (queue, message.id, delay) == ("test_invites", its, 3.0)
+    assert (queue, message.id, delay) == ("test_invites", event_id, 3.0)
     assert message.body == b'{"email":"a@x"}'
     assert message.headers == {"tenant": "ada", "n": 1}
 
@@ -182,25 +182,25 @@ def test_a_blocking_publish_on_a_running_loop_is_refused(invites: Queue[Invite],
             queue_json_publish_many(invites, [Invite("a")])
         return await aqueue_json_publish(invites, Invite("a"))
 
-    its = asyncio.run(publish())
-    assert [message.id for _, message, _ in sent] == [its]
+    event_id = asyncio.run(publish())
+    assert [message.id for _, message, _ in sent] == [event_id]
 
 
 def test_around_publish_sees_the_events_and_its_headers_are_checked(
     invites: Queue[Invite], monkeypatch: pytest.MonkeyPatch, tmp_path: Any
 ) -> None:
     monkeypatch.setenv("POSTROOM_BROKER", f"sqlite:///{tmp_path}/postroom.db")
-    said: list[str] = []
+    calls: list[str] = []
 
     @middleware.around_publish
     def traced(queue: str, messages: list[Message]) -> Iterator[None]:
         for message in messages:
             message.headers["trace"] = "t1"
         yield
-        said.append(f"{queue} {len(messages)}")
+        calls.append(f"{queue} {len(messages)}")
 
     queue_json_publish_many(invites, [Invite("a"), Invite("b")])
-    assert said == ["test_invites 2"]
+    assert calls == ["test_invites 2"]
     assert [message.headers for message in runtime.broker().peek("test_invites", 5)] == [{"trace": "t1"}] * 2
 
     values: list[Any] = [None, 2**70, math.nan, ["x"], "r1"]

@@ -55,8 +55,8 @@ def test_destructors_can_publish_without_a_deadlock(place: Place) -> None:
         assert longest < 30, "a publish has waited for itself"
         count = len(published) + len(unsure)
         eventually(lambda: len(broker().peek("destructors", 100_000)) >= count, "all are published")
-        found = Counter(ids(broker().peek("destructors", 100_000)))
-        assert found == Counter(published + unsure)
+        id_counts = Counter(ids(broker().peek("destructors", 100_000)))
+        assert id_counts == Counter(published + unsure)
         broker().purge("destructors")
         broker().close()
 

@@ -1,4 +1,4 @@
-"""Publishing on PostgreSQL while the server ends, hangs, or may not be written."""
+"""Tests publishing while the PostgreSQL server stops, hangs or is read-only."""
 
 import os
 import threading

@@ -41,13 +41,13 @@ async def asgi(scope: Any, receive: Any, send: Any) -> None:
     [plain, contextmanager(plain), asynchronous, asynccontextmanager(asynchronous), Client, lambda: Client(), asgi],
 )
 def test_workers_get_the_state(postroom: Room, source: Any) -> None:
-    declared, got = lifespan(source), []
-    assign_queue("jobs")(lambda _: got.append(declared.state))
+    declared, states = lifespan(source), []
+    assign_queue("jobs")(lambda _: states.append(declared.state))
     queue_json_publish("jobs", 1)
     with pytest.raises(LookupError, match="is not running here"):
         _ = declared.state
     postroom.drain()
-    assert got == [{"is": "open"} if source is asgi else "open"]
+    assert states == [{"is": "open"} if source is asgi else "open"]
     assert not declared.is_running
 
 

@@ -12,14 +12,14 @@ from postroom.testing.room import Room
 @pytest.fixture
 def said() -> list[str]:
     """What the worker of the queue "failing" and the middleware have done."""
-    said: list[str] = []
+    calls: list[str] = []
 
     @assign_queue("failing")
     def fail(event: int) -> None:
-        said.append("worker")
+        calls.append("worker")
         raise ValueError("the worker's own")
 
-    return said
+    return calls
 
 
 def test_the_first_is_the_outermost(postroom: Room, said: list[str]) -> None:
@@ -82,14 +82,14 @@ def test_an_exception_that_the_middleware_catches_still_fails_the_attempt(postro
 
 @pytest.mark.parametrize("kind", ["function", "async", "batch"])
 def test_middleware_that_a_running_worker_registers_applies_from_the_next_event(postroom: Room, kind: str) -> None:
-    said = []
+    calls = []
 
     def middleware(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
-        said.append("middleware")
+        calls.append("middleware")
         yield
 
     def consume(event: int) -> None:
-        said.append(event)
+        calls.append(event)
         if event == 1:
             around_consume(middleware)  # as a module does that the worker imports late
             queue_json_publish("late", 2)
@@ -104,4 +104,4 @@ def test_middleware_that_a_running_worker_registers_applies_from_the_next_event(
     assign_queue("late")({"function": consume, "async": consume_async, "batch": Batch}[kind])
     queue_json_publish("late", 1)
     postroom.drain()
-    assert said == [1, "middleware", 2]
+    assert calls == [1, "middleware", 2]

@@ -332,9 +332,9 @@ def test_wrong_declarations_are_kept_where_all_are_to_be_shown() -> None:
     assert [queue for queue in registry.queues() if queue not in before] == [good]
     assert bad.name == "bad"
     assert again.payload is str
-    told = [(place.file, str(error)) for error, place in runtime.current().registry.errors or ()]
-    assert {file for file, _ in told} == {__file__}
-    assert [text.partition(":")[0].partition(",")[0] for _, text in told] == [
+    errors = [(place.file, str(error)) for error, place in runtime.current().registry.errors or ()]
+    assert {file for file, _ in errors} == {__file__}
+    assert [text.partition(":")[0].partition(",")[0] for _, text in errors] == [
         "queue 'bad'",
         "queue 'good' is declared twice",
         "queue 'good'",
@@ -462,6 +462,6 @@ def test_a_script_that_is_imported_again_declares_its_queues_again(tmp_path: Pat
         "    print(*(each.target.__module__ for each in registry.assignments().values()))\n"
         "    Queue('declared')\n"
     )
-    ended = forked.run(["web.py"], tmp_path, os.environ)
-    assert ended.stdout == "web web\n", ended.stderr
-    assert "queue 'declared' is declared twice, at " in ended.stderr
+    result = forked.run(["web.py"], tmp_path, os.environ)
+    assert result.stdout == "web web\n", result.stderr
+    assert "queue 'declared' is declared twice, at " in result.stderr

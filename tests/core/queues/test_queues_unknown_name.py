@@ -32,10 +32,10 @@ def test_a_thread_that_asks_during_the_import_gets_the_queue_too() -> None:
         imports.append(Queue("late-one"))
 
     runtime.current().registry.find_handlers_with(load)
-    found: list[str] = []
+    queue_names: list[str] = []
 
     def ask() -> None:
-        found.append(registry.find_queue("late-one").name)
+        queue_names.append(registry.find_queue("late-one").name)
 
     first, second = threading.Thread(target=ask), threading.Thread(target=ask)
     first.start()
@@ -44,7 +44,7 @@ def test_a_thread_that_asks_during_the_import_gets_the_queue_too() -> None:
     go_on.set()
     first.join(PATIENCE)
     second.join(PATIENCE)
-    assert found == ["late-one", "late-one"]
+    assert queue_names == ["late-one", "late-one"]
     assert len(imports) == 1
 
 

@@ -10,7 +10,7 @@ from postroom.base.databases.dialect import dialect_of
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.outbox.database import OutboxDatabase, _to_autocommit
 from postroom.core.runtime import runtime
-from testbed.database import Database as Server
+from testbed.database import Database
 
 URL = "memory://drain"
 
@@ -19,10 +19,10 @@ URL = "memory://drain"
 def broker() -> Iterator[MemoryBroker]:
     known = runtime.swap(runtime.current().copy())
     configure(broker=URL)
-    its = MemoryBroker(URL)
-    its.reset()
-    yield its
-    its.reset()
+    own_broker = MemoryBroker(URL)
+    own_broker.reset()
+    yield own_broker
+    own_broker.reset()
     runtime.swap(known)
     configure()
 
@@ -32,7 +32,7 @@ def jobs(broker: MemoryBroker) -> Queue[int]:
     return Queue("jobs", int)
 
 
-def opened(server: Server) -> OutboxDatabase:
+def opened(server: Database) -> OutboxDatabase:
     """A connection of its own, in autocommit."""
     connection = server.connect()
     dialect = dialect_of(connection)
@@ -41,15 +41,15 @@ def opened(server: Server) -> OutboxDatabase:
 
 
 @pytest.fixture
-def outbox(database: Server) -> Iterator[OutboxDatabase]:
-    its = opened(database)
-    its.create_tables()
-    yield its
-    its.close()
+def outbox(database: Database) -> Iterator[OutboxDatabase]:
+    outbox_database = opened(database)
+    outbox_database.create_tables()
+    yield outbox_database
+    outbox_database.close()
 
 
 @pytest.fixture
-def session(database: Server, outbox: OutboxDatabase) -> Iterator[Any]:
+def session(database: Database, outbox: OutboxDatabase) -> Iterator[Any]:
     """A user's connection, which is in a transaction whenever something was written."""
     connection = database.connect()
     yield connection

@@ -1,4 +1,4 @@
-"""The background relay: one queue that does not get on keeps no other."""
+"""In the background relay, a stuck queue does not block the others."""
 
 import contextlib
 import random
@@ -21,7 +21,7 @@ from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay import background_relay
 from postroom.core.relay.background_relay import BackgroundRelay
 from postroom.errors import NotPublished
-from testbed.database import Database as Server
+from testbed.database import Database
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.fork import in_fork
 
@@ -29,7 +29,7 @@ from .conftest import opened
 
 
 @pytest.fixture
-def its(broker: MemoryBroker, database: Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[BackgroundRelay]:
+def its(broker: MemoryBroker, database: Database, monkeypatch: pytest.MonkeyPatch) -> Iterator[BackgroundRelay]:
     """A background relay whose databases are all the one."""
     monkeypatch.setattr(background_relay, "IDLE_TIMEOUT", 0.1)
     courier_ = BackgroundRelay(lambda name: opened(database))
@@ -80,7 +80,7 @@ def test_a_queue_that_does_not_confirm_keeps_no_other(
 
 @pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-def test_who_waits_notices_when_the_courier_gets_stuck_only_then(
+def test_a_waiting_caller_notices_a_relay_that_gets_stuck_during_the_wait(
     its: BackgroundRelay, broker: MemoryBroker, outbox: OutboxDatabase, session: Any, mended: threading.Event
 ) -> None:
     commit(its, session, "slow", "sick", "well")
@@ -128,8 +128,12 @@ def test_nothing_is_left_that_comes_when_the_thread_ends(
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-def test_it_goes_on_after_a_connection_that_cannot_be_closed(
-    its: BackgroundRelay, database: Server, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
+def test_the_relay_survives_a_connection_that_cannot_be_closed(
+    its: BackgroundRelay,
+    database: Database,
+    outbox: OutboxDatabase,
+    session: Any,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def close() -> None:
         closed.append(True)
@@ -167,7 +171,7 @@ def test_nothing_waits_in_tables_that_are_gone(
 @pytest.mark.slow
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_signal_handler_interrupts_a_commit_anywhere(
-    broker: MemoryBroker, database: Server, outbox: OutboxDatabase
+    broker: MemoryBroker, database: Database, outbox: OutboxDatabase
 ) -> None:
     """It commits too, and then raises."""
 
@@ -175,14 +179,14 @@ def test_a_signal_handler_interrupts_a_commit_anywhere(
         pass
 
     def commit_amid_signals() -> None:
-        its, session = BackgroundRelay(lambda name: opened(database)), database.connect()
+        commit_relay, session = BackgroundRelay(lambda name: opened(database)), database.connect()
         interrupted, may_raise = 0, False
 
         def interrupt(_signal: int, _frame: FrameType | None) -> None:
             nonlocal interrupted
             interrupted += 1
-            its.put("shop", "jobs")
-            its.settle("jobs", PATIENCE)
+            commit_relay.put("shop", "jobs")
+            commit_relay.settle("jobs", PATIENCE)
             if may_raise:  # otherwise the signal has come too late, and nothing would catch it
                 raise Interrupted
 
@@ -193,12 +197,12 @@ def test_a_signal_handler_interrupts_a_commit_anywhere(
             with contextlib.suppress(Interrupted):
                 may_raise = True
                 signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, 1e-3))
-                its.put("shop", "jobs")
-                its.settle("jobs", PATIENCE)
+                commit_relay.put("shop", "jobs")
+                commit_relay.settle("jobs", PATIENCE)
                 may_raise = False
             signal.setitimer(signal.ITIMER_REAL, 0)
-        its.put("shop", "jobs")
-        its.settle("jobs", PATIENCE)
+        commit_relay.put("shop", "jobs")
+        commit_relay.settle("jobs", PATIENCE)
         assert outbox_is_empty(session)
 
     with in_fork(commit_amid_signals):

@@ -1,4 +1,4 @@
-"""What leaves an outbox: by whom, in which order, and what stays."""
+"""Tests which process forwards an outbox's events, in which order, and which events stay."""
 
 import os
 import sqlite3
@@ -18,7 +18,7 @@ from postroom.core.outbox.connection import write
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay.drain import DrainOutcome, drain
 from postroom.errors import NotPublished, OutboxError, PublishUnknown
-from testbed.database import Database as Server
+from testbed.database import Database
 from testbed.waiting import eventually
 
 from .conftest import URL, opened
@@ -28,7 +28,7 @@ def numbers(broker: MemoryBroker) -> list[int]:
     return [int(message.body) for message in broker.peek("jobs", 100_000)]
 
 
-def test_what_is_committed_leaves_in_order(
+def test_committed_events_are_forwarded_in_order(
     jobs: Queue[int], broker: MemoryBroker, outbox: OutboxDatabase, session: Any
 ) -> None:
     first = queue_json_publish(jobs, 1, headers={"tenant": "ada", "n": 2, "x": 0.5, "on": True}, connection=session)
@@ -112,7 +112,7 @@ def test_a_clock_that_is_set_back_makes_no_delay_longer(
 
 @pytest.mark.medium
 def test_concurrent_drains_publish_each_event_once_and_in_order(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
+    jobs: Queue[int], broker: MemoryBroker, database: Database, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish_many(jobs, range(4000), connection=session)
     session.commit()
@@ -141,7 +141,7 @@ OF_REQUESTS = {
     "database", [pytest.param(kind, marks=getattr(pytest.mark, kind)) for kind in OF_REQUESTS], indirect=True
 )
 def test_limits_for_requests_end_neither_the_lock_nor_the_wait_for_it(
-    jobs: Queue[int], database: Server, outbox: OutboxDatabase, session: Any
+    jobs: Queue[int], database: Database, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish(jobs, 1, connection=session)
     session.commit()
@@ -162,7 +162,7 @@ def test_limits_for_requests_end_neither_the_lock_nor_the_wait_for_it(
 
 
 @pytest.mark.parametrize("database", [pytest.param("mariadb", marks=pytest.mark.mariadb)], indirect=True)
-def test_a_wait_for_the_lock_that_somebody_ends_is_an_error(database: Server, outbox: OutboxDatabase) -> None:
+def test_a_wait_for_the_lock_that_somebody_ends_is_an_error(database: Database, outbox: OutboxDatabase) -> None:
     """Not a sign that another process publishes the queue: nobody may."""
     second = opened(database)
     number = second.one("SELECT CONNECTION_ID()")
@@ -185,19 +185,19 @@ def test_a_wait_for_the_lock_that_somebody_ends_is_an_error(database: Server, ou
 
 
 @pytest.mark.parametrize("database", [pytest.param("mariadb", marks=pytest.mark.mariadb)], indirect=True)
-def test_the_session_is_as_before_when_a_pool_gets_it_back(database: Server, outbox: OutboxDatabase) -> None:
+def test_the_session_is_as_before_when_a_pool_gets_it_back(database: Database, outbox: OutboxDatabase) -> None:
     connection = database.connect()
-    its = OutboxDatabase("shop", connection, dialect_of(connection), lambda: None)
-    its.do("SET SESSION wait_timeout = 1234, max_statement_time = 5")
-    with its.locked("jobs", wait=False, silence=60):
-        assert its.one("SELECT @@max_statement_time") == 0
-    its.close()
-    assert its.do("SELECT @@wait_timeout, @@max_statement_time") == [(1234, 5)]
+    outbox_database = OutboxDatabase("shop", connection, dialect_of(connection), lambda: None)
+    outbox_database.do("SET SESSION wait_timeout = 1234, max_statement_time = 5")
+    with outbox_database.locked("jobs", wait=False, silence=60):
+        assert outbox_database.one("SELECT @@max_statement_time") == 0
+    outbox_database.close()
+    assert outbox_database.do("SELECT @@wait_timeout, @@max_statement_time") == [(1234, 5)]
     connection.close()
 
 
 @pytest.mark.parametrize("error", [NotPublished, PublishUnknown])
-def test_what_the_broker_has_not_confirmed_stays(
+def test_unconfirmed_events_stay_in_the_outbox(
     jobs: Queue[int],
     broker: MemoryBroker,
     outbox: OutboxDatabase,
@@ -233,7 +233,7 @@ REFUSE = {
 
 
 def test_what_the_database_does_not_delete_is_not_sent_again_and_again(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
+    jobs: Queue[int], broker: MemoryBroker, database: Database, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish_many(jobs, range(3), connection=session)
     session.commit()
@@ -257,8 +257,8 @@ def test_what_the_database_does_not_delete_is_not_sent_again_and_again(
     [pytest.param(kind, marks=getattr(pytest.mark, kind)) for kind in ("postgres", "mariadb")],
     indirect=True,
 )
-def test_who_has_the_lock_and_says_nothing_loses_it(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
+def test_a_silent_lock_holder_loses_the_lock(
+    jobs: Queue[int], broker: MemoryBroker, database: Database, outbox: OutboxDatabase, session: Any
 ) -> None:
     """As when its machine has lost the network, or stands still."""
     queue_json_publish(jobs, 1, connection=session)
@@ -279,7 +279,7 @@ def test_who_has_the_lock_and_says_nothing_loses_it(
 
 @pytest.mark.parametrize("database", [pytest.param("mariadb", marks=pytest.mark.mariadb)], indirect=True)
 def test_no_transaction_that_goes_on_is_waited_for(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
+    jobs: Queue[int], broker: MemoryBroker, database: Database, outbox: OutboxDatabase, session: Any
 ) -> None:
     """MariaDB would: for a list of numbers it reads the whole of a small table, and locks what it reads."""
     outbox.do("SET SESSION innodb_lock_wait_timeout = 1")
@@ -299,8 +299,8 @@ def test_no_transaction_that_goes_on_is_waited_for(
 
 @pytest.mark.parametrize("level", ["READ UNCOMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
 @pytest.mark.parametrize("database", [pytest.param("mariadb", marks=pytest.mark.mariadb)], indirect=True)
-def test_what_is_not_committed_stays_at_any_level(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any, level: str
+def test_uncommitted_events_are_not_forwarded_at_any_isolation_level(
+    jobs: Queue[int], broker: MemoryBroker, database: Database, outbox: OutboxDatabase, session: Any, level: str
 ) -> None:
     outbox.do(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
     outbox.do("SET SESSION innodb_lock_wait_timeout = 1")
@@ -314,7 +314,7 @@ def test_what_is_not_committed_stays_at_any_level(
     assert outbox.queues() == []
 
 
-def test_what_is_due_at_many_times_keeps_no_lock_for_long(
+def test_events_with_many_due_times_hold_no_lock_for_long(
     jobs: Queue[int], broker: MemoryBroker, outbox: OutboxDatabase, session: Any
 ) -> None:
     for number in range(3):
@@ -332,7 +332,7 @@ def test_what_is_due_at_many_times_keeps_no_lock_for_long(
 
 
 def test_queues_whose_names_differ_only_in_case_stay_apart(
-    broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
+    broker: MemoryBroker, database: Database, outbox: OutboxDatabase, session: Any
 ) -> None:
     for number in range(3):
         write(session, "Mail" if number == 1 else "mail", [Message(f"n{number}", b"%d" % number, {}, 1.0)], 0)
@@ -348,7 +348,9 @@ def test_queues_whose_names_differ_only_in_case_stay_apart(
     assert [message.id for message in broker.peek("Mail", 9)] == ["n1"]
 
 
-def test_queues_go_side_by_side(broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any) -> None:
+def test_queues_go_side_by_side(
+    broker: MemoryBroker, database: Database, outbox: OutboxDatabase, session: Any
+) -> None:
     for name in ("a", "b"):
         queue_json_publish(Queue(name, int), 1, connection=session)
     session.commit()
@@ -428,7 +430,7 @@ def test_large_events_are_not_all_held_at_once(
     assert [message.id for message in broker.peek("jobs", 100)] == [f"n{number}" for number in range(count)]
 
 
-def test_a_missing_outbox_table_says_how_to_create_it(jobs: Queue[int], database: Server) -> None:
+def test_a_missing_outbox_table_says_how_to_create_it(jobs: Queue[int], database: Database) -> None:
     mine = opened(database)
     with pytest.raises(OutboxError, match=r"'shop': no tables; create them: `manage\.py migrate"):
         mine.queues()
@@ -439,7 +441,7 @@ def test_a_missing_outbox_table_says_how_to_create_it(jobs: Queue[int], database
     session.close()
 
 
-def test_a_lost_connection_is_told(database: Server, outbox: OutboxDatabase) -> None:
+def test_a_lost_connection_is_reported(database: Database, outbox: OutboxDatabase) -> None:
     broken = opened(database)
     broken.close()
     with pytest.raises(OutboxError, match="the outbox in database 'shop': "):

@@ -1,4 +1,4 @@
-"""What a worker's look into the outbox forwards, and what it leaves alone."""
+"""Tests which leftover events a worker forwards from the outbox."""
 
 from postroom import Queue, queue_json_publish, queue_json_publish_many
 from postroom.core.relay.drain import Attempts
@@ -34,7 +34,7 @@ def test_one_look_forwards_every_queue_and_closes_its_connection(database, outbo
     assert outbox.relays() == 1
 
 
-def test_it_does_not_wait_for_a_queue_that_another_process_forwards(database, outbox, session, broker, jobs):
+def test_a_worker_does_not_wait_for_a_queue_that_another_process_forwards(database, outbox, session, broker, jobs):
     queue_json_publish("jobs", 1, connection=session)
     session.commit()
     with outbox.locked("jobs", True, 60):

@@ -1,4 +1,4 @@
-"""The long-running relay: what it survives, and whom it keeps from whom."""
+"""Tests how the long-running relay survives failures, and how relays exclude each other."""
 
 import sqlite3
 import threading
@@ -15,8 +15,7 @@ from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay import relay
 from postroom.core.relay.sources import OutboxSource
 from postroom.errors import NotPublished, OutboxError
-from testbed.database import Database as Server
-from testbed.database import DatabaseServer
+from testbed.database import Database, DatabaseServer
 from testbed.waiting import PATIENCE, eventually
 
 from .conftest import opened
@@ -45,7 +44,7 @@ def relaying(*sources: OutboxSource) -> Iterator[None]:
     assert not raised, raised
 
 
-def source(database: Server) -> OutboxSource:
+def source(database: Database) -> OutboxSource:
     """As the relay has it: what the driver raises is an OutboxError."""
 
     def open_it() -> OutboxDatabase:
@@ -70,9 +69,9 @@ def bodies(broker: MemoryBroker, queue: str) -> list[bytes]:
 
 @pytest.mark.medium
 @pytest.mark.parametrize("meta", ["none of ours", '{"id":""}'])
-def test_what_is_wrong_with_one_queue_keeps_no_other(
+def test_a_failing_queue_blocks_no_other(
     broker: MemoryBroker,
-    database: Server,
+    database: Database,
     outbox: OutboxDatabase,
     session: Any,
     caplog: pytest.LogCaptureFixture,
@@ -93,7 +92,7 @@ def test_what_is_wrong_with_one_queue_keeps_no_other(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_row_that_another_program_has_written_as_text_is_relayed(
-    broker: MemoryBroker, database: Server, outbox: OutboxDatabase
+    broker: MemoryBroker, database: Database, outbox: OutboxDatabase
 ) -> None:
     outbox.do(
         """INSERT INTO postroom_outbox (queue, published, meta, body) VALUES ('a', 1, '{"id":"one"}', '"Zoë"')"""
@@ -105,7 +104,7 @@ def test_a_row_that_another_program_has_written_as_text_is_relayed(
 @pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_broker_that_takes_one_queue_only(
-    broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
+    broker: MemoryBroker, database: Database, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue_json_publish(Queue("a", int), 1, connection=session)
     queue_json_publish_many(Queue("b", int), range(5000), connection=session)
@@ -128,7 +127,7 @@ def test_a_broker_that_takes_one_queue_only(
 @pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_one_that_takes_its_time_to_fail_keeps_no_other(
-    broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
+    broker: MemoryBroker, database: Database, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sick, well = Queue("a", int), Queue("b", int)
     publish, tried, over = MemoryBroker.publish, threading.Semaphore(0), threading.Event()
@@ -155,7 +154,7 @@ def test_one_that_takes_its_time_to_fail_keeps_no_other(
         eventually(lambda: bodies(broker, "a"))
 
 
-def test_relays_with_the_same_host_and_process_id_count_apart(broker: MemoryBroker, database: Server) -> None:
+def test_relays_with_the_same_host_and_process_id_count_apart(broker: MemoryBroker, database: Database) -> None:
     """As in two containers."""
     outbox = opened(database)
     outbox.create_tables()
@@ -167,7 +166,7 @@ def test_relays_with_the_same_host_and_process_id_count_apart(broker: MemoryBrok
 
 
 def test_tables_may_be_made_while_it_runs(
-    broker: MemoryBroker, jobs: Queue[int], database: Server, caplog: pytest.LogCaptureFixture
+    broker: MemoryBroker, jobs: Queue[int], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
     with relaying(source(database)):
         eventually(lambda: "no tables; create them" in caplog.text)
@@ -189,7 +188,7 @@ def test_tables_may_be_made_while_it_runs(
 def test_a_database_that_hangs_keeps_neither_the_others_nor_the_end(
     broker: MemoryBroker,
     jobs: Queue[int],
-    database: Server,
+    database: Database,
     outbox: OutboxDatabase,
     session: Any,
     caplog: pytest.LogCaptureFixture,
@@ -210,7 +209,7 @@ def test_a_database_that_hangs_keeps_neither_the_others_nor_the_end(
 
 @pytest.mark.medium
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-def test_a_mistake_ends_it(database: Server) -> None:
+def test_a_mistake_ends_it(database: Database) -> None:
     def fails() -> OutboxDatabase:
         raise ZeroDivisionError("a driver's mistake")
 
@@ -223,7 +222,7 @@ def test_a_mistake_ends_it(database: Server) -> None:
 @pytest.mark.usefixtures("quick")
 @pytest.mark.parametrize("database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True)
 def test_a_replica_is_left_alone_until_it_is_the_primary(
-    broker: MemoryBroker, jobs: Queue[int], database: Server, outbox: OutboxDatabase, session: Any
+    broker: MemoryBroker, jobs: Queue[int], database: Database, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish(jobs, 1, connection=session)
     session.commit()
@@ -276,7 +275,7 @@ def test_the_lock_of_a_file_is_for_whoever_may_write_to_it(broker: MemoryBroker,
     connection = sqlite3.connect(file)
     connection.execute("CREATE TABLE t (x)")
     file.chmod(0o660)
-    database = Server("sqlite", {}, lambda: sqlite3.connect(file), "")
+    database = Database("sqlite", {}, lambda: sqlite3.connect(file), "")
     with opened(database).locked("jobs", wait=False, silence=60) as mine:
         assert mine
     lock = tmp_path / "shop.db-postroom-lock"

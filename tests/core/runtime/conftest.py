@@ -1,4 +1,4 @@
-"""A registry of each test's own."""
+"""Gives each test its own registry."""
 
 from collections.abc import Iterator
 

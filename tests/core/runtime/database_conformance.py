@@ -219,7 +219,7 @@ def test_ids_that_a_collation_takes_for_one(app: Application, books: Books, post
     ("drop", Drained(dropped=1)),
     ("swallow", Drained(failed=3, buried=1)),
 ])  # fmt: skip
-def test_what_is_raised_takes_the_record_back(
+def test_an_exception_rolls_back_the_record(
     app: Application, books: Books, postroom: Room, do: str, expected: Drained
 ) -> None:
     publish("single", 1, "A", do)
@@ -350,7 +350,7 @@ def test_results_are_exact_and_part_of_the_transaction(app: Application) -> None
 # The inbox
 
 
-def test_the_places_of_new_events_are_told(app: Application) -> None:
+def test_the_places_of_new_events_are_reported(app: Application) -> None:
     inbox = inbox_of()
     assert record(app, inbox, "AB") == [0, 1]
     assert record(app, inbox, "CBCD") == [0, 3]

@@ -100,12 +100,12 @@ class Shop:
 
     def mails(self) -> dict[str, int]:
         """The events in each SQLite file."""
-        found = {}
+        ready_by_file = {}
         for file in [*self.folder.glob("*.db"), *self.folder.glob("elsewhere/*.db")]:
             broker = connect(f"sqlite:///{file}")
-            found[str(file.relative_to(self.folder))] = broker.figures("mails").ready
+            ready_by_file[str(file.relative_to(self.folder))] = broker.figures("mails").ready
             broker.close()
-        return found
+        return ready_by_file
 
 
 @pytest.fixture

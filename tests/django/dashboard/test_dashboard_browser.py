@@ -41,8 +41,8 @@ def test_every_page_is_accessible_and_fits_a_phone(dashboard: Dashboard, page: P
         page.goto(dashboard.url + address)
         page.evaluate("for (const details of document.querySelectorAll('details')) details.open = true")
         assert page.evaluate("document.documentElement.scrollWidth") <= 320, address
-        found = Axe().run(page)
-        assert not found.response["violations"], f"{address}: {found.generate_report()}"
+        audit = Axe().run(page)
+        assert not audit.response["violations"], f"{address}: {audit.generate_report()}"
         if address == "queue/threads/":
             assert page.get_by_label("3 of 10: page 3").get_attribute("value") == "0.300"
 
@@ -117,11 +117,11 @@ def test_a_chart_is_read_with_the_keyboard_and_the_pointer(stage: Stage, dashboa
     page.goto(f"{dashboard.url}queue/plain/")
     page.get_by_text("7 succeeded", exact=True).wait_for()
     chart, tip = page.get_by_role("img", name="Throughput"), page.locator(".tip")
-    said = set()
+    tooltips = set()
     for _ in range(30):
         chart.press("ArrowLeft")
-        said.add(tip.inner_text().partition(": ")[2])
-    assert said == {"0 succeeded, 0 failed", "7 succeeded, 2 failed"}
+        tooltips.add(tip.inner_text().partition(": ")[2])
+    assert tooltips == {"0 succeeded, 0 failed", "7 succeeded, 2 failed"}
     page.keyboard.press("Escape")
     assert not tip.inner_text()
     chart.hover()

@@ -1,4 +1,4 @@
-"""As ``startproject`` writes it."""
+"""The test project's ``manage.py``, as ``startproject`` writes it."""
 
 import os
 import sys

@@ -47,7 +47,7 @@ def test_a_call_with_an_unknown_argument_waits_for_newer_code(postroom):
     assert deploy(refund_some).result(event_id) == "500 cents"
 
 
-def test_it_runs_with_a_warning_if_the_parameter_was_removed(postroom, caplog):
+def test_a_job_runs_with_a_warning_if_the_parameter_was_removed(postroom, caplog):
     event_id = deploy(refund_some).enqueue(7, cents=500)
     assert deploy(refund_all).result(event_id) == "everything"
     assert 590 < runtime.current().clock() - time.time() < 900

@@ -58,7 +58,7 @@ def test_a_wrong_call_is_refused(postroom, args, keywords, reason):
         grant.enqueue(*args, **keywords)
 
 
-def test_a_type_that_is_no_json_is_refused():
+def test_a_type_that_is_not_json_is_refused():
     def grant(**scope: Exception) -> None: ...
 
     with pytest.raises(DeclarationError, match="must be JSON"):

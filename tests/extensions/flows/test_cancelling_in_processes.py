@@ -26,9 +26,9 @@ def stage(request, tmp_path):
         server.create(name := f"t{uuid.uuid4().hex}")
         url = server.address(name)
     override(broker=url)
-    its = Stage(tmp_path, url)
-    yield its
-    its.end()
+    own_stage = Stage(tmp_path, url)
+    yield own_stage
+    own_stage.end()
     if request.param == "postgresql":
         server.drop(name)
 

@@ -1,4 +1,4 @@
-"""What a flow remembers, on queues in memory."""
+"""Tests the checkpoints of flows, on queues in memory."""
 
 import asyncio
 import sys
@@ -312,7 +312,7 @@ def test_a_notification_is_remembered_as_long_as_its_flow(postroom: Room, monkey
     assert returned == [5, 5, 1]
 
 
-def test_changed_code_is_told(postroom: Room) -> None:
+def test_changed_code_is_reported(postroom: Room) -> None:
     prices = [5]
 
     @flow("shop")
@@ -389,7 +389,7 @@ def test_a_step_whose_function_was_renamed_is_buried_with_advice(
     assert done == ["pay"]
 
 
-def test_what_cannot_be_a_flow_is_refused() -> None:
+def test_an_invalid_flow_is_refused() -> None:
     async def generator(run: Run):
         yield
 
@@ -408,7 +408,7 @@ def test_what_cannot_be_a_flow_is_refused() -> None:
         notify_flow(Queue("plain", int), "1", "paid")
 
 
-def test_what_cannot_be_a_step_is_not_tried_again(postroom: Room) -> None:
+def test_an_invalid_step_is_not_retried(postroom: Room) -> None:
     wrong = [
         lambda run: run.step(len("a")),
         lambda run: run.each(len("a"), "bc"),
@@ -566,9 +566,9 @@ def refuse_odd(number: int) -> int:
 def test_results_can_have_the_failures_among_them(postroom: Room) -> None:
     @flow("shop")
     def sell(run: Run, order: int) -> None:
-        got = run.each(refuse_odd, range(4), return_exceptions=True)
-        got += run.all(partial(refuse_odd, 4), partial(refuse_odd, 5), return_exceptions=True)
-        returned.extend(each.text if isinstance(each, StepFailed) else each for each in got)
+        results = run.each(refuse_odd, range(4), return_exceptions=True)
+        results += run.all(partial(refuse_odd, 4), partial(refuse_odd, 5), return_exceptions=True)
+        returned.extend(each.text if isinstance(each, StepFailed) else each for each in results)
 
     queue_json_publish("shop", 7)
     assert postroom.drain().buried == 0

@@ -26,9 +26,9 @@ def stage(tmp_path, monkeypatch):
     importlib.import_module(APP)
     with closing(sources()[0].open()) as database:
         database.create_tables()
-    its = Stage(tmp_path, url)
-    yield its
-    its.end()
+    own_stage = Stage(tmp_path, url)
+    yield own_stage
+    own_stage.end()
 
 
 def result(stage, queue, event):

@@ -34,16 +34,16 @@ def effects(postroom: Room) -> Iterator[list[tuple[str, str]]]:
 
 
 def restore(order: str) -> None:
-    its = broker()
-    its.advance(CAPTURED - its.clock())
+    own_broker = broker()
+    own_broker.advance(CAPTURED - own_broker.clock())
     for *columns, body, at in RELEASED[order]["rows"]:
-        its.results(INSERT, (*columns, body.encode(), at), True)
+        own_broker.results(INSERT, (*columns, body.encode(), at), True)
     for queue, delay, is_dead, event_id, body, headers, published in RELEASED[order]["events"]:
         message = Message(event_id, body.encode(), dict(headers), published)
         if is_dead:
-            its.queue(queue).dead.append(message)
+            own_broker.queue(queue).dead.append(message)
         else:
-            its.publish(queue, [message], delay, 30)
+            own_broker.publish(queue, [message], delay, 30)
 
 
 def requeue(queue: str) -> None:

@@ -355,11 +355,11 @@ async def hang(_=None):
 def test_an_async_step_that_is_over_its_time_limit_fails(postroom):
     @flow("agent")
     async def agent(run):
-        its = run.options(timeout=0.01, max_attempts=2)
+        run_with_options = run.options(timeout=0.01, max_attempts=2)
         with pytest.raises(StepFailed, match="TimeLimitReached"):
-            await its.step(hang)
+            await run_with_options.step(hang)
         with pytest.raises(StepFailed, match="TimeLimitReached"):
-            await its.each(hang, [0])
+            await run_with_options.each(hang, [0])
 
     event = queue_json_publish("agent", None)
     assert postroom.drain(raises=False).failed == 2

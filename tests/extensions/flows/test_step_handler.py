@@ -1,4 +1,4 @@
-"""A job that a flow calls is that job, and a flow compensates only what has ended."""
+"""A job behaves the same when a flow calls it, and a flow compensates only steps that have ended."""
 
 import importlib
 import time

@@ -221,7 +221,7 @@ def with_yield():
         (Address, {}, "write @job above a function"),
     ],
 )
-def test_what_cannot_be_a_job_is_refused_when_it_is_declared(function, options, reason):
+def test_an_invalid_job_is_refused_when_it_is_declared(function, options, reason):
     with pytest.raises(DeclarationError, match=reason):
         job(**options)(function)
 
@@ -281,11 +281,11 @@ def test_one_wrong_call_refuses_them_all(postroom, calls, said):
 
 
 def test_a_marker_is_never_an_argument(postroom):
-    got = []
+    received = []
 
     @job(max_attempts=5)
     def export(report: int, user=fastapi.Depends(dict), page: int = fastapi.Query(1)) -> None:  # noqa: B008
-        got.append((user, page))
+        received.append((user, page))
 
     for call in (
         lambda: export.enqueue(1, page=2),
@@ -299,7 +299,7 @@ def test_a_marker_is_never_an_argument(postroom):
     export.enqueue(1, "ada", 2)
     queue_json_publish("export", {"report": 1})  # as an earlier version has stored it
     assert postroom.drain(raises=False).done == 1
-    assert got == [("ada", 2)]
+    assert received == [("ada", 2)]
 
     with pytest.raises(DeclarationError, match="open a session or a client inside the job"):
 
@@ -307,7 +307,7 @@ def test_a_marker_is_never_an_argument(postroom):
         def with_session(session: Annotated[Connection, fastapi.Depends(dict)]) -> None: ...
 
 
-def test_the_spellings_of_other_libraries_lead_to_ours():
+def test_the_spellings_of_other_libraries_get_a_hint():
     @job
     def welcome(user_id: int) -> None: ...
 

@@ -194,10 +194,12 @@ def test_a_name_cannot_stand_for_the_queue_of_another_module(tmp_path, monkeypat
     (tmp_path / "gh_jobs.py").write_text("from postroom import job\n@job(queue='gh')\ndef star(): ...")
     (tmp_path / "gh_queues.py").write_text("from postroom import Queue\ngh = Queue('gh', rate='10/s')")
     monkeypatch.syspath_prepend(tmp_path)
-    said = r"Queue at \S+gh_queues.py:2, but the job at \S+gh_jobs.py:2 gives only its name.* write @job\(queue=gh\)"
+    pattern = (
+        r"Queue at \S+gh_queues.py:2, but the job at \S+gh_jobs.py:2 gives only its name.* write @job\(queue=gh\)"
+    )
     try:
         __import__(modules[0])
-        with pytest.raises(DeclarationError, match=said):
+        with pytest.raises(DeclarationError, match=pattern):
             __import__(modules[1])
     finally:
         sys.modules.pop(modules[0], None)

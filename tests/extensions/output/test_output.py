@@ -311,7 +311,7 @@ def test_output_of_release_0_5_is_read(postroom):
     assert shown(answer.output(event_id)) == ["a"]
 
 
-def test_a_cancel_is_told_from_a_failure(postroom):
+def test_a_cancel_is_distinguished_from_a_failure(postroom):
     @job(keep_results=60)
     def answer() -> None: ...
 

@@ -83,8 +83,8 @@ def test_a_change_is_seen_without_a_worker(postroom, schedules, digest):
 def test_changes_count_in_the_order_in_which_they_were_made(postroom, schedules, digest, actions, expected):
     for number, order in enumerate(itertools.permutations(range(3))):
         name = f"order-{number}"
-        made = [change(action, name, time.time() - 9 + i, str(i)) for i, action in enumerate(actions)]
-        deliver(SCHEDULES, [made[i] for i in order], 0.0, is_forwarded=True)
+        changes = [change(action, name, time.time() - 9 + i, str(i)) for i, action in enumerate(actions)]
+        deliver(SCHEDULES, [changes[i] for i in order], 0.0, is_forwarded=True)
         assert state(schedules, name) == expected, order
         postroom.drain()
         assert state(schedules, name) == expected, order
@@ -153,9 +153,9 @@ def test_a_page_reads_only_its_rows(postroom, schedules, digest, monkeypatch):
     rows = []
 
     def counted(self, statement, values, changes):
-        found = run(self, statement, values, changes)
-        rows.extend([] if changes else found)
-        return found
+        result_rows = run(self, statement, values, changes)
+        rows.extend([] if changes else result_rows)
+        return result_rows
 
     monkeypatch.setattr(table, "__call__", counted)
     assert [schedule.name for schedule in schedules.list("t2/", after="t2/07", limit=2)] == ["t2/08", "t2/09"]

@@ -55,5 +55,5 @@ def test_runs_that_delay_no_other_keep_their_backoff(simulated):
 
 
 @pytest.mark.parametrize("header", ["", "often", "* * * * * Nowhere", "0 0 31 2 * UTC", -1, 0, 1e15, True])
-def test_a_header_that_is_no_schedule_is_ignored(header):
+def test_a_header_that_is_not_a_schedule_is_ignored(header):
     assert until_next_run({h.SCHEDULE: header}, time.time()) == math.inf

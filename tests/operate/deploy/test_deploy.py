@@ -276,8 +276,8 @@ def test_supervisord_restarts_the_workers_without_losing_a_job(project: Project,
         eventually(lambda: len(its.pids()) == 2, lambda: its.control("status") + its.log())
         before = its.pids()
         project.ok("publish", project.invites, stdin=events)
-        said = its.control("restart", "postroom-shop:*")
-        assert said.count("stopped") == said.count("started") == 2, said
+        output = its.control("restart", "postroom-shop:*")
+        assert output.count("stopped") == output.count("started") == 2, output
         project.ok("publish", project.invites, stdin=events)
         eventually(lambda: project.empty(project.invites), its.log)
         assert not set(before.values()) & set(its.pids().values())
@@ -354,12 +354,12 @@ def test_cron_lines_write_the_state_files(local: Project, tmp_path: Path) -> Non
     lines = [line for line in local.ok("deploy", "cron", "--user", "nobody").splitlines() if line.startswith("*")]
     assert len(lines) == 3
     for line, check in zip(lines, ("worker", "queues", "problems"), strict=True):
-        found = re.fullmatch(r"\* \* \* \* \* nobody (.+)", line)
-        assert found is not None
-        words = shlex.split(found[1])
+        match = re.fullmatch(r"\* \* \* \* \* nobody (.+)", line)
+        assert match is not None
+        words = shlex.split(match[1])
         assert words[:3] == ["cd", str(local.folder), "&&"]
         assert words[words.index("check") :][:4] == ["check", check, "--cron", f"/var/lib/postroom-shop/{check}"]
-        mine = found[1].replace("/var/lib/postroom-shop", str(tmp_path))
+        mine = match[1].replace("/var/lib/postroom-shop", str(tmp_path))
         ran = subprocess.run(["sh", "-c", mine], env=local.environment, capture_output=True, text=True, check=False)
         assert ran.stdout + ran.stderr == ""
         assert f"POSTROOM {check.upper()}" in (tmp_path / check).read_text()

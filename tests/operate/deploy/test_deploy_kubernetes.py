@@ -37,9 +37,9 @@ def convert(event: int) -> None:
 
 
 def project(folder: Path, broker: str, queue: str = "Video_Clips.v2", settings: str = "") -> Project:
-    its = Project(folder, broker)
+    new_project = Project(folder, broker)
     (folder / "shop" / "__init__.py").write_text(WORKER.format(queue=queue, settings=settings))
-    return its
+    return new_project
 
 
 def objects(printed: str, kind: str) -> dict[str, dict]:

@@ -1,4 +1,4 @@
-"""Who has done what."""
+"""Tests the audit log of operators' actions."""
 
 import json
 import logging

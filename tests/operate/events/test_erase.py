@@ -1,4 +1,4 @@
-"""Erasing a person."""
+"""Tests erasing a person's data."""
 
 import json
 import signal

@@ -111,10 +111,10 @@ def test_a_flow_is_found_once_at_each_stage(postroom):
         raise Bury("sold out")
 
     def states():
-        found = find_jobs(approve, {"order": 7})
-        assert ids(found) == {wanted}
-        assert found.jobs[0].arguments == {"order": 7}
-        return [hit.state for hit in found]
+        matches = find_jobs(approve, {"order": 7})
+        assert ids(matches) == {wanted}
+        assert matches.jobs[0].arguments == {"order": 7}
+        return [hit.state for hit in matches]
 
     wanted = approve.enqueue(7)
     approve.enqueue(8)

@@ -1,4 +1,4 @@
-"""Where flows stand."""
+"""Tests how operators inspect the state of flows."""
 
 import time
 from collections.abc import Iterator
@@ -58,15 +58,15 @@ def pack(part: int) -> int:
 
 
 def found(event: str) -> Flow:
-    its = flows.find_flow(broker(), "shop", event)
-    assert its is not None
-    return its
+    flow_details = flows.find_flow(broker(), "shop", event)
+    assert flow_details is not None
+    return flow_details
 
 
 def steps(event: str) -> dict[str, FlowStep]:
-    its = inspect_flow(broker(), "shop", event)
-    assert its is not None
-    return {step.name: step for step in its.steps}
+    flow_details = inspect_flow(broker(), "shop", event)
+    assert flow_details is not None
+    return {step.name: step for step in flow_details.steps}
 
 
 @pytest.mark.medium
@@ -89,9 +89,9 @@ def test_details_show_the_finished_steps_and_the_current_wait(postroom: Room) ->
     notify_flow("shop", event, "paid", 7)
     notify_flow("shop", event, "gift")
     postroom.drain()
-    told = steps(event)
-    assert told["wait_for paid"].outcome == "notification paid, 7"
-    assert set(told) == {
+    shown_steps = steps(event)
+    assert shown_steps["wait_for paid"].outcome == "notification paid, 7"
+    assert set(shown_steps) == {
         "pay",
         "wait_for paid",
         "notification gift",
@@ -100,10 +100,10 @@ def test_details_show_the_finished_steps_and_the_current_wait(postroom: Room) ->
         "pack",
         "wait_for <b>",
     }
-    assert (told["wait_for <b>"].state, told["wait_for <b>"].until) == ("begun", None)
-    assert told["pay"].result == '"a is paid"'
-    assert (told["wait_for seen"].state, told["wait_for seen"].error) == ("failed", "TimeoutError")
-    parts = told["pack"]
+    assert (shown_steps["wait_for <b>"].state, shown_steps["wait_for <b>"].until) == ("begun", None)
+    assert shown_steps["pay"].result == '"a is paid"'
+    assert (shown_steps["wait_for seen"].state, shown_steps["wait_for seen"].error) == ("failed", "TimeoutError")
+    parts = shown_steps["pack"]
     assert (parts.state, parts.done, parts.items, parts.error) == ("failed", 3, 3, "LookupError: no part 2")
     assert 'raise LookupError("no part 2")' in parts.traceback
     assert (found(event).state, found(event).notification) == ("waiting", "<b>")
@@ -178,8 +178,12 @@ def test_a_leftover_timer_does_not_hide_the_dead_letter(postroom: Room) -> None:
     event = queue_json_publish("shop", "a")
     postroom.drain(raises=False)
     broker().publish("shop", [Message(event, b'"a"', {h.RUNNER: "earlier/timer"}, 1.0)], 3600, 30)
-    its = inspect_flow(broker(), "shop", event)
-    assert (its.flow.state, its.event.state, event_status("shop", event).state) == ("dead", "dead", "dead")
+    flow_details = inspect_flow(broker(), "shop", event)
+    assert (flow_details.flow.state, flow_details.event.state, event_status("shop", event).state) == (
+        "dead",
+        "dead",
+        "dead",
+    )
 
 
 def test_flows_are_listed_by_state(postroom: Room) -> None:
@@ -295,13 +299,13 @@ def test_an_impossible_rewind_is_refused(postroom: Room) -> None:
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broker]:
     """A broker that writes to a disk."""
     if request.param == "sqlite":
-        its = connect(f"sqlite:///{tmp_path}/postroom.db")
+        broker = connect(f"sqlite:///{tmp_path}/postroom.db")
     else:
         server = request.getfixturevalue("postgres_server")
         server.create("flows")
-        its = connect(server.address("flows"))
-    yield its
-    its.close()
+        broker = connect(server.address("flows"))
+    yield broker
+    broker.close()
 
 
 def test_flows_are_listed_counted_and_found(stored: Broker) -> None:

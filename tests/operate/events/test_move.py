@@ -1,4 +1,4 @@
-"""``move``: what waits in the old broker goes on in the new one."""
+"""``move`` transfers waiting events from one broker to another."""
 
 import time
 from collections.abc import Iterator
@@ -33,14 +33,14 @@ WAYS = [
 @pytest.fixture
 def brokers(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Broker, Broker]]:
     """The old one and the new one."""
-    made = []
+    opened_brokers = []
     for side, kind in zip(("old", "new"), request.param, strict=True):
         url = f"sqlite:///{tmp_path}/{side}.db"
         if kind == "rabbitmq":
             url = request.getfixturevalue("rabbit_node").add_vhost(f"{side}-{new_id()[-8:]}")
-        made.append(connect(url))
-    yield made[0], made[1]
-    for broker in made:
+        opened_brokers.append(connect(url))
+    yield opened_brokers[0], opened_brokers[1]
+    for broker in opened_brokers:
         broker.close()
 
 
@@ -50,14 +50,14 @@ def event(n: int, **headers: str | int) -> Message:
 
 
 def letters(broker: Broker, queue: str) -> list[Message]:
-    found: list[Message] = []
+    messages: list[Message] = []
 
     def keep(letter: Message) -> SweepAction:
-        found.append(letter)
+        messages.append(letter)
         return SweepAction.KEEP
 
     broker.sweep_dead(queue, keep)
-    return found
+    return messages
 
 
 @pytest.mark.medium
@@ -141,9 +141,9 @@ def test_a_move_keeps_the_rows_in_the_applications_database(
     """Two RabbitMQ brokers in Django share the table of its database, though it is a new object at each call."""
     require_results(brokers[0], "orders").set_own("e1", FlowState.DONE, "", b"1")
     brokers[0].declare("orders", keys=False)
-    its = brokers[0].results
-    assert its is not None
-    django = SimpleNamespace(results=lambda using: partial(its))
+    results = brokers[0].results
+    assert results is not None
+    django = SimpleNamespace(results=lambda using: partial(results))
     with monkeypatch.context() as patched:
         patched.setattr(runtime.current().configuration, "database", django)
         patched.setattr("postroom.operate.events.move.stores_outcomes", lambda queue: True)
@@ -161,8 +161,8 @@ def test_the_doctor_finds_what_was_left_and_the_command_moves_it(local: Project)
     old = f"sqlite:///{local.folder}/postroom.db"
     assert f"1 job and 0 dead letters are left in {old}" in doctor.out
     assert f"postroom move --from {old}" in doctor.out
-    told = local.ok("move", "--from", "sqlite:///postroom.db")
-    assert told == f"{local.invites}: 1 job and 0 dead letters moved\n"
+    output = local.ok("move", "--from", "sqlite:///postroom.db")
+    assert output == f"{local.invites}: 1 job and 0 dead letters moved\n"
     assert local.figures(local.invites)["ready"] == 1
     assert local.ok("move", "--from", old) == f"nothing waits in {old}\n"
     assert "are left in" not in local.command("doctor").out

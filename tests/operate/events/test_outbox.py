@@ -1,4 +1,4 @@
-"""What operators see of an outbox: its check, in the list of queues, by the doctor, and what runs a relay."""
+"""Tests how an outbox appears in ``check``, ``queues`` and ``doctor``, and the commands that run a relay."""
 
 import os
 import re
@@ -15,7 +15,7 @@ import pytest
 from testbed.nagios import nagios_folder
 from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE
-from testbed.waiting import eventually as awaited
+from testbed.waiting import eventually as wait_until
 from tests.operate.events.outbox_application import Shop
 from tests.operate.health.monitored_queues import check
 from tests.project import Project, Result, eventually
@@ -24,9 +24,9 @@ from tests.project import Project, Result, eventually
 @pytest.fixture
 def shop(tmp_path: Path) -> Shop:
     """With its tables."""
-    its = Shop(tmp_path)
-    its.ok("relay", "--create-tables")
-    return its
+    new_shop = Shop(tmp_path)
+    new_shop.ok("relay", "--create-tables")
+    return new_shop
 
 
 def sees(project: Project, *words: str) -> Result:
@@ -44,8 +44,8 @@ def test_the_check_notices_when_a_relay_starts_and_stops(shop: Shop) -> None:
     shop.commit(shop.idle, [2])
     result = sees(shop)
     assert result.status == 2
-    told = rf"{shop.invites}: 2 jobs in the outbox of shop:connect, the oldest for \d\d s, above 30 s"
-    assert re.search(told, result.out)
+    expected_text = rf"{shop.invites}: 2 jobs in the outbox of shop:connect, the oldest for \d\d s, above 30 s"
+    assert re.search(expected_text, result.out)
     assert "and no relay runs [no-relay]; next: postroom worker" in result.out
     assert f"'{shop.invites} depth'=2 '{shop.invites} lag'=" in result.out
     assert re.search(rf"'{shop.idle} depth'=1 '{shop.idle} lag'=[.\d]+s;30;120", result.out)
@@ -102,9 +102,9 @@ def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
     assert re.match(rf"{shop.idle} +0 +0 ", lines[shop.idle])
     assert re.match(r"ghost +1 \(1 h 1 min\) ", lines["ghost"]), "no process declares it"
     assert "ghost" in shop.ok("queues", "ghost")
-    told = shop.figures(shop.invites)
-    assert (told["outbox"], told["ready"]) == (2, 1)
-    assert 45 <= told["outbox_oldest"] < 45 + PATIENCE
+    figures = shop.figures(shop.invites)
+    assert (figures["outbox"], figures["ready"]) == (2, 1)
+    assert 45 <= figures["outbox_oldest"] < 45 + PATIENCE
     assert (shop.figures(shop.idle)["outbox"], shop.figures(shop.idle)["outbox_oldest"]) == (0, None)
 
     shop.environment["POSTROOM_BROKER"] = "amqp://guest@127.0.0.1:1/"
@@ -129,8 +129,8 @@ def test_the_doctor_checks_the_outbox(shop: Shop) -> None:
     shop.commit(shop.invites, [70, 3])
     ill = shop.command("doctor")
     assert ill.status == 1
-    told = r"problem  outbox shop:connect: 2 jobs waiting, the oldest for \d\d s; no relay runs"
-    assert re.search(told, ill.out)
+    expected_text = r"problem  outbox shop:connect: 2 jobs waiting, the oldest for \d\d s; no relay runs"
+    assert re.search(expected_text, ill.out)
     assert "to fix it: postroom worker" in ill.out
     relay = shop.start("relay")
     try:
@@ -162,10 +162,10 @@ def test_a_search_that_finds_nothing_mentions_the_outbox(shop: Shop) -> None:
 
     assert "outbox" not in said("search", "ada@example.com")
     shop.commit(shop.invites, [70, 3])
-    told = "The outbox of shop:connect is not searched, and holds 2 jobs."
-    assert told in said("search", "ada@example.com")
-    assert told in said("event", "invite-7")
-    assert told not in said("search", "ada@example.com", "--queue", shop.idle)
+    expected_text = "The outbox of shop:connect is not searched, and holds 2 jobs."
+    assert expected_text in said("search", "ada@example.com")
+    assert expected_text in said("event", "invite-7")
+    assert expected_text not in said("search", "ada@example.com", "--queue", shop.idle)
 
 
 @pytest.mark.medium
@@ -282,7 +282,7 @@ def test_nagios_accepts_the_check(shop: Shop, nagios: None, tmp_path: Path) -> N
 
 def test_supervisord_runs_the_relay(shop: Shop, supervisor: None) -> None:
     with Supervisord(shop.ok("deploy", "supervisor")) as its:
-        awaited(lambda: len(its.pids()) == 2, lambda: its.control("status") + its.log())
+        wait_until(lambda: len(its.pids()) == 2, lambda: its.control("status") + its.log())
         shop.commit(shop.idle, [1])
-        awaited(lambda: shop.look(shop.idle).ready == 1, its.log)
+        wait_until(lambda: shop.look(shop.idle).ready == 1, its.log)
         assert "stopped" in its.control("stop", "postroom-shop:postroom-shop-relay")

@@ -48,9 +48,9 @@ def work(event: dict) -> None:
 
 @pytest.fixture
 def broker(tmp_path: Path, own_registry: None) -> Iterator[Broker]:
-    its = connect(f"sqlite:///{tmp_path}/postroom.db")
-    yield its
-    its.close()
+    own_broker = connect(f"sqlite:///{tmp_path}/postroom.db")
+    yield own_broker
+    own_broker.close()
 
 
 def event(payload: object, headers: Headers | None = None) -> Message:
@@ -85,11 +85,11 @@ def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project:
         (project.folder / "go").touch()
         consumer.terminate()
         consumer.communicate(timeout=PATIENCE)
-    told = json.loads(project.ok("event", events[0].id, "--json"))
-    assert [each["outcome"] for each in told["attempts"]] == ["consumed"]
+    report = json.loads(project.ok("event", events[0].id, "--json"))
+    assert [each["outcome"] for each in report["attempts"]] == ["consumed"]
     if shows_events:
-        assert [each["id"] for each in told["children"]] == ["the-mail"]
-        assert told["payload"] == {"order": 4711, "do": "mail"}
+        assert [each["id"] for each in report["children"]] == ["the-mail"]
+        assert report["payload"] == {"order": 4711, "do": "mail"}
         assert "working on 4711" in project.ok("event", orders, events[0].id)
     assert f"enqueued by  {orders} {events[0].id}" in project.ok("event", mails, "the-m")
     nothing = project.ok("search", "4712")

@@ -286,7 +286,7 @@ def alerts_after(*checks: list[Problem]) -> list[str]:
     return reasons
 
 
-def test_a_restart_is_no_incident() -> None:
+def test_a_restart_is_not_an_incident() -> None:
     assert alerts_after([STUCK], [STUCK], [], [STUCK], [STUCK], *[[]] * 10) == []
     assert alerts_after(*[[STUCK]] * 10, *[[]] * 10) == ["new", "resolved"]
 

@@ -193,7 +193,7 @@ def test_a_port_that_speaks_another_protocol_is_a_problem(greeting: bytes, tmp_p
     assert [finding.level for finding in findings if finding.about.startswith("host")] == ["problem"]
 
 
-def test_it_does_not_print_the_secret_that_signs_tokens(local: Project) -> None:
+def test_the_doctor_does_not_print_the_secret_that_signs_tokens(local: Project) -> None:
     """In Django that is the SECRET_KEY."""
     local.environment["POSTROOM_LIVE_SECRET"] = "nobody may know this secret, nobody"
     result = local.command("doctor")

@@ -1,4 +1,4 @@
-"""What ``queues`` says of queues that the broker cannot tell about."""
+"""Tests how ``queues`` lists a queue whose figures the broker cannot provide."""
 
 import time
 from collections.abc import Mapping, Sequence

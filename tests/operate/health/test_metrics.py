@@ -1,4 +1,4 @@
-"""What consumers report, and what a reader makes of it, on both brokers."""
+"""Tests the metrics that consumers report, and how a reader aggregates them."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""What RabbitMQ sends, cut anywhere, arrives as pika would have read it."""
+"""RabbitMQ's frames are parsed as pika parses them, wherever the byte stream is split."""
 
 import asyncio
 import itertools
@@ -67,8 +67,8 @@ class Wire:
         self.arrived.setdefault(channel, []).append(("confirm", tag, multiple, positive))
 
     def _on_method(self, channel: int, method: Any, properties: bytes) -> None:
-        its = _properties(properties) if properties else None
-        self.arrived.setdefault(channel, []).append((method.NAME, method.encode(), its))
+        parsed_properties = _properties(properties) if properties else None
+        self.arrived.setdefault(channel, []).append((method.NAME, method.encode(), parsed_properties))
 
 
 def _properties(encoded: Any) -> spec.BasicProperties:
@@ -301,7 +301,7 @@ def test_a_wrong_end_mark_ends_the_connection(number: int, cuts: list[int]) -> N
         "another protocol",
     ],
 )
-def test_what_is_no_message_ends_the_connection(frames: list[bytes], cuts: list[int]) -> None:
+def test_a_malformed_message_ends_the_connection(frames: list[bytes], cuts: list[int]) -> None:
     with pytest.raises(MalformedFrame):
         Wire().feed(b"".join(frames), cuts)
 

@@ -1,4 +1,4 @@
-"""Functions for events that are given up: they run at least once, and hold up nothing."""
+"""The hooks for dead letters run at least once, and delay no other event."""
 
 import os
 import signal
@@ -37,9 +37,9 @@ def test_on_buried_is_called_for_every_kind_of_burial(stage: Stage) -> None:
     assert {event: letter["reason"] for event, letter in letters.items()} == reasons
     assert letters[failed]["payload"] == "{'do': 'fail'}"
     assert letters[unreadable]["payload"] == "b'['"
-    told = {letter["n"]: letter for letter in stage.effects("told")}
-    assert "ValueError: it does not work" in told[failed]["traceback"]
-    assert (told[failed]["attempts"], told[crashed]["crashes"]) == (3, 2)
+    letter_by_number = {letter["n"]: letter for letter in stage.effects("told")}
+    assert "ValueError: it does not work" in letter_by_number[failed]["traceback"]
+    assert (letter_by_number[failed]["attempts"], letter_by_number[crashed]["crashes"]) == (3, 2)
     assert "ValueError: this function is broken" in stage.log(consumer)
     assert stage.stop(consumer) == 0
 

@@ -55,7 +55,7 @@ def test_a_queue_waits_for_the_hold_of_a_last_attempt_and_then_goes_on(anywhere,
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", ["plain", "limited"])
 @on_sqlite_and_rabbitmq
-def test_the_hold_of_a_queue_is_no_problem_and_outlives_its_consumer_until_a_resume(anywhere, queue):
+def test_the_hold_of_a_queue_is_not_a_problem_and_outlives_its_consumer_until_a_resume(anywhere, queue):
     stage = anywhere
     stage.publish(queue, *events(0, 1, 2, 3, after=HOUR))
     first = start(stage, queue)
@@ -100,7 +100,7 @@ def test_a_key_waits_for_its_hold_and_other_keys_do_not(anywhere, queue, header)
 @pytest.mark.parametrize(
     "anywhere", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True
 )
-def test_a_held_key_is_no_stall_and_outlives_its_consumer(anywhere):
+def test_a_held_key_is_not_a_stall_and_outlives_its_consumer(anywhere):
     """On RabbitMQ the consumer keeps the hold."""
     stage = anywhere
     stage.publish("by_key", *events(0, 1, 2, after=HOUR), headers={h.LIMIT_KEY: "held"})

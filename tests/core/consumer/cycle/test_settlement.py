@@ -1,4 +1,4 @@
-"""What becomes of an event, by what its worker does with it."""
+"""Tests how a consumer settles an event for each outcome of its worker."""
 
 import os
 import pty

@@ -1,4 +1,4 @@
-"""Order within a key: whatever becomes of an event, its followers wait for it, and other keys do not."""
+"""An event blocks later events with the same key until it ends. Other keys are not affected."""
 
 from collections.abc import Iterator
 from pathlib import Path

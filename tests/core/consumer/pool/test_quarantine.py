@@ -1,4 +1,4 @@
-"""Marked events: if one ends its consumer, no other may be there to be blamed for it."""
+"""An event that is suspected of a crash runs alone, so that no other event is blamed if it crashes again."""
 
 import asyncio
 from types import SimpleNamespace

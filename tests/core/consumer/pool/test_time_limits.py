@@ -1,4 +1,4 @@
-"""Time limits: soft, hard, and what they spare."""
+"""Tests soft and hard time limits, and which work they leave running."""
 
 import time
 

@@ -45,8 +45,8 @@ def test_each_event_has_its_duration(stage: Stage) -> None:
         *quick, slow = stage.publish("plain", *[{"n": n} for n in range(20)], {"do": "wait", "seconds": 1.2})
         consumer = stage.consumer("--queue", "plain", "--each", *place)
         stage.until(lambda: f"plain {slow} succeeded" in stage.log(consumer))  # noqa: B023
-        told = re.findall(r"^plain (\S+) succeeded in [0-9.]+ ms$", stage.log(consumer), re.MULTILINE)
-        assert told == quick
+        log_lines = re.findall(r"^plain (\S+) succeeded in [0-9.]+ ms$", stage.log(consumer), re.MULTILINE)
+        assert log_lines == quick
         assert re.search(rf"^plain {slow} succeeded in 1\.\d s$", stage.log(consumer), re.MULTILINE)
         assert stage.stop(consumer) == 0
 

@@ -45,7 +45,7 @@ def test_another_project_on_the_same_queue_is_reported(project: Project, run: Ru
     assert (
         f"warning  queue {project.invites}: another project's workers serve it too" in project.command("doctor").out
     )
-    told = project.command("check", "worker", project.invites)
-    assert told.status == 1
-    assert "[other-project]" in told.out
+    result = project.command("check", "worker", project.invites)
+    assert result.status == 1
+    assert "[other-project]" in result.out
     eventually(lambda: "is also served by another project" in blog.written()[1], blog)

@@ -1,4 +1,4 @@
-"""A consumer to which nothing comes although events wait: it mends itself, or ends for its supervisor."""
+"""A consumer that receives nothing although events are waiting recovers, or exits so that it is restarted."""
 
 import asyncio
 import contextlib
@@ -26,9 +26,9 @@ LOOK = 0.1  # instead of 10 s: so a minute takes 0.6 s
 
 def hurried(stage: Stage, *words: str, url: str | None = None, notify: str = "") -> "subprocess.Popen[bytes]":
     """A consumer of ``plain`` that looks often."""
-    told = {"POSTROOM_BROKER": url or stage.url, "NOTIFY_SOCKET": notify, "WATCHDOG_USEC": "60000"}
+    environment = {"POSTROOM_BROKER": url or stage.url, "NOTIFY_SOCKET": notify, "WATCHDOG_USEC": "60000"}
     arguments = (*words, "process_queue", "--app", "tests.apps.shapes", "--queue", "plain")
-    return stage.start("-m", "tests.core.consumer.deaf", str(LOOK), *arguments, **told)
+    return stage.start("-m", "tests.core.consumer.deaf", str(LOOK), *arguments, **environment)
 
 
 @pytest.mark.medium

@@ -1,4 +1,4 @@
-"""One timer for all that sleep until a time of day."""
+"""All tasks that sleep until a time of day share one timer."""
 
 import asyncio
 import time

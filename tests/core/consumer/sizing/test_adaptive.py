@@ -1,4 +1,4 @@
-"""``postroom worker`` sizes itself, and is good to slow jobs. The simulated machine has two cores."""
+"""``postroom worker`` chooses its own concurrency, also for slow jobs. The simulated machine has two cores."""
 
 import re
 import signal

@@ -1,4 +1,4 @@
-"""Django's commands are the verbs of ``postroom``."""
+"""Django's management commands behave like the subcommands of ``postroom``."""
 
 import argparse
 import io
@@ -79,7 +79,7 @@ def test_a_worker_does_not_replace_a_test(monkeypatch: pytest.MonkeyPatch) -> No
         call_command("postroom", "worker", "--until-empty")
 
 
-def test_it_can_be_called_with_keywords(becoming: Callable[..., argparse.Namespace]) -> None:
+def test_a_command_can_be_called_with_keywords(becoming: Callable[..., argparse.Namespace]) -> None:
     assert becoming("process_queue", queue=["invites"], grace=1).queue == ["invites"]
     assert becoming("process_queue", all=True).all
 

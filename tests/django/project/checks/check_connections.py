@@ -1,4 +1,4 @@
-"""What surrounds a consume: old and broken connections go, a test's transaction stays."""
+"""Old and broken connections are closed around each event, but a test's transaction stays open."""
 
 import asyncio
 import sys
@@ -16,7 +16,7 @@ from django.db.backends.signals import connection_created
 from django.test import override_settings
 
 from postroom.base.signals import TimeLimitReached
-from postroom.django import connections as module
+from postroom.django import connections as postroom_connections
 from postroom.django.connections import with_fresh_connections
 
 from .executor_runs import run_as_executor
@@ -32,11 +32,11 @@ pytestmark = [
 @pytest.fixture(params=[0, 60, None], ids=["CONN_MAX_AGE=0", "CONN_MAX_AGE=60", "CONN_MAX_AGE=None"])
 def max_age(request: pytest.FixtureRequest) -> Iterator[float | None]:
     before = connection.settings_dict["CONN_MAX_AGE"]
-    module.close_all()
+    postroom_connections.close_all()
     connection.settings_dict["CONN_MAX_AGE"] = request.param
     yield request.param
     connection.settings_dict["CONN_MAX_AGE"] = before
-    module.close_all()
+    postroom_connections.close_all()
 
 
 def test_a_connection_is_kept_as_long_as_its_age_allows(max_age: float | None) -> None:
@@ -56,7 +56,7 @@ def test_one_that_has_grown_old_idle_is_closed_before(max_age: float | None) -> 
         assert connection.connection is None
 
 
-def test_it_is_closed_when_the_consume_raises() -> None:
+def test_the_connection_is_closed_when_the_handler_raises() -> None:
     @around("q", ())
     def fail() -> None:
         raise ZeroDivisionError(Guest.objects.count())

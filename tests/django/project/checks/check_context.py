@@ -1,4 +1,4 @@
-"""What Django keeps for each request: no event has it from another, or from the page that published it."""
+"""No event inherits Django's per-request state from another event, or from the request that published it."""
 
 import threading
 from collections.abc import Iterator
@@ -28,12 +28,12 @@ def _own_queues() -> Iterator[None]:
 
 
 def test_each_event_starts_with_the_default_language_time_zone_and_urls(postroom: Room) -> None:
-    found = []
+    contexts = []
 
     @assign_queue("mails")
     def send(event: str) -> None:
         zone = timezone.get_current_timezone_name()
-        found.append((translation.get_language(), zone, get_urlconf(), get_script_prefix()))
+        contexts.append((translation.get_language(), zone, get_urlconf(), get_script_prefix()))
         activate()
 
     def activate() -> None:
@@ -53,21 +53,21 @@ def test_each_event_starts_with_the_default_language_time_zone_and_urls(postroom
         timezone.deactivate()
         set_urlconf(None)
         set_script_prefix("/")
-    assert found == [("en-us", "America/Chicago", None, "/")] * 2
+    assert contexts == [("en-us", "America/Chicago", None, "/")] * 2
 
 
 @override_settings(FORCE_SCRIPT_NAME="/shop")
 def test_the_prefix_of_urls_is_set_on_each_thread() -> None:
-    found = []
+    prefixes = []
 
     def consume() -> None:
         with around("q", ()):
-            found.append(get_script_prefix())
+            prefixes.append(get_script_prefix())
 
     thread = threading.Thread(target=consume)
     thread.start()
     thread.join()
-    assert found == ["/shop/"]
+    assert prefixes == ["/shop/"]
 
 
 def test_a_thread_connects_to_its_cache_once(monkeypatch: pytest.MonkeyPatch) -> None:

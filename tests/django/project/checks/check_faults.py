@@ -1,4 +1,4 @@
-"""Fault mode in Django's test cases: what a worker has written is there before its executor is gone."""
+"""Fault mode in Django's test cases: a worker's writes are stored before the simulated crash."""
 
 from importlib import import_module
 from typing import Any

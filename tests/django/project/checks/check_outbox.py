@@ -90,7 +90,7 @@ def test_a_savepoint_takes_its_own_with_it(postroom: Room) -> None:
     assert emails(postroom) == ["a@x", "c@x"]
 
 
-def test_a_wrong_payload_is_told_where_it_is_published(postroom: Room) -> None:
+def test_a_wrong_payload_is_reported_where_it_is_published(postroom: Room) -> None:
     with transaction.atomic(), pytest.raises(WrongPayload):
         queue_json_publish("invites", {"mail": "a@x"})
     assert emails(postroom) == []

@@ -24,9 +24,9 @@ from postroom.operate.health.doctor import diagnose_extensions
 
 def check(*words: str) -> str:
     """What the command says of Postroom, a paragraph each; it succeeds."""
-    told = io.StringIO()
-    call_command("check", *words, stderr=told)
-    return told.getvalue()
+    output = io.StringIO()
+    call_command("check", *words, stderr=output)
+    return output.getvalue()
 
 
 @contextmanager
@@ -61,7 +61,7 @@ def test_a_misspelled_database_as_broker_gets_a_suggestion(broker: str) -> None:
 
 
 @pytest.mark.parametrize("broker", ["sqlite", "amqp", "amqps", "memory", "a@h:5672"])
-def test_a_broker_that_is_no_url_is_an_error(broker: str) -> None:
+def test_a_broker_that_is_not_a_url_is_an_error(broker: str) -> None:
     with (
         given(BROKER=broker),
         pytest.raises(CommandError, match=r"E003\) the setting broker is not a URL: write sqlite:"),
@@ -111,10 +111,10 @@ def test_live_audiences_that_cannot_be_imported_are_an_error(audiences: str) -> 
 def test_deploy_checks_report_unsafe_settings(broker: str, found: set[str]) -> None:
     roots = {"MEDIA_ROOT": settings.BASE_DIR / "files/media", "STATIC_ROOT": str(settings.BASE_DIR / "files/static")}
     with given(BROKER=broker), override_settings(**roots):
-        told = check("--deploy")
-        assert {part.partition(")")[0] for part in told.split("(postroom.")[1:]} == found
-        assert told.split("postroom.", 1)[-1].count("HINT: ") >= len(found)
-        assert "hidden" not in told
+        check_messages = check("--deploy")
+        assert {part.partition(")")[0] for part in check_messages.split("(postroom.")[1:]} == found
+        assert check_messages.split("postroom.", 1)[-1].count("HINT: ") >= len(found)
+        assert "hidden" not in check_messages
         assert "postroom." not in check()  # only for production
 
 
@@ -124,8 +124,11 @@ def test_deploy_checks_report_wrong_permissions_of_the_secrets_file(tmp_path: Pa
         assert "(postroom.W007) The secrets file cannot be read: " in check("--deploy")
         secrets.write_text("very secret")
         secrets.chmod(0o604)
-        told = check("--deploy")
-        assert f"(postroom.W007) Every user may read the secrets in {secrets}.\n\tHINT: chmod o= {secrets}\n" in told
+        check_messages = check("--deploy")
+        assert (
+            f"(postroom.W007) Every user may read the secrets in {secrets}.\n\tHINT: chmod o= {secrets}\n"
+            in check_messages
+        )
         secrets.chmod(stat.S_IRUSR | stat.S_IRGRP)
         assert "postroom." not in check("--deploy")
 
@@ -161,10 +164,10 @@ def test_wrongly_declared_handlers_are_reported(tmp_path: Path, monkeypatch: pyt
 def test_transactions_on_sqlite_that_cannot_wait() -> None:
     other = connections["other"].settings_dict
     with override(other, OPTIONS={"timeout": 20}):
-        told = check()
-        assert "On SQLite database 'other' a transaction that reads before it writes can fail" in told
-        assert """In DATABASES['other']: "OPTIONS": {"transaction_mode": "IMMEDIATE"}""" in told
-        assert "'default'" not in told
+        check_messages = check()
+        assert "On SQLite database 'other' a transaction that reads before it writes can fail" in check_messages
+        assert """In DATABASES['other']: "OPTIONS": {"transaction_mode": "IMMEDIATE"}""" in check_messages
+        assert "'default'" not in check_messages
         with override_settings(DATABASE_ROUTERS=["checks.check_system_checks.NothingElsewhere"]):
             assert "postroom." not in check()
         with override(other, NAME=":memory:"):
@@ -207,9 +210,9 @@ LATER = "postroom_relay, postroom_results"
 @pytest.mark.medium
 @pytest.mark.usefixtures("empty")
 def test_a_database_without_the_tables_gets_a_warning() -> None:
-    told = check("--database", "other")
-    assert f"(postroom.W002) Database 'other' has no postroom_inbox, postroom_outbox, {LATER}: " in told
-    assert "HINT: manage.py migrate --database other; " in told
+    check_messages = check("--database", "other")
+    assert f"(postroom.W002) Database 'other' has no postroom_inbox, postroom_outbox, {LATER}: " in check_messages
+    assert "HINT: manage.py migrate --database other; " in check_messages
     assert "W002" not in check()  # which connects to none
     with override_settings(DATABASE_ROUTERS=["checks.check_system_checks.NothingElsewhere"]):
         assert "W002" not in check("--database", "other")
@@ -235,9 +238,10 @@ def test_an_outbox_that_nobody_relays_gets_a_warning() -> None:
     row("invites", 50)
     assert "postroom." not in check("--database", "default")
     row("visits", 3600)
-    told = check("--database", "default")
+    check_messages = check("--database", "default")
     assert (
-        "(postroom.W003) 2 jobs wait in the outbox of 'default', the oldest for 3,600 s, and no relay runs." in told
+        "(postroom.W003) 2 jobs wait in the outbox of 'default', the oldest for 3,600 s, and no relay runs."
+        in check_messages
     )
     relay(age=10)
     assert "postroom." not in check("--database", "default")

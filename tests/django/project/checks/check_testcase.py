@@ -71,7 +71,7 @@ class InTestCase(PostroomMixin, TestCase):
         assert await self.adrain() == Drained(done=2)
         assert (await Guest.objects.aget(email="ada@example.com")).greeted
 
-    async def test_what_the_loop_cannot_see_is_told(self) -> None:
+    async def test_what_the_loop_cannot_see_is_reported(self) -> None:
         await self.async_client.get("/invite/ada@example.com")
         with self.assertRaisesMessage(PostroomError, "sync_to_async"):
             self.published("invites")
@@ -95,7 +95,7 @@ class BesideWhatDjangoHasBegun(PostroomMixin, TestCase):
     def setUpTestData(cls) -> None:
         queue_json_publish("invites", {"email": "before@x"})
 
-    def test_what_the_class_has_published_is_no_tests(self) -> None:
+    def test_events_published_by_the_class_belong_to_no_test(self) -> None:
         for _ in range(2):
             queue_json_publish("invites", {"email": "a@x"})
         assert self.emails() == ["a@x", "a@x"]

@@ -5,11 +5,11 @@ from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from postroom.django import connections as module
+from postroom.django import connections as postroom_connections
 
 
 def run_as_executor(main: Coroutine[Any, Any, None]) -> None:
     """Runs it on a thread of its own, where an executor's loop is."""
-    module._idle.clear()
+    postroom_connections._idle.clear()
     with ThreadPoolExecutor(1) as thread:
         thread.submit(asyncio.run, main).result()

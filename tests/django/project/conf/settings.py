@@ -1,4 +1,4 @@
-"""A small project's settings. What a test run must keep apart comes from the environment."""
+"""The test project's settings. Values that differ between test runs come from the environment."""
 
 import importlib
 import json

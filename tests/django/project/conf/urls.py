@@ -1,4 +1,4 @@
-"""Where the views are. ``guests`` is found as Django finds it: on the path, beside ``conf``."""
+"""The test project's URLs. The app ``guests`` is imported from the folder that also contains ``conf``."""
 
 from importlib import import_module
 

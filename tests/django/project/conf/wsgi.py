@@ -1,4 +1,4 @@
-"""For gunicorn."""
+"""The WSGI application that gunicorn serves."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Who comes."""
+"""The app's model of a guest."""
 
 from django.db import models
 

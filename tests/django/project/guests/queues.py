@@ -1,4 +1,4 @@
-"""What travels."""
+"""The queues of the app ``guests``."""
 
 from dataclasses import dataclass
 

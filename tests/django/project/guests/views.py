@@ -1,4 +1,4 @@
-"""The way in."""
+"""The views that publish the app's events."""
 
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse

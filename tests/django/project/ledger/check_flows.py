@@ -103,18 +103,18 @@ def test_a_notification_is_part_of_the_transaction(postroom: Room) -> None:
 
 @pytest.mark.medium
 def test_flows_are_listed_from_this_database() -> None:
-    its = results("orders")
-    its.set_own("order-1", FlowState.SLEEPING, "", b"5e9")
-    its.add("order-1", "pay", 0, StepState.DONE, "ledger:pay 1", b'"paid"')
-    its.add("order-1", "pack", 0, StepState.STARTED, "ledger:pack 1", b"3")
-    its.add("order-1", "pack", 2, StepState.DONE, "", b"1")
+    checkpoints = results("orders")
+    checkpoints.set_own("order-1", FlowState.SLEEPING, "", b"5e9")
+    checkpoints.add("order-1", "pay", 0, StepState.DONE, "ledger:pay 1", b'"paid"')
+    checkpoints.add("order-1", "pack", 0, StepState.STARTED, "ledger:pack 1", b"3")
+    checkpoints.add("order-1", "pack", 2, StepState.DONE, "", b"1")
     assert flows.count_flows(broker(), ["orders"]) == {"orders": {"sleeping": 1}}
     (flow,) = flows.flows_by_state(broker(), "orders", 10)
     assert flow == flows.find_flow(broker(), "orders", "order")
-    its = inspect_flow(broker(), "orders", "order-1")
-    assert its is not None
-    told = [(step.name, step.state, step.result, step.done, step.items) for step in its.steps]
-    assert told == [("pay", "done", '"paid"', None, None), ("pack", "begun", "", 1, 3)]
+    flow_details = inspect_flow(broker(), "orders", "order-1")
+    assert flow_details is not None
+    step_summaries = [(step.name, step.state, step.result, step.done, step.items) for step in flow_details.steps]
+    assert step_summaries == [("pay", "done", '"paid"', None, None), ("pack", "begun", "", 1, 3)]
 
 
 @pytest.mark.medium

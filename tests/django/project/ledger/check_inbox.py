@@ -104,7 +104,7 @@ def test_once_records_in_the_database_that_using_names(postroom: Room) -> None:
 
 
 @pytest.mark.parametrize("do", ["swallow", "undo", "roll back"])
-def test_what_is_rolled_back_in_silence_does_not_pass_for_done(postroom: Room, do: str) -> None:
+def test_a_silent_rollback_does_not_count_as_success(postroom: Room, do: str) -> None:
     publish("deposits", 1, "A", do)
     with pytest.raises(transaction.TransactionManagementError, match=r"'deposits'.* is rolled back already"):
         postroom.drain()
@@ -153,7 +153,7 @@ def test_a_time_limit_at_any_call_keeps_effect_and_record_together(
     assign_queue(Queue("strikes", int), once=True)(book)
     monkeypatch.setattr(runtime.current().extensions, "installed", [FreshConnections()])
     lane, page = QueueRunner(registry.assignments()["strikes"]), Scoreboard(new_scoreboard_file(), 1)
-    said: list[Up] = []
+    sent_up: list[Up] = []
     guard = Slot(page)
 
     def consume(number: int, strike: int) -> int:
@@ -170,7 +170,7 @@ def test_a_time_limit_at_any_call_keeps_effect_and_record_together(
         before = sys.gettrace()
         sys.settrace(trace if strike else None)
         try:
-            consume_one(OutcomeReport(lane, page, said.append), item, guard, idle=True)
+            consume_one(OutcomeReport(lane, page, sent_up.append), item, guard, idle=True)
         finally:
             sys.settrace(before)
         return calls
@@ -182,7 +182,7 @@ def test_a_time_limit_at_any_call_keeps_effect_and_record_together(
         strike = 1
         while consume(2 * strike, strike) >= strike:
             consume(2 * strike + 1, 0)
-            assert isinstance(said[-1], Done), (strike, said[-1])
+            assert isinstance(sent_up[-1], Done), (strike, sent_up[-1])
             strike += 1
     finally:
         gc.enable()
@@ -194,7 +194,7 @@ def test_a_time_limit_at_any_call_keeps_effect_and_record_together(
     assert Counter(entries()) == {int(event[1:]): 1 + int(event[1:]) % 2 for event in done}
 
 
-def test_it_costs_two_statements(postroom: Room, django_assert_num_queries: DjangoAssertNumQueries) -> None:
+def test_the_inbox_costs_two_statements(postroom: Room, django_assert_num_queries: DjangoAssertNumQueries) -> None:
     publish("deposits", 1, "A")
     postroom.drain()
     inbox = DjangoInbox("q", None)
@@ -354,7 +354,7 @@ def locking(statement: str) -> AbstractContextManager[None]:
     return held()
 
 
-def test_it_waits_for_no_consume_that_goes_on(postroom: Room) -> None:
+def test_the_cleanup_waits_for_no_consume_that_goes_on(postroom: Room) -> None:
     if connection.vendor == "sqlite":
         pytest.skip("on SQLite one at a time writes")
     record_long_ago(50, 8)
@@ -366,7 +366,7 @@ def test_it_waits_for_no_consume_that_goes_on(postroom: Room) -> None:
 
 
 @pytest.mark.medium
-def test_it_waits_for_no_row(postroom: Room) -> None:
+def test_the_cleanup_waits_for_no_row(postroom: Room) -> None:
     if connection.vendor != "postgresql":
         pytest.skip("only PostgreSQL can pass by what is locked")
     record_long_ago(5, 8)

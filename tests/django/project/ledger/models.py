@@ -1,4 +1,4 @@
-"""What was booked."""
+"""The model that records bookings."""
 
 from django.db import models
 

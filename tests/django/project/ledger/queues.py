@@ -1,4 +1,4 @@
-"""What travels."""
+"""The queues for bookings."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""Who books, once."""
+"""The workers that record each booking exactly once."""
 
 import os
 import signal

@@ -46,7 +46,7 @@ LEFTOVERS: dict[str, Callable[[], object]] = {
 
 def look_and_leave(number: int, leftovers: list[str]) -> None:
     try:
-        found = {
+        connection_state = {
             "tenant": (connection.schema_name, ask("SHOW search_path")) != ("public", "public"),
             "attribute": hasattr(connection, "customer"),
             "wrapper": any(isinstance(each, partial) for each in connection.execute_wrappers),
@@ -55,9 +55,9 @@ def look_and_leave(number: int, leftovers: list[str]) -> None:
             "begin": connection.connection.info.transaction_status != 0,
         }
     except Exception as error:  # noqa: BLE001 - the test shows it
-        found = {repr(error): True}
+        connection_state = {repr(error): True}
     with (settings.BASE_DIR / "found").open("a") as file:
-        file.write(json.dumps([number, [name for name in found if found[name]]]) + "\n")
+        file.write(json.dumps([number, [name for name in connection_state if connection_state[name]]]) + "\n")
     for name in leftovers:
         with suppress(Exception):
             LEFTOVERS[name]()

@@ -57,13 +57,13 @@ class Network:
 
     def offers(self):
         """Returns the events that may be delivered now, oldest first."""
-        found = [
+        new_offers = [
             Offer(name, event)
             for name in self.broker.queues()
             for event in self._deliverable(name)
             if self._not_before.get(event, 0) <= self.broker.clock()
         ]
-        return sorted(found, key=lambda each: each.event.number)
+        return sorted(new_offers, key=lambda each: each.event.number)
 
     def _deliverable(self, name):
         """Returns the copies, the events without a key, and the first event of each key that no session holds."""

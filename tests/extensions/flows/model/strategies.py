@@ -82,10 +82,10 @@ class Drawer:
         return Program(self.block(statements, 1, 2 + depth, depth), is_async=self.one(False, True))
 
     def block(self, statements, least, most, depth):
-        found = []
-        while len(found) < least or (len(found) < most and self.size < MAX_STATEMENTS and self.integer(0, most)):
-            found.append(self.statement(statements, depth))
-        return tuple(found)
+        drawn = []
+        while len(drawn) < least or (len(drawn) < most and self.size < MAX_STATEMENTS and self.integer(0, most)):
+            drawn.append(self.statement(statements, depth))
+        return tuple(drawn)
 
     def statement(self, statements, depth):
         self.size += 1
@@ -149,10 +149,10 @@ class Drawer:
         return kind(after)
 
     def several(self, draw_one, least, most):
-        found = []
-        while len(found) < least or (len(found) < most and self.integer(0, most)):
-            found.append(draw_one())
-        return tuple(found)
+        drawn = []
+        while len(drawn) < least or (len(drawn) < most and self.integer(0, most)):
+            drawn.append(draw_one())
+        return tuple(drawn)
 
     def one(self, *values):
         return values[self.integer(0, len(values) - 1)]

@@ -196,7 +196,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-def test_it_says_that_rabbitmq_cannot_list_its_queues(rabbit_node: RabbitNode, tmp_path: Path) -> None:
+def test_the_list_says_that_rabbitmq_cannot_list_its_queues(rabbit_node: RabbitNode, tmp_path: Path) -> None:
     project = Project(tmp_path, rabbit_node.add_vhost(tmp_path.name))
     gap = "policies and queues that the application does not declare were not checked"
     project.ok("declare")

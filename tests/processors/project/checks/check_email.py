@@ -66,17 +66,17 @@ def server(settings: Any) -> Iterator[MailServer]:
 @pytest.fixture
 def told() -> Iterator[list[tuple[str, str]]]:
     """What the signals say."""
-    said = []
+    calls = []
 
     def sent(recipient: str, **more: str) -> None:
-        said.append((recipient, "sent"))
+        calls.append((recipient, "sent"))
 
     def refused(recipient: str, reason: str, **more: str) -> None:
-        said.append((recipient, reason))
+        calls.append((recipient, reason))
 
     mail_sent.connect(sent)
     mail_refused.connect(refused)
-    yield said
+    yield calls
     mail_sent.disconnect(sent)
     mail_refused.disconnect(refused)
 
@@ -261,26 +261,26 @@ def test_other_backends_get_the_whole_message(postroom: Any, settings: Any) -> N
     original.tags = ["invoice"]  # type: ignore[attr-defined] # as mail providers' backends know it
     original.send()
     assert postroom.drain().done == 1
-    (found,) = mail.outbox
-    assert isinstance(found, EmailMultiAlternatives)
+    (sent_mail,) = mail.outbox
+    assert isinstance(sent_mail, EmailMultiAlternatives)
     for name in ("subject", "body", "from_email", "to", "cc", "bcc", "reply_to", "extra_headers", "tags"):
-        assert getattr(found, name) == getattr(original, name), name
-    assert [tuple(each) for each in found.alternatives] == [tuple(each) for each in original.alternatives]
-    image, pdf, notes = found.attachments
+        assert getattr(sent_mail, name) == getattr(original, name), name
+    assert [tuple(each) for each in sent_mail.alternatives] == [tuple(each) for each in original.alternatives]
+    image, pdf, notes = sent_mail.attachments
     assert image["Content-ID"] == "<pixel>"
     assert image.get_payload(decode=True) == PIXEL
     assert [tuple(pdf), tuple(notes)] == [tuple(each) for each in original.attachments[1:]]
-    assert found.message()["Message-ID"] == "<1@example.com>"
+    assert sent_mail.message()["Message-ID"] == "<1@example.com>"
 
 
 def test_a_deleted_file_does_not_swallow_the_next_mail(postroom: Any, settings: Any, tmp_path: Path) -> None:
     settings.EMAIL_QUEUE_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
     settings.EMAIL_FILE_PATH = tmp_path
-    found = []
+    contents = []
 
     def delete(**more: Any) -> None:
         (file,) = tmp_path.iterdir()
-        found.append(file.read_text())
+        contents.append(file.read_text())
         file.unlink()
 
     mail_sent.connect(delete)
@@ -290,7 +290,7 @@ def test_a_deleted_file_does_not_swallow_the_next_mail(postroom: Any, settings: 
         assert postroom.drain().done == 2
     finally:
         mail_sent.disconnect(delete)
-    assert ["first" in found[0], "second" in found[1]] == [True, True]
+    assert ["first" in contents[0], "second" in contents[1]] == [True, True]
 
 
 UNSET = type("UNSET", (), {})
@@ -351,12 +351,12 @@ def test_attributes_for_a_mail_provider_arrive_as_they_were(postroom: Any, setti
     Invoice("Ada").send()
     PageMessage(Status()).send()
     assert postroom.drain().done == 3
-    found, invoice, _ = mail.outbox
+    first_mail, invoice, _ = mail.outbox
     for name in (*given, "esp_extra", "from_email", "subject", "extra_headers", "alternatives"):
-        assert getattr(found, name) == getattr(original, name), name
-    assert (found.content_subtype, found.track_opens) == ("html", True)  # type: ignore[attr-defined]
-    assert not hasattr(found, "template_id")
-    assert not hasattr(found, "answer")
+        assert getattr(first_mail, name) == getattr(original, name), name
+    assert (first_mail.content_subtype, first_mail.track_opens) == ("html", True)  # type: ignore[attr-defined]
+    assert not hasattr(first_mail, "template_id")
+    assert not hasattr(first_mail, "answer")
     assert invoice.body == "Ada"
 
 
@@ -419,8 +419,8 @@ def test_a_message_with_its_own_message_method_keeps_its_content(postroom: Any, 
     settings.EMAIL_QUEUE_BACKEND = f"{__name__}.OwnBackend"
     SignedMessage("Hi", to=["ada@example.com"]).send()
     postroom.drain()
-    (found,) = mail.outbox
-    assert b"Signature: Ada" in found.message().as_bytes()
+    (sent_mail,) = mail.outbox
+    assert b"Signature: Ada" in sent_mail.message().as_bytes()
 
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="older versions have no MAILERS")

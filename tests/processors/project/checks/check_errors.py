@@ -339,8 +339,8 @@ def test_old_libraries_send_events_without_envelopes(
 def test_events_without_envelopes_are_checked_too(client: Client) -> None:
     page = f"/errors/api/1/store/?sentry_key={KEY}"
     sent = [b"", b"[]", b"no event", b"{" * 9, base64.b64encode(zlib.compress(b"[]")), b" " * (MAX_BYTES + 1)]
-    found = [client.post(page, data, "application/json").status_code for data in sent]
-    assert found == [400, 400, 400, 400, 400, 413]
+    responses = [client.post(page, data, "application/json").status_code for data in sent]
+    assert responses == [400, 400, 400, 400, 400, 413]
     assert client.post(page, base64.b64encode(zlib.compress(b" " * 10**7)), "text/plain").status_code == 413
     assert client.post("/errors/api/1/store/", b"{}", "application/json").status_code == 403
 
@@ -628,8 +628,8 @@ def test_each_script_is_loaded_only_once(tmp_path: Path, django_assert_max_num_q
         frames.append(Frame(str(script), "f", 2, 1, debug_id=script.read_text().rpartition("=")[2].strip()))
     report = Report("id", 1.0, "", "", [RaisedException("E", "", frames * 5)])
     with django_assert_max_num_queries(1 + MAX_SCRIPTS):
-        found = with_sources(ErrorOccurrences("kind", report, 1, 1.0))
-    files = [frame.file for frame in found.report.exceptions[0].frames]
+        occurrences = with_sources(ErrorOccurrences("kind", report, 1, 1.0))
+    files = [frame.file for frame in occurrences.report.exceptions[0].frames]
     assert files == [str(tmp_path / "0.js"), str(tmp_path / "1.js"), *(f"{each}.ts" for each in range(2, 12))] * 5
 
 
@@ -721,10 +721,10 @@ def test_an_error_that_returns_after_it_was_resolved_is_news(keep: Keep, staff: 
 
 
 def test_the_application_can_tell_people_too(keep: Keep, caplog: Any) -> None:
-    told = []
+    calls = []
 
     def post_into_chat(errors: list[ErrorKind], digest: bool, **more: object) -> None:
-        told.append((str(errors[0]), digest))
+        calls.append((str(errors[0]), digest))
         raise OSError("the chat is away")
 
     errors_reported.connect(post_into_chat)
@@ -733,7 +733,7 @@ def test_the_application_can_tell_people_too(keep: Keep, caplog: Any) -> None:
         keep()
     finally:
         errors_reported.disconnect(post_into_chat)
-    assert told == [("ZeroDivisionError: division by zero", False)]
+    assert calls == [("ZeroDivisionError: division by zero", False)]
     assert len(mail.outbox) == 1
 
 
@@ -761,11 +761,11 @@ def test_errors_wait_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatch, k
         assert post(client, envelope(("event", event("x")))).status_code == 200, "known ones are still counted"
         with pytest.raises(NotPublished):
             publish_errors()
-    found = keep()
-    assert sum(error.count for error in found if error.public) == collect.MAX_KINDS + 2
-    assert sum(error.count for error in found if not error.public) == 1
+    kept_errors = keep()
+    assert sum(error.count for error in kept_errors if error.public) == collect.MAX_KINDS + 2
+    assert sum(error.count for error in kept_errors if not error.public) == 1
     lost = "Errors were not reported: too many different errors at the same time"
-    assert [error.count for error in found if error.title == lost] == [1]
+    assert [error.count for error in kept_errors if error.title == lost] == [1]
 
 
 def test_what_a_library_has_not_sent_is_counted(client: Client, keep: Keep) -> None:
@@ -802,9 +802,9 @@ def test_a_stranger_can_invent_errors_but_not_hide_those_of_the_site(
         publish_errors()
     keep()
     collect.collect(event("known"))
-    found = keep()
-    assert len([error for error in found if error.public]) <= 150
-    assert [error.count for error in found if not error.public] == [1]
+    kept_errors = keep()
+    assert len([error for error in kept_errors if error.public]) <= 150
+    assert [error.count for error in kept_errors if not error.public] == [1]
     assert "New error: ZeroDivisionError: division by zero" in subjects()
     assert ErrorMail.objects.get(about="site").planned <= time.time(), "it did not wait for the others"
 

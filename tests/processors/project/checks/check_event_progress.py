@@ -56,24 +56,24 @@ def _site(settings: Any, postroom: Any) -> None:
 
 def address(client: Client, event: str, queue: str = "exports") -> str:
     """Where the page asks."""
-    found = re.search(r'data-url="([^"]+)"', client.get("/page/", {"event": event, "queue": queue}).content.decode())
-    assert found is not None
-    return found[1]
+    match = re.search(r'data-url="([^"]+)"', client.get("/page/", {"event": event, "queue": queue}).content.decode())
+    assert match is not None
+    return match[1]
 
 
-def test_it_is_told_to_the_user_of_the_page_alone(db: None, postroom: Any) -> None:
+def test_progress_is_shown_only_to_the_user_of_the_page(db: None, postroom: Any) -> None:
     ada, bob = Client(), Client()
     ada.force_login(User.objects.create_user("ada"))
     bob.force_login(User.objects.create_user("bob"))
     done, dead = queue_json_publish(exports, 7), queue_json_publish(exports, 13)
-    its = address(ada, done)
-    assert ada.get(its).json()["state"] == "ready"
-    assert [client.get(its).status_code for client in (bob, Client())] == [403, 403]
-    assert ada.get(its.replace("event=", "event=x")).status_code == 403
+    url = address(ada, done)
+    assert ada.get(url).json()["state"] == "ready"
+    assert [client.get(url).status_code for client in (bob, Client())] == [403, 403]
+    assert ada.get(url.replace("event=", "event=x")).status_code == 403
     postroom.drain(raises=False)
-    assert ada.get(its).json()["state"] == "done"
-    told = ada.get(address(ada, dead)).json()
-    assert (told["state"], "Failed" in told["html"], "secret" in told["html"]) == ("dead", True, False)
+    assert ada.get(url).json()["state"] == "done"
+    answer = ada.get(address(ada, dead)).json()
+    assert (answer["state"], "Failed" in answer["html"], "secret" in answer["html"]) == ("dead", True, False)
 
 
 def test_a_job_on_a_shared_queue_is_found_by_its_own_key(db: None, postroom: Any) -> None:
@@ -83,10 +83,10 @@ def test_a_job_on_a_shared_queue_is_found_by_its_own_key(db: None, postroom: Any
 
 
 def test_an_event_that_is_not_published_yet_waits(db: None) -> None:
-    its = address(Client(), "in a transaction")
-    assert Client().get(its).json()["state"] == "ready"
-    assert asyncio.run(AsyncClient().get(its)).json()["state"] == "ready"
-    after = [Client().get(f"{its}&seen={seen}").json()["state"] for seen in ("running", "ending", "ended")]
+    url = address(Client(), "in a transaction")
+    assert Client().get(url).json()["state"] == "ready"
+    assert asyncio.run(AsyncClient().get(url)).json()["state"] == "ready"
+    after = [Client().get(f"{url}&seen={seen}").json()["state"] for seen in ("running", "ending", "ended")]
     assert after == ["ending", "ended", "unknown"]
 
 
@@ -145,8 +145,8 @@ def test_the_page_follows_the_event(live_server: Any, postroom: Any) -> None:
             )
             tab.goto(f"{live_server.url}/page/?event={event}")
             tab.get_by_label("Waiting").wait_for()
-            found = Axe().run(tab)
-            assert not found.response["violations"], found.generate_report()
+            audit = Axe().run(tab)
+            assert not audit.response["violations"], audit.generate_report()
             seen.set()
             tab.get_by_label("Done").wait_for()
             assert tab.get_by_role("status").text_content() == "Done"

@@ -1,4 +1,4 @@
-"""What people have written in answers, and what their mail programs add. Each program's form is here once."""
+"""Tests separating the text of a reply from what mail programs add, with one sample for each program."""
 
 import time
 from html import escape
@@ -338,7 +338,7 @@ def test_if_nothing_would_be_left_the_text_stays(whole: str) -> None:
 @pytest.mark.parametrize(
     "answer", ["Hello world.", ":+1:", "On Monday.\n\nPriority: high", "Date: Monday\nTo: Paris"]
 )
-def test_the_end_of_an_answer_is_no_header(answer: str) -> None:
+def test_the_end_of_an_answer_is_not_a_header(answer: str) -> None:
     assert text(f"{answer}\n\n{OUTLOOK}", "Re: Parcel") == answer
 
 
@@ -351,7 +351,7 @@ def test_a_signature_above_more_text_stays() -> None:
     assert text('<p>Yes.<p class="signature">Ada<p>Or no?', kind="html") == "Yes.\nAda\nOr no?"
 
 
-def test_what_is_in_a_signature_of_html_stays_if_it_is_all() -> None:
+def test_an_html_signature_is_kept_if_it_is_the_only_text() -> None:
     assert text('<div class="gmail_signature">Yes, the blue one.</div><blockquote>old</blockquote>', kind="html") == (
         "Yes, the blue one."
     )

@@ -137,12 +137,12 @@ def test_every_sentence_stays_wherever_it_is_typed(program: str, data: st.DataOb
 
 def vocabularies() -> list[list[str]]:
     """Returns the words and phrases of each rule. They are read from the rules, so a new rule is tested too."""
-    found = [sorted(phrases.LABELS)]
+    phrase_lists = [sorted(phrases.LABELS)]
     for module in (attributions, boilerplate, phrases, replies, signatures):
         for name, value in vars(module).items():
             if name.isupper() and isinstance(source := getattr(value, "pattern", value), str):
-                found.append(re.findall(r"[^\W\d_]{2,}(?: [^\W\d_]+){0,5}", re.sub(r"\\\w", "|", source)))
-    return [words for words in found if words]
+                phrase_lists.append(re.findall(r"[^\W\d_]{2,}(?: [^\W\d_]+){0,5}", re.sub(r"\\\w", "|", source)))
+    return [words for words in phrase_lists if words]
 
 
 LOOKALIKES = (

@@ -86,8 +86,8 @@ def _below_a_path() -> Iterator[None]:
 def test_all_links_lead_to_pages_of_the_site(site: Client, settings: Any) -> None:
     settings.USE_TZ, settings.TIME_ZONE = False, "Europe/Berlin"
     settings.LANGUAGE_CODE, settings.USE_THOUSAND_SEPARATOR = "de", True
-    found = dict(pages(site))
-    assert {"/shop/activity/people/a/b/", "/shop/errors/k/?report=1234", "/shop/slow-queries/q/"} < found.keys()
+    site_pages = dict(pages(site))
+    assert {"/shop/activity/people/a/b/", "/shop/errors/k/?report=1234", "/shop/slow-queries/q/"} < site_pages.keys()
     assert site.post("/errors/k/", {"resolve": ""}, SCRIPT_NAME="/shop")["Location"] == "/shop/errors/"
     assert 'const SITE = "/shop/"' in site.get("/push/worker.js").content.decode()
 

@@ -86,16 +86,16 @@ def test_each_kind_of_device_gets_its_own_format(ada: str, services: PushService
     register_fcm("bob", "bobs-installation-id")
     push(ada, Notification("Grüße", "Lunch?", url="/lunch/", tag="channel:3"))
     assert postroom.drain().done == 6
-    found = {each.address: each for each in services.received}
-    assert found.keys() == {IPHONE, TEST_IPHONE, ANDROID, OLD_ANDROID, BROWSER}
+    push_by_address = {each.address: each for each in services.received}
+    assert push_by_address.keys() == {IPHONE, TEST_IPHONE, ANDROID, OLD_ANDROID, BROWSER}
     assert len(services.received) == 5
     assert len({each.id for each in services.received}) == 1
     apple = {"aps": {"alert": {"title": "Grüße", "body": "Lunch?"}, "sound": "default"}, "url": "/lunch/"}
-    assert found[IPHONE].content == apple
-    android = found[ANDROID].content
+    assert push_by_address[IPHONE].content == apple
+    android = push_by_address[ANDROID].content
     assert (android["notification"], android["data"]) == ({"title": "Grüße", "body": "Lunch?"}, {"url": "/lunch/"})
-    assert (android["apns"]["payload"], android["android"]["collapse_key"]) == (apple, found[ANDROID].id)
-    browser = found[BROWSER].content
+    assert (android["apns"]["payload"], android["android"]["collapse_key"]) == (apple, push_by_address[ANDROID].id)
+    browser = push_by_address[BROWSER].content
     assert time.time() - 60 < browser.pop("sent") < time.time()
     assert browser == {"title": "Grüße", "body": "Lunch?", "url": "/lunch/", "tag": "channel:3"}
 
@@ -244,10 +244,10 @@ def test_each_device_ends_with_the_newest_whatever_another_answers(seed, service
 
     def assert_newest(user):
         for device in Device.objects.filter(user=user):
-            got = [each for each in services.received if each.address == device.address]
-            assert sorted({each.id: each.title for each in got}.values()) == sorted(newest.values())
+            pushes = [each for each in services.received if each.address == device.address]
+            assert sorted({each.id: each.title for each in pushes}.values()) == sorted(newest.values())
             if device.kind == "browser":
-                badges = [each.content["badge"] for each in got if "badge" in each.content]
+                badges = [each.content["badge"] for each in pushes if "badge" in each.content]
                 assert badges[-1] == max(map(int, newest.values()))
 
     for number in range(10):
@@ -301,7 +301,7 @@ def test_a_service_that_wants_no_pause_gets_none(services: PushServices, postroo
     assert not Withdrawn.objects.filter(user="").exists()
 
 
-def test_a_short_pause_is_no_failed_attempt(services: PushServices, postroom: Any) -> None:
+def test_a_short_pause_is_not_a_failed_attempt(services: PushServices, postroom: Any) -> None:
     """A service that limits how much we send would otherwise get most notifications minutes later."""
     busy = [Reply(429, {"reason": "TooManyProviderTokenUpdates"}, {"retry-after": "1"})]
     services.fault = lambda request: busy.pop() if busy else None
@@ -630,7 +630,7 @@ def test_a_phone_belongs_to_its_last_user(ada: str, services: PushServices) -> N
     assert not Device.objects.filter(address=IPHONE).exists()
 
 
-def test_who_knows_only_the_address_cannot_take_a_browser(ada: str, services: PushServices) -> None:
+def test_knowing_the_address_is_not_enough_to_take_over_a_browser(ada: str, services: PushServices) -> None:
     stolen = services.subscription("mallory") | {"endpoint": BROWSER}
     with pytest.raises(PermissionDenied):
         register_browser("mallory", stolen)
@@ -708,7 +708,7 @@ def test_a_subscription_for_another_key_is_not_used(
 
 
 @pytest.mark.slow
-def test_wrong_settings_are_told(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
+def test_wrong_settings_are_reported(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
     """The notification waits for the settings, and becomes a dead letter after some hours."""
     settings.PUSH_APNS_KEY_ID = "other"
     settings.PUSH_FCM_ACCOUNT = None
@@ -901,5 +901,5 @@ print([name for name in ("cryptography", "h2", "httpcore2") if name in sys.modul
     project = Path(__file__).parents[1]
     command = [sys.executable, "-c", program]
     environment = {"DJANGO_SETTINGS_MODULE": "site_.settings", "PYTHONPATH": str(project)}
-    ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert ended.stdout == "[]\n", ended.stderr
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert result.stdout == "[]\n", result.stderr

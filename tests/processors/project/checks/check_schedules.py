@@ -44,12 +44,12 @@ def schedule(due: int = 0, **fields: Any) -> Schedule:
     """A new schedule: every hour, but not now. ``due``: it seems that so many events were not published yet."""
     minute = (datetime.now(UTC).minute + 30) % 60
     default = {"name": "report", "queue": reports.name, "payload": {"customer": 7}, "every": f"{minute} * * * *"}
-    its = Schedule(**{**default, **fields})
-    its.full_clean(exclude=["next"])
-    its.save()
+    stored_schedule = Schedule(**{**default, **fields})
+    stored_schedule.full_clean(exclude=["next"])
+    stored_schedule.save()
     if due:
-        Schedule.objects.filter(pk=its.pk).update(next=its.next - timedelta(hours=due))
-    return its
+        Schedule.objects.filter(pk=stored_schedule.pk).update(next=stored_schedule.next - timedelta(hours=due))
+    return stored_schedule
 
 
 def tick(postroom: Any) -> Any:
@@ -59,14 +59,14 @@ def tick(postroom: Any) -> Any:
 
 
 def test_an_event_is_published_once_for_each_time(postroom: Any) -> None:
-    its = schedule(every="5s")
+    stored_schedule = schedule(every="5s")
     tick(postroom)
     assert len(made) in (3, 4)  # those of the next 15 seconds
     tick(postroom)
-    its.refresh_from_db()
+    stored_schedule.refresh_from_db()
     assert len(set(made)) == len(made)
-    assert made[-1] == f"schedule-{its.pk}@{its.latest:%Y-%m-%dT%H:%M:%S}Z"
-    assert its.next == its.latest + timedelta(seconds=5)
+    assert made[-1] == f"schedule-{stored_schedule.pk}@{stored_schedule.latest:%Y-%m-%dT%H:%M:%S}Z"
+    assert stored_schedule.next == stored_schedule.latest + timedelta(seconds=5)
     assert postroom.published(reports) == [{"customer": 7}] * len(made)
 
 
@@ -96,10 +96,10 @@ def test_missed_runs_are_published_as_the_schedule_says(postroom: Any, missed: s
 @pytest.mark.medium
 @pytest.mark.parametrize(("missed", "waiting"), [("latest", 1), ("all", 3)])
 def test_events_do_not_pile_up_in_a_paused_queue(postroom: Any, missed: str, waiting: int) -> None:
-    its = schedule(1, missed=missed)
+    stored_schedule = schedule(1, missed=missed)
     broker().pause(reports.name)
     for _ in range(3):
-        Schedule.objects.update(next=its.next - timedelta(hours=1))
+        Schedule.objects.update(next=stored_schedule.next - timedelta(hours=1))
         tick(postroom)
     assert broker().figures(reports.name).ready == waiting
     broker().resume(reports.name)
@@ -112,11 +112,11 @@ def test_events_of_a_job_do_not_pile_up_in_a_paused_shared_queue(postroom: Any) 
     previous = runtime.swap(runtime.current().copy())
     try:
         job("count", queue="scheduled-shared")(lambda: None)
-        its = schedule(1, queue="count", payload={})
+        stored_schedule = schedule(1, queue="count", payload={})
         broker().declare("scheduled-shared")
         broker().pause("scheduled-shared")
         for _ in range(3):
-            Schedule.objects.update(next=its.next - timedelta(hours=1))
+            Schedule.objects.update(next=stored_schedule.next - timedelta(hours=1))
             tick(postroom)
         assert broker().figures("scheduled-shared").ready == 1
     finally:
@@ -124,25 +124,27 @@ def test_events_of_a_job_do_not_pile_up_in_a_paused_shared_queue(postroom: Any) 
 
 
 def test_a_pause_makes_up_for_nothing(postroom: Any) -> None:
-    its = schedule(1, enabled=False)
+    stored_schedule = schedule(1, enabled=False)
     tick(postroom)
-    its.enabled = True
-    its.save()
+    stored_schedule.enabled = True
+    stored_schedule.save()
     tick(postroom)
     assert made == []
-    its.refresh_from_db()
-    assert its.next > datetime.now(UTC)
+    stored_schedule.refresh_from_db()
+    assert stored_schedule.next > datetime.now(UTC)
 
 
 @pytest.mark.parametrize("resume", ["save", "admin"])
 def test_a_pause_in_which_no_worker_ran_makes_up_for_nothing(postroom: Any, client: Client, resume: str) -> None:
-    its = schedule(1, enabled=False)
+    stored_schedule = schedule(1, enabled=False)
     if resume == "save":
-        its.enabled = True
-        its.save()
+        stored_schedule.enabled = True
+        stored_schedule.save()
     else:
         client.force_login(User.objects.create_superuser("ada"))
-        client.post("/admin/postroom_schedules/schedule/", {"action": "resume", "_selected_action": [its.pk]})
+        client.post(
+            "/admin/postroom_schedules/schedule/", {"action": "resume", "_selected_action": [stored_schedule.pk]}
+        )
     tick(postroom)
     assert made == []
     assert Schedule.objects.get().enabled
@@ -152,16 +154,16 @@ def test_a_pause_in_which_no_worker_ran_makes_up_for_nothing(postroom: Any, clie
 @pytest.mark.databases("sqlite", "postgres", "mariadb")
 def test_schedules_work_without_use_tz(postroom: Any, client: Client, settings: Any) -> None:
     settings.USE_TZ, settings.TIME_ZONE = False, "Europe/Berlin"
-    its = schedule(every="5s")
+    stored_schedule = schedule(every="5s")
     tick(postroom)
     assert made
-    its.refresh_from_db()
-    assert its.next == its.latest + timedelta(seconds=5)
-    assert timedelta(0) < its.next - datetime.now() < timedelta(minutes=1)
+    stored_schedule.refresh_from_db()
+    assert stored_schedule.next == stored_schedule.latest + timedelta(seconds=5)
+    assert timedelta(0) < stored_schedule.next - datetime.now() < timedelta(minutes=1)
     call_command("postroom", "schedule")
     client.force_login(User.objects.create_superuser("ada"))
     page = client.get("/admin/postroom_schedules/schedule/")
-    assert date_format(its.next, "TIME_FORMAT") in page.content.decode()
+    assert date_format(stored_schedule.next, "TIME_FORMAT") in page.content.decode()
 
 
 @pytest.mark.databases("sqlite", "postgres", "mariadb")
@@ -171,28 +173,28 @@ def test_without_use_tz_both_hours_count_when_clocks_go_back(settings: Any) -> N
     for hour in (0, 1):  # 2:30 in Berlin, twice
         moment = datetime(2027, 10, 31, hour, 30, tzinfo=UTC)
         Schedule.objects.update(next=moment)
-        its = Schedule.objects.get(next=moment)
-        assert (its.next.hour, its.next.astimezone(UTC)) == (2, moment)
+        stored_schedule = Schedule.objects.get(next=moment)
+        assert (stored_schedule.next.hour, stored_schedule.next.astimezone(UTC)) == (2, moment)
 
 
 def test_saving_an_old_copy_publishes_nothing_twice(postroom: Any) -> None:
-    its = schedule(1)
+    stored_schedule = schedule(1)
     tick(postroom)
-    its.payload = {"customer": 8}
-    its.save()
+    stored_schedule.payload = {"customer": 8}
+    stored_schedule.save()
     tick(postroom)
     assert len(made) == 1
-    its.every = "1h"
-    its.save()
-    assert its.latest is not None
-    assert its.next > its.latest
+    stored_schedule.every = "1h"
+    stored_schedule.save()
+    assert stored_schedule.latest is not None
+    assert stored_schedule.next > stored_schedule.latest
 
 
 def test_some_fields_alone_can_be_saved(postroom: Any) -> None:
     schedule(every="1d")
-    its, _ = Schedule.objects.update_or_create(name="report", defaults={"every": "5m"})
-    its.refresh_from_db()
-    assert its.next <= datetime.now(UTC) + timedelta(minutes=5)
+    stored_schedule, _ = Schedule.objects.update_or_create(name="report", defaults={"every": "5m"})
+    stored_schedule.refresh_from_db()
+    assert stored_schedule.next <= datetime.now(UTC) + timedelta(minutes=5)
 
 
 def test_one_that_is_wrong_does_not_stop_the_others(postroom: Any, caplog: pytest.LogCaptureFixture) -> None:
@@ -217,8 +219,8 @@ def test_one_that_is_wrong_does_not_stop_the_others(postroom: Any, caplog: pytes
 
 def test_one_that_is_broken_or_late_is_a_problem() -> None:
     def problems() -> dict[str, str]:
-        found = schedules.find_schedule_problems(schedules.read_schedules(broker()), {})
-        return {each.subject: each.state.value for each in found}
+        reported_problems = schedules.find_schedule_problems(schedules.read_schedules(broker()), {})
+        return {each.subject: each.state.value for each in reported_problems}
 
     schedule()
     schedule(1, name="late")
@@ -255,11 +257,11 @@ def test_code_cannot_save_what_cannot_work() -> None:
     for field, value, error in wrong:
         with pytest.raises(error):
             Schedule.objects.create(**{**fields, field: value})
-    its = Schedule.objects.create(**fields)
+    stored_schedule = Schedule.objects.create(**fields)
     Schedule.objects.update(queue="gone")
-    its.refresh_from_db()
-    its.enabled = False
-    its.save()  # one that no longer works can still be paused
+    stored_schedule.refresh_from_db()
+    stored_schedule.enabled = False
+    stored_schedule.save()  # one that no longer works can still be paused
 
 
 def test_the_times_are_those_of_the_projects_time_zone(settings: Any) -> None:
@@ -311,10 +313,10 @@ def test_a_doubtful_schedule_in_code_is_a_warning_of_the_checks() -> None:
     previous = runtime.swap(runtime.current().copy())
     try:
         assign_queue("every_week", every="7d")(lambda tick: None)
-        (found,) = [each for each in check_declarations() if each.id == "postroom.W015"]
+        (warning,) = [each for each in check_declarations() if each.id == "postroom.W015"]
     finally:
         runtime.swap(previous)
-    assert "Thursdays" in found.msg
+    assert "Thursdays" in warning.msg
 
 
 @pytest.mark.parametrize(
@@ -326,10 +328,10 @@ def test_a_cron_without_a_zone_is_a_warning_outside_utc(settings: Any, zone: str
     previous = runtime.swap(runtime.current().copy())
     try:
         assign_queue("mornings", every=cron("0 7 * * *", **given))(lambda tick: None)
-        found = [message.msg for message in check_declarations() if message.id == "postroom.W017"]
+        warning_texts = [message.msg for message in check_declarations() if message.id == "postroom.W017"]
     finally:
         runtime.swap(previous)
-    assert ["'mornings' names no time zone" in message for message in found] == [True] * warns
+    assert ["'mornings' names no time zone" in message for message in warning_texts] == [True] * warns
 
 
 @pytest.mark.medium
@@ -343,15 +345,15 @@ def test_the_admin_validates_and_lists_schedules(postroom: Any, client: Client) 
     assert "write an interval" in refused.content.decode()
     assert "cron(" not in refused.content.decode()
     assert client.post(f"{page}add/", {**fields, **more}).status_code == 302
-    its = Schedule.objects.get()
-    assert its.next.weekday() == 0
+    stored_schedule = Schedule.objects.get()
+    assert stored_schedule.next.weekday() == 0
     assert "0 7 * * mon" in client.get(page).content.decode()
-    client.post(page, {"action": "publish_now", "_selected_action": [its.pk]})
+    client.post(page, {"action": "publish_now", "_selected_action": [stored_schedule.pk]})
     assert postroom.published(reports) == [{"customer": 7}]
     Schedule.objects.update(queue="gone")
-    assert client.post(page, {"action": "pause", "_selected_action": [its.pk]}).status_code == 302
+    assert client.post(page, {"action": "pause", "_selected_action": [stored_schedule.pk]}).status_code == 302
     assert not Schedule.objects.get().enabled
-    assert '<option value="gone" selected>' in client.get(f"{page}{its.pk}/change/").content.decode()
+    assert '<option value="gone" selected>' in client.get(f"{page}{stored_schedule.pk}/change/").content.decode()
 
 
 @job(version=2, upgrade=lambda old, version: {"amount": old["amount"] * 100})

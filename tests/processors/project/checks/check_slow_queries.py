@@ -14,7 +14,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from django.http import HttpRequest, HttpResponse
 from django.test import Client
 from django.urls import include, path
-from psycopg import sql as composed
+from psycopg import sql as psycopg_sql
 
 from postroom import Queue, assign_queue, queue_json_publish
 from postroom.processors.slow_queries import collect, measure
@@ -181,7 +181,7 @@ def test_composed_queries_are_read_and_long_ones_truncated(caplog: pytest.LogCap
     queries = measure.RequestQueries()
     before = measure.request_queries.set(queries)
     context = {"connection": DatabaseWrapper(dict(connection.settings_dict))}
-    name = composed.SQL("SELECT {}").format(composed.Identifier("name"))
+    name = psycopg_sql.SQL("SELECT {}").format(psycopg_sql.Identifier("name"))
     for sql in (name, "x" * 1_000_000):
         for _ in range(measure.REPEAT_THRESHOLD):
             measure.measure(lambda *_: None, sql, (), many=False, context=context)

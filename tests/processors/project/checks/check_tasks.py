@@ -54,14 +54,14 @@ def _queued(postroom: Any, db: None) -> None:
 @pytest.fixture
 def told() -> Iterator[list[tuple[str, str]]]:
     """What the signals say."""
-    said = []
+    calls = []
     signals = {"enqueued": task_enqueued, "started": task_started, "finished": task_finished}
     receivers = {
-        name: lambda task_result, name=name, **more: said.append((name, str(task_result.status))) for name in signals
+        name: lambda task_result, name=name, **more: calls.append((name, str(task_result.status))) for name in signals
     }
     for name, signal in signals.items():
         signal.connect(receivers[name])
-    yield said
+    yield calls
     for name, signal in signals.items():
         signal.disconnect(receivers[name])
 
@@ -220,7 +220,7 @@ def test_the_eager_backend_runs_a_task_at_once() -> None:
     assert translation.get_language() == "en-us"
 
 
-def test_a_return_value_that_is_no_json_is_not_tried_again(postroom: Any) -> None:
+def test_a_return_value_that_is_not_json_is_not_tried_again(postroom: Any) -> None:
     result = tasks.return_object.enqueue()
     assert postroom.drain(raises=False).buried == 1
     result.refresh()
@@ -374,9 +374,9 @@ def test_a_task_has_its_own_retries(postroom: Any, told: list[tuple[str, str]], 
 def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
     result = tasks.fail_with.enqueue("value")
     postroom.published("tasks.default")  # this simulates the commit
-    found = broker().find("tasks.default", result.id)
-    assert found is not None
-    assert found.message.headers[TIMEOUT] == 7
+    inspected = broker().find("tasks.default", result.id)
+    assert inspected is not None
+    assert inspected.message.headers[TIMEOUT] == 7
 
 
 @passes_options_on

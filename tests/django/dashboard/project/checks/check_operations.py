@@ -140,11 +140,13 @@ def test_consumers_show_their_memory_release_and_events(
 ) -> None:
     def report(queue: str, seconds: float, stack: str) -> ConsumerReport:
         running = [RunningEventReport(f"of-{queue}", seconds, 60, 7, stack, Progress(1, 4, "ada@example.com"))]
-        its = ConsumerReport(
+        consumer_report = ConsumerReport(
             "consumer all (pid 6) on web-1", queue, 99, 1, None, 0, 0, 1, None, None, running=running
         )
-        its.payloads[f"of-{queue}"] = f"payload of {queue}"
-        return msgspec.structs.replace(its, release="v7", processes=[ExecutorReport(7, 99, 120_000_000, 50_000)])
+        consumer_report.payloads[f"of-{queue}"] = f"payload of {queue}"
+        return msgspec.structs.replace(
+            consumer_report, release="v7", processes=[ExecutorReport(7, 99, 120_000_000, 50_000)]
+        )
 
     reports = [report("orders", 40, "in order\x1b"), report("email", 50, "in send"), report("parcels", 5, "")]
     monkeypatch.setattr(type(broker()), "reports", lambda *_: reports)

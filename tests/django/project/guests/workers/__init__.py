@@ -1,1 +1,1 @@
-"""They are in modules."""
+"""The app's workers are in the modules of this package."""

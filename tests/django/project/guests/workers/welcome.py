@@ -1,4 +1,4 @@
-"""Who does it."""
+"""The workers that welcome guests."""
 
 from guests.models import Guest
 from guests.queues import Invite, invites
