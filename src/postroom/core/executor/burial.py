@@ -38,24 +38,24 @@ def observers(interest: Interest) -> list[Extension]:
 def record(queue: str, message: Message) -> list[BaseException]:
     """Tells the ``recorders``, and returns what they have raised. The message has the headers of a dead letter."""
     cause = _CAUSES.get(message.headers.get(h.UNRECORDED), Cause.BURIED)
-    return _errors_of(
-        [partial(_tell, extension, queue, message, cause) for extension in recorders(queue, message.headers)]
+    return _call_and_collect_errors(
+        [partial(_call_on_ended, extension, queue, message, cause) for extension in recorders(queue, message.headers)]
     )
 
 
 def notify(queue: str, message: Message, lifespans: Lifespans, crashed: bool = False) -> list[BaseException]:
     """Tells the ``observers`` of a dead letter, and returns what they have raised. ``crashed`` says that the event
     has just killed its executor. The lifespans start before the application's own functions are called."""
-    tell = partial(_tell, queue=queue, message=message, cause=Cause.CRASHED if crashed else Cause.BURIED)
+    tell = partial(_call_on_ended, queue=queue, message=message, cause=Cause.CRASHED if crashed else Cause.BURIED)
     calls: list[Callable[[], None]] = []
     if crashed:
         calls += [partial(tell, extension) for extension in observers(Interest.CRASHES)]
     if listeners := observers(Interest.DEAD_LETTERS):
         calls += [lifespans.start, *(partial(tell, extension) for extension in listeners)]
-    return _errors_of(calls)
+    return _call_and_collect_errors(calls)
 
 
-def _errors_of(calls: Sequence[Callable[[], None]]) -> list[BaseException]:
+def _call_and_collect_errors(calls: Sequence[Callable[[], None]]) -> list[BaseException]:
     errors: list[BaseException] = []
     for call in calls:
         try:
@@ -65,7 +65,7 @@ def _errors_of(calls: Sequence[Callable[[], None]]) -> list[BaseException]:
     return errors
 
 
-def _tell(extension: Extension, queue: str, message: Message, cause: Cause) -> None:
+def _call_on_ended(extension: Extension, queue: str, message: Message, cause: Cause) -> None:
     """Calls ``on_ended`` inside the extensions' ``around_burial``, in a copy of the current context."""
 
     def surrounded() -> None:

@@ -69,6 +69,7 @@ from .runner import QueueRunner
 from .scoreboard import Scoreboard
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_FORK_DESCRIPTORS: Final = 2  # A ``Fork`` comes with the socket and the scoreboard of the copy.
 
 
 def main(sock_fd: int, scoreboard_fd: int) -> None:
@@ -114,9 +115,10 @@ def work(channel: "ConsumerChannel", declared: Declared, start: Start, log: hand
                 declared.fork_obstacle = _prepare_fork(channel)
             channel.send(HooksDone(errors))
     channel.expects_fork = False
-    current_loop.set(loop := HandlerLoop())
+    loop = HandlerLoop()
+    current_loop.set(loop)
     with closing(loop), ExitStack() as stops:
-        started, serve = _started(chain([message], channel.inbox), channel, log, stops)
+        started, serve = _start_handlers(chain([message], channel.inbox), channel, log, stops)
         if declared.startup.main_process == "executor" and any(
             runner.policy.needs_main_process for runner, _ in started
         ):
@@ -177,12 +179,15 @@ class ConsumerChannel:
     def _messages(self) -> Iterator[Any]:
         frames = Frames(Down)
         with suppress(ConnectionResetError):  # it was killed before it had read what we sent
-            while data := self._receive_with_fds() if self.expects_fork else self._sock.recv(READ_AT_ONCE):
+            while True:
+                data = self._receive_with_fds() if self.expects_fork else self._sock.recv(READ_AT_ONCE)
+                if not data:
+                    break
                 yield from frames.feed(data)
         os._exit(1)
 
     def _receive_with_fds(self) -> bytes:
-        data, self.received, _, _ = socket.recv_fds(self._sock, READ_AT_ONCE, 2)
+        data, self.received, _, _ = socket.recv_fds(self._sock, READ_AT_ONCE, _FORK_DESCRIPTORS)
         return data
 
     def close(self) -> None:
@@ -197,7 +202,9 @@ def _forked(channel: ConsumerChannel, request: Fork, declared: Declared, start: 
         from . import async_handlers  # noqa: F401 - the copies share it
     signal_handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
     try:
-        is_copy = len(channel.received) == 2 and fork.fork(template=request.template, foreground=start.foreground)
+        is_copy = len(channel.received) == _FORK_DESCRIPTORS and fork.fork(
+            template=request.template, foreground=start.foreground
+        )
     except OSError as error:
         print(f"postroom: cannot fork an executor: {error}", file=sys.stderr)
         is_copy = False
@@ -212,12 +219,12 @@ def _forked(channel: ConsumerChannel, request: Fork, declared: Declared, start: 
         if signal.getsignal(number) is not handler:  # a fork removes Postroom's signal handlers
             signal.signal(number, handler)
             signal.siginterrupt(number, False)
-    own = ConsumerChannel(*channel.received)
-    _bind_to_consumer(own.scoreboard_fd)
-    own.send(Forked(os.getpid()))
+    new_channel = ConsumerChannel(*channel.received)
+    _bind_to_consumer(new_channel.scoreboard_fd)
+    new_channel.send(Forked(os.getpid()))
     if not request.template:
-        own.send(declared)
-    return own
+        new_channel.send(declared)
+    return new_channel
 
 
 def _prepare_process(scoreboard_fd: int) -> None:
@@ -249,7 +256,8 @@ def load(start: Start) -> None:
 def start_up(start: Start) -> Declared:
     """Lets the extensions prepare the imported application for a consumer. Returns its queues and where the broker
     is. Raises DeclarationError for a declaration that cannot work here."""
-    extensions, startup = current().extensions, Startup(list(start.queues))
+    extensions = current().extensions
+    startup = Startup(list(start.queues))
     extensions.awaits_startup = False
     for extension in extensions.select(Extension.on_startup):
         extension.on_startup(startup, start.pool)
@@ -266,7 +274,8 @@ def start_up(start: Start) -> Declared:
 
 
 def _declare(startup: Startup) -> Declared:
-    configured, extensions = settings(), current().extensions
+    configured = settings()
+    extensions = current().extensions
     for extension in extensions.select(Extension.declare):
         for name in startup.queues:
             extension.declare(name)
@@ -275,11 +284,11 @@ def _declare(startup: Startup) -> Declared:
         for extension in extensions.select(Extension.check, assignment.extensions):
             extension.check(name)
     return Declared(
-        [declaration_of(each) for each in assignments.values()],
-        configured.broker,
-        configured.secrets,
-        [queue.name for queue in registry.queues() if queue.name not in assignments],
-        [name for name in assignments if burial.recorders(name, {})],
+        queues=[declaration_of(assignment) for assignment in assignments.values()],
+        broker=configured.broker,
+        secrets=configured.secrets,
+        without_worker=[queue.name for queue in registry.queues() if queue.name not in assignments],
+        on_buried=[name for name in assignments if burial.recorders(name, {})],
         on_crash=bool(burial.observers(Interest.CRASHES)),
         alerts=configured.alerts,
         project=project.packages(),
@@ -295,7 +304,7 @@ def _declare(startup: Startup) -> Declared:
 def around_serving(queues: Sequence[str], index: int = 0) -> ExitStack:
     """Enters the extensions' ``around_serving`` for these queues, and returns the stack that exits them."""
     extensions = current().extensions.select(Extension.around_serving)
-    return entered([partial(each.around_serving, queues, index) for each in extensions])
+    return entered([partial(extension.around_serving, queues, index) for extension in extensions])
 
 
 def announce(moment: ConsumerMoment) -> list[str]:
@@ -326,7 +335,8 @@ def refuse_gevent() -> None:
 
 def declaration_of(assignment: Assignment) -> QueueDeclaration:
     """Returns the options of a queue and its handler, as they are sent to the consumer."""
-    queue, options = assignment.queue, assignment.options
+    queue = assignment.queue
+    options = assignment.options
     return QueueDeclaration(
         **structs.asdict(options),
         name=queue.name,
@@ -352,7 +362,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
     )
 
 
-def _started(
+def _start_handlers(
     inbox: Iterator[Any], channel: ConsumerChannel, log: handler_log.HandlerLog, stops: ExitStack
 ) -> tuple[list[Started], Serve | None]:
     """Starts the lifespans, and the handlers of the queues that the consumer names. Returns the latter and the
@@ -382,17 +392,18 @@ def _started(
         except BaseException as error:  # noqa: BLE001 - a start may raise anything, CancelledError too
             channel.send(StartFailed(exception_text.startup_traceback(error)))
             break
-        reasons, assignments = {}, registry.assignments()
+        reasons: dict[str, str] = {}
+        assignments = registry.assignments()
         for name in message.queues:
             if name in started:
                 continue
             log.starting = name
             channel.send(Starting(name))
             try:
-                its = _start(assignments[name], message.threads)
+                handler = _start(assignments[name], message.threads)
                 refuse_gevent()  # its start may have replaced Python's threads
-                started[name] = its
-                stops.callback(_stop, *its)
+                started[name] = handler
+                stops.callback(_stop, *handler)
             except PostroomError as error:
                 reasons[name] = str(error)
             except (Exception, SystemExit) as error:  # noqa: BLE001 - a start may raise anything

@@ -39,8 +39,8 @@ def obstacle(own: Container[int]) -> str:
     if sys.platform != "linux" or not (_PROCESS / "task").is_dir():
         return "Postroom forks only on Linux"
     running = sys._current_frames().keys() - {threading.get_ident()}  # enumerate keeps ended threads of _thread
-    if others := [thread.name for thread in threading.enumerate() if thread.ident in running]:
-        return f"its import starts the thread {others[0]}"
+    if thread_names := [thread.name for thread in threading.enumerate() if thread.ident in running]:
+        return f"its import starts the thread {thread_names[0]}"
     with suppress(ChildProcessError):
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         return "its import starts a process"
@@ -62,9 +62,9 @@ def _descriptors() -> Iterator[tuple[int, Path, int]]:
     for path in list((_PROCESS / "fd").iterdir()):
         with suppress(FileNotFoundError):  # the descriptor by which the folder was listed
             files[int(path.name)] = path, path.stat()
-    standard = [files[fd][1] for fd in (0, 1, 2) if fd in files]
+    standard_streams = [files[fd][1] for fd in (0, 1, 2) if fd in files]
     for fd, (path, status) in files.items():
-        if not any(os.path.samestat(status, each) for each in standard):
+        if not any(os.path.samestat(status, stream_status) for stream_status in standard_streams):
             yield fd, path, status.st_mode
 
 
@@ -72,8 +72,8 @@ def _is_harmless(fd: int, path: Path, mode: int) -> bool:
     """Returns whether forked processes can share this descriptor or open their own: it is a datagram socket, a
     stateless device, or a file that can be reopened."""
     if stat.S_ISSOCK(mode):
-        with socket.socket(fileno=os.dup(fd)) as its:
-            return its.type == socket.SOCK_DGRAM
+        with socket.socket(fileno=os.dup(fd)) as duplicate:
+            return duplicate.type == socket.SOCK_DGRAM
     if stat.S_ISCHR(mode):
         return str(path.readlink()).startswith(_STATELESS_DEVICES)
     return _can_be_reopened(fd, mode)
@@ -92,13 +92,13 @@ def _reopen_files() -> None:
         if _can_be_reopened(fd, mode):
             flags = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
             if flags & os.O_APPEND:
-                own = os.open(_logs.setdefault(fd, path.readlink()), flags | os.O_CREAT, stat.S_IMODE(mode))
-                os.lseek(own, 0, os.SEEK_END)
+                new_fd = os.open(_logs.setdefault(fd, path.readlink()), flags | os.O_CREAT, stat.S_IMODE(mode))
+                os.lseek(new_fd, 0, os.SEEK_END)
             else:
-                own = os.open(path, flags)
-                os.lseek(own, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
-            os.dup2(own, fd, os.get_inheritable(fd))
-            os.close(own)
+                new_fd = os.open(path, flags)
+                os.lseek(new_fd, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
+            os.dup2(new_fd, fd, os.get_inheritable(fd))
+            os.close(new_fd)
 
 
 def _renew_state() -> None:
@@ -127,16 +127,16 @@ def _has_native_threads() -> bool:
     """Returns whether other threads outlast a trial fork. Libraries that support forking, such as NumPy's OpenBLAS,
     stop theirs just before one."""
 
-    def others() -> bool:
+    def has_other_threads() -> bool:
         return len(list((_PROCESS / "task").iterdir())) > 1
 
-    if others():
+    if has_other_threads():
         libc = ctypes.PyDLL(None)  # Python's own hooks for a fork do not run
         if (pid := libc.fork()) == 0:
             libc._exit(0)
         if pid > 0:
             _wait(pid)
-    return others()
+    return has_other_threads()
 
 
 def fork(template: bool, foreground: bool) -> bool:
@@ -162,7 +162,7 @@ def fork(template: bool, foreground: bool) -> bool:
         os._exit(0)
     if not foreground:
         os.setpgid(0, 0)
-    while os.getppid() == parent:
+    while os.getppid() == parent:  # This waits until the consumer has adopted the copy.
         time.sleep(0.0002)
     _renew_state()
     return True

@@ -34,10 +34,10 @@ def log_to_stderr(style: LogStyle) -> "HandlerLog":
     configure = logging.basicConfig
 
     @wraps(configure)
-    def basic_config(**how: Any) -> None:
+    def basic_config(**options: Any) -> None:
         """Removes our handler first, because ``basicConfig`` does nothing if the root logger has one."""
         log.withdraw()
-        configure(**how)
+        configure(**options)
 
     logging.basicConfig = basic_config
     return log
@@ -60,7 +60,9 @@ class HandlerLog(logging.StreamHandler[Any]):
         self._own_packages = {"postroom"}
         zone = os.environ.get("TZ", "").lstrip(":")  # as the consumer has it; Django's settings change that
         self.setFormatter(
-            LineFormatter(style, self._described, lambda seconds: datetime.fromtimestamp(seconds, _timezone(zone)))
+            LineFormatter(
+                style, self._describe_record, lambda seconds: datetime.fromtimestamp(seconds, _timezone(zone))
+            )
         )
 
     def imported(self) -> None:
@@ -106,14 +108,14 @@ class HandlerLog(logging.StreamHandler[Any]):
         installed = "site-packages" in path or "dist-packages" in path or path.startswith(_STANDARD_LIBRARY)
         return installed and record.name.partition(".")[0] not in self._own_packages
 
-    def _described(self, record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
+    def _describe_record(self, record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
         try:
             text = record.getMessage().rstrip("\n")
         except Exception as error:  # noqa: BLE001 - an argument's __str__ may raise anything
             text = f"{record.msg} (its arguments {record.args!r} do not fit: {error})"
         text = text.encode("utf-8", "backslashreplace").decode()
-        ours = record.name.partition(".")[0] == "postroom"  # these lines name their event themselves
-        queue, ids = self._place(of_handler=not ours)
+        is_from_postroom = record.name.partition(".")[0] == "postroom"  # these lines name their event themselves
+        queue, ids = self._find_running_events(of_handler=not is_from_postroom)
         fields: dict[str, Any] = {"queue": queue} if queue else {}
         if ids:
             fields["event"] = ids[0]
@@ -123,12 +125,12 @@ class HandlerLog(logging.StreamHandler[Any]):
         if name:
             fields["event_name"] = name
             ids = [with_name(ids[0], name)]
-        if not self._writes_json and not ours:  # JSON has fields for that
+        if not self._writes_json and not is_from_postroom:  # JSON has fields for that
             others = f"and {len(ids) - 1} more:" if len(ids) > 1 else ""
             text = " ".join(filter(None, (queue, *ids[:1], others, text)))
         return text, {**fields, "logger": record.name}
 
-    def _place(self, of_handler: bool) -> Running:
+    def _find_running_events(self, of_handler: bool) -> Running:
         events = current_events()
         if events:
             return events[0].queue, [event.id for event in events]
@@ -149,7 +151,7 @@ def _silence_default_of_django() -> None:
     """Removes Django's default console handler, which writes bare messages, and only with ``DEBUG``."""
     logger = logging.getLogger("django")
     for handler in logger.handlers[:]:
-        only_debug = any(type(each).__name__ == "RequireDebugTrue" for each in handler.filters)
+        only_debug = any(type(log_filter).__name__ == "RequireDebugTrue" for log_filter in handler.filters)
         if only_debug and type(handler) is logging.StreamHandler and handler.formatter is None:
             logger.removeHandler(handler)
 

@@ -114,7 +114,7 @@ class Handlers:
         maintenance: list[Callable[[], None]] = []
         if self._reports_database_use and any(runner.has_database for runner, _ in self._started):
             maintenance.append(self._report_database_use)
-        maintenance += [each for runner, _ in self._started for each in runner.maintenance]
+        maintenance += [function for runner, _ in self._started for function in runner.maintenance]
         if maintenance:
             threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
 
@@ -154,7 +154,8 @@ class Handlers:
                 slot.enforce()
 
     def _slots(self) -> list[Slot]:
-        return [*(self._async_slots.all if self._async_slots else ()), *(each.slot for each in self._pool.threads)]
+        async_slots = self._async_slots.all if self._async_slots else []
+        return [*async_slots, *(thread.slot for thread in self._pool.threads)]
 
     def _read(self, inbox: Iterator[Any]) -> None:
         queues = self._queues
@@ -222,7 +223,7 @@ class Handlers:
             self._accepts_events = False
             self._send(NeedsOwnProcess(queue))
             self._give_back_unstarted()
-            return sum(each.running for each in self._queues.values()) <= 1
+            return sum(handler.running for handler in self._queues.values()) <= 1
 
     def _report_database_use(self) -> None:
         """Reports the queues whose running events have used the database, since a long one ends too late for that."""

@@ -34,7 +34,8 @@ def _wrap_logging() -> None:
     """Patches ``Logger.callHandlers`` and ``Handler.handle`` to keep each record that a handler accepts, or that has
     no handler. A handler of our own would miss the loggers that do not propagate and the filters of other handlers,
     and would turn ``basicConfig`` off."""
-    call_handlers, handle = logging.Logger.callHandlers, logging.Handler.handle
+    call_handlers = logging.Logger.callHandlers
+    handle = logging.Handler.handle
 
     def call_handlers_and_keep(self: logging.Logger, record: logging.LogRecord) -> None:
         accepted: list[logging.LogRecord] = []
@@ -45,7 +46,7 @@ def _wrap_logging() -> None:
             _accepted.reset(token)
         if accepted or not self.hasHandlers():
             # Since Python 3.12, a filter may return a changed copy.
-            _keep(next((each for each in accepted if each is not record), record))
+            _keep(next((accepted_record for accepted_record in accepted if accepted_record is not record), record))
 
     def handle_and_note(self: logging.Handler, record: logging.LogRecord) -> Any:
         result: object = handle(self, record)

@@ -33,17 +33,17 @@ class Lifespans:
 
     def start(self) -> None:
         """Starts the lifespans that are not running, in the order of their declaration. Raises what one raises."""
-        for each in list(current().registry.lifespans.values()):
-            if each.is_running:
+        for lifespan in list(current().registry.lifespans.values()):
+            if lifespan.is_running:
                 continue
-            timer = threading.Timer(each.timeout, self._timed_out, (each,))
+            timer = threading.Timer(lifespan.timeout, self._timed_out, (lifespan,))
             if self._on_timeout is not None:
                 timer.start()
             try:
                 with around_start():
-                    self._start(each)
+                    self._start(lifespan)
             except Exception as error:
-                error.add_note(f"The lifespan {each.name} raised this error at startup.")
+                error.add_note(f"The lifespan {lifespan.name} raised this error at startup.")
                 raise
             finally:
                 timer.cancel()
@@ -59,9 +59,10 @@ class Lifespans:
         if not lifespan.is_async:
             self._stack.enter_context(lifespan.run())
             return
-        self._stack.enter_context(held := OnLoop(lifespan.arun))
+        manager = OnLoop(lifespan.arun)
+        self._stack.enter_context(manager)
         if self._on_timeout is not None:
-            held.ended.add_done_callback(partial(self._ended, lifespan.name))
+            manager.ended.add_done_callback(partial(self._ended, lifespan.name))
 
     def _timed_out(self, lifespan: "Lifespan[Any]") -> None:
         assert self._on_timeout is not None
@@ -73,9 +74,10 @@ class Lifespans:
     def _ended(self, name: str, ended: "Future[None]") -> None:
         if self._closing:
             return
-        why = "" if (error := ended.exception()) is None else exception_text.startup_traceback(error)
+        error = ended.exception()
+        traceback = "" if error is None else exception_text.startup_traceback(error)
         try:
-            record = f"postroom: the lifespan {name} has ended early, so its executor exits\n{why}"
+            record = f"postroom: the lifespan {name} has ended early, so its executor exits\n{traceback}"
             print(safe_record(record), file=sys.stderr)
             sys.stderr.flush()
         finally:

@@ -54,7 +54,8 @@ def needs_main_thread(error: BaseException) -> bool:
 def _is_thread_error(error: BaseException) -> bool:
     if isinstance(error, ProcessIsShared):
         return True
-    origin, kind = _origin(error), type(error)
+    origin = _origin(error)
+    kind = type(error)
     if origin is None:
         return False
     code = origin.tb_frame.f_code

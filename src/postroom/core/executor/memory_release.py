@@ -21,12 +21,12 @@ def drop_tracebacks(error: BaseException) -> None:
 
 def linked_errors(error: BaseException) -> list[BaseException]:
     """Returns the error, its causes and the members of its groups."""
-    found = [error]
-    for linked in found:  # the list grows
+    errors = [error]
+    for linked in errors:  # the list grows
         members = linked.exceptions if isinstance(linked, BaseExceptionGroup) else ()
         causes = {id(cause): cause for cause in (linked.__cause__, linked.__context__) if cause is not None}
-        found += [*members, *causes.values()][: MAX_LINKED - len(found)]
-    return found
+        errors += [*members, *causes.values()][: MAX_LINKED - len(errors)]
+    return errors
 
 
 def share_one_heap() -> None:

@@ -500,7 +500,8 @@ class Frames:
 def sender(sock: socket.socket) -> Callable[..., None]:
     """Returns a thread-safe function that sends messages to the consumer, and blocks if the consumer reads slowly.
     It exits the process if the consumer is gone, or if it is called in a child that the application has forked."""
-    lock, pid = threading.Lock(), os.getpid()
+    lock = threading.Lock()
+    pid = os.getpid()
 
     def send(*messages: Up) -> None:
         if os.getpid() != pid:

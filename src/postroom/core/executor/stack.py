@@ -13,22 +13,22 @@ if TYPE_CHECKING:
 
 MAX_FRAMES: Final = 20
 
-_OURS = os.path.dirname(__file__)  # noqa: PTH120
-_PACKAGE = _OURS.removesuffix(os.path.join("core", "executor"))  # noqa: PTH118
+_EXECUTOR_FOLDER = os.path.dirname(__file__)  # noqa: PTH120
+_PACKAGE = _EXECUTOR_FOLDER.removesuffix(os.path.join("core", "executor"))  # noqa: PTH118
 
 
 def of_thread(thread: int) -> str:
     """Returns the stack trace of the handler on this thread. Empty if the thread has ended."""
     frame = sys._current_frames().get(thread)
-    return "" if frame is None else _text([each for each, _ in traceback.walk_stack(frame)])
+    return "" if frame is None else _format_frames([caller for caller, _ in traceback.walk_stack(frame)])
 
 
 def of_task(task: "asyncio.Task[Any]") -> str:
     """Returns the stack trace of the handler in this task, through all coroutines that it awaits."""
-    return _text(list(_awaited(task.get_coro()))[::-1])
+    return _format_frames(list(_awaited_frames(task.get_coro()))[::-1])
 
 
-def _awaited(coroutine: Any) -> Iterator[FrameType]:
+def _awaited_frames(coroutine: Any) -> Iterator[FrameType]:
     while coroutine is not None:
         frame = getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)
         if frame is not None:
@@ -36,9 +36,14 @@ def _awaited(coroutine: Any) -> Iterator[FrameType]:
         coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
 
 
-def _text(frames: list[FrameType]) -> str:
+def _format_frames(frames: list[FrameType]) -> str:
     """Formats frames, given innermost first. The executor's own frames and their callers are left out, and so are
     Postroom's wrappers around an application's handler."""
-    inside = list(takewhile(lambda frame: not frame.f_code.co_filename.startswith(_OURS), frames[:MAX_FRAMES]))[::-1]
-    of_handler = list(dropwhile(lambda frame: frame.f_code.co_filename.startswith(_PACKAGE), inside)) or inside
-    return "".join(traceback.StackSummary.extract((frame, frame.f_lineno) for frame in of_handler).format())
+    inner_frames = list(
+        takewhile(lambda frame: not frame.f_code.co_filename.startswith(_EXECUTOR_FOLDER), frames[:MAX_FRAMES])
+    )
+    inner_frames.reverse()
+    handler_frames = (
+        list(dropwhile(lambda frame: frame.f_code.co_filename.startswith(_PACKAGE), inner_frames)) or inner_frames
+    )
+    return "".join(traceback.StackSummary.extract((frame, frame.f_lineno) for frame in handler_frames).format())

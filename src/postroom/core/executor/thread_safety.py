@@ -38,12 +38,12 @@ def advice() -> str:
 
 def hazards() -> list[str]:
     """Returns a warning for each use of process-wide state that raises no error on a thread."""
-    found = []
+    warnings = []
     if "matplotlib.pyplot" in sys.modules:
-        found.append(PYPLOT)
+        warnings.append(PYPLOT)
     if callable(signal.getsignal(signal.SIGALRM)):
-        found.append(ALARM)
-    return found
+        warnings.append(ALARM)
+    return warnings
 
 
 class WorkingDirectory:
