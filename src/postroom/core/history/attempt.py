@@ -15,6 +15,7 @@ CUT_OFF: Final = "it was cut off by a shutdown"
 
 MAX_VALUES: Final = 100  # of one field, if it is a list
 MAX_VALUE_LENGTH: Final = 500  # characters; a longer value is not recorded
+_LIST_DEPTH: Final = 10  # lists that are nested more deeply are not searched
 
 REASONS: Final = {
     "before": "the history does not reach back further",
@@ -115,7 +116,10 @@ def deciding(attempts: Sequence[RecordedAttempt]) -> RecordedAttempt | None:
     except that neither a dropped duplicate nor a presumed cancellation undoes an earlier ending."""
     witnessed = [attempt for attempt in attempts if not attempt.is_presumed]
     if not witnessed or witnessed[0].final_outcome is None:
-        return next((attempt for attempt in attempts if attempt.is_presumed), witnessed[0] if witnessed else None)
+        for attempt in attempts:
+            if attempt.is_presumed:
+                return attempt
+        return witnessed[0] if witnessed else None
     latest = witnessed[0]
     if latest.final_outcome is Outcome.DROPPED:
         for attempt in witnessed:
@@ -149,14 +153,20 @@ def values_of(body: bytes, paths: Sequence[str]) -> dict[str, list[str]]:
         payload = parse(body)
     except BadBody:
         return {}
-    found = ((path, list(_values(payload, [] if path == "." else path.split(".")))) for path in paths)
-    return {path: values[:MAX_VALUES] for path, values in found if values}
+    values_by_path = {}
+    for path in paths:
+        field_names = [] if path == "." else path.split(".")
+        values = list(_values(payload, field_names))
+        if values:
+            values_by_path[path] = values[:MAX_VALUES]
+    return values_by_path
 
 
 def _values(value: Any, path: list[str], depth: int = 0) -> Iterator[str]:
     if isinstance(value, list):
-        for item in value if depth < 10 else ():
-            yield from _values(item, path, depth + 1)
+        if depth < _LIST_DEPTH:
+            for item in value:
+                yield from _values(item, path, depth + 1)
     elif isinstance(value, dict):
         if path:
             yield from _values(value.get(path[0]), path[1:], depth)

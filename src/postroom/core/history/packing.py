@@ -36,11 +36,11 @@ def pack(attempts: Sequence[RecordedAttempt], mergeable: bool = True) -> Iterato
             yield from pack(part[: len(part) // 2], mergeable=False)
             yield from pack(part[len(part) // 2 :], mergeable=False)
             continue
-        ended = list(map(attrgetter("ended"), part))
+        end_times = list(map(attrgetter("ended"), part))
         is_small = mergeable and len(part) < MAX_ATTEMPTS // 2 and len(encoded) < MAX_BYTES // 2
-        hour = int(max(ended) // 3600) if is_small else None
-        body = zlib.compress(encoded, 1)
-        yield Segment(part[0].queue, min(ended), max(ended), hour, _keys(part), body, *_id_range(part))
+        hour = int(max(end_times) // 3600) if is_small else None
+        body = zlib.compress(encoded, level=zlib.Z_BEST_SPEED)
+        yield Segment(part[0].queue, min(end_times), max(end_times), hour, _keys(part), body, *_id_range(part))
 
 
 def unpack(body: bytes, hint: str | None = None) -> list[RecordedAttempt]:
@@ -50,9 +50,10 @@ def unpack(body: bytes, hint: str | None = None) -> list[RecordedAttempt]:
         encoded = zlib.decompress(body)
         if hint and hint.isascii():
             text = hint.lower().encode()
-            likely = [each for each in _split(encoded) if text in bytes(each).lower()]
-            if 0 < len(likely) < MAX_ATTEMPTS // 2:  # with none, the value has letters such as ß for ss
-                encoded = _encode(likely)
+            candidates = [raw_attempt for raw_attempt in _split(encoded) if text in bytes(raw_attempt).lower()]
+            # If nothing matches, the stored value may equal the hint only after case folding, as "ß" equals "ss".
+            if 0 < len(candidates) < MAX_ATTEMPTS // 2:
+                encoded = _encode(candidates)
         return _decode(encoded)
     except (zlib.error, msgspec.DecodeError) as error:
         raise BrokerError(f"a part of the history cannot be read: {error}") from error
@@ -87,18 +88,25 @@ def _id_range(attempts: Sequence[RecordedAttempt]) -> tuple[str, str]:
 def _keys(attempts: Sequence[RecordedAttempt]) -> list[bytes]:
     """Returns the sorted CRC-32 hashes of the attempts' search keys, as one byte string for each bucket. The keys are
     the ids themselves, and those for outcomes, names, parents, field values and ``DETAILS``."""
-    keys = {each.id for each in attempts}
-    for outcome, name in {(each.outcome, each.name) for each in attempts}:
+    keys = {attempt.id for attempt in attempts}
+    for outcome, name in {(attempt.outcome, attempt.name) for attempt in attempts}:
         keys |= {kind_key(outcome, None), kind_key(None, name), kind_key(outcome, name)}
-    keys |= {parent_key(each.parent_id) for each in attempts if each.parent_id}
-    if detailed := [
-        each
-        for each in attempts
-        if each.error or each.fields or each.payload or each.log or each.step or each.timeline
-    ]:
+    keys |= {parent_key(attempt.parent_id) for attempt in attempts if attempt.parent_id}
+    detailed_attempts = [
+        attempt
+        for attempt in attempts
+        if attempt.error or attempt.fields or attempt.payload or attempt.log or attempt.step or attempt.timeline
+    ]
+    if detailed_attempts:
         keys.add(DETAILS)
-        keys |= {value_key(value) for each in detailed for values in each.fields.values() for value in values}
+        keys |= {
+            value_key(value)
+            for attempt in detailed_attempts
+            for values in attempt.fields.values()
+            for value in values
+        }
     hashes = sorted(map(zlib.crc32, map(str.encode, keys)))
     packed = struct.pack(f">{len(hashes)}I", *hashes)
+    # The buckets divide the range of 32-bit hashes evenly, and each hash takes 4 bytes.
     bounds = [4 * bisect_left(hashes, (bucket << 32) // BUCKETS) for bucket in range(BUCKETS + 1)]
     return [packed[start:end] for start, end in pairwise(bounds)]

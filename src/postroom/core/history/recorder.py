@@ -38,6 +38,8 @@ WARNING_INTERVAL: Final = 600.0
 MAX_BUFFERED: Final = 64_000_000  # bytes of attempts that are not yet packed
 MAX_UNWRITTEN: Final = 16_000_000  # bytes of segments that are kept while the store is unavailable
 ATTEMPT_BYTES: Final = 400  # about what an attempt without details takes in memory
+_LOG_LINE_BYTES: Final = 100  # about what a log line takes in memory, besides its text
+_WRITE_BYTES: Final = 500  # about what a pending write takes in memory, besides its segments
 MAX_ERROR_LENGTH: Final = 1000
 MAX_TRACEBACK_LENGTH: Final = 8000
 MAX_PAYLOAD_BYTES: Final = 64_000  # a longer payload is cut
@@ -52,7 +54,7 @@ class RecordOptions(Struct, frozen=True):
     role: QueueRole | None = None
 
 
-_NOTHING: Final = RecordOptions()
+_DEFAULT_OPTIONS: Final = RecordOptions()
 
 
 class HistoryRecorder:
@@ -70,18 +72,19 @@ class HistoryRecorder:
         self.release = release
         self._store = store
         self._id = new_id()
-        self._host, self._pid = storable(socket.gethostname()), os.getpid()
+        self._host = storable(socket.gethostname())
+        self._pid = os.getpid()
         self._lines: dict[tuple[str, str], list[LogLine]] = {}
         self._annotation: tuple[Delivery, StepReport] | None = None
         # Each counter has one thread that changes it, and a deque is thread-safe, so ``record`` needs no lock.
         self._buffer: deque[tuple[list[RecordedAttempt], int]] = deque()
-        self._added = self._taken = self._written = 0  # bytes
-        self._refused = self._reported = 0  # calls of ``record`` that found the buffer full
+        self._added_bytes = self._taken_bytes = self._written_bytes = 0
+        self._refused = self._reported_refusals = 0  # calls of ``record`` that found the buffer full
         self._began = self._packed_until = time.time()
         self._written_until = 0.0
         self._unwritten: deque[tuple[list[Segment], GapRow]] = deque()
         self._lost: GapRow | None = None
-        self._since_maintenance = 0  # bytes
+        self._bytes_since_maintenance = 0
         self._warn_at = 0.0
         self._wake = threading.Event()
         self._stopping = False
@@ -100,42 +103,52 @@ class HistoryRecorder:
     ) -> None:
         """Buffers attempts of one queue that have just ended, and took ``seconds`` each. If the buffer is full, they
         are dropped, and later stored as a gap."""
-        queue, now, host, pid, release = events[0].queue, time.time(), self._host, self._pid, self.release
-        kept, size = self.queues.get(queue, _NOTHING), ATTEMPT_BYTES * len(events)
+        queue = events[0].queue
+        now = time.time()
+        host = self._host
+        pid = self._pid
+        release = self.release
+        options = self.queues.get(queue, _DEFAULT_OPTIONS)
+        size = ATTEMPT_BYTES * len(events)
         attempts = []
         for event in events:
             message = event.message
             attempt = RecordedAttempt(
                 queue, message.id, now, seconds, outcome, 1, message.published, host, pid, release
             )
-            if not h.are_usual(headers := message.headers):
+            headers = message.headers
+            if not h.are_usual(headers):
                 attempt.attempt += h.number(headers, h.ATTEMPTS)
                 attempt.name = h.name_of(headers)
                 attempt.parent_queue, attempt.parent_id = h.parent_of(headers)
-                if h.STEP in headers and (kept.role or role_by_name(queue)) is QueueRole.STEPS:
+                if h.STEP in headers and (options.role or role_by_name(queue)) is QueueRole.STEPS:
                     attempt.step = base_name(h.checkpoint_of(headers))
             if error:
                 attempt.final = final
                 attempt.error = storable(error[:MAX_ERROR_LENGTH])
                 size += len(attempt.error)
-            if kept.details:
+            if options.details:
                 attempt.log = self._lines.pop((queue, message.id), [])
                 attempt.traceback = storable(h.without_middle(traceback, MAX_TRACEBACK_LENGTH))
-                size += len(attempt.traceback) + sum(100 + len(line.text) for line in attempt.log)
-            if kept.details or kept.search_by:  # the thread reads the fields from it
+                size += len(attempt.traceback) + sum(_LOG_LINE_BYTES + len(line.text) for line in attempt.log)
+            if options.details or options.search_by:  # the thread reads the fields from it
                 attempt.payload = message.body
                 size += len(message.body)
             attempts.append(attempt)
-        annotation, self._annotation = self._annotation, None
+        annotation = self._annotation
+        self._annotation = None
         if annotation is not None and annotation[0] is events[0]:
-            attempt, report = attempts[0], annotation[1]
-            attempt.step, attempt.ending, attempt.timeline = report.step, report.ending, report.timeline
+            attempt = attempts[0]
+            report = annotation[1]
+            attempt.step = report.step
+            attempt.ending = report.ending
+            attempt.timeline = report.timeline
             size += sum(ATTEMPT_BYTES + len(row.error) for step in report.timeline for row in (step, *step.parts))
-        buffered = self._added - self._taken + size
+        buffered = self._added_bytes - self._taken_bytes + size
         if buffered > MAX_BUFFERED:
             self._refused += 1
             return
-        self._added += size
+        self._added_bytes += size
         self._buffer.append((attempts, size))
         if buffered > MAX_BUFFERED // 4:
             self._wake.set()
@@ -152,7 +165,7 @@ class HistoryRecorder:
             del self._lines[next(iter(self._lines))]
 
     def progress(self) -> HistoryProgress:
-        return HistoryProgress(self._added, self._written)
+        return HistoryProgress(self._added_bytes, self._written_bytes)
 
     def close(self, seconds: float) -> None:
         """Tells the thread to write what is buffered and end, and waits up to ``seconds`` for it."""
@@ -164,11 +177,14 @@ class HistoryRecorder:
             self._thread.join(seconds)
 
     def _run(self) -> None:
-        idle_until, maintain_at = 0.0, time.monotonic() + MAINTENANCE_INTERVAL / 4
-        retry_at, failures = 0.0, 0
+        idle_until = 0.0
+        maintain_at = time.monotonic() + MAINTENANCE_INTERVAL / 4
+        retry_at = 0.0
+        failures = 0
         while True:
-            is_last, now = self._stopping, time.monotonic()
-            if self._buffer or self._refused > self._reported or is_last or now >= idle_until:
+            is_last = self._stopping
+            now = time.monotonic()
+            if self._buffer or self._refused > self._reported_refusals or is_last or now >= idle_until:
                 idle_until = now + IDLE_INTERVAL
                 self._try(partial(self._pack, is_last))
             if now >= retry_at or is_last:
@@ -176,7 +192,7 @@ class HistoryRecorder:
                 retry_at = now + failures * WRITE_INTERVAL
             if is_last:
                 return
-            if self._since_maintenance or failures:  # a write may have failed for lack of room
+            if self._bytes_since_maintenance or failures:  # a write may have failed for lack of room
                 maintain_at = min(maintain_at, now + MAINTENANCE_INTERVAL)
             if now >= maintain_at:
                 maintain_at = now + IDLE_MAINTENANCE_INTERVAL
@@ -188,79 +204,93 @@ class HistoryRecorder:
         """Packs the buffered attempts into pending writes, each with the consumer's gap as it is after that write.
         ``is_last`` closes that gap. Drops the oldest writes beyond ``MAX_UNWRITTEN``, and records all losses as a
         gap."""
-        since, refused = self._packed_until, self._refused
+        since = self._packed_until
+        refused = self._refused
         now = max(time.time(), since + 0.001)
         attempts: list[RecordedAttempt] = []
         for _ in range(len(self._buffer)):
-            its, size = self._buffer.popleft()
-            self._taken += size
-            attempts += its
-        if refused > self._reported:
-            self._reported = refused
-            self._lose(since, now, "they finish faster than they can be written")
+            batch, size = self._buffer.popleft()
+            self._taken_bytes += size
+            attempts += batch
+        if refused > self._reported_refusals:
+            self._reported_refusals = refused
+            self._record_loss(since, now, "they finish faster than they can be written")
         try:
-            for attempt in [each for each in attempts if each.payload is not None]:
-                self._read_payload(attempt)
+            for attempt in attempts:
+                if attempt.payload is not None:
+                    self._read_payload(attempt)
             segments = self._store.pack(attempts)
         except Exception as error:  # noqa: BLE001 - that is our bug, but the gap must be recorded
             segments = []
-            self._lose(since, now, repr(error))
+            self._record_loss(since, now, repr(error))
         writes: list[list[Segment]] = [[]]
-        room = most = min(self._store.options.size // 50, 1_000_000)
+        # One write takes about 2% of the history's size, and at most about 1 MB.
+        bytes_per_write = min(self._store.options.size // 50, 1_000_000)
+        room = bytes_per_write
         for segment in segments:
             if room <= 0:
                 writes.append([])
-                room = most
+                room = bytes_per_write
             writes[-1].append(segment)
             room -= segment.size
         queues = " ".join(self.queues)
+        # A write is recognised by the start of its gap. So all but the last move that start by a part of a
+        # millisecond, which leaves the gap open for the attempts that are still unwritten.
         for number, write in enumerate(writes[:-1], 1):
-            moved = since + (min(now, since + 0.001) - since) * number / len(writes)
-            self._unwritten.append((write, GapRow(self._id, moved, now, "pending", queues)))
-        own = GapRow(self._id, now, now, "" if is_last else "pending", queues)
-        self._unwritten.append((writes[-1], own))
+            gap_start = since + (min(now, since + 0.001) - since) * number / len(writes)
+            self._unwritten.append((write, GapRow(self._id, gap_start, now, "pending", queues)))
+        own_gap = GapRow(self._id, now, now, "" if is_last else "pending", queues)
+        self._unwritten.append((writes[-1], own_gap))
         self._packed_until = now
-        excess = sum(500 + sum(each.size for each in write) for write, _ in self._unwritten) - MAX_UNWRITTEN
+        excess = (
+            sum(_WRITE_BYTES + sum(segment.size for segment in write) for write, _ in self._unwritten) - MAX_UNWRITTEN
+        )
         while excess > 0:
             dropped, _ = self._unwritten.popleft()
-            excess -= 500 + sum(each.size for each in dropped)
-            for each in dropped:
-                self._lose(each.first, each.last, "the history has been unavailable for too long")
+            excess -= _WRITE_BYTES + sum(segment.size for segment in dropped)
+            for segment in dropped:
+                self._record_loss(segment.first, segment.last, "the history has been unavailable for too long")
 
     def _read_payload(self, attempt: RecordedAttempt) -> None:
-        kept, body = self.queues.get(attempt.queue, _NOTHING), attempt.payload or b""
-        attempt.payload = body[:MAX_PAYLOAD_BYTES] if kept.details else None
-        if kept.search_by:
-            attempt.fields = values_of(body, kept.search_by)
+        options = self.queues.get(attempt.queue, _DEFAULT_OPTIONS)
+        body = attempt.payload or b""
+        attempt.payload = body[:MAX_PAYLOAD_BYTES] if options.details else None
+        if options.search_by:
+            attempt.fields = values_of(body, options.search_by)
 
-    def _lose(self, since: float, until: float, why: str) -> None:
-        lost = self._lost
-        if lost is None:
-            log.warning("the history lacks some attempts of this worker: %s", why)
-            lost = self._lost = GapRow(new_id(), since, until, "overflow", " ".join(self.queues))
-        lost.since, lost.until = min(lost.since, since), max(lost.until, until)
+    def _record_loss(self, since: float, until: float, reason: str) -> None:
+        gap = self._lost
+        if gap is None:
+            log.warning("the history lacks some attempts of this worker: %s", reason)
+            gap = self._lost = GapRow(new_id(), since, until, "overflow", " ".join(self.queues))
+        gap.since = min(gap.since, since)
+        gap.until = max(gap.until, until)
 
     def _write(self) -> None:
         while self._unwritten:
-            segments, own = self._unwritten[0]
-            own.until = time.time() + PENDING_SECONDS  # after an outage, it must cover the writes that follow
-            # A repeated write is ignored as a whole, so a loss goes with each up to the last, which is new.
-            lost = [self._lost] if self._lost is not None else []
-            stored = self._store.append(segments, [own, *lost])
+            segments, own_gap = self._unwritten[0]
+            own_gap.until = time.time() + PENDING_SECONDS  # after an outage, it must cover the writes that follow
+            # The store ignores a write that it has seen before. So the gap of lost attempts is sent with every
+            # pending write, because only the last one is certainly new.
+            lost_gaps = [self._lost] if self._lost is not None else []
+            stored_until = self._store.append(segments, [own_gap, *lost_gaps])
             self._unwritten.popleft()
             if not self._unwritten:
                 self._lost = None
-            written, self._written_until = self._written_until, own.since
-            if stored < written:  # after a failover, for example
-                self._lose(max(stored, self._began), written, "its database has lost the latest writes")
-                self._pack(is_last=not own.kind)
-            self._since_maintenance += sum(each.size for each in segments)
-            if self._since_maintenance > self._store.options.size // 20:
+            written_until = self._written_until
+            self._written_until = own_gap.since
+            if stored_until < written_until:  # after a failover, for example
+                self._record_loss(
+                    max(stored_until, self._began), written_until, "its database has lost the latest writes"
+                )
+                self._pack(is_last=not own_gap.kind)
+            self._bytes_since_maintenance += sum(segment.size for segment in segments)
+            if self._bytes_since_maintenance > self._store.options.size // 20:  # 5% of the history is new
                 self._maintain()
-        self._written = self._taken
+        self._written_bytes = self._taken_bytes
 
     def _maintain(self) -> None:
-        self._since_maintenance = 0
+        self._bytes_since_maintenance = 0
         self._store.maintain()
 
     def _try(self, act: Callable[[], None]) -> bool:

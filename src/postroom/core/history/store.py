@@ -42,8 +42,12 @@ MAX_RESTARTS: Final = 20  # of a search, because segments were merged or trimmed
 MAX_CLOCK_SKEW: Final = 300.0  # seconds by which a consumer's clock may be behind a publisher's
 MAX_DECIDING: Final = 10  # attempts that are read to learn how an event has ended
 SEGMENTS_AT_ONCE: Final = 20
+_SEGMENTS_PER_READ: Final = 25
+_CURSOR_TOLERANCE: Final = 1e-6  # seconds, because the time in a cursor is rounded
+_UNRECORDED_CACHE_SECONDS: Final = 2.0
 
-_EXCEPTION: Final = re.compile(r"([\w.]+\.)?([A-Z]\w*[a-z0-9]|[A-Z]+)[A-Z]\w+|Exception|Error", re.ASCII)
+# Matches what looks like the name of an exception class, such as "ValueError" or "smtplib.SMTPException".
+_EXCEPTION_NAME: Final = re.compile(r"([\w.]+\.)?([A-Z]\w*[a-z0-9]|[A-Z]+)[A-Z]\w+|Exception|Error", re.ASCII)
 
 
 class HistoryStore:
@@ -83,26 +87,33 @@ class HistoryStore:
             return []
         since = max(since, self._horizon())
         with suppress(ValueError):
-            until = min(until, float((before or "").partition("_")[0]) + 1e-6)
-        stored = value if value is None else storable(value) if self.keeps_details else _digest(value)
+            until = min(until, float((before or "").partition("_")[0]) + _CURSOR_TOLERANCE)
+        stored_value: str | None = None
+        if value is not None:
+            stored_value = storable(value) if self.keeps_details else _digest(value)
         if id is not None:
             key: str | None = id
-        elif stored is not None:
-            key = packing.value_key(stored)
+        elif stored_value is not None:
+            key = packing.value_key(stored_value)
         elif parent is not None:
             key = packing.parent_key(parent)
+        elif outcome is not None or name is not None:
+            key = packing.kind_key(outcome, name)
         else:
-            key = None if outcome is None and name is None else packing.kind_key(outcome, name)
+            key = None
 
         def select(attempts: list[RecordedAttempt]) -> list[RecordedAttempt]:
             for attribute, wanted in (("id", id), ("parent_id", parent), ("outcome", outcome), ("name", name)):
                 if wanted is not None:
-                    its = attrgetter(attribute)
-                    attempts = [each for each in attempts if its(each) == wanted]
-            if stored is not None:
-                attempts = [each for each in attempts if _has_value(each, field, stored)]
-            attempts = [each for each in attempts if since <= each.ended <= until]
-            return [each for each in attempts if not before or each.ended < until - 2e-6 or each.cursor < before]
+                    get_attribute = attrgetter(attribute)
+                    attempts = [attempt for attempt in attempts if get_attribute(attempt) == wanted]
+            if stored_value is not None:
+                attempts = [attempt for attempt in attempts if _has_value(attempt, field, stored_value)]
+            attempts = [attempt for attempt in attempts if since <= attempt.ended <= until]
+            if not before:
+                return attempts
+            clearly_earlier = until - 2 * _CURSOR_TOLERANCE  # Only later attempts need their cursor computed.
+            return [attempt for attempt in attempts if attempt.ended < clearly_earlier or attempt.cursor < before]
 
         for _ in range(MAX_RESTARTS):
             if id is None:
@@ -110,10 +121,17 @@ class HistoryStore:
             else:
                 only_queue = next(iter(queues)) if queues is not None and len(queues) == 1 else None
                 candidates = self._tables.candidates_by_id(id, packing.hashed(id), only_queue, since)
-            candidates = [each for each in candidates if queues is None or each[1] in queues]
-            found = self._latest(candidates, id or stored or parent or name or outcome, select, limit)
-            if found is not None:
-                return found if self.keeps_details else [_revealed(each, stored, value) for each in found]
+            candidates = [
+                (segment_id, queue, ended)
+                for segment_id, queue, ended in candidates
+                if queues is None or queue in queues
+            ]
+            hint = id or stored_value or parent or name or outcome
+            matches = self._latest(candidates, hint, select, limit)
+            if matches is not None:
+                if self.keeps_details:
+                    return matches
+                return [_reveal_value(attempt, stored_value, value) for attempt in matches]
         raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
 
     def last_attempt(self, queue: str, event_id: str) -> RecordedAttempt | None:
@@ -128,41 +146,44 @@ class HistoryStore:
         if self.options.url == HISTORY_OFF:
             return [Gap(0.0, now, "off")]
         rows = self._tables.gaps()
-        reach = max(self._horizon(), max((row.until for row in rows if row.kind == "before"), default=now))
-        gaps = [Gap(0.0, reach, "before")]
-        if (unrecorded := min(now, self._unrecorded_until())) > reach:
-            gaps.append(Gap(reach, unrecorded, "unrecorded"))
+        began = max((row.until for row in rows if row.kind == "before"), default=now)
+        history_start = max(self._horizon(), began)
+        gaps = [Gap(0.0, history_start, "before")]
+        if (unrecorded_until := min(now, self._unrecorded_until())) > history_start:
+            gaps.append(Gap(history_start, unrecorded_until, "unrecorded"))
         for row in rows:
-            if row.kind != "before" and row.until > reach:
+            if row.kind != "before" and row.until > history_start:
                 kind = "killed" if row.kind == "pending" and row.until < now else row.kind
                 gaps.append(Gap(row.since, max(row.since, min(row.until, now)), kind, tuple(row.queues.split())))
-        concerned = (gap for gap in gaps if queues is None or not gap.queues or not {*gap.queues}.isdisjoint(queues))
-        return sorted((gap for gap in concerned if gap.until >= since), key=attrgetter("since"))
+        relevant_gaps = (
+            gap for gap in gaps if queues is None or not gap.queues or not {*gap.queues}.isdisjoint(queues)
+        )
+        return sorted((gap for gap in relevant_gaps if gap.until >= since), key=attrgetter("since"))
 
     def erase(self, matches: Callable[[RecordedAttempt], bool], dry_run: bool = False) -> list[RecordedAttempt]:
         """Removes the fields, payload, log, error, traceback and steps of the attempts that have any and that
         ``matches`` selects. Returns these attempts as they were, and with ``dry_run`` changes nothing. That they have
         run stays on record. It also works if the history has been turned off."""
+        if not self.keeps_details:
+            return []
         erased: list[RecordedAttempt] = []
-        seen: set[int] = set()
-        for _ in range(MAX_RESTARTS if self.keeps_details else 0):
+        seen_ids: set[int] = set()
+        for _ in range(MAX_RESTARTS):
             candidates = self._tables.candidates(packing.hashed(packing.DETAILS), 0.0, math.inf)
-            complete = True
-            for id, attempts in self._unpacked([id for id, _, _ in candidates if id not in seen]):
-                chosen = [each.has_details and matches(each) for each in attempts or ()]
+            is_complete = True
+            for id, attempts in self._unpack_segments([id for id, _, _ in candidates if id not in seen_ids]):
+                chosen = [attempt.has_details and matches(attempt) for attempt in attempts or ()]
                 if attempts is None or (any(chosen) and not dry_run and not self._erase(id, attempts, chosen)):
-                    complete = False
+                    is_complete = False
                     continue
-                seen.add(id)
-                erased += [each for each, is_chosen in zip(attempts, chosen, strict=True) if is_chosen]
-            if complete:
-                break
+                seen_ids.add(id)
+                erased += [attempt for attempt, is_chosen in zip(attempts, chosen, strict=True) if is_chosen]
+            if is_complete:
+                return erased
             if dry_run:  # a merged segment would be counted again
-                erased, seen = [], set()
-        else:
-            if self.keeps_details:
-                raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
-        return erased
+                erased = []
+                seen_ids = set()
+        raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
 
     def size(self) -> int:
         """Returns the bytes that the history takes."""
@@ -180,9 +201,9 @@ class HistoryStore:
     def pack(self, attempts: Sequence[RecordedAttempt]) -> list[Segment]:
         """Returns the segments for these attempts, without what this store must not keep."""
         by_queue = defaultdict(list)
-        for each in attempts if self.keeps_details else map(_concealed, attempts):
-            by_queue[each.queue].append(each)
-        return [segment for its in by_queue.values() for segment in packing.pack(its)]
+        for attempt in attempts if self.keeps_details else map(_conceal_attempt, attempts):
+            by_queue[attempt.queue].append(attempt)
+        return [segment for queue_attempts in by_queue.values() for segment in packing.pack(queue_attempts)]
 
     def append(self, segments: Sequence[Segment], gaps: Sequence[GapRow]) -> float:
         """Stores the segments and the gaps atomically. The first gap is the writer's own. Returns the ``since`` that
@@ -198,9 +219,14 @@ class HistoryStore:
             groups[queue, hour].append(id)
         for (_, hour), ids in groups.items():
             is_over = time.time() > (hour + 1) * 3600 + PENDING_SECONDS
-            for start in range(0, len(ids) if is_over or len(ids) >= MERGE_FROM else 0, MAX_MERGED):
-                parts = dict(self._unpacked(ids[start : start + MAX_MERGED]))
-                attempts = sorted((each for its in parts.values() for each in its or ()), key=attrgetter("ended"))
+            if not is_over and len(ids) < MERGE_FROM:
+                continue
+            for start in range(0, len(ids), MAX_MERGED):
+                parts = dict(self._unpack_segments(ids[start : start + MAX_MERGED]))
+                attempts = sorted(
+                    (attempt for segment_attempts in parts.values() for attempt in segment_attempts or ()),
+                    key=attrgetter("ended"),
+                )
                 self._tables.replace(list(parts), list(packing.pack(attempts, mergeable=not is_over)))
 
     def _horizon(self) -> float:
@@ -217,43 +243,44 @@ class HistoryStore:
         if a segment is gone. Each candidate is an id, a queue and the end of its last attempt. ``hint`` is for
         ``unpack``."""
         candidates.sort(key=itemgetter(2), reverse=True)
-        found: list[RecordedAttempt] = []
+        matches: list[RecordedAttempt] = []
         oldest = -math.inf  # the time that an attempt must reach to get into the full list
-        unpacked = self._unpacked([id for id, _, _ in candidates], hint)
+        unpacked = self._unpack_segments([id for id, _, _ in candidates], hint)
         for (_, _, last), (_, attempts) in zip(candidates, unpacked, strict=True):
             if last < oldest:
                 break
             if attempts is None:
                 return None
-            found += select(attempts)
-            if len(found) >= limit:
-                oldest = sorted(map(attrgetter("ended"), found))[-limit]
-                found = [each for each in found if each.ended >= oldest]
-        return sorted(found, key=attrgetter("cursor"), reverse=True)[:limit]
+            matches += select(attempts)
+            if len(matches) >= limit:
+                oldest = sorted(map(attrgetter("ended"), matches))[-limit]
+                matches = [attempt for attempt in matches if attempt.ended >= oldest]
+        return sorted(matches, key=attrgetter("cursor"), reverse=True)[:limit]
 
-    def _unpacked(
+    def _unpack_segments(
         self, ids: Sequence[int], hint: str | None = None
     ) -> Iterator[tuple[int, list[RecordedAttempt] | None]]:
         """Yields each segment's id with its attempts, or with None if the segment no longer exists. Attempts that do
         not contain the text ``hint`` may be left out."""
-        for start in range(0, len(ids), 25):
-            bodies = self._tables.bodies(page := ids[start : start + 25])
+        for start in range(0, len(ids), _SEGMENTS_PER_READ):
+            page = ids[start : start + _SEGMENTS_PER_READ]
+            bodies = self._tables.bodies(page)
             for id in page:
                 yield id, packing.unpack(bodies[id], hint) if id in bodies else None
 
     def _erase(self, id: int, attempts: list[RecordedAttempt], chosen: list[bool]) -> bool:
-        kept = [
-            _bare(each, each.error and ERASED) if is_chosen else each
-            for each, is_chosen in zip(attempts, chosen, strict=True)
+        new_attempts = [
+            _without_details(attempt, ERASED if attempt.error else "") if is_chosen else attempt
+            for attempt, is_chosen in zip(attempts, chosen, strict=True)
         ]
-        return self._tables.replace([id], list(packing.pack(kept)))
+        return self._tables.replace([id], list(packing.pack(new_attempts)))
 
     def _unrecorded_until(self) -> float:
-        until, fresh = self._unrecorded
-        if time.monotonic() >= fresh:
+        until, cached_until = self._unrecorded
+        if time.monotonic() >= cached_until:
             latest = self._broker.newest(UNRECORDED).message
             until = 0.0 if latest.body == b"null" else latest.published + UNRECORDED_INTERVAL
-            self._unrecorded = until, time.monotonic() + 2.0
+            self._unrecorded = until, time.monotonic() + _UNRECORDED_CACHE_SECONDS
         return until
 
 
@@ -289,35 +316,36 @@ def _has_value(attempt: RecordedAttempt, field: str | None, value: str) -> bool:
     return any(value.casefold() in map(str.casefold, values) for values in lists)
 
 
-def _bare(attempt: RecordedAttempt, error: str) -> RecordedAttempt:
+def _without_details(attempt: RecordedAttempt, error: str) -> RecordedAttempt:
     return structs.replace(attempt, error=error, fields={}, payload=None, log=[], traceback="", step="", timeline=())
 
 
-def _concealed(attempt: RecordedAttempt) -> RecordedAttempt:
+def _conceal_attempt(attempt: RecordedAttempt) -> RecordedAttempt:
     if not attempt.has_details:
         return attempt
-    bare = _bare(attempt, _concealed_error(attempt))
+    bare = _without_details(attempt, _conceal_error(attempt))
     bare.fields = {path: [_digest(value) for value in values] for path, values in attempt.fields.items()}
-    bare.step, bare.timeline = attempt.step, tuple(map(_concealed_step, attempt.timeline))
+    bare.step = attempt.step
+    bare.timeline = tuple(map(_conceal_step, attempt.timeline))
     return bare
 
 
-def _concealed_error(attempt: RecordedAttempt) -> str:
+def _conceal_error(attempt: RecordedAttempt) -> str:
     """Returns the part of an attempt's error that cannot quote the payload."""
     if attempt.outcome == "interrupted" or attempt.final in (Outcome.CANCELLED, Outcome.DROPPED):  # Postroom's words
         return attempt.error
     info = ErrorInfo.from_stored(attempt.error)
-    is_exception = attempt.outcome in ("failed", "buried") and _EXCEPTION.fullmatch(info.type)
+    is_exception = attempt.outcome in ("failed", "buried") and _EXCEPTION_NAME.fullmatch(info.type)
     return info.without_details() if is_exception or not info.type else ""
 
 
-def _concealed_step(step: RecordedStep) -> RecordedStep:
+def _conceal_step(step: RecordedStep) -> RecordedStep:
     error_type = ErrorInfo.from_stored(step.error).type
-    error = error_type if _EXCEPTION.fullmatch(error_type) else ""
-    return structs.replace(step, error=error, parts=tuple(map(_concealed_step, step.parts)))
+    error = error_type if _EXCEPTION_NAME.fullmatch(error_type) else ""
+    return structs.replace(step, error=error, parts=tuple(map(_conceal_step, step.parts)))
 
 
-def _revealed(attempt: RecordedAttempt, digest: str | None, value: str | None) -> RecordedAttempt:
+def _reveal_value(attempt: RecordedAttempt, digest: str | None, value: str | None) -> RecordedAttempt:
     """Keeps only the attempt's fields that contain ``digest``, replaces their digests by the searched ``value``, and
     returns the attempt."""
     attempt.fields = {path: [value or ""] for path, digests in attempt.fields.items() if digest in digests}

@@ -27,6 +27,8 @@ FRESH_SECONDS: Final = 0.2  # for which a reader does not look for new entries, 
 FIRST_PAGE: Final = 100  # entries. Each older page is twice as large, up to PAGE
 PAGE: Final = 5000
 TIMEOUT: Final = 5.0
+_ENTRY_BYTES: Final = 200  # about what a loaded entry takes in memory, besides its segments
+_UNREADABLE_SECONDS: Final = 60  # of attempts that an entry is assumed to have held if it cannot be decoded
 
 
 class HistoryEntry(Struct, array_like=True):
@@ -60,9 +62,9 @@ class StreamSegments:
             self._load(since)
             bucket = 0 if key is None else bucket_of(key)
             return [
-                (id, each.queue, each.last)
-                for id, each in self._segments.items()
-                if (key is None or key in each.keys[bucket]) and each.last >= since and each.first <= until
+                (id, segment.queue, segment.last)
+                for id, segment in self._segments.items()
+                if (key is None or key in segment.keys[bucket]) and segment.last >= since and segment.first <= until
             ]
 
     def candidates_by_id(
@@ -122,12 +124,13 @@ class StreamSegments:
             self._fresh_until = time.monotonic() + FRESH_SECONDS
 
     def _load_new(self) -> None:
-        newest, known = self._broker.newest(STREAM), self._newest
+        newest = self._broker.newest(STREAM)
+        last_loaded = self._newest
         entries: list[Entry] = []
-        if known is not None and self._bytes < MAX_LOADED and known.offset > newest.offset - PAGE:
-            entries = self._read(min(known.offset, newest.offset), newest.offset)
-        if known is None or not any(
-            (entry.offset, entry.message.id) == (known.offset, known.message.id) for entry in entries
+        if last_loaded is not None and self._bytes < MAX_LOADED and last_loaded.offset > newest.offset - PAGE:
+            entries = self._read(min(last_loaded.offset, newest.offset), newest.offset)
+        if last_loaded is None or not any(
+            (entry.offset, entry.message.id) == (last_loaded.offset, last_loaded.message.id) for entry in entries
         ):
             self._forget()  # This is the first read, or the stream was replaced.
             self._oldest = max(0, newest.offset - min(PAGE, FIRST_PAGE))
@@ -157,12 +160,15 @@ class StreamSegments:
             try:
                 write = msgspec.json.decode(message.body, type=HistoryEntry)
             except msgspec.DecodeError:
-                self._gaps[message.id] = GapRow(message.id, message.published - 60, message.published, "other", "")
+                self._gaps[message.id] = GapRow(
+                    message.id, message.published - _UNREADABLE_SECONDS, message.published, "other", ""
+                )
                 continue
             self._writes.add(message.id)
             self._began = min(self._began, message.published)
-            self._bytes += 200 + sum(segment.size for segment in write.segments)
+            self._bytes += _ENTRY_BYTES + sum(segment.size for segment in write.segments)
             for number, segment in enumerate(write.segments):
+                # A segment's id is its entry's offset, followed by 16 bits for its position in the entry.
                 self._segments[entry.offset << 16 | number] = segment
             for gap in write.gaps:
                 if gap.id not in self._gaps or gap.since > self._gaps[gap.id].since:
