@@ -34,9 +34,11 @@ _watched: WeakKeyDictionary[Any, dict[int, _Wakes]] = WeakKeyDictionary()
 def wake_after_commit(transaction: Transaction) -> None:
     """Arranges that the transaction's ``wakes`` are called when it ends. A blocking driver without SQLAlchemy does
     not report that, so there they are called only for psycopg in autocommit, and at once."""
-    connection, core, wakes = transaction.connection, transaction.core, transaction.wakes
-    if (later := getattr(core, "after_real_commit", None)) is not None:  # in the transaction of ``once``
-        later += wakes
+    connection = transaction.connection
+    core = transaction.core
+    wakes = transaction.wakes
+    if (deferred_wakes := getattr(core, "after_real_commit", None)) is not None:  # in the transaction of ``once``
+        deferred_wakes += wakes
         return
     if core is not None and connection is not core:
         _after_session(connection, transaction)
@@ -46,8 +48,9 @@ def wake_after_commit(transaction: Transaction) -> None:
         return
     if core is not None:
         _after_connection(core, wakes)
-        if transaction.is_async and (its := core.get_transaction()) is not None:
-            _watch(core, lambda: bool(its.is_active), wakes)
+        core_transaction = core.get_transaction() if transaction.is_async else None
+        if core_transaction is not None:
+            _watch(core, lambda: bool(core_transaction.is_active), wakes)
     elif transaction.is_async:
         _watch(connection, lambda: bool(is_in_transaction(connection)), wakes)
     elif getattr(getattr(connection, "info", None), "transaction_status", None) == IDLE:
@@ -70,21 +73,21 @@ def _wake(wakes: _Wakes) -> None:
 def _after_session(session: Any, transaction: Transaction) -> None:
     if _WAKES not in session.info:
         session.info |= {_WAKES: [], _WRITTEN: []}
-        _listen_once(import_module("sqlalchemy.orm").Session, "after_commit", _session_decided)
-        _listen_once(import_module("sqlalchemy.orm").Session, "after_rollback", _session_decided)
-        _listen_once(import_module("sqlalchemy.orm").Session, "after_transaction_end", _session_ended)
+        _listen_once(import_module("sqlalchemy.orm").Session, "after_commit", _on_commit_or_rollback)
+        _listen_once(import_module("sqlalchemy.orm").Session, "after_rollback", _on_commit_or_rollback)
+        _listen_once(import_module("sqlalchemy.orm").Session, "after_transaction_end", _on_transaction_end)
     session.info[_WAKES] += transaction.wakes
     if session.bind is not transaction.core:
         written = session.info[_WRITTEN]
         written += transaction.written[: MAX_NAMED - len(written)]
 
 
-def _session_decided(session: Any) -> None:
+def _on_commit_or_rollback(session: Any) -> None:
     if _WRITTEN in session.info and not session.in_nested_transaction():
         session.info[_WRITTEN].clear()
 
 
-def _session_ended(session: Any, transaction: Any) -> None:
+def _on_transaction_end(session: Any, transaction: Any) -> None:
     if transaction.parent is None and _WAKES in session.info:
         wake_after_session(session)
         while session.info[_WRITTEN]:
@@ -96,16 +99,16 @@ def _session_ended(session: Any, transaction: Any) -> None:
 
 def _after_connection(connection: Any, wakes: _Wakes) -> None:
     connection.info.setdefault(_WAKES, []).extend(wakes)
-    _listen_once(import_module("sqlalchemy.pool").Pool, "checkin", _returned)
-    _listen_once(connection, "begin", _began)
+    _listen_once(import_module("sqlalchemy.pool").Pool, "checkin", _on_checkin)
+    _listen_once(connection, "begin", _on_begin)
 
 
-def _returned(_: Any, record: Any) -> None:
+def _on_checkin(_: Any, record: Any) -> None:
     if record is not None:
         _wake(record.info.get(_WAKES, []))
 
 
-def _began(connection: Any) -> None:
+def _on_begin(connection: Any) -> None:
     _wake(connection.info.get(_WAKES, []))
 
 
@@ -123,18 +126,21 @@ def _watch(connection: Any, is_open: Callable[[], bool], wakes: _Wakes) -> None:
     ended or after ``WATCH_TIMEOUT``. It sends nothing to the database."""
     import asyncio
 
-    key, loop, began = id(connection), asyncio.get_running_loop(), time.monotonic()
+    key = id(connection)
+    loop = asyncio.get_running_loop()
+    began = time.monotonic()
     watched = _watched.setdefault(loop, {})
     if key in watched:
         watched[key] += wakes
         return
 
-    def look() -> None:
+    def poll() -> None:
         waited = time.monotonic() - began
         if waited < WATCH_TIMEOUT and is_open():
-            loop.call_later(min(0.001 + waited / 4, 0.1), look)
+            # The interval grows from 1 ms to 100 ms.
+            loop.call_later(min(0.001 + waited / 4, 0.1), poll)
         else:
             _wake(watched.pop(key))
 
     watched[key] = list(wakes)
-    look()
+    poll()

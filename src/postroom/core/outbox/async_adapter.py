@@ -22,34 +22,35 @@ async def lend(execute: Callable[[str, Sequence[Any]], Awaitable[int]], act: Cal
 
     The calling task runs each statement. So if it is cancelled, the driver sees that as for any other statement, and
     no further one reaches the connection."""
-    with closing(loan := _DelegatedCall(act)):
-        while (request := await loan.next_request()) is not None:
+    with closing(call := _DelegatedCall(act)):
+        while (request := await call.next_request()) is not None:
             statement, values, answer = request
             try:
                 answer.set_result(await execute(statement, values))
             except Exception as error:  # noqa: BLE001 - raised in the thread, and from there here
                 answer.set_exception(error)
-        return loan.result()
+        return call.result()
 
 
 def lend_from_greenlet(execute: Execute, wait: Callable[[Awaitable[Any]], Any], act: Callable[[Execute], T]) -> T:
     """Calls ``act`` on another thread and runs its statements here with ``execute``, like ``lend``. It is for
     blocking code that SQLAlchemy runs on an event loop, where ``wait`` blocks on an awaitable."""
-    with closing(loan := _DelegatedCall(act)):
-        while (request := wait(loan.next_request())) is not None:
+    with closing(call := _DelegatedCall(act)):
+        while (request := wait(call.next_request())) is not None:
             statement, values, answer = request
             try:
                 answer.set_result(execute(statement, values))
             except Exception as error:  # noqa: BLE001 - raised in the thread, and from there here
                 answer.set_exception(error)
-        return loan.result()
+        return call.result()
 
 
 class _DelegatedCall(Generic[T]):
     """The call of ``act`` on another thread, which asks the event loop to run its statements."""
 
     def __init__(self, act: Callable[[Execute], T]) -> None:
-        self._act, self._context = act, copy_context()
+        self._act = act
+        self._context = copy_context()
         self._requests: asyncio.Queue[_Request | None] = asyncio.Queue()
         self._answers: list[Future[int]] = []
         self._done: Future[T] | None = None

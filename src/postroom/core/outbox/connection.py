@@ -42,17 +42,22 @@ def write(connection: Any, queue: str, messages: Sequence[Message], delay: float
 
     def act(transaction: Transaction) -> None:
         insert(transaction, queue, messages, delay)
-        if (its := _open_in_sqlalchemy(transaction)) is not None:
-            _uncommitted.setdefault(its, []).append(UncommittedPublish(queue, messages))
+        if (open_transaction := _open_in_sqlalchemy(transaction)) is not None:
+            _uncommitted.setdefault(open_transaction, []).append(UncommittedPublish(queue, messages))
 
     join_transaction(connection, act)
 
 
 def uncommitted_in_sqlalchemy(event_id: str) -> UncommittedPublish | None:
     """Returns the publish of this event if its ``connection=`` is of SQLAlchemy, and has not committed since."""
-    transactions = (reference() for reference in _uncommitted.keyrefs())  # a copy, because other threads add to it
-    found = (each for its in transactions if its is not None and its.is_active for each in _uncommitted[its])
-    return next((each for each in found if event_id in each.ids), None)
+    for reference in _uncommitted.keyrefs():  # This is a copy, because other threads add transactions.
+        transaction = reference()
+        if transaction is None or not transaction.is_active:
+            continue
+        for publish in _uncommitted[transaction]:
+            if event_id in publish.ids:
+                return publish
+    return None
 
 
 def _open_in_sqlalchemy(transaction: Transaction) -> Any:
@@ -72,7 +77,7 @@ def join_transaction(connection: Any, act: Callable[[Transaction], T]) -> T:
     """
     if isinstance(connection, Transaction):
         return act(connection)
-    transaction = _of_sqlalchemy(connection)
+    transaction = _sqlalchemy_transaction(connection)
     if transaction is not None and transaction.is_async:
         # This is inside ``run_sync`` or an event of SQLAlchemy, on the thread of the event loop.
         from .async_adapter import lend_from_greenlet  # it imports asyncio
@@ -80,26 +85,28 @@ def join_transaction(connection: Any, act: Callable[[Transaction], T]) -> T:
         run_async = transaction.core.connection.dbapi_connection.run_async
         with _writing(transaction):
             return lend_from_greenlet(
-                transaction.execute, lambda it: run_async(lambda _: it), partial(_with_loan, act, transaction)
+                transaction.execute,
+                lambda awaitable: run_async(lambda _: awaitable),
+                partial(_call_with_execute, act, transaction),
             )
-    transaction = transaction or _of_driver(connection)
+    transaction = transaction or _driver_transaction(connection)
     with _writing(transaction):
-        return _prepared(act, transaction)
+        return _prepare_and_call(act, transaction)
 
 
 async def ajoin(connection: Any, act: Callable[[Transaction], T]) -> T:
     """Calls ``act`` like ``join_transaction``, but on another thread, and also takes async connections. The
     statements run in the calling task."""
-    if _is_of(connection, "asyncpg", "Connection"):
-        return await _lend(_of_async_driver(connection), partial(_on_asyncpg, connection), act)
-    if _is_of(connection, "psycopg", "AsyncConnection"):
-        return await _lend(_of_async_driver(connection), partial(_on_psycopg, connection), act)
-    if _is_of(connection, "sqlalchemy.ext.asyncio", "async_scoped_session"):
+    if _is_instance(connection, "asyncpg", "Connection"):
+        return await _lend(_async_driver_transaction(connection), partial(_execute_on_asyncpg, connection), act)
+    if _is_instance(connection, "psycopg", "AsyncConnection"):
+        return await _lend(_async_driver_transaction(connection), partial(_execute_on_psycopg, connection), act)
+    if _is_instance(connection, "sqlalchemy.ext.asyncio", "async_scoped_session"):
         connection = connection()
-    if _is_of(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection"):
+    if _is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection"):
         result: T = await connection.run_sync(join_transaction, act)
         return result
-    transaction = _of_sqlalchemy(connection) or _of_driver(connection)
+    transaction = _sqlalchemy_transaction(connection) or _driver_transaction(connection)
     execute = transaction.execute
 
     async def on_this_thread(statement: str, values: Sequence[Any]) -> int:
@@ -112,9 +119,9 @@ def is_async(connection: Any) -> bool:
     """Returns whether this is an async connection or session of SQLAlchemy, asyncpg or psycopg, which needs
     ``ajoin``."""
     return (
-        _is_of(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session", "AsyncConnection")
-        or _is_of(connection, "asyncpg", "Connection")
-        or _is_of(connection, "psycopg", "AsyncConnection")
+        _is_instance(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session", "AsyncConnection")
+        or _is_instance(connection, "asyncpg", "Connection")
+        or _is_instance(connection, "psycopg", "AsyncConnection")
     )
 
 
@@ -122,15 +129,15 @@ async def _lend(transaction: Transaction, execute: _AsyncExecute, act: Callable[
     from .async_adapter import lend  # it imports asyncio
 
     with _writing(transaction):
-        return await lend(execute, partial(_with_loan, act, transaction))
+        return await lend(execute, partial(_call_with_execute, act, transaction))
 
 
-def _with_loan(act: Callable[[Transaction], T], transaction: Transaction, execute: Execute) -> T:
+def _call_with_execute(act: Callable[[Transaction], T], transaction: Transaction, execute: Execute) -> T:
     transaction.execute = execute
-    return _prepared(act, transaction)
+    return _prepare_and_call(act, transaction)
 
 
-def _prepared(act: Callable[[Transaction], T], transaction: Transaction) -> T:
+def _prepare_and_call(act: Callable[[Transaction], T], transaction: Transaction) -> T:
     transaction.broker = current().transactions
     if (database := current().database) is not None:
         database.prepare(transaction)
@@ -142,7 +149,7 @@ def _writing(transaction: Transaction) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        cause = getattr(error, "orig", error)  # SQLAlchemy's has the driver's
+        cause = getattr(error, "orig", error)  # SQLAlchemy wraps the driver's exception.
         if transaction.dialect.is_missing_table(cause):
             raise OutboxError(
                 "the database of connection= has no outbox, so nothing was enqueued: "
@@ -152,16 +159,16 @@ def _writing(transaction: Transaction) -> Iterator[None]:
     wake_after_commit(transaction)
 
 
-def _is_of(connection: Any, module: str, *classes: str) -> bool:
+def _is_instance(connection: Any, module: str, *classes: str) -> bool:
     # If the application has not imported a library, this is not one of its objects.
-    its = imported(module)
-    return its is not None and isinstance(connection, tuple(getattr(its, name) for name in classes))
+    library = imported(module)
+    return library is not None and isinstance(connection, tuple(getattr(library, name) for name in classes))
 
 
 # Drivers
 
 
-def _of_driver(connection: Any) -> Transaction:
+def _driver_transaction(connection: Any) -> Transaction:
     kind = type(connection)
     if kind.__module__.startswith("django."):
         raise PostroomError("connection= is for programs without Django; there, using= names the database")
@@ -171,7 +178,7 @@ def _of_driver(connection: Any) -> Transaction:
             " or SQLAlchemy's Connection or Session. The async functions also take their async forms, and asyncpg's"
         )
     # A pool wraps the driver's connection (SQLAlchemy's raw_connection).
-    drivers = getattr(connection, "dbapi_connection", connection)
+    driver_connection = getattr(connection, "dbapi_connection", connection)
 
     def execute(statement: str, values: Sequence[Any]) -> int:
         cursor = connection.cursor()
@@ -181,10 +188,12 @@ def _of_driver(connection: Any) -> Transaction:
         finally:
             cursor.close()
 
-    return Transaction(ConnectionTarget.of(drivers), dialect_of(drivers), execute, connection=connection)
+    return Transaction(
+        ConnectionTarget.of(driver_connection), dialect_of(driver_connection), execute, connection=connection
+    )
 
 
-def _of_async_driver(connection: Any) -> Transaction:
+def _async_driver_transaction(connection: Any) -> Transaction:
     """Returns a transaction for a connection of asyncpg or async psycopg. Its ``execute`` is a placeholder, which
     ``_lend`` replaces."""
     return Transaction(
@@ -192,13 +201,13 @@ def _of_async_driver(connection: Any) -> Transaction:
     )
 
 
-async def _on_asyncpg(connection: Any, statement: str, values: Sequence[Any]) -> int:
+async def _execute_on_asyncpg(connection: Any, statement: str, values: Sequence[Any]) -> int:
     numbered = statement % tuple(f"${number + 1}" for number in range(len(values)))
     count = (await connection.execute(numbered, *values)).rpartition(" ")[2]  # the status is like "INSERT 0 3"
     return int(count) if count.isdigit() else -1
 
 
-async def _on_psycopg(connection: Any, statement: str, values: Sequence[Any]) -> int:
+async def _execute_on_psycopg(connection: Any, statement: str, values: Sequence[Any]) -> int:
     async with connection.cursor() as cursor:
         await cursor.execute(statement, values)
         if cursor.rowcount < 0 and connection.pgconn.pipeline_status:
@@ -213,14 +222,15 @@ async def _on_psycopg(connection: Any, statement: str, values: Sequence[Any]) ->
 # SQLAlchemy
 
 
-def _of_sqlalchemy(given: Any) -> Transaction | None:
-    if _is_of(given, "sqlalchemy.orm", "scoped_session"):
-        given = given()
-    if _is_of(given, "sqlalchemy.orm", "Session"):
-        bind = None if (database := current().database) is None else database.bind_in(given)
-        connection = given.connection(None if bind is None else {"bind": bind})
-    elif _is_of(given, "sqlalchemy", "Connection"):
-        connection = given
+def _sqlalchemy_transaction(session_or_connection: Any) -> Transaction | None:
+    if _is_instance(session_or_connection, "sqlalchemy.orm", "scoped_session"):
+        session_or_connection = session_or_connection()
+    if _is_instance(session_or_connection, "sqlalchemy.orm", "Session"):
+        database = current().database
+        bind = None if database is None else database.bind_in(session_or_connection)
+        connection = session_or_connection.connection(None if bind is None else {"bind": bind})
+    elif _is_instance(session_or_connection, "sqlalchemy", "Connection"):
+        connection = session_or_connection
     else:
         return None
     vendor = SQLALCHEMY_VENDORS.get(connection.dialect.name)
@@ -230,25 +240,26 @@ def _of_sqlalchemy(given: Any) -> Transaction | None:
     def execute(statement: str, values: Sequence[Any]) -> int:
         # This goes through SQLAlchemy, so that it knows of the transaction that begins here, and commits it. Its
         # named parameters work with every driver.
-        named = {f"value{number}": value for number, value in enumerate(values)}
+        parameters = {f"value{number}": value for number, value in enumerate(values)}
         text = _text_of(statement, len(values))
-        return int(connection.execute(text, named, execution_options={OWN_STATEMENT: "events"}).rowcount)
+        return int(connection.execute(text, parameters, execution_options={OWN_STATEMENT: "events"}).rowcount)
 
-    drivers = connection.connection.driver_connection
-    if getattr(getattr(drivers, "pgconn", None), "pipeline_status", 0) and not connection.dialect.is_async:
+    driver_connection = connection.connection.driver_connection
+    if getattr(getattr(driver_connection, "pgconn", None), "pipeline_status", 0) and not connection.dialect.is_async:
         # SQLAlchemy closes its cursor before a pipeline has delivered the result.
         if not connection.in_transaction():
             connection.begin()
-        transaction = _of_driver(connection.connection)
+        transaction = _driver_transaction(connection.connection)
     else:
-        place = ConnectionTarget.of(drivers)
-        if not place.database:
-            place = ConnectionTarget(pool=(id(connection.engine), str(connection.engine.url)))
-        transaction = Transaction(place, Dialect(vendor), execute, is_async=connection.dialect.is_async)
-    transaction.connection, transaction.core = given, connection
+        target = ConnectionTarget.of(driver_connection)
+        if not target.database:
+            target = ConnectionTarget(pool=(id(connection.engine), str(connection.engine.url)))
+        transaction = Transaction(target, Dialect(vendor), execute, is_async=connection.dialect.is_async)
+    transaction.connection = session_or_connection
+    transaction.core = connection
     return transaction
 
 
 @lru_cache(100)
-def _text_of(statement: str, values: int) -> Any:
-    return import_module("sqlalchemy").text(statement % tuple(f":value{number}" for number in range(values)))
+def _text_of(statement: str, value_count: int) -> Any:
+    return import_module("sqlalchemy").text(statement % tuple(f":value{number}" for number in range(value_count)))

@@ -57,7 +57,7 @@ SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('trans
 # empty when it was last analysed, PostgreSQL would read and sort all rows of a queue for each window.
 # transaction_timeout exists since PostgreSQL 17.
 
-_LIMITS = (
+_SESSION_TIMEOUTS = (
     "max_statement_time",
     "idle_transaction_timeout",
     "idle_readonly_transaction_timeout",
@@ -101,9 +101,9 @@ class OutboxDatabase:
         try:
             connection = connect()
             # A pool wraps the driver's connection (SQLAlchemy's raw_connection).
-            drivers = getattr(connection, "dbapi_connection", connection)
-            dialect = dialect_of(drivers)
-            restore = _to_autocommit(drivers, dialect)
+            driver_connection = getattr(connection, "dbapi_connection", connection)
+            dialect = dialect_of(driver_connection)
+            restore = _to_autocommit(driver_connection, dialect)
         except Exception as error:
             raise OutboxError(f"{name} opened no connection to the outbox: {error}") from error
 
@@ -181,9 +181,9 @@ class OutboxDatabase:
     def waiting(self) -> list[OutboxBacklog]:
         """Returns the backlog of each queue. A queue's first row counts as its oldest."""
         # This reads only the index, and one row of each queue.
-        counted = self.do(f"SELECT queue, COUNT(*) FROM {OUTBOX} GROUP BY queue ORDER BY queue")  # noqa: S608
-        first = f"SELECT published FROM {OUTBOX} WHERE queue = {self.dialect.mark} ORDER BY id LIMIT 1"  # noqa: S608
-        oldest = [(queue, depth, self.do(first, [queue])) for queue, depth in counted]
+        depths = self.do(f"SELECT queue, COUNT(*) FROM {OUTBOX} GROUP BY queue ORDER BY queue")  # noqa: S608
+        first_row_query = f"SELECT published FROM {OUTBOX} WHERE queue = {self.dialect.mark} ORDER BY id LIMIT 1"  # noqa: S608
+        oldest = [(queue, depth, self.do(first_row_query, [queue])) for queue, depth in depths]
         return [OutboxBacklog(queue, depth, rows[0][0]) for queue, depth, rows in oldest if rows]
 
     def locked(self, queue: str, wait: bool, silence: float) -> AbstractContextManager[bool]:
@@ -203,6 +203,7 @@ class OutboxDatabase:
         """Returns the queue's first rows in order: up to ``limit``, and no more once they reach
         ``MAX_WINDOW_BYTES``."""
         mark = self.dialect.mark
+        # The first query finds the last row of the window. "earlier" is the total size of the rows before a row.
         sizes = f"SELECT id, LENGTH(body) AS size FROM {OUTBOX} WHERE queue = {mark} ORDER BY id LIMIT {limit}"  # noqa: S608
         sums = f"SELECT id, SUM(size) OVER (ORDER BY id) - size AS earlier FROM ({sizes}) AS sizes"  # noqa: S608
         ((last,),) = self.do(f"SELECT MAX(id) FROM ({sums}) AS sums WHERE earlier < {MAX_WINDOW_BYTES}", [queue])  # noqa: S608
@@ -228,17 +229,17 @@ class OutboxDatabase:
         """Deletes the rows with these ids, which have been published."""
         if not numbers:
             return
-        deletion = _deletion(self.dialect.vendor, [str(number) for number in numbers])
+        deletion = _delete_statement(self.dialect.vendor, [str(number) for number in numbers])
         if self.dialect.vendor != "sqlite":
             self.do(deletion)
             return
         # This waits even for a long transaction, because the rows would otherwise be published again.
-        before = self.one("PRAGMA busy_timeout")
+        previous_timeout = self.one("PRAGMA busy_timeout")
         self.do(f"PRAGMA busy_timeout = {DELETE_TIMEOUT * 1000:.0f}")
         try:
             self.do(deletion)
         finally:
-            self.do(f"PRAGMA busy_timeout = {before}")  # the connection may be a pool's
+            self.do(f"PRAGMA busy_timeout = {previous_timeout}")  # the connection may be a pool's
 
     # Heartbeats of relays
 
@@ -254,7 +255,7 @@ class OutboxDatabase:
             self.do(f"INSERT {into} ON CONFLICT (name) DO UPDATE SET seen = excluded.seen", [relay])
         else:
             self.do(f"REPLACE {into}", [relay])
-        self.do(f"DELETE FROM {RELAY} WHERE NOT {self._seen()}")  # noqa: S608
+        self.do(f"DELETE FROM {RELAY} WHERE NOT {self._recent_heartbeat_sql()}")  # noqa: S608
 
     def leave(self, relay: str) -> None:
         """Deletes the heartbeat of a relay that is stopping."""
@@ -266,7 +267,7 @@ class OutboxDatabase:
     def relays(self) -> int:
         """Returns how many relays have a recent heartbeat. Those of release 0.5 and earlier have rows on SQLite
         too."""
-        rows = int(self.one(f"SELECT COUNT(*) FROM {RELAY} WHERE {self._seen()}"))  # noqa: S608
+        rows = int(self.one(f"SELECT COUNT(*) FROM {RELAY} WHERE {self._recent_heartbeat_sql()}"))  # noqa: S608
         files = self._heartbeat_files()
         return rows + (files.count() if files else 0)
 
@@ -275,7 +276,7 @@ class OutboxDatabase:
         database = self.file()
         return HeartbeatFiles(database, HEARTBEAT_TIMEOUT) if database else None
 
-    def _seen(self) -> str:
+    def _recent_heartbeat_sql(self) -> str:
         # A heartbeat far in the future does not count either: the clock was set back.
         now = NOW[self.dialect.vendor]
         return f"(seen BETWEEN {now} - {HEARTBEAT_TIMEOUT} AND {now} + {HEARTBEAT_TIMEOUT})"
@@ -294,7 +295,7 @@ class OutboxDatabase:
     @contextmanager
     def _locked_by_name(self, queue: str, wait: bool, silence: float) -> Iterator[bool]:
         if not self._session:
-            names = ", ".join(f"'{name}'" for name in ("wait_timeout", *_LIMITS))
+            names = ", ".join(f"'{name}'" for name in ("wait_timeout", *_SESSION_TIMEOUTS))
             self._session = dict(self.do(f"SHOW SESSION VARIABLES WHERE Variable_name IN ({names})"))
         self._set_session(dict.fromkeys(self._session, "0") | {"wait_timeout": str(math.ceil(silence))})
         # The server compares names without regard to case, so queues that differ only in case share a lock.
@@ -323,19 +324,20 @@ class OutboxDatabase:
         The lock is one byte of a file beside the database, which the system releases when the process ends. An
         in-memory database needs only the lock among threads."""
         # A transaction would block all writers while the publish waits for the broker.
-        database, place = self.file(), _lock_number(queue)
-        mine = _threads.setdefault((database, place), threading.Lock())
-        if not mine.acquire(blocking=wait):
+        database = self.file()
+        offset = _lock_number(queue)
+        thread_lock = _threads.setdefault((database, offset), threading.Lock())
+        if not thread_lock.acquire(blocking=wait):
             yield False
             return
         with ExitStack() as stack:
-            stack.callback(mine.release)
+            stack.callback(thread_lock.release)
             try:
-                locked = not database or _take(_open(database), place, wait=wait)
+                locked = not database or _lock_byte(_open(database), offset, wait=wait)
             except OSError as error:
                 raise OutboxError(f"the lock of the outbox in {database}: {error}") from error
             if database and locked:
-                stack.callback(_release, _open(database), place)
+                stack.callback(_release, _open(database), offset)
             yield locked
 
     def _set_session(self, variables: dict[str, str]) -> None:
@@ -374,8 +376,10 @@ class OutboxDatabase:
         try:
             cursor = self._connection.cursor()
             try:
-                # Without values, so that several statements may go together.
-                cursor.execute(*((statement, tuple(values)) if values else (statement,)))
+                if values:
+                    cursor.execute(statement, tuple(values))
+                else:
+                    cursor.execute(statement)  # Only a call without values may contain several statements.
                 return read(cursor)
             finally:
                 cursor.close()
@@ -386,8 +390,8 @@ class OutboxDatabase:
                     f"{where}: no tables; create them: `manage.py migrate --database {self.name}` in Django, "
                     "`postroom relay --create-tables` elsewhere"
                 ) from error
-            what = str(error).strip().partition("\n")[0]
-            raise OutboxError(f"{where}: {what}") from error
+            reason = str(error).strip().partition("\n")[0]
+            raise OutboxError(f"{where}: {reason}") from error
 
 
 def _rows(cursor: Any) -> Sequence[Any]:
@@ -406,22 +410,22 @@ def _to_autocommit(connection: Any, dialect: Dialect) -> Callable[[], None]:
         # From Python 3.12 on autocommit may count in place of isolation_level.
         return override_attributes(connection, {"isolation_level": None, "autocommit": True})
     if callable(connection.autocommit):  # MySQLdb's and PyMySQL's
-        before = connection.get_autocommit()
+        was_autocommit = connection.get_autocommit()
         connection.autocommit(True)
-        return lambda: connection.autocommit(before)
+        return lambda: connection.autocommit(was_autocommit)
     # Prepared statements are turned off, because a pooler may run each transaction on another connection.
     return override_attributes(connection, {"prepare_threshold": None, "autocommit": True})
 
 
-def _deletion(vendor: str, numbers: list[str]) -> str:
+def _delete_statement(vendor: str, numbers: list[str]) -> str:
     if vendor == "mysql":
         # The join looks up each id. For IN, MySQL may scan the table and wait for all transactions that wrote to it.
-        listed = " UNION ALL SELECT ".join([f"{numbers[0]} AS id", *numbers[1:]])
-        return f"DELETE its FROM (SELECT {listed}) AS gone STRAIGHT_JOIN {OUTBOX} AS its ON its.id = gone.id"
-    listed = ",".join(numbers)
+        id_list = " UNION ALL SELECT ".join([f"{numbers[0]} AS id", *numbers[1:]])
+        return f"DELETE its FROM (SELECT {id_list}) AS gone STRAIGHT_JOIN {OUTBOX} AS its ON its.id = gone.id"
+    id_list = ",".join(numbers)
     # PostgreSQL reads an array in a third of the time of a list.
-    among = f"= ANY('{{{listed}}}')" if vendor == "postgresql" else f"IN ({listed})"
-    return f"DELETE FROM {OUTBOX} WHERE id {among}"  # noqa: S608 - whole numbers
+    condition = f"= ANY('{{{id_list}}}')" if vendor == "postgresql" else f"IN ({id_list})"
+    return f"DELETE FROM {OUTBOX} WHERE id {condition}"  # noqa: S608 - whole numbers
 
 
 # File locks, for SQLite
@@ -449,12 +453,12 @@ def _open(database: str) -> int:
     return descriptor
 
 
-def _take(file: int, place: int, wait: bool) -> bool:
+def _lock_byte(file: int, offset: int, wait: bool) -> bool:
     import fcntl  # Windows lacks it, and web processes import this module there too
 
     while True:
         try:
-            fcntl.lockf(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB), 1, place)
+            fcntl.lockf(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB), 1, offset)
         except (BlockingIOError, PermissionError):
             return False
         except OSError as error:
@@ -467,10 +471,10 @@ def _take(file: int, place: int, wait: bool) -> bool:
             return True
 
 
-def _release(file: int, place: int) -> None:
+def _release(file: int, offset: int) -> None:
     import fcntl
 
-    fcntl.lockf(file, fcntl.LOCK_UN, 1, place)
+    fcntl.lockf(file, fcntl.LOCK_UN, 1, offset)
 
 
 register_at_fork(after_in_child=_threads.clear)  # the threads that held them are not in this process

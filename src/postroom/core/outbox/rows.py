@@ -120,10 +120,10 @@ def insert_cancellation(transaction: Transaction, queue: str, event_id: str, run
     broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
     transaction.written.append(described_cancellation(queue, event_id))
     if broker is not None:
-        found = broker.cancel(transaction.place, transaction.execute, queue, event_id, running=running)
-        if found:
+        was_found = broker.cancel(transaction.place, transaction.execute, queue, event_id, running=running)
+        if was_found:
             transaction.wakes.append(partial(_report_deletion, queue, event_id, running))
-        if found is not None:  # None means that the cancellation belongs in the outbox.
+        if was_found is not None:  # None means that the cancellation belongs in the outbox.
             return False
     meta = _encode(OutboxMeta(event_id, cancel=True, running=running))
     _insert_rows(transaction, queue, (queue, time.time(), meta, b""))
@@ -145,6 +145,7 @@ def _report_deletion(queue: str, event_id: str, running: bool) -> None:
 
 
 def _insert_rows(transaction: Transaction, queue: str, values: Sequence[Any]) -> None:
+    """Inserts rows into the outbox. ``values`` has four items for each row: queue, published, meta and body."""
     test_relay = current().test_relay
     if test_relay is not None:
         decoded = [row((0, *values[start : start + 4])) for start in range(0, len(values), 4)]
