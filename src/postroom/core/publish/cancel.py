@@ -53,11 +53,11 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     cancelled later, or may run.
     """
     refuse_async("cancel_event", "acancel_event", connection)
-    declared = registry.find_route(queue)
-    if not may_be_id(declared.name, event_id):
+    route = registry.find_route(queue)
+    if not may_be_id(route.name, event_id):
         return False
     request = CancelRequest(
-        declared.name, id_for_job(declared.job, event_id), running=running, connection=connection, job=declared.job
+        route.name, id_for_job(route.job, event_id), running=running, connection=connection, job=route.job
     )
     if connection is None and (database := current().database) is not None and database.can_wait():
         return database.call_blocking(database.for_thread(partial(cancel, request))).answer
@@ -87,7 +87,9 @@ def cancel(request: CancelRequest) -> CancelOutcome:
 def _delete(request: CancelRequest) -> CancelOutcome:
     from postroom.core.queues.deleted_events import cancel_now
 
-    queue, event_id, running = request.queue, request.event_id, request.running
+    queue = request.queue
+    event_id = request.event_id
+    running = request.running
     if request.connection is not None:
         from postroom.core.outbox.connection import join_transaction  # only programs with an outbox need this
         from postroom.core.outbox.rows import insert_cancellation

@@ -49,12 +49,12 @@ def queue_json_request(
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
     timeout = in_seconds(timeout)
-    declared, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
+    target_queue, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     # The broker comes first: a signal handler that publishes during the next import could not import it.
     current().broker_for([message])
     from concurrent.futures import Future
 
-    until = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     reply: Future[Reply] = Future()
     outcome: list[Reply | BaseException] = []
     answered = gate()
@@ -66,17 +66,17 @@ def queue_json_request(
 
     reply.add_done_callback(settled)
     try:
-        _publish(declared.name, message, timeout, reply)
+        _publish(target_queue.name, message, timeout, reply)
         # Wait at the gate and not on the future, whose lock an asynchronous exception could leave held.
-        answered.wait(until - time.monotonic())
+        answered.wait(deadline - time.monotonic())
     finally:
         if not outcome:
             _abandoned.put(reply)
     if not outcome:
-        raise _no_reply(declared.name, message, timeout)
+        raise _no_reply(target_queue.name, message, timeout)
     if isinstance(outcome[0], BaseException):
         raise outcome[0]
-    return decode_reply(declared.name, outcome[0])
+    return decode_reply(target_queue.name, outcome[0])
 
 
 async def aqueue_json_request(
@@ -95,22 +95,22 @@ async def aqueue_json_request(
     from postroom.core.runtime.handler_loop import awaited_here
 
     timeout = in_seconds(timeout)
-    declared, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
+    target_queue, message = _request(queue, payload, timeout, urgent=urgent, headers=headers)
     reply: Future[Reply] = Future()
     outcome: Reply | None = None
     try:
         async with asyncio.timeout(timeout):
             with awaited_here():
-                await asyncio.to_thread(_publish, declared.name, message, timeout, reply)
+                await asyncio.to_thread(_publish, target_queue.name, message, timeout, reply)
             outcome = await asyncio.wrap_future(reply)
     except NoReply:
         raise
     except TimeoutError:
-        raise _no_reply(declared.name, message, timeout) from None
+        raise _no_reply(target_queue.name, message, timeout) from None
     finally:
         if outcome is None:
             _abandoned.put(reply)
-    return decode_reply(declared.name, outcome)
+    return decode_reply(target_queue.name, outcome)
 
 
 def _publish(queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
@@ -118,8 +118,8 @@ def _publish(queue: str, message: Message, timeout: float, reply: "Future[Reply]
     reply could not be awaited before the commit."""
     if is_service_thread():
         raise PostroomError(f"a destructor cannot wait for the reply to a request of queue {queue!r}")
-    broker, longest = current().broker_for([message])
-    surrounded(queue, [message], lambda: broker.request(queue, message, min(timeout, longest), reply))
+    broker, publish_timeout = current().broker_for([message])
+    surrounded(queue, [message], lambda: broker.request(queue, message, min(timeout, publish_timeout), reply))
 
 
 def _cancel(replies: "list[Future[Reply]]") -> None:
@@ -134,15 +134,16 @@ def _request(
     queue: Queue[Any] | str, payload: Any, timeout: float, urgent: bool, headers: Mapping[str, Header] | None
 ) -> tuple[Queue[Any], Message]:
     route = registry.find_route(queue)
-    declared = route.queue
+    target_queue = route.queue
     if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_REQUEST_TIMEOUT:
         raise PostroomError(
-            f"timeout {timeout!r} for a request of queue {declared.name!r}: give seconds, more than 0, up to a day"
+            f"timeout {timeout!r} for a request of queue {target_queue.name!r}: give seconds, "
+            "more than 0, up to a day"
         )
     message = message_of(route, Content(route.encode(payload)), PublishOptions(headers=headers, urgent=urgent))
     message.headers.pop(h.KEY, None)  # a request does not wait for earlier events of its key
     message.headers[h.DEADLINE] = message.published + timeout
-    return declared, message
+    return target_queue, message
 
 
 def _no_reply(queue: str, message: Message, timeout: float) -> NoReply:

@@ -10,11 +10,11 @@ def uncommitted(event_id: str) -> UncommittedPublish | None:
     """Returns the publish of this event if an open transaction of Django or SQLAlchemy holds it back. The
     transactions of a driver's own connection are not known here."""
     database = current().database
-    found = None if database is None else database.uncommitted(event_id)
-    if found is None and "sqlalchemy" in sys.modules:
+    publish = None if database is None else database.uncommitted(event_id)
+    if publish is None and "sqlalchemy" in sys.modules:
         from postroom.core.outbox.connection import (
             uncommitted_in_sqlalchemy,  # only programs with an outbox need this
         )
 
         return uncommitted_in_sqlalchemy(event_id)
-    return found
+    return publish
