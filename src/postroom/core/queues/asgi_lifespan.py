@@ -20,7 +20,8 @@ async def run(app: Any) -> AsyncIterator[State]:
     scope = {"type": "lifespan", "asgi": {"version": "3.0", "spec_version": "2.0"}, "state": state}
     to_app: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
     from_app: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
-    caller, task = asyncio.current_task(), asyncio.ensure_future(app(scope, to_app.get, from_app.put))
+    caller = asyncio.current_task()
+    task = asyncio.ensure_future(app(scope, to_app.get, from_app.put))
     task.add_done_callback(
         lambda _: from_app.put_nowait({"type": "", "message": "it has returned without an answer"})
     )

@@ -91,7 +91,10 @@ class Assignment(Struct, frozen=True):
     def key_rules(self) -> KeyRules | None:
         """The queue's options for keys, limits and priorities, with those of its jobs. None if it has none."""
         assignments = (self, *self.jobs.values())
-        defaults = {each.route: {} if each.calls is None else each.calls.defaults for each in assignments}
+        defaults = {
+            assignment.route: {} if assignment.calls is None else assignment.calls.defaults
+            for assignment in assignments
+        }
         return key_rules_of(self.queue, defaults)
 
     @property
@@ -249,12 +252,14 @@ def _with_class_attributes(declare: W) -> W:
     out."""
 
     @wraps(declare, updated=())
-    def declaring(*given: Any, **options: Any) -> Callable[[Any], Any]:
-        declaration = declare(*given, **options)
+    def declaring(*arguments: Any, **options: Any) -> Callable[[Any], Any]:
+        declaration = declare(*arguments, **options)
 
         def decorate(target: Any) -> Any:
-            more = class_attributes.options_of(target, options)
-            return (structs.replace(declaration, **more) if more else declaration)(target)
+            class_options = class_attributes.options_of(target, options)
+            if not class_options:
+                return declaration(target)
+            return structs.replace(declaration, **class_options)(target)
 
         return decorate
 
@@ -343,14 +348,14 @@ def _schedule(queue: Queue[Any], every: "str | float | timedelta | ScheduleTimes
 def register(assignment: Assignment) -> None:
     """Makes this the handler of its queue. Raises DeclarationError if the queue has another."""
     name = assignment.queue.name
-    assigned = current().registry.assignments
-    known = assigned.get(name)
-    if known is not None and known.place.conflicts_with(assignment.place):
+    assignments = current().registry.assignments
+    existing = assignments.get(name)
+    if existing is not None and existing.place.conflicts_with(assignment.place):
         raise DeclarationError(
-            f"queue {name!r} has a handler already, {known.where} at {known.place}; "
+            f"queue {name!r} has a handler already, {existing.where} at {existing.place}; "
             f"{assignment.where} at {assignment.place} cannot be a second handler"
         )
-    assigned[name] = assignment
+    assignments[name] = assignment
 
 
 def _kind(target: Any) -> HandlerKind:
@@ -380,7 +385,7 @@ def _kind_of_class(target: type) -> HandlerKind:
             f"{target.__qualname__}.{name} is a generator, so calling it would run nothing: remove its yield"
         )
     if inspect.isfunction(inspect.getattr_static(target, name)):
-        _check_arguments(consume, None, None)
+        _check_arguments(consume, None, None)  # These stand for self and the payload.
     if inspect.iscoroutinefunction(consume):
         return HandlerKind.ASYNC if name == "consume" else HandlerKind.ASYNC_BATCH
     for hook in ("start", "stop"):
@@ -391,44 +396,45 @@ def _kind_of_class(target: type) -> HandlerKind:
     return HandlerKind.CLASS if name == "consume" else HandlerKind.BATCH
 
 
-def _check_arguments(called: Any, *event: None) -> None:
-    """Raises DeclarationError unless ``called`` accepts as many positional arguments as ``event`` has."""
+def _check_arguments(function: Any, *placeholders: None) -> None:
+    """Raises DeclarationError unless ``function`` accepts as many positional arguments as ``placeholders`` has."""
     # A decorator may supply the other arguments of the function that it wraps.
-    declared = signature(called, follow_wrapped=False)
+    function_signature = signature(function, follow_wrapped=False)
     try:
-        declared.bind(*event)
+        function_signature.bind(*placeholders)
     except TypeError:
-        names = ", ".join(declared.parameters)
-        if "run" in declared.parameters:
-            instead = "write @flow above a function that takes a Run"
-        elif len(declared.parameters) >= len(event):
-            instead = "if you need several values, publish a dataclass"
-        elif len(event) > 1 and "self" not in declared.parameters:
-            instead = "a method also needs self as its first parameter"
+        names = ", ".join(function_signature.parameters)
+        if "run" in function_signature.parameters:
+            advice = "write @flow above a function that takes a Run"
+        elif len(function_signature.parameters) >= len(placeholders):
+            advice = "if you need several values, publish a dataclass"
+        elif len(placeholders) > 1 and "self" not in function_signature.parameters:
+            advice = "a method also needs self as its first parameter"
         else:
-            instead = "add a parameter for it"
+            advice = "add a parameter for it"
         raise DeclarationError(
-            f"{called.__qualname__}({names}) cannot be a handler, because that is called with one argument, the "
-            f"event's payload; {instead}"
+            f"{function.__qualname__}({names}) cannot be a handler, because that is called with one argument, the "
+            f"event's payload; {advice}"
         ) from None
 
 
 def resolve_queue(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
     """Returns the handler's queue, and declares it if only a new name is given. A queue without a payload type gets
     the handler's. Raises DeclarationError if the payload types of queue and handler differ."""
-    wanted = _payload_type(target)
-    known: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
-    if known is None or (isinstance(queue, str) and not known.place.conflicts_with(here())):
-        return Queue(str(queue), wanted)
-    if known.payload is Any:
-        known.codec = Codec(wanted)
-        for key in known.keys:
-            key.check(wanted)
-    elif wanted is not Any and without_metadata(wanted) != without_metadata(known.payload):
+    payload_type = _payload_type(target)
+    existing_queue: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
+    if existing_queue is None or (isinstance(queue, str) and not existing_queue.place.conflicts_with(here())):
+        return Queue(str(queue), payload_type)
+    if existing_queue.payload is Any:
+        existing_queue.codec = Codec(payload_type)
+        for key in existing_queue.keys:
+            key.check(payload_type)
+    elif payload_type is not Any and without_metadata(payload_type) != without_metadata(existing_queue.payload):
         raise DeclarationError(
-            f"{target.__qualname__} consumes {wanted!r}, but queue {known.name!r} carries {known.payload!r}"
+            f"{target.__qualname__} consumes {payload_type!r}, but queue {existing_queue.name!r} "
+            f"carries {existing_queue.payload!r}"
         )
-    return known
+    return existing_queue
 
 
 def _payload_type(target: Any) -> Any:
@@ -436,13 +442,13 @@ def _payload_type(target: Any) -> Any:
     DeclarationError if a function cannot take one argument, or its annotation cannot be resolved."""
     if not inspect.isclass(target):
         _check_arguments(target, None)
-        first = next(iter(signature(target).parameters), "")
+        first_parameter = next(iter(signature(target).parameters), "")
         try:
-            annotated = type_hint(target, first, include_extras=True)
+            annotation = type_hint(target, first_parameter, include_extras=True)
         except NameError as error:
             raise unreadable_annotations(target.__qualname__, error) from error
         # The metadata of a pydantic type, such as the discriminator of a union, says how to decode it.
-        return annotated if mentions_pydantic(annotated) else without_metadata(annotated)
+        return annotation if mentions_pydantic(annotation) else without_metadata(annotation)
     for cls in target.__mro__:
         for base in getattr(cls, "__orig_bases__", ()):
             if get_origin(base) in (Worker, BatchWorker):

@@ -11,10 +11,16 @@ from weakref import WeakSet
 from postroom.base.system.annotations import signature
 
 from .handler_classes import BatchWorker, Worker
+from .option_table import DEFAULTS
 from .options import HandlerOptions
 
 WORKER_NUM: Final = "POSTROOM_WORKER_NUM"
 """The variable that passes ``process_queue --worker_num`` to the executors."""
+
+# The first two are the bounds of ``batch_size`` and ``batch_seconds`` in the table of options.
+_LARGEST_BATCH: Final = 10_000
+_LONGEST_BATCH_WAIT: Final = 3600
+_LARGEST_PREFETCH: Final = 65_535  # AMQP's prefetch count has 16 bits.
 
 _USE_ZULIP: Final = "import the base class and assign_queue from postroom.zulip"
 _USE_MIDDLEWARE: Final = "move its code to an @around_consume function"
@@ -40,37 +46,43 @@ def options_of(target: Any, given: Mapping[str, Any]) -> dict[str, Any]:
         return {}
     options: dict[str, Any] = {}
 
-    def has(attribute: str, option: str, kinds: Any, least: float, most: float, is_time: bool = False) -> bool:
+    def accepts(
+        attribute: str, option: str, kinds: Any, minimum: float, maximum: float, is_time: bool = False
+    ) -> bool:
+        """Returns whether the class's attribute sets the option. Warns if it exists but is ignored."""
         if option in given or not hasattr(target, attribute):
             return False
         value = getattr(target, attribute)
-        if not isinstance(value, kinds) or isinstance(value, bool) or not least <= (value or 0) <= most:
-            why = f"{value!r:.80} cannot be its {option}"
+        if not isinstance(value, kinds) or isinstance(value, bool) or not minimum <= (value or 0) <= maximum:
+            reason = f"{value!r:.80} cannot be its {option}"
         elif is_time and attribute in _names_used(target):
-            why = "the class uses it itself"
+            reason = "the class uses it itself"
         else:
             return True
         import logging  # every command imports this module, and must start fast
 
         text = "Postroom ignores %s.%s, because %s; pass %s=… to assign_queue to say what applies"
-        logging.getLogger("postroom").warning(text, target.__qualname__, attribute, why, option)
+        logging.getLogger("postroom").warning(text, target.__qualname__, attribute, reason, option)
         return False
 
-    size = 1
+    batch_size = 1
     if issubclass(target, BatchWorker):
         prefetch = given.get("prefetch")
-        if has("batch_size", "batch_size", int, 1, min(prefetch, 10_000) if isinstance(prefetch, int) else 10_000):
+        largest_batch = _LARGEST_BATCH
+        if isinstance(prefetch, int):
+            largest_batch = min(prefetch, _LARGEST_BATCH)
+        if accepts("batch_size", "batch_size", int, 1, largest_batch):
             options["batch_size"] = target.batch_size  # type: ignore[attr-defined]
-        if has("sleep_delay", "batch_seconds", int | float, 0, 3600, is_time=True):
+        if accepts("sleep_delay", "batch_seconds", int | float, 0, _LONGEST_BATCH_WAIT, is_time=True):
             options["batch_seconds"] = target.sleep_delay  # type: ignore[attr-defined]
-        size = options.get("batch_size", given.get("batch_size", 100))
-        if not isinstance(size, int):
+        batch_size = options.get("batch_size", given.get("batch_size", DEFAULTS["batch_size"]))
+        if not isinstance(batch_size, int):
             return options  # the declaration will be refused
-    if has("MAX_CONSUME_SECONDS", "timeout", int | float | None, 0, float("inf"), is_time=True):
+    if accepts("MAX_CONSUME_SECONDS", "timeout", int | float | None, 0, float("inf"), is_time=True):
         seconds = target.MAX_CONSUME_SECONDS  # type: ignore[union-attr]
-        options["timeout"] = seconds * size if seconds else None  # Zulip grants it for each event of a batch
-    if has("PREFETCH", "prefetch", int, 1, 65_535):
-        options["prefetch"] = max(target.PREFETCH, size)  # type: ignore[union-attr]
+        options["timeout"] = seconds * batch_size if seconds else None  # Zulip grants it for each event of a batch
+    if accepts("PREFETCH", "prefetch", int, 1, _LARGEST_PREFETCH):
+        options["prefetch"] = max(target.PREFETCH, batch_size)  # type: ignore[union-attr]
     return options
 
 
@@ -104,9 +116,8 @@ def complete(target: Any, queue: str) -> None:
         number = os.environ.get(WORKER_NUM, "")
         handler_class.worker_num = int(number) if number.isdecimal() else None
     if not hasattr(target, "threaded"):
-        handler_class.threaded = (
-            False  # in Zulip it means that the handler has no process of its own and no time limit
-        )
+        # In Zulip, True means that the handler has no process of its own and no time limit.
+        handler_class.threaded = False
 
 
 def name_instance(instance: object, queue: str) -> None:
@@ -117,7 +128,11 @@ def name_instance(instance: object, queue: str) -> None:
 
 
 def _has_our_name(target: type) -> bool:
-    return next((base in _named for base in target.__mro__ if "queue_name" in vars(base)), False)
+    """Returns whether the class's ``queue_name``, which may be inherited, was set by Postroom."""
+    for base in target.__mro__:
+        if "queue_name" in vars(base):
+            return base in _named
+    return False
 
 
 def warn_about_ignored(handler: object, queue: str, options: HandlerOptions) -> None:

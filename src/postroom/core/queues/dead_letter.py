@@ -94,15 +94,21 @@ class _BurialListener(Extension):
     def on_ended(self, ending: Ending) -> None:
         message = ending.message
         headers = message.headers
-        own = {name: value for name, value in headers.items() if not name.startswith(h.PREFIX)}
-        known = structs.asdict(letter(message, headers))
+        application_headers = {name: value for name, value in headers.items() if not name.startswith(h.PREFIX)}
+        letter_fields = structs.asdict(letter(message, headers))
         traceback = h.text(headers, h.TRACEBACK)
-        returned = self._function(
-            DeadLetter(**known, queue=ending.queue, body=message.body, headers=own, traceback=traceback)
+        result = self._function(
+            DeadLetter(
+                **letter_fields,
+                queue=ending.queue,
+                body=message.body,
+                headers=application_headers,
+                traceback=traceback,
+            )
         )
-        if inspect.isawaitable(returned):
+        if inspect.isawaitable(result):
             from postroom.core.runtime.handler_loop import (
                 current_loop,  # a process that only publishes does not need it
             )
 
-            current_loop.get().call(lambda: returned)
+            current_loop.get().call(lambda: result)

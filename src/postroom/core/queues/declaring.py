@@ -18,7 +18,7 @@ from postroom.errors import DeclarationError
 
 from .option_table import OPTIONS, Api
 
-_DECLARE: Final = (
+_DECLARING_MODULES: Final = (
     "postroom.core.queues.",
     "postroom.extensions.flow",
     "postroom.extensions.calls.",
@@ -77,8 +77,8 @@ def _has_argument(frame: FrameType, function: Any) -> bool:
     """Returns whether the frame was called with this function, or with another wrapper of the same one."""
     code = frame.f_code
     arguments = [frame.f_locals.get(name) for name in code.co_varnames[: code.co_argcount]]
-    defined = inspect.unwrap(function)
-    return any(type(argument) is FunctionType and inspect.unwrap(argument) is defined for argument in arguments)
+    unwrapped = inspect.unwrap(function)
+    return any(type(argument) is FunctionType and inspect.unwrap(argument) is unwrapped for argument in arguments)
 
 
 def here() -> SourceLine:
@@ -89,7 +89,7 @@ def here() -> SourceLine:
 def calling_line() -> SourceLine:
     """Returns the application's line that has called Postroom, which may be inside a project's own decorator."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_DECLARE):
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_DECLARING_MODULES):
         frame = frame.f_back
     return _line_of(frame)
 
@@ -111,23 +111,24 @@ def declares(what: Api) -> Callable[[F], F]:
     option of another declaring function or another task queue, the DeclarationError says what to write instead."""
 
     def decorate(declare: F) -> F:
-        own = _options[what] = frozenset(signature(declare).parameters)
+        own_options = frozenset(signature(declare).parameters)
+        _options[what] = own_options
 
         @wraps(declare, updated=())
-        def declaring(*given: Any, **options: Any) -> Any:
-            for option in options.keys() - own:
+        def declaring(*arguments: Any, **options: Any) -> Any:
+            for option in options.keys() - own_options:
                 if hint := _hint(what, option, options[option]):
                     del options[option]
                     refuse_declaration(DeclarationError(f"{what} has no option {option}{hint}"))
-            return declare(*given, **options)
+            return declare(*arguments, **options)
 
         return cast(F, declaring)
 
     return decorate
 
 
-def _hint(what: Api, option: str, value: object) -> str | None:
-    """Returns advice to append to the error for an option that the declaring function ``what`` lacks, or None if
+def _hint(api: Api, option: str, value: object) -> str | None:
+    """Returns advice to append to the error for an option that the declaring function ``api`` lacks, or None if
     nothing is known about the option."""
     from postroom.base.text.guesses import (  # for mistakes only
         caveat,
@@ -137,18 +138,25 @@ def _hint(what: Api, option: str, value: object) -> str | None:
     )
 
     definition = OPTIONS.get(option)
-    if definition is not None and what in definition.refusals:
-        return f": {definition.refusals[what]}"
-    ours, own = equivalent_option(option) or option, _options[what]
-    if ours == "name" and "queue" in own:
-        return f": give the name first, as in @{what}({value!r:.80})"
-    other = next((other for other, its in _options.items() if ours in its), None)
-    if other is None or ours in own or (ours == "queue" and option != ours):
-        return option_hint(option, own) if spelling_of_option(option) else None
-    given = f"{ours}={value!r:.80}" if ours == option else f"{ours}=…"
-    or_job = f", or to @job(queue=…, {given})" if what == "Queue" else ""
-    reason = "" if definition is None else f", because {definition.refusal(what)}"
-    return f": that belongs to {other}(…, {given}){or_job}{reason}{caveat(option)}"
+    if definition is not None and api in definition.refusals:
+        return f": {definition.refusals[api]}"
+    postroom_option = equivalent_option(option) or option
+    own_options = _options[api]
+    if postroom_option == "name" and "queue" in own_options:
+        return f": give the name first, as in @{api}({value!r:.80})"
+    other_api = next(
+        (other_api for other_api, api_options in _options.items() if postroom_option in api_options), None
+    )
+    if (
+        other_api is None
+        or postroom_option in own_options
+        or (postroom_option == "queue" and option != postroom_option)
+    ):
+        return option_hint(option, own_options) if spelling_of_option(option) else None
+    argument = f"{postroom_option}={value!r:.80}" if postroom_option == option else f"{postroom_option}=…"
+    or_job = f", or to @job(queue=…, {argument})" if api == "Queue" else ""
+    reason = "" if definition is None else f", because {definition.refusal(api)}"
+    return f": that belongs to {other_api}(…, {argument}){or_job}{reason}{caveat(option)}"
 
 
 def refuse_declaration(error: DeclarationError) -> None:

@@ -116,7 +116,8 @@ def _record(broker: "Broker", queue: str, events: Sequence[Message], reason: str
     from postroom.core.history.attempt import RecordedAttempt, storable
     from postroom.core.history.store import store_of
 
-    now, host = time.time(), storable(socket.gethostname())
+    now = time.time()
+    host = storable(socket.gethostname())
     attempts = []
     for event in events:
         attempt = RecordedAttempt(queue, event.id, now, None, "dropped", host=host, pid=os.getpid(), error=reason)

@@ -36,12 +36,11 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
             raise
         spec = None
     if spec is None:
-        meant = name.removesuffix(".py").replace("/", ".")
-        hint = (
-            "check --app and the working directory"
-            if meant == name
-            else f"did you mean {meant + app[len(name) :]!r}?"
-        )
+        likely_name = name.removesuffix(".py").replace("/", ".")
+        if likely_name == name:
+            hint = "check --app and the working directory"
+        else:
+            hint = f"did you mean {likely_name + app[len(name) :]!r}?"
         raise DeclarationError(f"there is no module {name!r} to import; {hint}")
     module = importlib.import_module(name)
     if target and calls_factory and (module, target) not in _created:
@@ -51,8 +50,8 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
 
         for submodule in ("queues", "workers"):
             import_submodule(name, submodule)
-        for each in job_modules([name]):
-            importlib.import_module(each)
+        for job_module in job_modules([name]):
+            importlib.import_module(job_module)
     current().extensions.load_integrations()
     return module
 
@@ -71,19 +70,21 @@ def _application(module: ModuleType, target: str) -> object:
     function, or if ``target`` has parentheses. Raises DeclarationError if it is missing or the arguments do not
     fit."""
     path, parenthesis, _ = target.partition("(")
-    found: Any = module
+    application: Any = module
     for name in path.split("."):
-        if not hasattr(found, name):
-            raise DeclarationError(f"module {module.__name__!r} has no {path!r}{did_you_mean(name, dir(found))}")
-        found = getattr(found, name)
-    if not parenthesis and (not inspect.isfunction(found) or inspect.iscoroutinefunction(found)):
-        return found
+        if not hasattr(application, name):
+            raise DeclarationError(
+                f"module {module.__name__!r} has no {path!r}{did_you_mean(name, dir(application))}"
+            )
+        application = getattr(application, name)
+    if not parenthesis and (not inspect.isfunction(application) or inspect.iscoroutinefunction(application)):
+        return application
     arguments, keywords = _arguments(target) if parenthesis else ([], {})
     try:
-        signature(found).bind(*arguments, **keywords)
+        signature(application).bind(*arguments, **keywords)
     except TypeError as error:
         raise DeclarationError(f"{module.__name__}:{target} cannot be called as a factory: {error}") from None
-    return found(*arguments, **keywords)
+    return application(*arguments, **keywords)
 
 
 def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
@@ -91,8 +92,8 @@ def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
 
     try:
         parsed: Any = ast.parse(call, mode="eval").body
-        keywords = {each.arg: ast.literal_eval(each.value) for each in parsed.keywords}
-        return [ast.literal_eval(each) for each in parsed.args], keywords
+        keywords = {node.arg: ast.literal_eval(node.value) for node in parsed.keywords}
+        return [ast.literal_eval(node) for node in parsed.args], keywords
     except (SyntaxError, ValueError, AttributeError):
         raise DeclarationError(f"{call} is not a call with literal arguments, such as create_app('live')") from None
 
@@ -113,8 +114,8 @@ def job_modules(packages: Iterable[str]) -> list[str]:
 
     declaring: list[str] = []
     imported: list[str] = []
-    for found in filter(None, map(Sources().find, candidates)):
-        for module in (found, *found.descendants(with_folders=True)):
+    for root in filter(None, map(Sources().find, candidates)):
+        for module in (root, *root.descendants(with_folders=True)):
             if module.declares():
                 declaring.append(module.name)
             else:

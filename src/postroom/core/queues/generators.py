@@ -19,10 +19,12 @@ def managers_of(function: Callable[..., Any], decorator: str) -> Callable[..., A
         return contextmanager(function)
 
     def create(*arguments: Any) -> Any:
-        made = function(*arguments)
-        if hasattr(made, "__enter__") or hasattr(made, "__aenter__"):
-            return made
-        return (asynccontextmanager if hasattr(made, "__anext__") else contextmanager)(lambda: made)()
+        result = function(*arguments)
+        if hasattr(result, "__enter__") or hasattr(result, "__aenter__"):
+            return result
+        if hasattr(result, "__anext__"):
+            return asynccontextmanager(lambda: result)()
+        return contextmanager(lambda: result)()
 
     return create
 

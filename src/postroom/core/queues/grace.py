@@ -44,10 +44,10 @@ def declared_timeouts(assignment: Assignment) -> dict[str, float]:
 
 def name_longer_jobs(timeouts: Mapping[str, float], seconds: float) -> str:
     """Lists the jobs whose time limits exceed ``seconds``, the longest first. Returns "" if there are none."""
-    named = []
+    labels = []
     for name, timeout in sorted(timeouts.items(), key=lambda item: -item[1]):
         if timeout == math.inf:
-            named.append(f"{name} (no timeout)")
+            labels.append(f"{name} (no timeout)")
         elif timeout > seconds:
-            named.append(f"{name} ({timeout:g} s)")
-    return format_names(named, MAX_NAMED_JOBS)
+            labels.append(f"{name} ({timeout:g} s)")
+    return format_names(labels, MAX_NAMED_JOBS)

@@ -68,7 +68,10 @@ def field_value(annotation: Any, value: Any, *, is_typed: bool) -> Any:
     """Returns a field's value as a handler would get it. With ``is_typed``, it is an operator's text. Raises
     NoKey."""
     codec: Codec[Any] = Codec(annotation)
-    for candidate in _readings(annotation, value) if is_typed and isinstance(value, str) else [value]:
+    candidates: list[Any] = [value]
+    if is_typed and isinstance(value, str):
+        candidates = _readings(annotation, value)
+    for candidate in candidates:
         with suppress(WrongPayload, BadBody):
             return codec.decode(codec.encode("", candidate))
     raise NoKey(f"does not fit its field; give a value of type {name_of(annotation)}")
@@ -77,7 +80,8 @@ def field_value(annotation: Any, value: Any, *, is_typed: bool) -> Any:
 def typed_items(text: str) -> list[Any] | None:
     """Returns the items of a tuple that an operator has written as JSON, or None if the text is no list."""
     with suppress(BadBody):
-        if isinstance(items := parse(text.encode()), list):
+        items = parse(text.encode())
+        if isinstance(items, list):
             return items
     return None
 
@@ -88,7 +92,10 @@ def _readings(annotation: Any, text: str) -> list[Any]:
     for member in _members(annotation):
         if isinstance(member, type) and issubclass(member, Enum):
             readings += [choice for choice in member if str(choice) == text]
-        elif (types := _items(member)) and (items := typed_items(text)):
+        elif types := _items(member):
+            items = typed_items(text)
+            if not items:
+                continue
             pairs = zip(cycle(types), items)
             readings.append(tuple(field_value(item_type, item, is_typed=True) for item_type, item in pairs))
     with suppress(BadBody):
@@ -102,9 +109,10 @@ def _declaration_of(payload: Any, name: str) -> tuple[str, Any]:
         field = next(field for field in msgspec.structs.fields(payload) if field.name == name)
         return field.encode_name, field.default
     if is_pydantic(payload) and name in payload.model_fields:
-        declared = payload.model_fields[name]
-        return declared.alias or name, declared.default
-    return name, getattr(getattr(payload, "__dataclass_fields__", {}).get(name), "default", _NO_DEFAULT)
+        model_field = payload.model_fields[name]
+        return model_field.alias or name, model_field.default
+    dataclass_field = getattr(payload, "__dataclass_fields__", {}).get(name)
+    return name, getattr(dataclass_field, "default", _NO_DEFAULT)
 
 
 def _key_type(annotation: Any, depth: int = 0) -> KeyType:

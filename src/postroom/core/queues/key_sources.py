@@ -37,22 +37,28 @@ def key_rules_of(queue: Queue[Any], routes: Mapping[Route[Any], Mapping[str, Any
 def key_sources(route: Route[Any], defaults: Mapping[str, Any]) -> dict[str, str]:
     """Returns the entries of ``KeyRules.fields`` for a route. For a job on a shared queue, these are only the ones in
     which it differs from the queue. ``defaults`` are those of a job's parameters."""
-    of_queue = dict(_sources(route.queue, {})) if route.job else {}
+    queue_sources = dict(_sources(route.queue, {})) if route.job else {}
     return {
         entry_name(header, route.job): source.as_text()
         for header, source in _sources(route, defaults)
-        if source != of_queue.get(header)
+        if source != queue_sources.get(header)
     }
 
 
 def _sources(route: Route[Any], defaults: Mapping[str, Any]) -> Iterator[tuple[str, KeySource]]:
     queue = route.queue
     for header, key in ((h.KEY, queue.order), (h.FAIR_KEY, queue.fair_by), (h.LIMIT_KEY, queue.counted_by)):
-        if key is not None and (source := key.source(route.payload, defaults)) is not None:
+        if key is None:
+            continue
+        source = key.source(route.payload, defaults)
+        if source is not None:
             # In an older version of the payload, a field that is missing may have had another name.
             has_default = any(field.default for field in source.fields)
             yield header, structs.replace(source, version=route.version if has_default else 0)
-    if route.unique_by is not None and (source := route.unique_by.source(route.payload, defaults)) is not None:
+    if route.unique_by is None:
+        return
+    source = route.unique_by.source(route.payload, defaults)
+    if source is not None:
         # In another version a field may mean something else, and events that are merged by mistake are lost.
         header = h.UNIQUE_BY if route.unique_by is queue.counted_by else h.UNIQUE_KEY
         yield header, structs.replace(source, label=route.unique_label, version=route.version)

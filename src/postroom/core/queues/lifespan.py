@@ -73,7 +73,8 @@ class Lifespan(Generic[T]):
 
     @contextmanager
     def _running(self, state: T) -> Iterator[None]:
-        run, loop = object(), None
+        run = object()
+        loop = None
         if self.is_async:
             import asyncio
 
@@ -120,23 +121,23 @@ def lifespan(source: Callable[..., Any], /, *, timeout: Duration = START_TIMEOUT
     timeout = in_seconds(timeout)
     if not isinstance(timeout, int | float) or not 0 < timeout <= 86400:
         raise DeclarationError(f"the timeout of the lifespan {name} is {timeout!r}; give seconds, such as 60")
-    declared: Lifespan[Any]
+    new_lifespan: Lifespan[Any]
     if _takes(source, 0):
         create = managers_of(source, "lifespan")
         is_plain = is_a(inspect.isgeneratorfunction, source) or (
             hasattr(source, "__enter__") and not hasattr(source, "__aenter__")
         )
-        declared = Lifespan(name, create, is_async=not is_plain, timeout=timeout)
-    elif _takes(source, 3):
-        declared = Lifespan(name, partial(asgi_lifespan.run, source), is_async=True, timeout=timeout)
-        asgi_lifespan.observe(source, declared._running)
+        new_lifespan = Lifespan(name, create, is_async=not is_plain, timeout=timeout)
+    elif _takes(source, 3):  # An ASGI application takes scope, receive and send.
+        new_lifespan = Lifespan(name, partial(asgi_lifespan.run, source), is_async=True, timeout=timeout)
+        asgi_lifespan.observe(source, new_lifespan._running)
     else:
         raise DeclarationError(
             f"{name} cannot be a lifespan: give a generator function without arguments, or an ASGI application. To "
             "use the lifespan of FastAPI, give the application itself: lifespan(app)"
         )
-    current().registry.lifespans[f"{here()} {name}"] = declared
-    return declared
+    current().registry.lifespans[f"{here()} {name}"] = new_lifespan
+    return new_lifespan
 
 
 def _takes(function: Any, arguments: int) -> bool:

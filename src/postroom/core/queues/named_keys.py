@@ -40,10 +40,13 @@ def key_text(route: Route[Any], key: object, *, is_typed: bool = False) -> str:
     if header == h.UNIQUE_KEY:
         routes = [job for job in routes if job.unique]
         for job in routes:
-            if is_typed and str(key).startswith(prefix := f"{job.unique_label}="):
-                routes, key = [job], str(key).removeprefix(prefix)
+            prefix = f"{job.unique_label}="
+            if is_typed and str(key).startswith(prefix):
+                routes = [job]
+                key = str(key).removeprefix(prefix)
                 break
-    texts, problem = set(), f"belongs to other jobs, because {route.label} has no unique_by"
+    texts: set[str] = set()
+    problem = f"belongs to other jobs, because {route.label} has no unique_by"
     for job in routes:
         try:
             texts.add(_header_value(job, header, key, is_typed=is_typed))

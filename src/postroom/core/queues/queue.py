@@ -235,16 +235,16 @@ class Route(Generic[P]):
         name = self.label
         unique_by = self.specification["unique_by"]
         keep = self.specification["keep"]
-        quiet = self.specification["debounce"] or 0.0
-        longest = self.specification["debounce_max"]
-        if longest and not 0 < quiet <= longest:
+        debounce = self.specification["debounce"] or 0.0
+        debounce_max = self.specification["debounce_max"]
+        if debounce_max and not 0 < debounce <= debounce_max:
             raise DeclarationError(
-                f"queue {name!r}: debounce_max needs a debounce of at most {longest:g} s, "
-                f"such as debounce={longest / 10:g}"
+                f"queue {name!r}: debounce_max needs a debounce of at most {debounce_max:g} s, "
+                f"such as debounce={debounce_max / 10:g}"
             )
         if unique_by is None:
-            if quiet or keep != "latest":
-                option = "debounce" if quiet else "keep"
+            if debounce or keep != "latest":
+                option = "debounce" if debounce else "keep"
                 raise DeclarationError(f"queue {name!r}: {option} compares the jobs of a key; give unique_by= too")
             return
         if self.queue.order is not None:
@@ -252,7 +252,7 @@ class Route(Generic[P]):
                 f"queue {name!r} has order_by, which runs every job of a key, one at a time: leave out unique_by"
             )
         self.unique_by = PayloadKey(name, "unique_by", unique_by, self.payload)
-        self.uniqueness = Uniqueness(keep, quiet, longest or DEBOUNCE_MAX_FACTOR * quiet)
+        self.uniqueness = Uniqueness(keep, debounce, debounce_max or DEBOUNCE_MAX_FACTOR * debounce)
 
     def _warn_without_key(self) -> None:
         configuration = current().configuration

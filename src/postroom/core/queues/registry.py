@@ -33,8 +33,8 @@ def find_route(name: QueueLike) -> Route[Any]:
     registry = current().registry
     if name not in registry.queues:
         registry.import_handlers()
-    known: Route[Any] | None = registry.queues.get(name)
-    return known or _of_shared_job(name)
+    queue: Route[Any] | None = registry.queues.get(name)
+    return queue or _find_route_of_shared_job(name)
 
 
 def find_route_of_event(queue: str, headers: Headers) -> Route[Any]:
@@ -43,12 +43,12 @@ def find_route_of_event(queue: str, headers: Headers) -> Route[Any]:
     return find_route(queue) if assignment is None else assignment.for_event(headers).route
 
 
-def _of_shared_job(name: str) -> Route[Any]:
+def _find_route_of_shared_job(name: str) -> Route[Any]:
     assigned = current().registry.assignments.values()
-    found: list[Route[Any]] = [assignment.jobs[name].route for assignment in assigned if name in assignment.jobs]
-    if len(found) == 1:
-        return found[0]
-    hint = job_is_on(name, [route.name for route in found])
+    routes: list[Route[Any]] = [assignment.jobs[name].route for assignment in assigned if name in assignment.jobs]
+    if len(routes) == 1:
+        return routes[0]
+    hint = job_is_on(name, [route.name for route in routes])
     if not hint:
         remedy = f'if another program consumes it, declare it with Queue("{name}")'
         hint = f"{did_you_mean(name, list(current().registry.queues))} ({remedy})"
@@ -77,7 +77,9 @@ def queues() -> list[Queue[Any]]:
 
 def has_jobs() -> bool:
     """Returns whether the application declares a job or a flow. The bundled apps do not count."""
-    return any(each.declared_by in (DeclaredBy.JOB, DeclaredBy.SHARED_QUEUE) for each in assignments().values())
+    return any(
+        assignment.declared_by in (DeclaredBy.JOB, DeclaredBy.SHARED_QUEUE) for assignment in assignments().values()
+    )
 
 
 def assignments() -> dict[str, Assignment]:

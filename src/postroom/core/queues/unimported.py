@@ -40,12 +40,12 @@ def search_project(scope: SearchScope) -> list[str]:
     warnings = []
     with closing(Sources()) as sources:
         roots = _project_roots(sources, scope.packages)
-        for found in find_unimported(roots, scope.imported_modules, select=users_of_handlers):
-            module = found.module
+        for unimported in find_unimported(roots, scope.imported_modules, select=users_of_handlers):
+            module = unimported.module
             # A file has two names if a folder within its package is on sys.path too.
             if os.fsencode(module.file) not in scope.imported_files:
                 warnings.append(
-                    f"{format_names(_name_handlers(found), MAX_NAMES)} will not run here, because "
+                    f"{format_names(_name_handlers(unimported), MAX_NAMES)} will not run here, because "
                     "this application does "
                     f"not import {module.file}: add `import {module.name}` to {scope.place}"
                 )
@@ -61,10 +61,10 @@ def find_unimported(
     for module in select(modules):
         if module.name in imported:
             continue
-        found = _examine(module)
+        unimported = _examine(module)
         module.forget_syntax()  # The process would keep the memory of all trees at their peak.
-        if found is not None:
-            yield found
+        if unimported is not None:
+            yield unimported
 
 
 def _project_roots(sources: Sources, packages: set[str]) -> Iterator[Module]:
@@ -73,7 +73,7 @@ def _project_roots(sources: Sources, packages: set[str]) -> Iterator[Module]:
     for root in _roots(sources, packages):
         paths = root.folders or [root.file]
         folders.update(str(Path(path).parent) for path in paths if not is_library(path))
-    neighbours = {found.name for found in pkgutil.iter_modules(folders)}
+    neighbours = {module_info.name for module_info in pkgutil.iter_modules(folders)}
     for root in _roots(sources, packages | neighbours):
         if root.name in packages or not is_library(root.file):
             yield root
@@ -108,12 +108,12 @@ def _examine(module: Module) -> UnimportedModule | None:
     return None
 
 
-def _name_handlers(found: UnimportedModule) -> list[str]:
+def _name_handlers(unimported: UnimportedModule) -> list[str]:
     """Returns the names of the handlers that the module's import would declare, or else their lines."""
-    names = [name for name, _ in found.declarations if name]
+    names = [name for name, _ in unimported.declarations if name]
     if names:
         return names
-    lines = {line for _, line in found.declarations + found.factory_calls}
+    lines = {line for _, line in unimported.declarations + unimported.factory_calls}
     if lines:
         return [f"the job on line {line}" for line in sorted(lines)]
     return ["the jobs in a file with a syntax error"]

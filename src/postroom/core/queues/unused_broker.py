@@ -18,14 +18,12 @@ def warning(current: Settings) -> str:
     returns an empty string."""
     if current.sources["broker"] != "default" or current.app is None or current.app == DJANGO:
         return ""
-    for file in _source_files(current.app.partition(":")[0].partition(".")[0]):
+    app_module = current.app.partition(":")[0]
+    for file in _source_files(app_module.partition(".")[0]):
         for line, function in _calls_with_a_broker(file):
-            advice = (
-                f"If {function} is an app factory, start with --app {current.app.partition(':')[0]}:{function}. "
-                "Otherwise call"
-                if function
-                else "Call"
-            )
+            advice = "Call"
+            if function:
+                advice = f"If {function} is an app factory, start with --app {app_module}:{function}. Otherwise call"
             return (
                 f"THIS MAY BE THE WRONG BROKER: this process uses the default, {current.broker}, because the call "
                 f"of configure in {file}, line {line}, has not run. Jobs that are enqueued in the broker named "
@@ -39,8 +37,8 @@ def _source_files(name: str) -> list[Path]:
     """Returns the files of a top-level package, or those beside a top-level module, without tests."""
     module = sys.modules.get(name)
     files = [file for folder in getattr(module, "__path__", ()) for file in Path(folder).rglob("*.py")]
-    if not files and (own := getattr(module, "__file__", None)):
-        files = list(Path(own).parent.glob("*.py"))
+    if not files and (module_file := getattr(module, "__file__", None)):
+        files = list(Path(module_file).parent.glob("*.py"))
     return sorted(file for file in files if not file.name.startswith(("test_", "tests.", "conftest.")))
 
 
