@@ -72,9 +72,9 @@ class BackgroundRelay:
         that no other connection can see, as inside a test's transaction. Raises BrokerError and OutboxError."""
         with self._publishing_here:  # threads of a live server see the rows of one another
             while rows := database.oldest(queue, PUBLISH_WINDOW):
-                _, failed = publish_rows(database, rows)
-                if failed is not None:
-                    raise failed
+                _, error = publish_rows(database, rows)
+                if error is not None:
+                    raise error
 
     def used(self) -> bool:
         """Returns whether ``put`` has ever been called."""
@@ -85,11 +85,13 @@ class BackgroundRelay:
         if not self._dirty and not self._committed:
             return True
 
-        def through() -> Callable[[], bool]:
-            until = self._puts
-            return lambda: all(first > until for (_, name), (first, _) in self._dirty.items() if name == queue)
+        def make_condition() -> Callable[[], bool]:
+            latest_put = self._puts
+            return lambda: all(
+                first_put > latest_put for (_, name), (first_put, _) in self._dirty.items() if name == queue
+            )
 
-        return self._wait(through, seconds)
+        return self._wait(make_condition, seconds)
 
     def finish(self, seconds: float) -> None:
         """Waits up to ``seconds`` until all rows are published."""
@@ -104,11 +106,11 @@ class BackgroundRelay:
         mistake the parent's locks for its own.
         """
 
-        def ended() -> Callable[[], bool]:
+        def begin_pause() -> Callable[[], bool]:
             self._pauses.append(time.monotonic() + longest)
             return lambda: not self._threads
 
-        self._wait(ended, seconds)
+        self._wait(begin_pause, seconds)
 
     def go_on(self) -> None:
         """Lets the threads start again after ``pause``."""
@@ -136,20 +138,20 @@ class BackgroundRelay:
     def _notify(self) -> None:
         """Wakes the draining threads, and the callers of ``_wait`` whose condition holds."""
         self._changed.notify_all()
-        for each in list(self._awaited):
-            is_true, reached, until = each
-            if is_true():
+        for waiter in list(self._awaited):
+            condition, reached, deadline = waiter
+            if condition():
                 reached.open()
-            elif time.monotonic() < until:
+            elif time.monotonic() < deadline:
                 continue
-            self._awaited.remove(each)
+            self._awaited.remove(waiter)
 
     def _take_committed(self) -> None:
         while self._committed:
-            place = self._committed[0]
+            outbox_queue = self._committed[0]
             self._puts += 1
-            first, _ = self._dirty.get(place, (self._puts, 0))
-            self._dirty[place] = first, self._puts
+            first_put, _ = self._dirty.get(outbox_queue, (self._puts, 0))
+            self._dirty[outbox_queue] = first_put, self._puts
             self._committed.popleft()
         self._start_threads()
 
@@ -171,23 +173,23 @@ class BackgroundRelay:
                 return
             self._threads += 1
 
-    def _may_be_taken(self, place: OutboxQueue) -> bool:
-        if place in self._draining:
+    def _may_be_taken(self, outbox_queue: OutboxQueue) -> bool:
+        if outbox_queue in self._draining:
             return False
-        return not (self._attempts.failing(place) and any(map(self._attempts.failing, self._draining)))
+        return not (self._attempts.failing(outbox_queue) and any(map(self._attempts.failing, self._draining)))
 
     def _run(self) -> None:
         databases: dict[str, OutboxDatabase] = {}
         while (taken := self._next(databases)) is not None:
-            place, sent = taken
-            more = self._publish(place, databases)
+            outbox_queue, drained_put = taken
+            has_more = self._publish(outbox_queue, databases)
             with self._changed:
-                del self._draining[place]
-                _, last = self._dirty[place]
-                if not more and last == sent:
-                    del self._dirty[place]
-                elif not more:
-                    self._dirty[place] = sent + 1, last
+                del self._draining[outbox_queue]
+                _, last_put = self._dirty[outbox_queue]
+                if not has_more and last_put == drained_put:
+                    del self._dirty[outbox_queue]
+                elif not has_more:
+                    self._dirty[outbox_queue] = drained_put + 1, last_put
                 self._notify()
 
     def _next(self, databases: dict[str, OutboxDatabase]) -> tuple[OutboxQueue, int] | None:
@@ -195,17 +197,25 @@ class BackgroundRelay:
         Returns None, after closing the connections, if this thread is to end."""
         with self._changed:
             while not self._pauses:
-                waits = {place: self._attempts.wait(place) for place in self._dirty if self._may_be_taken(place)}
-                place = min(waits, key=waits.__getitem__, default=None)
-                if place is not None and waits[place] == 0:
+                backoffs = {
+                    outbox_queue: self._attempts.wait(outbox_queue)
+                    for outbox_queue in self._dirty
+                    if self._may_be_taken(outbox_queue)
+                }
+                outbox_queue = min(backoffs, key=backoffs.__getitem__, default=None)
+                if outbox_queue is not None and backoffs[outbox_queue] == 0:
                     # Move the queue to the end, for fairness. The dict is replaced in one step, because ``settle``
                     # reads it without the lock.
-                    puts = self._dirty[place]
-                    others = {other: numbers for other, numbers in self._dirty.items() if other != place}
-                    self._dirty = others | {place: puts}
-                    self._draining[place] = time.monotonic()
-                    return place, puts[1]
-                pause = IDLE_TIMEOUT if place is None or waits[place] > IDLE_TIMEOUT else waits[place]
+                    puts = self._dirty[outbox_queue]
+                    others = {other: numbers for other, numbers in self._dirty.items() if other != outbox_queue}
+                    self._dirty = others | {outbox_queue: puts}
+                    self._draining[outbox_queue] = time.monotonic()
+                    return outbox_queue, puts[1]
+                pause = (
+                    IDLE_TIMEOUT
+                    if outbox_queue is None or backoffs[outbox_queue] > IDLE_TIMEOUT
+                    else backoffs[outbox_queue]
+                )
                 if not self._changed.wait(pause) and pause == IDLE_TIMEOUT:
                     _close(databases)
                     # A queue may have been put since the wait timed out.
@@ -216,10 +226,10 @@ class BackgroundRelay:
             self._notify()
             return None
 
-    def _publish(self, place: OutboxQueue, databases: dict[str, OutboxDatabase]) -> bool:
+    def _publish(self, outbox_queue: OutboxQueue, databases: dict[str, OutboxDatabase]) -> bool:
         """Publishes one batch of a queue's oldest outbox rows. Returns whether to call it again, because more rows
         are likely to wait or a failure should be retried."""
-        name, queue = place
+        name, queue = outbox_queue
         try:
             if name not in databases:
                 databases[name] = self._open(name)
@@ -230,14 +240,14 @@ class BackgroundRelay:
             if isinstance(error, MissingTables):
                 # They existed when it was written. They were deleted, or this connection sees another schema.
                 log.warning("the committed jobs for %s stay in the outbox: %s", queue, error)
-                self._attempts.forget(place)
+                self._attempts.forget(outbox_queue)
                 return False
-            self._attempts.failed(place, error)
+            self._attempts.failed(outbox_queue, error)
             return True
         except Exception:  # a bug
             log.exception("the committed jobs for %s are left to the relay", queue)
             return False
-        self._attempts.succeeded(place)
+        self._attempts.succeeded(outbox_queue)
         return outcome is DrainOutcome.MORE
 
 

@@ -45,9 +45,9 @@ def drain(database: OutboxDatabase, queue: str, wait: bool) -> DrainOutcome:
         if not has_lock:
             return DrainOutcome.LOCKED
         rows = database.oldest(queue, PUBLISH_WINDOW)
-        published, failed = publish_rows(database, rows)
-    if failed is not None:
-        raise failed
+        published, failure = publish_rows(database, rows)
+    if failure is not None:
+        raise failure
     was_full = len(rows) == PUBLISH_WINDOW or sum(len(row.message.body) for row in rows) >= MAX_WINDOW_BYTES
     return DrainOutcome.MORE if was_full or published < len(rows) else DrainOutcome.EMPTY
 
@@ -56,11 +56,13 @@ def publish_rows(database: OutboxDatabase, rows: list[OutboxRow]) -> tuple[int, 
     """Publishes rows in order until ``publish_timeout`` is over, and deletes those that the broker has confirmed.
     Returns their number, and the error if there was one. Consecutive rows that are due in the same tenth of a second
     are published together. A row that cancels an event is carried out in its turn."""
-    until = monotonic() + publish_timeout()
+    deadline = monotonic() + publish_timeout()
     confirmed = [row for row in rows if _mark(database, row) in _undeleted] if _undeleted else []
-    left = [row for row in rows if _mark(database, row) not in _undeleted] if _undeleted else rows
-    failed: BrokerError | None = None
-    for (queue, due, cancel), group in groupby(left, key=lambda row: (row.queue, _due(row), row.meta.cancel)):
+    unpublished_rows = [row for row in rows if _mark(database, row) not in _undeleted] if _undeleted else rows
+    failure: BrokerError | None = None
+    for (queue, due, cancel), group in groupby(
+        unpublished_rows, key=lambda row: (row.queue, _due(row), row.meta.cancel)
+    ):
         part = list(group)
         # The delay never exceeds the requested one, even if this machine's clock is behind the publisher's.
         delay = max(0.0, due - max(time(), part[0].message.published)) if due else 0.0
@@ -70,16 +72,16 @@ def publish_rows(database: OutboxDatabase, rows: list[OutboxRow]) -> tuple[int, 
             else:
                 deliver(queue, [row.message for row in part], delay, is_forwarded=True)
         except PublishError as error:
-            failed = error
+            failure = error
             part = [row for row in part if row.message.id not in error.unpublished]
         except BrokerError as error:  # repeating a cancellation is harmless
-            failed = error
+            failure = error
             part = []
         confirmed += part
-        if failed is not None or monotonic() >= until:
+        if failure is not None or monotonic() >= deadline:
             break
     _delete(database, confirmed)
-    return len(confirmed), failed
+    return len(confirmed), failure
 
 
 def _cancel(rows: list[OutboxRow]) -> None:

@@ -72,7 +72,9 @@ class QueueOperation(ABC):
 
 class _PublishOperation(QueueOperation):
     def __init__(self, queue: str, messages: Sequence[Message], delay: float) -> None:
-        self.queue, self._messages, self._delay = queue, messages, delay
+        self.queue = queue
+        self._messages = messages
+        self._delay = delay
 
     def describe(self) -> str:
         return described(self.queue, self._messages)
@@ -110,7 +112,9 @@ class _PublishOperation(QueueOperation):
 
 class _CancelOperation(QueueOperation):
     def __init__(self, queue: str, event_id: str, running: bool) -> None:
-        self.queue, self._event_id, self._running = queue, event_id, running
+        self.queue = queue
+        self._event_id = event_id
+        self._running = running
 
     def describe(self) -> str:
         return described_cancellation(self.queue, self._event_id)

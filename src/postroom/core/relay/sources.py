@@ -25,19 +25,21 @@ class OutboxSource(Struct, frozen=True):
 
 def sources() -> list[OutboxSource]:
     """Returns the framework's outboxes, and that of the setting ``outbox``. Raises SettingsError."""
-    wanted = settings().outbox
+    setting = settings().outbox
     database = current().database
-    of_framework = [] if database is None else database.outboxes()
-    return [*of_framework, *([] if wanted is None else [_of_setting(wanted)])]
+    framework_sources = [] if database is None else database.outboxes()
+    if setting is None:
+        return list(framework_sources)
+    return [*framework_sources, _of_setting(setting)]
 
 
-def _of_setting(wanted: str) -> OutboxSource:
-    module, colon, function = wanted.partition(":")
+def _of_setting(setting: str) -> OutboxSource:
+    module, colon, function = setting.partition(":")
     if not (colon and function.isidentifier()):
-        raise SettingsError(f"the setting outbox is {wanted!r}: write module:function, which opens a connection")
+        raise SettingsError(f"the setting outbox is {setting!r}: write module:function, which opens a connection")
     try:
         connect = getattr(importlib.import_module(module), function)
     except (ImportError, AttributeError) as error:
-        raise SettingsError(f"the setting outbox is {wanted!r}: {error}") from error
+        raise SettingsError(f"the setting outbox is {setting!r}: {error}") from error
 
-    return OutboxSource(wanted, lambda: OutboxDatabase.open(wanted, connect))
+    return OutboxSource(setting, lambda: OutboxDatabase.open(setting, connect))

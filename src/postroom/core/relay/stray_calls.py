@@ -76,12 +76,12 @@ class StrayCalls:
 def _shared_queues_by_job() -> dict[str, list[str]]:
     """Returns the shared queues that have a job of each name, unless a queue of that name is declared."""
     registry = current().registry
-    found: dict[str, list[str]] = {}
+    queues_by_job: dict[str, list[str]] = {}
     for queue, assignment in list(registry.assignments.items()):
         for job in assignment.jobs:
             if job not in registry.queues:
-                found.setdefault(job, []).append(queue)
-    return found
+                queues_by_job.setdefault(job, []).append(queue)
+    return queues_by_job
 
 
 def unserved_queues(broker: Broker, names: set[str]) -> list[str]:

@@ -18,7 +18,9 @@ def drain_outboxes(queues: Collection[str]) -> str:
     try:
         for source in sources():
             with suppress(MissingTables), closing(source.open()) as database:
-                for queue in database.queues() if database.writable() else ():
+                if not database.writable():
+                    continue
+                for queue in database.queues():
                     while queue in wanted and drain(database, queue, wait=True) is DrainOutcome.MORE:
                         pass
     except PostroomError as error:
