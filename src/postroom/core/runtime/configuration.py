@@ -32,7 +32,7 @@ from postroom.errors import NAME_THE_URL, SettingsError, did_you_mean
 from . import parent
 from .database import ApplicationDatabase
 
-MAX_REPLACED: Final = 8
+MAX_REPLACED: Final = 8  # earlier broker locations that are remembered for child processes
 _versions = itertools.count()
 
 _VARIABLES: Final = [f"POSTROOM_{name.upper()}" for name in SETTINGS if name != "programs"]
@@ -154,7 +154,8 @@ class Configuration:
             if value is not None:
                 values[name] = value
         broker, sources["broker"] = self._broker()
-        database, for_tests = None, False
+        database = None
+        for_tests = False
         if names_database(broker):
             database = broker
             broker, for_tests = self.url_of_database(broker)
@@ -162,15 +163,16 @@ class Configuration:
         secrets = values.get("secrets") if database is None else None  # its login is the framework's
         if secrets is not None and not isinstance(secrets, str | os.PathLike):
             raise SettingsError(f"secrets from {sources['secrets']} must be the path of a file, not {type(secrets)}")
-        if not isinstance(history := values.get("history", False), bool):
+        history = values.get("history", False)
+        if not isinstance(history, bool):
             values["history"] = broker_url(as_text(history, "history"), base)
-        others: dict[str, Any] = {
+        parsed_values: dict[str, Any] = {
             name: PARSERS[name](value, sources[name]) if name in PARSERS else str(value)
             for name, value in values.items()
             if name not in ("broker", "namespace", "secrets", "publish_timeout")
         }
-        if "://" in others.get("history", ""):
-            others["history"] = in_namespace(others["history"], namespace)
+        if "://" in parsed_values.get("history", ""):
+            parsed_values["history"] = in_namespace(parsed_values["history"], namespace)
         broker_base = self._current_folder() if sources["broker"] == "flag" else base
         broker = in_namespace(broker_url(broker, broker_base), namespace)
         self._warn_of_former_file(broker_base, namespace)
@@ -183,7 +185,7 @@ class Configuration:
             publish_timeout=self.publish_timeout(),
             base_dir=base,
             sources=sources,
-            **others,
+            **parsed_values,
         )
 
     def app(self) -> str | None:
@@ -222,11 +224,15 @@ class Configuration:
     def program(self) -> str:
         """Returns a name for this process: that of the application, or of the script if the settings name none."""
         if (app := self.app()) is not None:
-            return os.environ.get("DJANGO_SETTINGS_MODULE", DJANGO).partition(".")[0] if app == DJANGO else app
+            if app == DJANGO:
+                return os.environ.get("DJANGO_SETTINGS_MODULE", DJANGO).partition(".")[0]
+            return app
         from pathlib import Path
 
         script = Path(sys.argv[0] if sys.argv else "")
-        return script.parent.name if script.name == "__main__.py" else script.name or "python"
+        if script.name == "__main__.py":
+            return script.parent.name
+        return script.name or "python"
 
     def publish_timeout(self) -> float:
         """Returns the setting ``publish_timeout``, 5 seconds by default. Unlike ``settings``, it imports nothing.
@@ -301,10 +307,13 @@ class Configuration:
     def _as_parent(self) -> parent.Parent | None:
         """Returns the description of this process's broker for its children, or None if it has nothing to add to what
         its own parent has said."""
-        source, followed = self._given("broker")[1], self._followed()
+        _, source = self._given("broker")
+        followed = self._followed()
         if self._base_dir is None and self._folder is None and source != "flag":
             return None
-        url, location, configured = self._own_url(), self._location(), self._configured_location()
+        url = self._own_url()
+        location = self._location()
+        configured = self._configured_location()
         if followed and (configured is None or followed.location != location):
             return None
         is_passed_on = (source == "flag" or configured is None) and parent.without_password(url) == url
@@ -323,12 +332,13 @@ class Configuration:
         """Remembers the folder and broker location of the settings that are about to be replaced, and warns about the
         settings in effect that the new ones omit."""
         with suppress(SettingsError):
-            if (before := self._configured_location()) and before not in self._replaced:
-                self._replaced = (*self._replaced, before)[:MAX_REPLACED]
-        lost = [
+            previous_location = self._configured_location()
+            if previous_location and previous_location not in self._replaced:
+                self._replaced = (*self._replaced, previous_location)[:MAX_REPLACED]
+        omitted_names = [
             name for name in self._configured if name not in settings and self._given(name)[1] == self._configured_by
         ]
-        if lost:
+        if omitted_names:
             import logging
 
             logging.getLogger("postroom").warning(
@@ -336,8 +346,8 @@ class Configuration:
                 "settings in one place.",
                 source,
                 self._configured_by,
-                ", ".join(lost),
-                f" The broker is now {DEFAULT_BROKER}." if "broker" in lost else "",
+                ", ".join(omitted_names),
+                f" The broker is now {DEFAULT_BROKER}." if "broker" in omitted_names else "",
             )
 
     def _check_django_settings(self) -> None:
@@ -405,8 +415,9 @@ class Configuration:
                 strip_quotes(os.environ.get("POSTROOM_CELERY", "")).partition(":")[0],
                 "environment (POSTROOM_CELERY)",
             )
-        for variable in RELEASE_VARIABLES if name == "release" else ():
-            yield os.environ.get(variable), f"environment ({variable})"
+        if name == "release":
+            for variable in RELEASE_VARIABLES:
+                yield os.environ.get(variable), f"environment ({variable})"
 
 
 def unknown_variables() -> list[str]:
@@ -436,7 +447,7 @@ def _cleaned(name: str, value: object) -> object:
             return value if strip_invisible(value) else ""
         return bare_url(value) if name in ("broker", "history") else strip_quotes(value)
     if isinstance(value, list | tuple) and name == "live_origins":
-        return [_cleaned(name, each) for each in value]
+        return [_cleaned(name, item) for item in value]
     if isinstance(value, Mapping):  # the quotes of a command belong to its words
-        return {key: strip_invisible(each) if isinstance(each, str) else each for key, each in value.items()}
+        return {key: strip_invisible(item) if isinstance(item, str) else item for key, item in value.items()}
     return value

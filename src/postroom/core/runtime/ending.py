@@ -60,7 +60,10 @@ class Ending(Struct, frozen=True):
 
     @property
     def outcome(self) -> Outcome:
-        return next((outcome for outcome, causes in _OUTCOMES.items() if self.cause in causes), Outcome.CANCELLED)
+        for outcome, causes in _OUTCOMES.items():
+            if self.cause in causes:
+                return outcome
+        return Outcome.CANCELLED
 
     @property
     def is_burial(self) -> bool:

@@ -277,8 +277,8 @@ class Extension:
     def search_schedules(self, text: str, limit: int) -> tuple[Sequence[PlannedSchedule], int]:
         """Returns those of ``schedules`` whose names contain ``text`` in any letter case, and their number. It may
         return only the ``limit`` that are broken or due next."""
-        found = [plan for plan in self.schedules() if text.casefold() in (plan.name or plan.queue).casefold()]
-        return found, len(found)
+        matches = [plan for plan in self.schedules() if text.casefold() in (plan.name or plan.queue).casefold()]
+        return matches, len(matches)
 
     def find_schedule(self, name: str) -> PlannedSchedule | None:
         """Returns the one of ``schedules`` that has this name, or None."""

@@ -46,9 +46,9 @@ class Extensions:
         installed: Sequence[Extension] = (),
         integrations: Sequence[Callable[[], None]] = (),
     ) -> None:
-        self.headers = frozenset(each.header for each in catalog if each.header is not None)
+        self.headers = frozenset(builtin.header for builtin in catalog if builtin.header is not None)
         """The headers that trigger a built-in extension."""
-        self.stateful = tuple(each.name for each in catalog if each.stores_state)
+        self.stateful = tuple(builtin.name for builtin in catalog if builtin.stores_state)
         """The names to select whenever an event is cancelled or erased."""
         self.cleaning = tuple(builtin.name for builtin in catalog if builtin.cleans)
         """The names to select for a cleanup."""
@@ -59,9 +59,9 @@ class Extensions:
         self.awaits_startup = False
         """Whether the application is being imported for a consumer, so that ``on_startup`` will follow."""
         self._catalog = catalog
-        self._by_module = {each.module: each for each in catalog if each.module is not None}
+        self._by_module = {builtin.module: builtin for builtin in catalog if builtin.module is not None}
         self._loaded: dict[str, Extension] = {}
-        self._counted = 0, 0  # how many modules were imported, and how many of them trigger an extension
+        self._module_counts = 0, 0  # how many modules were imported, and how many of them trigger an extension
 
     def install(self, extension: Extension, outermost: bool = False) -> None:
         """Adds an extension for all queues. For a handler that has started, it applies from the next event on."""
@@ -80,14 +80,17 @@ class Extensions:
 
     def module_of(self, app: str) -> str:
         """Returns the module for which ``app`` is a short name, or else ``app`` itself."""
-        return next((module for module, each in self._by_module.items() if each.app == app), app)
+        return next((module for module, builtin in self._by_module.items() if builtin.app == app), app)
 
     def version(self) -> int:
         """Returns a number that grows when an extension is installed, or triggered by the import of a module."""
-        modules, triggered = self._counted
-        if modules != len(sys.modules):  # this runs for each event, so the names are looked up only after an import
-            _, triggered = self._counted = len(sys.modules), len(sys.modules.keys() & self._by_module)
-        return len(self.installed) + triggered
+        module_count, triggered_count = self._module_counts
+        # This runs for each event, so the names are looked up only after an import.
+        if module_count != len(sys.modules):
+            module_count = len(sys.modules)
+            triggered_count = len(sys.modules.keys() & self._by_module)
+            self._module_counts = module_count, triggered_count
+        return len(self.installed) + triggered_count
 
     def select(
         self, hook: Callable[..., Any], names: Collection[str] = (), headers: Container[str | None] = ()
@@ -96,11 +99,13 @@ class Extensions:
         built-in ones that the queue's handler asks for, and ``headers`` are those of the event."""
         if not (names or headers or self.installed) and sys.modules.keys().isdisjoint(self._by_module):
             return []  # the usual case of a publish
-        found = [self._load(each) for module, each in self._by_module.items() if module in sys.modules]
-        found += self.installed
+        candidates = [self._load(builtin) for module, builtin in self._by_module.items() if module in sys.modules]
+        candidates += self.installed
         if names or headers:
-            found += [self._load(each) for each in self._catalog if each.name in names or each.header in headers]
-        return [each for each in found if getattr(type(each), hook.__name__) is not hook]
+            candidates += [
+                self._load(builtin) for builtin in self._catalog if builtin.name in names or builtin.header in headers
+            ]
+        return [extension for extension in candidates if getattr(type(extension), hook.__name__) is not hook]
 
     def of_queue(self, queue: str) -> Extension:
         """Returns the extension of a queue that is in ``by_queue``."""
@@ -120,7 +125,7 @@ class Extensions:
     def policy(self, queue: str, names: Collection[str]) -> QueuePolicy:
         """Returns the queue's policy from the first extension that has one for it, or else the default. ``names``
         are the built-in extensions that the queue's handler asks for."""
-        policies = (each.policy(queue) for each in self.select(Extension.policy, names))
+        policies = (extension.policy(queue) for extension in self.select(Extension.policy, names))
         return next(filter(None, policies), QueuePolicy())
 
     def copy(self) -> "Extensions":

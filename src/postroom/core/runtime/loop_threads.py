@@ -26,15 +26,15 @@ class LoopThreads(ThreadPoolExecutor):
 
     def __init__(self) -> None:
         super().__init__(thread_name_prefix="asyncio")
-        self._of_queues: dict[str, ShrinkingThreadPool] = {}
+        self._pools_by_queue: dict[str, ShrinkingThreadPool] = {}
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         super().shutdown(wait, cancel_futures=cancel_futures)
-        for threads in list(self._of_queues.values()):
+        for threads in list(self._pools_by_queue.values()):
             threads.shutdown(wait=wait, cancel_futures=cancel_futures)
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        managers = [each.around_thread() for each in current().extensions.select(Extension.around_thread)]
+        managers = [extension.around_thread() for extension in current().extensions.select(Extension.around_thread)]
 
         def call() -> T:
             with ExitStack() as stack:
@@ -44,6 +44,6 @@ class LoopThreads(ThreadPoolExecutor):
 
         if (attempt := running.get()) is None:
             return super().submit(call)
-        if attempt.queue not in self._of_queues:
-            self._of_queues[attempt.queue] = ShrinkingThreadPool("asyncio", MAX_THREADS)
-        return self._of_queues[attempt.queue].submit(call)
+        if attempt.queue not in self._pools_by_queue:
+            self._pools_by_queue[attempt.queue] = ShrinkingThreadPool("asyncio", MAX_THREADS)
+        return self._pools_by_queue[attempt.queue].submit(call)

@@ -83,8 +83,9 @@ def inherited() -> Parent | None:
 def tell_children(own: Parent | None) -> None:
     """Stores ``own`` in the environment, for the children that this process starts from now on. With None, passes on
     the description that it has inherited."""
-    before = inherited()  # it must be read before it is overwritten
-    if told := own or before:
-        os.environ[VARIABLE] = msgspec.json.encode(told).decode()
+    inherited_description = inherited()  # it must be read before it is overwritten
+    description = own or inherited_description
+    if description:
+        os.environ[VARIABLE] = msgspec.json.encode(description).decode()
     else:
         os.environ.pop(VARIABLE, None)

@@ -35,7 +35,8 @@ class Registry:
 
     def raise_collected(self) -> None:
         """Raises the first of the wrong declarations in ``errors``, if there is one."""
-        for error, _ in self.errors or ():
+        if self.errors:
+            error, _ = self.errors[0]
             raise error
 
     def import_handlers(self) -> None:
@@ -54,11 +55,12 @@ class Registry:
 
     def handler_packages(self) -> set[str]:
         """Returns the top-level packages that declare handlers."""
-        return {each.target.__module__.partition(".")[0] for each in list(self.assignments.values())}
+        return {assignment.target.__module__.partition(".")[0] for assignment in list(self.assignments.values())}
 
     def copy(self) -> "Registry":
         """Returns an independent registry with the same declarations."""
         other = copy.copy(self)
-        other.queues, other.assignments = dict(self.queues), dict(self.assignments)
+        other.queues = dict(self.queues)
+        other.assignments = dict(self.assignments)
         other.lifespans = dict(self.lifespans)
         return other

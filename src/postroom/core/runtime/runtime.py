@@ -42,7 +42,8 @@ CHILD_OF_A_TEST: Final = (
 
 
 class Runtime:
-    """Holds what a process has one of. The broker is created from the settings when it is first needed.
+    """Holds a process's settings, declarations, extensions and broker. The broker is created from the settings when
+    it is first needed.
 
     ``clock`` tells handlers the time, in seconds since the epoch. ``test_relay`` is set only in a test, where no
     relay runs, and a commit in Django publishes on its own thread.
@@ -74,8 +75,14 @@ class Runtime:
 
     def copy(self) -> "Runtime":
         """Returns a runtime in the same state, whose settings, declarations and extensions change independently."""
-        parts = copy.copy(self.configuration), self.registry.copy(), self.extensions.copy()
-        return Runtime(*parts, self.clock, self.test_relay, self.workers)
+        return Runtime(
+            configuration=copy.copy(self.configuration),
+            registry=self.registry.copy(),
+            extensions=self.extensions.copy(),
+            clock=self.clock,
+            test_relay=self.test_relay,
+            workers=self.workers,
+        )
 
     def broker_for(self, messages: Sequence[Message]) -> "tuple[Broker, float]":
         """Returns the broker, and the seconds that a publish may take. Raises SettingsError, and NotPublished if the
@@ -87,15 +94,15 @@ class Runtime:
         """Returns the broker's ``Transactions``, which publishes inside the application's transactions without an
         outbox. Returns None if the broker cannot do that, or if a test must not use it."""
         version = self.configuration.version
-        created = self._brokers.get(version)
-        if created is None and version != self._without_transactions:
+        entry = self._brokers.get(version)
+        if entry is None and version != self._without_transactions:
             with suppress(SettingsError):  # it is raised when the outbox is emptied
                 if brokers.may_join_transactions(self.configuration.settings().broker):
-                    created = self.broker_for(())
-        if created is None:
+                    entry = self.broker_for(())
+        if entry is None:
             self._without_transactions = version
             return None
-        return created[0].transactions
+        return entry[0].transactions
 
     def time_of_change(self) -> float:
         """Returns the time for a change of limits. The latest change wins, so each result is later than the one
@@ -105,8 +112,8 @@ class Runtime:
 
     def disconnect(self) -> None:
         """Closes all connections of this runtime's broker. Its next use connects again."""
-        for created, _ in list(self._brokers.values()):
-            created.close()
+        for cached_broker, _ in list(self._brokers.values()):
+            cached_broker.close()
 
     def _create_broker(self, version: int, messages: Sequence[Message]) -> "tuple[Broker, float]":
         timeout = self.configuration.publish_timeout()
@@ -119,7 +126,7 @@ class Runtime:
         try:
             # This imports modules. A signal handler that interrupted that, and published, would find half of a
             # module.
-            created = (
+            entry = (
                 call_with_timeout(self._checked_broker, "postroom-imports", seconds if messages else TIMEOUT_MAX),
                 timeout,
             )
@@ -131,12 +138,12 @@ class Runtime:
                 [message.id for message in messages],
             ) from None
         # There is no lock, because a signal handler may publish right here. A second broker has opened nothing yet.
-        created = self._brokers.setdefault(version, created)
-        for earlier in [each for each in list(self._brokers) if each < version]:
-            old = self._brokers.pop(earlier, None)
-            if old is not None:
-                old[0].close()
-        return created
+        entry = self._brokers.setdefault(version, entry)
+        for old_version in [cached_version for cached_version in list(self._brokers) if cached_version < version]:
+            old_entry = self._brokers.pop(old_version, None)
+            if old_entry is not None:
+                old_entry[0].close()
+        return entry
 
     def _checked_broker(self) -> "Broker":
         patcher = imported("eventlet.patcher")

@@ -74,8 +74,8 @@ class StatementScope:
 
     def note_database_use(self) -> None:
         """Sets ``has_used_database``, also on the scopes of which this one is a part."""
-        for each in _with_outer(self):
-            each.has_used_database = True
+        for enclosing_scope in _with_outer(self):
+            enclosing_scope.has_used_database = True
 
     @property
     def watches(self) -> "set[weakref.ref[StatementWatch]]":
@@ -119,14 +119,14 @@ class _CallScope(StatementScope):
     def __enter__(self) -> Self:
         self._previous, _this_thread.call = _this_thread.call, self
         self._is_running = True
-        for each in self.outer:
-            each.calls.add(self)
+        for outer_scope in self.outer:
+            outer_scope.calls.add(self)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._is_running, _this_thread.call = False, self._previous
-        for each in self.outer:
-            each.calls.discard(self)
+        for outer_scope in self.outer:
+            outer_scope.calls.discard(self)
 
     def abandon(self) -> None:
         if not self._is_abandoned:
@@ -154,16 +154,18 @@ class StatementWatch:
         self._is_over = False
         self._has_cancelled = False
         self._requests: set[threading.Event] = set()  # those that are in flight
-        for each in self._scopes:
-            each.watches.add(weakref.ref(self, each.watches.discard))  # a WeakSet is not safe for threads
+        for enclosing_scope in self._scopes:
+            enclosing_scope.watches.add(
+                weakref.ref(self, enclosing_scope.watches.discard)
+            )  # a WeakSet is not safe for threads
 
     def end(self) -> bool:
         """Ends the watch, and waits for the cancel requests in flight. Returns whether a statement was cancelled, in
         which case the connections must be replaced."""
         with self._lock:
             self._is_over = True
-        for each in self._scopes:
-            each.watches.discard(weakref.ref(self))
+        for enclosing_scope in self._scopes:
+            enclosing_scope.watches.discard(weakref.ref(self))
         self.wait()  # a connection that is closed can no longer send its request
         return self._has_cancelled
 
@@ -172,7 +174,7 @@ class StatementWatch:
             if self._is_over or self._requests:
                 return
             for connection in self._connections():
-                with _or_warn():
+                with _warn_on_error():
                     if connection.may_be_busy(is_own_thread=self._thread == threading.get_ident()):
                         self._has_cancelled = True
                         if (request := connection.cancel()) is not None:
@@ -180,7 +182,7 @@ class StatementWatch:
                             _start(partial(self._send, request, done))
 
     def _send(self, request: Callable[[], None], done: threading.Event) -> None:
-        with _or_warn():
+        with _warn_on_error():
             request()
         self._requests.discard(done)
         done.set()
@@ -197,7 +199,9 @@ class StatementWatch:
         """Returns whether a cancellation has yet to take effect. Only the thread of the connections may call it."""
         if not self._has_cancelled:
             return False
-        return bool(self._requests) or any(each.may_be_busy(is_own_thread=True) for each in self._connections())
+        return bool(self._requests) or any(
+            connection.may_be_busy(is_own_thread=True) for connection in self._connections()
+        )
 
     def recover(self, until: float) -> None:
         """Discards the results of cancelled statements, so that the connections are usable again. Waits for them
@@ -205,21 +209,21 @@ class StatementWatch:
         if self._has_cancelled and self._thread == threading.get_ident():
             self.wait(until - time.monotonic())
             for connection in self._connections():
-                with _or_warn():
+                with _warn_on_error():
                     connection.discard_results(until)
 
 
-def _with_outer(its: StatementScope | None) -> tuple[StatementScope, ...]:
-    return () if its is None else (its, *its.outer)
+def _with_outer(inner_scope: StatementScope | None) -> tuple[StatementScope, ...]:
+    return () if inner_scope is None else (inner_scope, *inner_scope.outer)
 
 
 def _start(run: Callable[[], None]) -> None:
-    with _or_warn():
+    with _warn_on_error():
         threads.start(run, "postroom-cancel")
 
 
 @contextmanager
-def _or_warn() -> Iterator[None]:
+def _warn_on_error() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - each driver has exceptions of its own
