@@ -12,7 +12,7 @@ from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
-from postroom.base.wire.states import EventState, Phase
+from postroom.base.wire.states import EventState
 from postroom.base.wire.steps import RecordedStep
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import InspectedEvent
@@ -119,7 +119,7 @@ class FlowDetails(Struct, frozen=True):
     Attributes:
         event: Its event. None if the flow has ended, sleeps or waits, or if the event is not found.
         published: When it was enqueued, if it has ended.
-        gap: Why the steps of an ended flow are missing.
+        gap: A sentence for the user that explains why an ended flow shows no steps. It is empty otherwise.
     """
 
     flow: Flow
@@ -162,8 +162,8 @@ def inspect_flow(broker: Broker, queue: str, prefix: str) -> FlowDetails | None:
         flow = Flow(queue, prefix, state="running", since=None)
     elif flow.state not in UNFINISHED_FLOW_STATES:
         return _inspect_ended_flow(broker, queue, flow.id, flow)
-    elif flow.state in (Phase.DEAD, Phase.RUNNING):
-        event = _find_event(broker, queue, flow.id, is_dead=flow.state == Phase.DEAD.value)
+    elif flow.state in ("dead", "running"):
+        event = _find_event(broker, queue, flow.id, is_dead=flow.state == "dead")
     else:
         event = None
     if event is not None:  # The event is more recent: the flow may not have begun, or was requeued just now.
@@ -177,18 +177,31 @@ def _read_steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[Flo
     flow_rows = require_flow_rows(broker, flow.queue)
     row = flow_rows.one(flow.id)
     record = FlowRecord() if row is None else stored_in(row).record
-    steps = list(map(_to_flow_step, timeline(flow_rows, flow.id, record, is_dead=flow.state == Phase.DEAD.value)))
-    if event is None or not event.step:
-        return steps
+    recorded_steps = timeline(flow_rows, flow.id, record, is_dead=flow.state == "dead")
+    steps = [_to_flow_step(step) for step in recorded_steps]
+    if event is not None and event.step:
+        _add_failure(steps, flow, event)
+    return steps
+
+
+def _add_failure(steps: list[FlowStep], flow: Flow, event: FlowEvent) -> None:
+    """Adds the failure that the flow's event reports to ``steps``, unless they show it already."""
     error = extract_exception(event.error, event.step)
+
+    # A parallel step may count failed items without having stored their error.
     for index, step in enumerate(steps):
         if step.failed and not step.error:
             steps[index] = structs.replace(step, error=error)
-            return steps
-    if flow.state == Phase.DEAD.value and event.step in failed_steps(steps):
-        return steps  # the flow has compensated, and then raised the failure again
-    failed_at = max([flow.since or time.time(), *(step.at for step in steps)])
-    return [*steps, FlowStep(event.step, "failed", failed_at, error=error, checkpoint=False)]
+            return
+
+    # A dead flow has stored the failure if it has compensated and then raised the failure again.
+    if flow.state == "dead" and event.step in failed_steps(steps):
+        return
+
+    # Otherwise the failure gets a row of its own. Its time is not stored, so the latest known time is used.
+    known_times = [flow.since or time.time()]
+    known_times.extend(step.at for step in steps)
+    steps.append(FlowStep(name=event.step, state="failed", at=max(known_times), error=error, checkpoint=False))
 
 
 def _to_flow_step(step: RecordedStep) -> FlowStep:
@@ -216,13 +229,13 @@ def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | N
     if flow is None:
         state: StateName = "done" if final_attempt.ending == "done" else "cancelled"
         flow = Flow(queue, flow_id, state, since=final_attempt.ended)
-    gap = "" if final_attempt.timeline else "It has run no step, or its steps were erased."
+    no_steps_reason = "" if final_attempt.timeline else "It has run no step, or its steps were erased."
     return FlowDetails(
         flow,
-        steps=list(map(_to_flow_step, final_attempt.timeline)),
+        steps=[_to_flow_step(step) for step in final_attempt.timeline],
         event=None,
         published=final_attempt.published,
-        gap=gap,
+        gap=no_steps_reason,
     )
 
 
