@@ -155,9 +155,8 @@ class StatementWatch:
         self._has_cancelled = False
         self._requests: set[threading.Event] = set()  # those that are in flight
         for enclosing_scope in self._scopes:
-            enclosing_scope.watches.add(
-                weakref.ref(self, enclosing_scope.watches.discard)
-            )  # a WeakSet is not safe for threads
+            # A WeakSet would not be thread-safe.
+            enclosing_scope.watches.add(weakref.ref(self, enclosing_scope.watches.discard))
 
     def end(self) -> bool:
         """Ends the watch, and waits for the cancel requests in flight. Returns whether a statement was cancelled, in
