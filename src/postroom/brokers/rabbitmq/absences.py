@@ -33,9 +33,9 @@ T = TypeVar("T")
 
 ROUTING_KEY: Final = "postroom.absences"
 CONFLICT: Final = "conflict"  # the kind of resource that is missing if an adopted queue has been verified
-MAX_AGE: Final = 86_400.0
+MAX_AGE: Final = 86_400.0  # seconds for which an absence is remembered
 MAX_AGE_OF_DELAY_QUEUE: Final = 900.0
-MAX_OPEN_LOOKUPS: Final = 64
+MAX_OPEN_LOOKUPS: Final = 64  # a worker ignores the reports that follow older lookups
 ANSWER_TIMEOUT: Final = 1.0
 POLL_INTERVAL: Final = 0.005  # seconds between checks whether RabbitMQ has returned or blocked a lookup
 
@@ -62,7 +62,7 @@ class Conflict(Struct, tag=True):
 
 Update = Missing | InUse | Conflict
 
-_message: msgspec.json.Decoder[Lookup | Update] = msgspec.json.Decoder(Lookup | Update)
+_message_decoder: msgspec.json.Decoder[Lookup | Update] = msgspec.json.Decoder(Lookup | Update)
 
 
 class Absences:
@@ -83,17 +83,17 @@ class Absences:
         try:
             if resource in self._answer(lookup):
                 return False
-            found = await find()
+            result = await find()
             if self.is_listening and resource in connection.found_missing:
                 self._remember(Missing(lookup.id, [resource]))
-            return found
+            return result
         finally:
             self._unchanged.pop(lookup.id, None)
 
     def receive(self, body: bytes) -> bytes | None:
         """Handles a message, and returns the answer if it needs one."""
         with suppress(msgspec.MsgspecError):  # It may be from a later release.
-            match _message.decode(body):
+            match _message_decoder.decode(body):
                 case Lookup() as lookup:
                     return msgspec.json.encode(self._answer(lookup))
                 case Missing() as report:

@@ -91,19 +91,19 @@ def parse(url: str) -> Address:
     )
 
 
-def _options(url: str, scheme: str, given: list[tuple[str, str]]) -> tuple[str, dict[str, str]]:
+def _options(url: str, scheme: str, query: list[tuple[str, str]]) -> tuple[str, dict[str, str]]:
     """Returns the scheme, which ``ssl=true`` turns into ``amqps``, and the options. Raises SettingsError."""
-    if any(name == "ssl" and value.lower() in ("true", "1") for name, value in given):
+    if any(name == "ssl" and value.lower() in ("true", "1") for name, value in query):
         scheme = "amqps"
     redundant = ("true", "1") if scheme == "amqps" else ("false", "0")
-    known = ("heartbeat", "namespace", *(TLS_OPTIONS if scheme == "amqps" else ()))
+    known_names = ("heartbeat", "namespace", *(TLS_OPTIONS if scheme == "amqps" else ()))
     options = {}
-    for written, value in given:
-        name = _RENAMED.get(written, written)
-        if name in known:
+    for given_name, value in query:
+        name = _RENAMED.get(given_name, given_name)
+        if name in known_names:
             options[name] = value
         elif name not in _IGNORED and not (name == "ssl" and value.lower() in redundant):
-            raise unknown_option(url, written, known, _ADVICE.get(name, ""))
+            raise unknown_option(url, given_name, known_names, _ADVICE.get(name, ""))
     verify = options.pop("verify", "required").lower().removeprefix("verify_").removeprefix("cert_")
     if verify == "none":
         options["verify"] = verify

@@ -111,7 +111,7 @@ class RabbitMQBroker(Broker):
         self._ask_management_after = 0.0  # by the monotonic clock
         self._look_up_after = 0.0  # likewise
         self._unchecked_hazards: list[str] = []
-        self._management_failed = ""  # the last logged error; empty once the API answers again
+        self._last_management_error = ""  # the last logged error; empty once the API answers again
         if management is not None:
             from . import management as api  # late, so that publishers do not import an HTTP client
 
@@ -168,10 +168,11 @@ class RabbitMQBroker(Broker):
         if samples and age >= SAMPLE_INTERVAL:
             paused = self._ask_management(lambda management: management.paused()) or set()
             for queue in queues:
-                if (known := control.sampled(samples, queue, paused=queue in paused)) is not None:
-                    answers[queue] = known
-        if left := [queue for queue in queues if queue not in answers]:
-            answers |= self._inspect(left, control.all_figures, left, self._declared)
+                sampled_figures = control.sampled(samples, queue, paused=queue in paused)
+                if sampled_figures is not None:
+                    answers[queue] = sampled_figures
+        if unsampled := [queue for queue in queues if queue not in answers]:
+            answers |= self._inspect(unsampled, control.all_figures, unsampled, self._declared)
         for queue, figures in answers.items():
             if queue in samples and isinstance(figures, Figures):
                 answers[queue] = control.with_activity(figures, samples, queue)
@@ -297,12 +298,12 @@ class RabbitMQBroker(Broker):
         from . import diagnose, policies
 
         unchecked: list[str] = []
-        found = [
+        problems = [
             *(self._ask_management(policies.hazards) or []),
             *self._inspect([delays.LADDER], diagnose.hazards, unchecked),
         ]
         self._unchecked_hazards = unchecked
-        return found
+        return problems
 
     def unchecked_hazards(self) -> list[str]:
         return self._unchecked_hazards
@@ -329,12 +330,12 @@ class RabbitMQBroker(Broker):
             answer = ask(self._management)
         except BrokerError as error:
             self._ask_management_after = time.monotonic() + MANAGEMENT_RETRY_DELAY
-            if str(error) != self._management_failed:
-                self._management_failed = str(error)
+            if str(error) != self._last_management_error:
+                self._last_management_error = str(error)
                 _management_log.warning("%s; continuing with the numbers that AMQP provides", error)
             return None
-        if self._management_failed:
-            self._management_failed = ""
+        if self._last_management_error:
+            self._last_management_error = ""
             _management_log.info("RabbitMQ's management API at %s answers again", self._management.url)
         return answer
 
@@ -400,7 +401,7 @@ class RabbitMQBroker(Broker):
 
 
 def _reporting(which: Callable[[Message], bool], on_deleted: DeletedCallback) -> Callable[[Message], bool]:
-    """Returns ``which`` for a pass that deletes the selected events, and makes it pass them to ``on_deleted``."""
+    """Wraps the predicate ``which``, so that each event that it selects is also passed to ``on_deleted``."""
 
     def select(event: Message) -> bool:
         is_selected = which(event)

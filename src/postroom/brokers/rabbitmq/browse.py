@@ -30,7 +30,7 @@ closed, which would leave both an event and its copy. The confirmation of each g
 has the acknowledgements of the group before."""
 REQUEUE_TIMEOUT: Final = 2.0  # seconds to wait until RabbitMQ has requeued the events that were browsed
 REQUEUE_INTERVAL: Final = 0.005
-RESOURCE_LOCKED: Final = 405
+RESOURCE_LOCKED: Final = 405  # AMQP's reply code for an exclusive queue of another connection
 CONFIRM_TIMEOUT: Final = 30.0  # seconds for the copies of a page
 
 OFFSET: Final = "x-stream-offset"
@@ -82,7 +82,8 @@ class QueueBrowser:
         self._arrived: list[Delivered] = []
         self._news = asyncio.Event()
         self._end: ChannelClosed | None = None
-        channel.on_messages, channel.on_closed = self._on_messages, self._on_closed
+        channel.on_messages = self._on_messages
+        channel.on_closed = self._on_closed
 
     @classmethod
     async def on(
@@ -116,20 +117,25 @@ class QueueBrowser:
                     await self._news.wait()
         if self._end is not None:
             raise self._end
-        taken, self._arrived = self._arrived[:limit], self._arrived[limit:] if limit else []
-        return taken
+        deliveries = self._arrived[:limit]
+        self._arrived = self._arrived[limit:] if limit else []
+        return deliveries
 
     async def take(self, queue: str, number: int) -> list[Delivered]:
         """Waits for ``number`` deliveries and returns them, or fewer if the queue has no more. Raises BrokerError."""
-        taken: list[Delivered] = []
+        deliveries: list[Delivered] = []
         silence = 0.0
-        while len(taken) < number:
-            page = await self.page(number - len(taken))
-            taken += page
-            silence = 0.0 if page else silence + IDLE_TIMEOUT
-            if not page and not (await self.outstanding(queue, silence))[0]:
+        while len(deliveries) < number:
+            page = await self.page(number - len(deliveries))
+            deliveries += page
+            if page:
+                silence = 0.0
+                continue
+            silence += IDLE_TIMEOUT
+            outstanding, _ = await self.outstanding(queue, silence)
+            if not outstanding:
                 break
-        return taken
+        return deliveries
 
     async def outstanding(self, queue: str, silence: float) -> tuple[int, int]:
         """Returns the number of events that are ready or were on their way to this consumer, and the number of
@@ -145,7 +151,8 @@ class QueueBrowser:
 
     async def is_alone(self, queue: str) -> bool:
         """Returns whether this is the queue's only consumer."""
-        return (await self.channel.connection.counts(queue) or (0, 0))[1] <= 1
+        _, consumers = await self.channel.connection.counts(queue) or (0, 0)
+        return consumers <= 1
 
     def ack(self, tag: int) -> None:
         if self.channel.open:
@@ -164,7 +171,7 @@ async def visit(
     awaited: Collection[str] = (),
     has_workers: bool = False,
 ) -> None:
-    """Passes all events now in the queue, if it exists, to ``judge``, and applies its actions. UniqueWinner events
+    """Passes all events now in the queue, if it exists, to ``judge``, and applies its actions. Kept events
     return to the queue at the end, in order. A requeued event is replaced by its ``copy`` or, without that,
     dead-lettered as if it had expired. ``awaited`` has the ids of events still to arrive, and the caller removes
     them. Unless the queue ``has_workers``, this waits for other readers. Raises BrokerError.
@@ -173,23 +180,26 @@ async def visit(
     searches all unacknowledged events of a channel for each acknowledgement.
     """
     if has_workers:
-        left, consumers = await connection.counts(queue) or (0, 0)
-        first = await QueueBrowser.on(connection, queue, PREFETCH) if left else None
+        remaining, consumers = await connection.counts(queue) or (0, 0)
+        first_browser = await QueueBrowser.on(connection, queue, PREFETCH) if remaining else None
     else:
-        (left, first), consumers = await _subscribe_alone(connection, queue, also_if_empty=bool(awaited)), 0
-    if first is None:
+        remaining, first_browser = await _subscribe_alone(connection, queue, also_if_empty=bool(awaited))
+        consumers = 0
+    if first_browser is None:
         return
-    browsers = [first]
-    held = 0  # by the latest of them
+    browsers = [first_browser]
+    held = 0  # how many kept events the last browser holds
     silence = 0.0
     try:
-        while left > 0 or awaited:
+        while remaining > 0 or awaited:
             if held == PREFETCH:
                 await browsers[-1].stop()
                 browsers.append(await QueueBrowser.on(connection, queue, PREFETCH))
                 held = 0
-            if page := seen(await browsers[-1].page(min(PAGE_SIZE, max(left, len(awaited))))):
-                left -= len(page)
+            page_size = min(PAGE_SIZE, max(remaining, len(awaited)))
+            page = seen(await browsers[-1].page(page_size))
+            if page:
+                remaining -= len(page)
                 actions = await judge(page)
                 await settle(browsers[-1], page, actions, copy)
                 if len(actions) < len(page):
@@ -198,8 +208,8 @@ async def visit(
                 silence = 0.0
                 continue
             silence += IDLE_TIMEOUT
-            ready, subscribed = await browsers[-1].outstanding(queue, silence)
-            if not ready and subscribed <= consumers + len(browsers):
+            ready, current_consumers = await browsers[-1].outstanding(queue, silence)
+            if not ready and current_consumers <= consumers + len(browsers):
                 break  # some have expired, or were taken or purged
             if not ready and silence > readers.TIMEOUT:
                 raise readers.QueueLocked(queue)
@@ -218,8 +228,8 @@ async def _subscribe_alone(
 ) -> tuple[int, QueueBrowser | None]:
     """Waits until nobody else reads the queue, and returns its number of events and a browser that is its only
     consumer. The browser is None for an empty queue, unless ``also_if_empty``. Raises QueueLocked."""
-    until = time.monotonic() + readers.TIMEOUT
-    while (ready := await readers.wait_for_turn(connection, queue, until)) or also_if_empty:
+    deadline = time.monotonic() + readers.TIMEOUT
+    while (ready := await readers.wait_for_turn(connection, queue, deadline)) or also_if_empty:
         browser = await QueueBrowser.on(connection, queue, PREFETCH)
         if await browser.is_alone(queue):
             return ready, browser
@@ -232,8 +242,8 @@ async def until_requeued(connection: AMQPConnection, queue: str, consumers: int)
     """Waits up to ``REQUEUE_TIMEOUT`` until the queue has at most ``consumers`` consumers, as before it was browsed.
     A quorum queue requeues the events of a closed channel only after a write to its disk, so an immediate second read
     could miss them."""
-    until = time.monotonic() + REQUEUE_TIMEOUT  # another consumer may have subscribed
-    while (await connection.counts(queue) or (0, 0))[1] > consumers and time.monotonic() < until:
+    deadline = time.monotonic() + REQUEUE_TIMEOUT  # another consumer may have subscribed
+    while (await connection.counts(queue) or (0, 0))[1] > consumers and time.monotonic() < deadline:
         await asyncio.sleep(REQUEUE_INTERVAL)
 
 
@@ -279,7 +289,7 @@ async def lock(connection: AMQPConnection, queue: str, timeout: float | None = N
 
     Returns False if this account may not declare that queue, or if the virtual host has no room for it. Readers then
     still take turns: see ``readers``. Raises QueueLocked if the lock is not free in time."""
-    until = time.monotonic() + (readers.TIMEOUT if timeout is None else timeout)
+    deadline = time.monotonic() + (readers.TIMEOUT if timeout is None else timeout)
     waited = False
     while True:
         channel = await connection.channel()
@@ -296,7 +306,7 @@ async def lock(connection: AMQPConnection, queue: str, timeout: float | None = N
                 return False
             if error.code != RESOURCE_LOCKED:
                 raise
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise readers.QueueLocked(queue) from error
         waited = True
         await asyncio.sleep(LOCK_RETRY_INTERVAL)

@@ -79,11 +79,11 @@ class CancelledEvents:
                 raise
 
     async def _read_until(self, offset: int, browser: QueueBrowser) -> None:
-        taken = -1
-        while page := await browser.page(timeout=READ_TIMEOUT if taken < offset else IDLE_TIMEOUT):
-            for each in streams.entries(browser, page):
-                taken = each.offset
-                with contextlib.suppress(msgspec.MsgspecError):  # the first one, or another program's
-                    self.add(_decode(each.message.body))
-        if taken < offset:
+        last_offset = -1
+        while page := await browser.page(timeout=READ_TIMEOUT if last_offset < offset else IDLE_TIMEOUT):
+            for stream_entry in streams.entries(browser, page):
+                last_offset = stream_entry.offset
+                with contextlib.suppress(msgspec.MsgspecError):  # Skip the first entry and those of other programs.
+                    self.add(_decode(stream_entry.message.body))
+        if last_offset < offset:
             raise BrokerError(f"RabbitMQ has not handed out the stream {CANCELLED!r} within {READ_TIMEOUT:g} s")

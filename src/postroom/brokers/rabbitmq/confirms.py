@@ -65,10 +65,12 @@ class ConfirmChannel:
         self._settled = settled
         self.end = "the connection was lost"
         self._next = 1
-        self._lowest = 1  # all delivery tags below it are settled
+        self._lowest_open_tag = 1  # all delivery tags below it are settled
         self._open: dict[int, OutgoingMessage] = {}
         self._method: tuple[str, str, bytes] = ("", "", b"")  # the latest exchange, key and frame for them
-        channel.on_confirm, channel.on_return, channel.on_closed = self.resolve, self._on_return, self._on_closed
+        channel.on_confirm = self.resolve
+        channel.on_return = self._on_return
+        channel.on_closed = self._on_closed
 
     @classmethod
     async def on(
@@ -109,7 +111,8 @@ class ConfirmChannel:
 
     def frames(self, batch: Sequence[OutgoingMessage]) -> list[bytes]:
         """Assigns delivery tags to the messages and returns their frames, which must be written at once, in order."""
-        number, room = self.channel.number, self.channel.connection.max_frame - 8
+        number = self.channel.number
+        room = self.channel.connection.max_frame - 8  # A frame has a header of 7 bytes and an end byte.
         exchange, key, method = self._method
         pieces: list[bytes] = []
         for message in batch:
@@ -142,7 +145,8 @@ class ConfirmChannel:
             connection.write(self.frames([copy]))
         outcome = await copy.outcome
         if outcome is not PublishResult.CONFIRMED:
-            raise (ValueRefused if outcome is PublishResult.REFUSED else BrokerError)(outcome.value)
+            error_class = ValueRefused if outcome is PublishResult.REFUSED else BrokerError
+            raise error_class(outcome.value)
 
     # Resolving: the loop's thread
 
@@ -153,9 +157,9 @@ class ConfirmChannel:
         if not multiple:
             self._settle(tag, outcome)
             return
-        for each in range(self._lowest, tag + 1):
-            self._settle(each, outcome)
-        self._lowest = max(self._lowest, tag + 1)
+        for covered_tag in range(self._lowest_open_tag, tag + 1):
+            self._settle(covered_tag, outcome)
+        self._lowest_open_tag = max(self._lowest_open_tag, tag + 1)
 
     def _settle(self, tag: int, outcome: PublishResult) -> None:
         message = self._open.pop(tag, None)
@@ -166,9 +170,9 @@ class ConfirmChannel:
         # A basic.return has no delivery tag. It precedes the message's confirm, which then means "unroutable".
         event_id = messages.decode(properties, b"")[0].id
         for message in list(self._open.values()):
-            same = message.id == event_id and message.key == method.routing_key
+            has_id_and_key = message.id == event_id and message.key == method.routing_key
             exchange = self.channel.connection.names.full(message.exchange)
-            if same and exchange == method.exchange and not message.returned:
+            if has_id_and_key and exchange == method.exchange and not message.returned:
                 message.returned = True
                 return
 
@@ -180,7 +184,7 @@ class ConfirmChannel:
     def _on_closed(self, reason: ChannelClosed) -> None:
         if reason.code:
             self.end = str(reason)
-        limit = _LIMIT.search(self.end)
+        limit = _SIZE_LIMIT_ERROR.search(self.end)
         if limit is not None:
             self.channel.connection.max_body = int(limit[1])
         with self.lock:
@@ -190,7 +194,7 @@ class ConfirmChannel:
             self._settled(message, PublishResult.REFUSED if refused else PublishResult.LOST)
 
 
-_LIMIT = re.compile(r"message size \d+ is larger than .*max size (\d+)")
+_SIZE_LIMIT_ERROR = re.compile(r"message size \d+ is larger than .*max size (\d+)")
 
 
 def _too_large(size: int, limit: int) -> str:

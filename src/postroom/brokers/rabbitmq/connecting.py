@@ -21,7 +21,8 @@ from .amqp.connection import AMQPConnection, ChannelClosed, NotPermitted, Reques
 log = logging.getLogger("postroom.rabbitmq")
 
 CONNECT_TIMEOUT: Final = 5.0  # for TCP and TLS
-NOT_ALLOWED: Final = 530
+NOT_ALLOWED: Final = 530  # AMQP's reply code for a virtual host that is missing, forbidden or at its limit
+HANDSHAKE_POLL_INTERVAL: Final = 0.002  # seconds between attempts to continue a TLS handshake
 # Reply codes of a node whose replica of a stream is missing or broken. 0: the node closed the connection.
 NO_REPLICA_CODES: Final = (406, 541, 0)
 MAX_ROUNDS: Final = 5  # a load balancer leads to another node each time
@@ -81,15 +82,15 @@ async def reach(
     """Connects to one host, trying each of its IP addresses. ``login`` is the password and the connection's name.
     Without it, the connection can only report the broker's version. Raises the same errors as ``connect``."""
     context = None if address.tls is None else tls_context(address.tls)
-    for numeric in await _resolve(host, port):
+    for ip_address in await _resolve(host, port):
         try:
-            connection = await _attempt((numeric, port), host, context, address, login)
+            connection = await _attempt((ip_address, port), host, context, address, login)
             return connection if check_node is None else await _checked(connection, check_node)
         except CannotConnect as failure:
             if failure.permanent:
                 raise
-            last = failure
-    raise last
+            last_failure = failure
+    raise last_failure
 
 
 async def _checked(connection: AMQPConnection, check_node: NodeCheck) -> AMQPConnection:
@@ -123,10 +124,10 @@ async def _resolve(host: str, port: int) -> list[str]:
     start(ask, "postroom-resolve")
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT):
-            found = await asyncio.wrap_future(answer)
+            address_infos = await asyncio.wrap_future(answer)
     except TimeoutError:
         raise CannotConnect("the name server does not answer", permanent=False) from None
-    return list(dict.fromkeys(str(entry[4][0]) for entry in found))
+    return list(dict.fromkeys(str(socket_address[0]) for *_, socket_address in address_infos))
 
 
 _NO_SUCH_HOST = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)}
@@ -191,7 +192,7 @@ async def _shake_hands(sock: ssl.SSLSocket) -> None:
             sock.do_handshake()
             return
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(HANDSHAKE_POLL_INTERVAL)
 
 
 def _refusal(error: ChannelClosed, address: Address) -> CannotConnect:

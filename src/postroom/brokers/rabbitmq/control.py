@@ -61,27 +61,27 @@ async def all_figures(
     queues that are not in the set ``declared``, and adds them to it."""
     slots = asyncio.Semaphore(MAX_CONCURRENT_COUNTS)
 
-    async def one(queue: str) -> Figures | BrokerError:
+    async def figures_or_error(queue: str) -> Figures | BrokerError:
         async with slots:
             try:
-                return await _ask(connection, queue, declared)
+                return await _read_figures(connection, queue, declared)
             except BrokerError as error:
                 return error
 
-    return dict(zip(queues, await asyncio.gather(*map(one, queues)), strict=True))
+    return dict(zip(queues, await asyncio.gather(*map(figures_or_error, queues)), strict=True))
 
 
-async def _ask(connection: AMQPConnection, queue: str, declared: set[str]) -> Figures:
-    found = await targets(connection, queue)
+async def _read_figures(connection: AMQPConnection, queue: str, declared: set[str]) -> Figures:
+    counts = await targets(connection, queue)
     if queue not in declared:
         await _check_main_queue(connection, queue)
     letters = await readers.count(connection, topology.dead(queue))
     if letters is not None:  # else it was deleted, and the next dead letter creates it again
-        found[topology.dead(queue)] = letters, 0
+        counts[topology.dead(queue)] = letters, 0
         if queue not in declared:
             await topology.dead_queue(queue).check(connection)
             declared.add(queue)
-    return _figures(queue, found, paused=await notices.is_paused(connection, queue) or False)
+    return _sum_figures(queue, counts, paused=await notices.is_paused(connection, queue) or False)
 
 
 async def _check_main_queue(connection: AMQPConnection, queue: str) -> None:
@@ -95,42 +95,46 @@ async def _check_main_queue(connection: AMQPConnection, queue: str) -> None:
 
 async def consumers(connection: AMQPConnection, queues: Sequence[str]) -> dict[str, int]:
     """Returns the number of consumers of each queue that exists and may be counted. That takes one request each."""
-    found = {}
+    consumer_counts = {}
     channel = await connection.channel()
     for queue in queues:
         if not channel.open:  # RabbitMQ closes it when it refuses
             channel = await connection.channel()
         with suppress(NotPermitted):
             if (counts := await channel.counts(queue)) is not None:
-                found[queue] = counts[1]
-    return found
+                consumer_counts[queue] = counts[1]
+    return consumer_counts
 
 
 async def existing(connection: AMQPConnection, queues: Sequence[str]) -> list[str]:
     """Returns those of the queues that exist and may be counted."""
-    found = []
+    names = []
     for queue in queues:
         with suppress(NotPermitted):
             if await connection.find("queue", queue) is not None:
-                found.append(queue)
-    return found
+                names.append(queue)
+    return names
 
 
 def sampled(samples: "Mapping[str, QueueSample]", queue: str, paused: bool) -> Figures | None:
     """Returns the queue's figures from the management API's samples, or None if a sample is missing."""
-    own = {name: samples[name] for name in (topology.dead(queue), *_parts(queue)) if name in samples}
-    if queue not in own or topology.dead(queue) not in own or any(sample.ready is None for sample in own.values()):
+    own_samples = {name: samples[name] for name in (topology.dead(queue), *_parts(queue)) if name in samples}
+    if (
+        queue not in own_samples
+        or topology.dead(queue) not in own_samples
+        or any(sample.ready is None for sample in own_samples.values())
+    ):
         return None
-    found = {name: (each.ready or 0, each.consumers or 0) for name, each in own.items()}
-    found[topology.dead(queue)] = own[topology.dead(queue)].total, 0
-    return _figures(queue, found, paused=paused)
+    counts = {name: (part.ready or 0, part.consumers or 0) for name, part in own_samples.items()}
+    counts[topology.dead(queue)] = own_samples[topology.dead(queue)].total, 0
+    return _sum_figures(queue, counts, paused=paused)
 
 
 def with_activity(figures: Figures, samples: "Mapping[str, QueueSample]", queue: str) -> Figures:
     """Returns the figures with ``in_hand`` and ``rate``, summed over the queue, its shards and its urgent queues."""
-    own = [samples[name] for name in _parts(queue) if name in samples]
-    in_hand = [each.in_hand for each in own if each.in_hand is not None]
-    rates = [each.rate for each in own if each.rate is not None]
+    own_samples = [samples[name] for name in _parts(queue) if name in samples]
+    in_hand = [sample.in_hand for sample in own_samples if sample.in_hand is not None]
+    rates = [sample.rate for sample in own_samples if sample.rate is not None]
     return structs.replace(figures, in_hand=sum(in_hand) if in_hand else None, rate=sum(rates) if rates else None)
 
 
@@ -140,16 +144,16 @@ def _parts(queue: str) -> list[str]:
     return [*names, *map(topology.urgent, names)]
 
 
-def _figures(queue: str, found: Mapping[str, tuple[int, int]], paused: bool) -> Figures:
-    """Sums up a queue's figures. ``found`` has the ready events and consumers of each of its RabbitMQ queues."""
-    ready = {name: ready for name, (ready, _) in found.items()}
+def _sum_figures(queue: str, counts: Mapping[str, tuple[int, int]], paused: bool) -> Figures:
+    """Sums up a queue's figures. ``counts`` has the ready events and consumers of each of its RabbitMQ queues."""
+    ready = {name: ready for name, (ready, _) in counts.items()}
     dead = ready.pop(topology.dead(queue), 0)
     return Figures(
         ready=sum(ready.values()),
         in_hand=None,
         delayed=None,
         dead=dead,
-        consumers=found[queue][1],
+        consumers=counts[queue][1],
         oldest=None,
         paused=paused,
     )
@@ -158,22 +162,23 @@ def _figures(queue: str, found: Mapping[str, tuple[int, int]], paused: bool) -> 
 async def targets(connection: AMQPConnection, queue: str) -> dict[str, tuple[int, int]]:
     """Returns the numbers of ready events and consumers for each RabbitMQ queue that holds events of ``queue``: the
     main queue, then any shards, then any urgent queues. Raises MissingQueue."""
-    found = {queue: await topology.counts(connection, queue)}
+    counts_by_name = {queue: await topology.counts(connection, queue)}
     names = [queue]
     if await topology.may_use(connection, topology.members(queue)):
         names += topology.shards(queue)
     if await connection.counts(topology.urgent(queue)) is not None:
         names += [topology.urgent(name) for name in names]
     for name in names[1:]:
-        if (numbers := await connection.counts(name)) is not None:
-            found[name] = numbers
-    return found
+        if (counts := await connection.counts(name)) is not None:
+            counts_by_name[name] = counts
+    return counts_by_name
 
 
 async def purge(connection: AMQPConnection, queue: str, on_deleted: DeletedCallback) -> int:
     """Deletes the ready events of the queue, its shards and its urgent queues, and returns their number. Delayed
     events stay. It reads them for as long as ``on_deleted`` wants them. Raises MissingQueue."""
-    deleted, is_listing = 0, on_deleted([])
+    deleted = 0
+    is_listing = on_deleted([])
 
     async def drop(page: list[BrowsedEvent]) -> list[SweepAction]:
         nonlocal deleted, is_listing
@@ -206,8 +211,9 @@ async def move_out(
     async def take(
         due: Callable[[BrowsedEvent], float | None], dead: bool, page: list[BrowsedEvent]
     ) -> list[SweepAction]:
+        """Moves a page of events. ``due`` returns an event's remaining delay, or None if the event must stay."""
         events = [(due(event), dead_letters.with_reason(event) if dead else event.message) for event in page]
-        for delay, group in groupby(events, lambda one: one[0]):
+        for delay, group in groupby(events, lambda delay_and_event: delay_and_event[0]):
             batch = [event for _, event in group if dead or not cancelled.includes(queue, event)]
             if delay is not None and batch:
                 await asyncio.to_thread(receive, batch, delay, dead)

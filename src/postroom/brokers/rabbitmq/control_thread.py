@@ -93,12 +93,12 @@ class ControlThread:
     def _running_pool(self) -> ControlConnections:
         thread = self._threads.get(os.getpid())
         if thread is None or not thread.alive:
-            started = IOThread("postroom-control", lambda loop: ControlConnections(loop, self._connect))
+            new_thread = IOThread("postroom-control", lambda loop: ControlConnections(loop, self._connect))
             if thread is not None:
                 self._threads.pop(os.getpid(), None)
-            thread = self._threads.setdefault(os.getpid(), started)
-            if thread is not started:  # Another thread was faster.
-                started.stop()
+            thread = self._threads.setdefault(os.getpid(), new_thread)
+            if thread is not new_thread:  # Another thread was faster.
+                new_thread.stop()
         return thread.service
 
     def run(self, work: Callable[[], Awaitable[T]]) -> T:

@@ -32,27 +32,28 @@ async def sweep(
     await topology.declare_queue(connection, queue)
     await _lock(connection, queue)
     confirms = await ConfirmChannel.on(connection)
-    actions = dict.fromkeys(SweepAction, 0)
-    urgent: dict[str, bool] = {}  # by queue or shard: whether it has an urgent queue
+    action_counts = dict.fromkeys(SweepAction, 0)
+    has_urgent_queue: dict[str, bool] = {}  # by queue or shard: whether it has an urgent queue
 
     async def decide(page: list[BrowsedEvent]) -> list[SweepAction]:
-        decided = [judge(with_reason(letter)) for letter in page]
+        actions = [judge(with_reason(letter)) for letter in page]
         for action in (SweepAction.KEEP, SweepAction.DROP):
-            actions[action] += decided.count(action)
-        requeued = [letter for letter, action in zip(page, decided, strict=True) if action is SweepAction.REQUEUE]
+            action_counts[action] += actions.count(action)
+        requeued = [letter for letter, action in zip(page, actions, strict=True) if action is SweepAction.REQUEUE]
         if any(topology.target(queue, letter.message.headers) != queue for letter in requeued):
             await topology.ensure_shards(connection, queue)  # The letters may have been moved from another broker.
-        return decided
+        return actions
 
     async def requeue(event: BrowsedEvent) -> None:
         letter = event.message
         target = topology.target(queue, letter.headers)
         if h.urgent(letter.headers):
-            if target not in urgent:
-                urgent[target] = await topology.declare_urgent(connection, target)
-            target = topology.urgent(target) if urgent[target] else target
+            if target not in has_urgent_queue:
+                has_urgent_queue[target] = await topology.declare_urgent(connection, target)
+            if has_urgent_queue[target]:
+                target = topology.urgent(target)
         await confirms.republish(letter, h.for_requeue(letter.headers), topology.EXCHANGE, target)
-        actions[SweepAction.REQUEUE] += 1
+        action_counts[SweepAction.REQUEUE] += 1
 
     try:
         await reader.visit(connection, topology.dead(queue), topology.EXCHANGE, decide, requeue)
@@ -61,9 +62,10 @@ async def sweep(
     except BrokerError as error:
         raise BrokerError(
             f"the sweep of the dead letters of {queue!r} stopped: {error}."
-            f" {actions[SweepAction.REQUEUE]} were requeued and {actions[SweepAction.DROP]} dropped; the others stay"
+            f" {action_counts[SweepAction.REQUEUE]} were requeued"
+            f" and {action_counts[SweepAction.DROP]} dropped; the others stay"
         ) from error
-    return actions
+    return action_counts
 
 
 async def _lock(connection: AMQPConnection, queue: str) -> None:
@@ -76,8 +78,10 @@ async def _lock(connection: AMQPConnection, queue: str) -> None:
 def with_reason(letter: BrowsedEvent) -> Message:
     """Returns a dead letter, to which it adds the reason if RabbitMQ itself has dead-lettered it."""
     headers = letter.message.headers
-    if h.REASON not in headers and (reasons := messages.death_reasons(letter.properties)) and reasons[0] in REASONS:
-        headers[h.REASON] = REASONS[reasons[0]]
+    if h.REASON not in headers:
+        reasons = messages.death_reasons(letter.properties)
+        if reasons and reasons[0] in REASONS:
+            headers[h.REASON] = REASONS[reasons[0]]
     return letter.message
 
 
@@ -91,26 +95,31 @@ async def put_back(
         return events
     await _lock(connection, queue)
     confirms = await ConfirmChannel.on(connection)
-    others, chosen = {event.tag: event for event in events}, {}
-    tags: dict[object, list[int]] = {}
+    unmatched = {event.tag: event for event in events}
+    originals: dict[tuple[int, str], BrowsedEvent] = {}  # by the delivery tag and id of the dead letter
+    tags: dict[object, list[int]] = {}  # the delivery tags of the unmatched events, by ``_identity``
     for event in events:
         tags.setdefault(_identity(event), []).append(event.tag)
 
     async def decide(page: list[BrowsedEvent]) -> list[SweepAction]:
         for letter in page:
             if tags.get(_identity(letter)) and messages.death_reasons(letter.properties)[:1] == ["delivery_limit"]:
-                chosen[letter.tag, letter.message.id] = others.pop(tags[_identity(letter)].pop(0))
-        return [SweepAction.REQUEUE if (each.tag, each.message.id) in chosen else SweepAction.KEEP for each in page]
+                original_tag = tags[_identity(letter)].pop(0)
+                originals[letter.tag, letter.message.id] = unmatched.pop(original_tag)
+        return [
+            SweepAction.REQUEUE if (dead.tag, dead.message.id) in originals else SweepAction.KEEP for dead in page
+        ]
 
     async def publish(letter: BrowsedEvent) -> None:
-        event = chosen[letter.tag, letter.message.id]
+        event = originals[letter.tag, letter.message.id]
         await due_times.put_back(confirms, event.message, event.message.headers, name, event.early)
 
     await rotate(connection, topology.dead(queue), topology.EXCHANGE, decide, publish)
-    return list(others.values())
+    return list(unmatched.values())
 
 
 def _identity(event: BrowsedEvent) -> object:
+    """Returns a key that an event shares with its dead letter. A generated id differs at each delivery."""
     return (event.message.id if event.named else ""), event.message.body
 
 
@@ -131,7 +140,10 @@ async def add_dead(connection: AMQPConnection, queue: str, letters: Sequence[Mes
     confirms = await ConfirmChannel.on(connection)
     try:
         await confirmed(
-            [confirms.republish(each, each.headers, topology.EXCHANGE, topology.dead(queue)) for each in letters]
+            [
+                confirms.republish(letter, letter.headers, topology.EXCHANGE, topology.dead(queue))
+                for letter in letters
+            ]
         )
     except BrokerError as error:
         raise BrokerError(f"not all dead letters of {queue!r} were moved: {error}; run it again") from error

@@ -30,7 +30,7 @@ HOW_TO_REPLACE: Final = "move its jobs away with RabbitMQ's shovel, then delete 
 
 _DIFFERENCE = re.compile(r"inequivalent arg '([^']+)' for .*: received (.+) but current is (.+) \(406\)$")
 _QUEUE_LIMIT = re.compile(r"queue limit in vhost '(.*)' \((\d+)\) is reached")
-_TYPED = re.compile(r"the value ('.*') of type '.*'")
+_TYPED_VALUE = re.compile(r"the value ('.*') of type '.*'")
 
 
 class Declaration(Struct, frozen=True):
@@ -94,8 +94,8 @@ async def declare_all(
     may not even check is assumed to exist: otherwise RabbitMQ will return the publish or refuse the subscription.
     """
     try:
-        new = declarations[-1].kind == "queue" and not await declarations[-1].exists(connection)
-        on_progress = connection.on_progress if new else ignore
+        is_new_queue = declarations[-1].kind == "queue" and not await declarations[-1].exists(connection)
+        on_progress = connection.on_progress if is_new_queue else ignore
         async with await connection.channel() as channel:
             for declaration in declarations:
                 await declaration.declare(channel)
@@ -103,7 +103,7 @@ async def declare_all(
             for declaration in reversed(declarations):
                 await declaration.bind(channel)
                 on_progress()
-            if new:
+            if is_new_queue:
                 await flush(channel)
                 on_progress()
         return True
@@ -167,12 +167,15 @@ class DeclarationConflict(BrokerError):
 
     def __init__(self, declaration: Declaration, refusal: ChannelClosed) -> None:
         difference = _DIFFERENCE.search(str(refusal))
-        why = str(refusal)
+        reason = str(refusal)
         self.name = declaration.name
         self.difference: tuple[str, str] | None = None
         if difference is not None:
-            name, wanted, current = difference[1], _bare(difference[2]), _bare(difference[3])
-            why = f"its {name} is {current}, " + ("and must not be set" if wanted == "none" else f"not {wanted}")
+            name = difference[1]
+            wanted = _strip_type(difference[2])
+            current = _strip_type(difference[3])
+            expectation = "and must not be set" if wanted == "none" else f"not {wanted}"
+            reason = f"its {name} is {current}, {expectation}"
             self.difference = name, current
         if declaration.kind == "exchange":
             remedy = "use another virtual host, or delete it while nothing publishes"
@@ -180,10 +183,11 @@ class DeclarationConflict(BrokerError):
             remedy = HOW_TO_REPLACE
         super().__init__(
             f"the {declaration.kind} {declaration.name!r} exists in RabbitMQ with other properties than Postroom's:"
-            f" {why}; {remedy}"
+            f" {reason}; {remedy}"
         )
 
 
-def _bare(value: str) -> str:
-    typed = _TYPED.fullmatch(value)
+def _strip_type(value: str) -> str:
+    """Shortens RabbitMQ's "the value 'quorum' of type 'longstr'" to "'quorum'"."""
+    typed = _TYPED_VALUE.fullmatch(value)
     return value if typed is None else typed[1]

@@ -21,15 +21,15 @@ async def delayed(
     connection: AMQPConnection, reader: CarefulReader, queue: str, which: Callable[[Message], bool] = lambda _: True
 ) -> list[tuple[float, Message]]:
     """Returns the delayed events that ``which`` selects, each with the seconds until it is due, soonest first."""
-    found: dict[str, tuple[float, Message]] = {}
+    events_by_id: dict[str, tuple[float, Message]] = {}
 
     def note(seconds: float, event: Message) -> SweepAction:
         if which(event):
-            found[event.id] = seconds, event
+            events_by_id[event.id] = seconds, event
         return SweepAction.KEEP
 
     await _visit_delayed(connection, reader, queue, note)
-    return sorted(found.values(), key=lambda one: one[0])
+    return sorted(events_by_id.values(), key=lambda seconds_and_event: seconds_and_event[0])
 
 
 async def delete_delayed(
@@ -44,7 +44,8 @@ async def delete_delayed(
 
     def decide(_: float, event: Message) -> SweepAction:
         nonlocal deleted
-        deleted += (is_chosen := which(event))
+        is_chosen = which(event)
+        deleted += is_chosen
         return SweepAction.DROP if is_chosen else SweepAction.KEEP
 
     await _visit_delayed(connection, reader, queue, decide, lambda: only_one and deleted > 0)
@@ -57,17 +58,17 @@ async def make_due(
     """Makes the delayed events that ``which`` selects due now, and returns their number. It rejects them in each
     delay queue, and RabbitMQ dead-letters them as if they had expired, so a crash can neither lose nor duplicate
     one."""
-    chosen: dict[str, int | None] = {}  # by id: the event's generation
+    generations: dict[str, int | None] = {}  # by id: the event's generation, or None if it is not selected
 
     def decide(_: float, event: Message) -> SweepAction:
         generation = h.number(event.headers, h.GENERATION)
-        if event.id not in chosen:
-            chosen[event.id] = generation if which(event) else None
+        if event.id not in generations:
+            generations[event.id] = generation if which(event) else None
         # An event with another generation has run meanwhile, and waits for its next attempt.
-        return SweepAction.REQUEUE if chosen[event.id] == generation else SweepAction.KEEP
+        return SweepAction.REQUEUE if generations[event.id] == generation else SweepAction.KEEP
 
     await _visit_delayed(connection, reader, queue, decide)
-    return sum(generation is not None for generation in chosen.values())
+    return sum(generation is not None for generation in generations.values())
 
 
 async def _visit_delayed(
@@ -82,24 +83,24 @@ async def _visit_delayed(
 
     It starts at the highest delay queue, because events move down, and so may see an event twice. It visits
     ``UNROUTABLE`` last."""
-    coming: defaultdict[int, set[str]] = defaultdict(set)  # ids of the events that move down, by their next rung
+    awaited_ids: defaultdict[int, set[str]] = defaultdict(set)  # ids of the events that move down, by their next rung
 
     async def decide(level: int, page: list[BrowsedEvent]) -> list[SweepAction]:
-        decided = []
+        actions = []
         for event in page:
             if is_done():
                 break
             seconds = due_in(queue, level, event)
             action = SweepAction.KEEP if seconds is None else judge(seconds, event.message)
-            decided.append(action)
-            coming[level].discard(event.message.id)
+            actions.append(action)
+            awaited_ids[level].discard(event.message.id)
             if action is SweepAction.REQUEUE:
-                coming[delays.next_level(event.key, level)].add(event.message.id)
-        return decided
+                awaited_ids[delays.next_level(event.key, level)].add(event.message.id)
+        return actions
 
     try:
         for level in reversed(range(delays.RUNGS)):
-            await visit(connection, delays.rung(level), partial(decide, level), awaited=coming[level])
+            await visit(connection, delays.rung(level), partial(decide, level), awaited=awaited_ids[level])
             if is_done():
                 return
         await visit_unroutable(connection, reader, partial(decide, -1), at_once=True)
@@ -121,7 +122,8 @@ async def visit_unroutable(
     confirms = await ConfirmChannel.on(connection)
 
     async def requeue(event: BrowsedEvent) -> None:
-        message, moment = event.message, None if at_once else event.early
+        message = event.message
+        moment = None if at_once else event.early
         await due_times.put_back(confirms, message, message.headers, queue_in(event.key), moment)
 
     await reader.visit(connection, delays.UNROUTABLE, delays.UNROUTABLE, judge, requeue)
@@ -135,14 +137,14 @@ async def without_queue(connection: AMQPConnection, reader: CarefulReader) -> di
         return {}
     if await reader.risk(delays.UNROUTABLE, delays.UNROUTABLE):
         return {delays.UNROUTABLE: waiting}
-    found: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
 
     async def count(page: list[BrowsedEvent]) -> list[SweepAction]:
-        found.update(queue_in(event.key) for event in page)
+        counts.update(queue_in(event.key) for event in page)
         return [SweepAction.KEEP] * len(page)
 
     await visit_unroutable(connection, reader, count)
-    return dict(found)
+    return dict(counts)
 
 
 def queue_in(key: str) -> str:
@@ -159,4 +161,5 @@ def due_in(queue: str, level: int, event: BrowsedEvent) -> int | None:
     moment = event.early if level < 0 else due_times.due(event.routing_key, event.properties, event.message)
     if moment is not None:
         return max(0, round(moment - time.time()))
+    # The binary digits up to ``level`` are the part of the delay that this rung and the lower ones provide.
     return int((delays.delay_of(event.routing_key) or 0) % 2 ** (level + 1))

@@ -58,13 +58,17 @@ def route(queue: str, delay: float) -> tuple[str, str]:
 
 def delay_of(key: bytes) -> int | None:
     """Returns the delay that a routing key spells, or None if it is not that of a delayed event."""
+    # The key begins like "0.1.1.", so every second byte is a binary digit.
     return int(key[: 2 * RUNGS : 2], 2) if _DIGITS.match(key) else None
 
 
 def next_level(key: str, level: int) -> int:
     """Returns the rung that an event with this routing key enters after ``level``, or -1 if it is then due."""
     digits = key.split(".", RUNGS)[:RUNGS]
-    return next((lower for lower in reversed(range(level)) if digits[RUNGS - 1 - lower] == "1"), -1)
+    for lower in reversed(range(level)):
+        if digits[RUNGS - 1 - lower] == "1":
+            return lower
+    return -1
 
 
 def due_binding(name: str) -> str:
@@ -91,13 +95,13 @@ def rungs_needed(first: str) -> int:
 async def declare_ladder(connection: AMQPConnection, rungs: int = RUNGS) -> None:
     """Declares the lowest ``rungs`` delay queues and their exchanges, lowest first. Declares none if the virtual host
     has no room for all of them. Raises BrokerError."""
-    existing = rungs
-    while existing and not await probably_exists(queue(rung(existing - 1), {}), connection):
-        existing -= 1
+    existing_rungs = rungs
+    while existing_rungs and not await probably_exists(queue(rung(existing_rungs - 1), {}), connection):
+        existing_rungs -= 1
         connection.on_progress()
-    if existing < rungs:
-        await _check_room(connection, rungs, rungs - existing)
-    if not existing:
+    if existing_rungs < rungs:
+        await _check_room(connection, rungs, rungs - existing_rungs)
+    if not existing_rungs:
         await declare_all(connection, [FREED])  # first, so that a half-declared ladder does not look like an old one
     declarations = [exchange(DUE, "topic", [(rung(0), _digit(0, 0))])]
     for level in range(rungs):
@@ -109,9 +113,9 @@ async def declare_ladder(connection: AMQPConnection, rungs: int = RUNGS) -> None
             "x-dead-letter-strategy": "at-least-once",
             "x-overflow": "reject-publish",
         }
-        above = [(rung(level + 1), _digit(level + 1, 0))] if level + 1 < rungs else []
-        declarations += [exchange(name, "topic", above), queue(name, arguments, [(name, _digit(level, 1))])]
-    await declare_all(connection, declarations, needed=declarations[-2:-1])
+        bindings = [(rung(level + 1), _digit(level + 1, 0))] if level + 1 < rungs else []
+        declarations += [exchange(name, "topic", bindings), queue(name, arguments, [(name, _digit(level, 1))])]
+    await declare_all(connection, declarations, needed=declarations[-2:-1])  # the exchange of the highest rung
 
 
 async def _check_room(connection: AMQPConnection, rungs: int, missing: int) -> None:

@@ -36,19 +36,21 @@ def hosts(broker: address.Address) -> Iterator[Finding]:
     """Yields pika's version, and for each host whether it answers and is recent enough. This needs no login."""
     yield Finding.ok("versions", f"pika {version('pika')}")
     for host, port in broker.hosts:
-        about = f"host {host}:{port}"
+        subject = f"host {host}:{port}"
         started = time.monotonic()
         try:
-            server = on_new_loop(partial(_version, host, port, broker), "postroom-control")
+            server_version = on_new_loop(partial(_version, host, port, broker), "postroom-control")
         except (BrokerError, SettingsError) as error:
-            level = Finding.problem if len(broker.hosts) == 1 else Finding.warning
-            yield level(about, f"no RabbitMQ answers: {error}", "is it running, and are host, port and scheme right?")
+            make_finding = Finding.problem if len(broker.hosts) == 1 else Finding.warning
+            yield make_finding(
+                subject, f"no RabbitMQ answers: {error}", "is it running, and are host, port and scheme right?"
+            )
             continue
-        took = 1000 * (time.monotonic() - started)
-        if (parse_version(server) or MIN_VERSION) < MIN_VERSION:
-            yield Finding.problem(about, f"RabbitMQ {server} is too old", "upgrade it to 3.10 or later")
+        milliseconds = 1000 * (time.monotonic() - started)
+        if (parse_version(server_version) or MIN_VERSION) < MIN_VERSION:
+            yield Finding.problem(subject, f"RabbitMQ {server_version} is too old", "upgrade it to 3.10 or later")
         else:
-            yield Finding.ok(about, f"RabbitMQ {server} answers in {took:.0f} ms")
+            yield Finding.ok(subject, f"RabbitMQ {server_version} answers in {milliseconds:.0f} ms")
 
 
 async def _version(host: str, port: int, broker: address.Address) -> str:
@@ -61,28 +63,29 @@ def adopted_queues(
 ) -> dict[str, str]:
     """Returns the form of each of the ``queues`` that exists and is adopted. ``run`` calls a function with a
     connection. After a BrokerError, it returns what it has found so far."""
-    found = {}
+    forms = {}
 
     async def look(connection: AMQPConnection) -> None:
         for queue in queues:
             with suppress(DeclarationConflict):
                 exists = await connection.counts(queue) is not None
                 if exists and (form := await topology.check_queue(connection, queue)):
-                    found[queue] = form
+                    forms[queue] = form
 
     with suppress(BrokerError):  # the doctor's next questions will say why
         run(look)
-    return found
+    return forms
 
 
 def weaker_promises(queue: str, form: str) -> Finding:
+    """Returns a warning about the guarantees that an adopted queue of this form lacks."""
     if form == adoption.CLASSIC:
-        weaker = (
+        description = (
             "it is a classic queue: its waiting jobs are on one node only and may be lost in a power cut, and"
             " jobs that a worker returns, as at a restart, move to the end of the queue"
         )
     else:
-        weaker = (
+        description = (
             "it is a quorum queue without Postroom's arguments: RabbitMQ 4 deletes a job that is returned more"
             f" than 20 times, so a worker moves a job that was returned {adoption.MAX_RETURNS} times to the end"
             " of the queue; other programs that read the queue do not"
@@ -90,7 +93,7 @@ def weaker_promises(queue: str, form: str) -> Finding:
     if_empty = "--if-empty " if form == adoption.CLASSIC else ""  # quorum queues do not support it
     return Finding.warning(
         f"queue {queue}",
-        weaker,
+        description,
         "when only Postroom uses it and it is empty, stop its publishers and workers, run rabbitmqctl delete_queue"
         f" -p VHOST {if_empty}{queue}, and start them again: Postroom makes it a quorum queue with its own arguments",
     )
@@ -110,8 +113,8 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
         return
     try:
         queues = api.queues()
-        declared = api.rows("queues", "name,arguments")
-        harmful = list(policies.findings(api))
+        queue_rows = api.rows("queues", "name,arguments")
+        policy_findings = list(policies.findings(api))
         exchanges = api.rows("exchanges", "name,policy")
     except BrokerError as error:
         yield Finding.problem("management", str(error))
@@ -119,16 +122,16 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
     yield Finding.ok("management", f"{api.url} answers, and lists {pluralize(len(queues), 'Postroom queue')}")
     for queue in queues:
         for declaration in (topology.main_queue(queue), topology.dead_queue(queue)):
-            if declaration.name in declared and declaration.name not in foreign:
+            if declaration.name in queue_rows and declaration.name not in foreign:
                 wanted = api.names.declaration(declaration.options["arguments"])
-                yield from _differences(declaration, wanted, declared[declaration.name].get("arguments") or {})
-    yield from harmful
-    reported = set()
+                yield from _differences(declaration, wanted, queue_rows[declaration.name].get("arguments") or {})
+    yield from policy_findings
+    reported_policies = set()
     for name in sorted(exchanges):
         policy = exchanges[name].get("policy")
-        ours = name in (topology.EXCHANGE, delays.DUE) or name.startswith(delays.LADDER)
-        if ours and policy and policy not in reported:
-            reported.add(policy)
+        is_ours = name in (topology.EXCHANGE, delays.DUE) or name.startswith(delays.LADDER)
+        if is_ours and policy and policy not in reported_policies:
+            reported_policies.add(policy)
             yield Finding.warning(
                 f"exchange {name}",
                 f"the policy {policy!r} applies to it: with an alternate-exchange, jobs for a missing queue count"
@@ -145,9 +148,9 @@ def leaders(
 
     A queue may have no leader if its node was killed while creating it. It then looks empty, and RabbitMQ reports no
     error."""
-    for queue in (name for each in queues for name in (each, topology.dead(each))):
+    for queue in (name for main_queue in queues for name in (main_queue, topology.dead(main_queue))):
         try:
-            run(partial(_take_from_idle, queue=queue))
+            run(partial(_subscribe_if_idle, queue=queue))
         except CannotConnect:
             return  # the doctor's next question will say why
         except BrokerError as error:
@@ -158,7 +161,7 @@ def leaders(
             yield Finding.problem(f"queue {queue}", str(error), remedy)
 
 
-async def _take_from_idle(connection: AMQPConnection, queue: str) -> None:
+async def _subscribe_if_idle(connection: AMQPConnection, queue: str) -> None:
     """Subscribes briefly to the queue if it has no events and no consumers. An event that arrives just then is
     requeued. Raises BrokerError."""
     try:
@@ -166,7 +169,8 @@ async def _take_from_idle(connection: AMQPConnection, queue: str) -> None:
     except BrokerError:
         return  # the doctor will ask for them too
     if not ready and not consumers:
-        await (await QueueBrowser.on(connection, queue, 1)).channel.close()
+        browser = await QueueBrowser.on(connection, queue, prefetch=1)
+        await browser.channel.close()
 
 
 async def hazards(connection: AMQPConnection, unchecked: list[str]) -> list[Problem]:
@@ -177,26 +181,26 @@ async def hazards(connection: AMQPConnection, unchecked: list[str]) -> list[Prob
         return [no_writes(f"RabbitMQ has an alarm: {BLOCKED}", "rabbitmq-diagnostics alarms")]
     try:
         if not await delays.room(connection, 1):
-            what = f"the virtual host has reached its limit max-queues: {policies.LIMITS['max-queues']}"
-            return [policies.hazard("max-queues", what)]
+            description = f"the virtual host has reached its limit max-queues: {policies.LIMITS['max-queues']}"
+            return [policies.hazard("max-queues", description)]
         if deleted := await expiry.deleted_rung(connection):
-            what = (
+            description = (
                 f"the delay queue {deleted} was deleted, with any delayed jobs and retries in it; usually a policy"
                 " sets expires. Once that is changed, postroom declare makes the queue again"
             )
-            return [policies.hazard("expires on delay queues", what)]
+            return [policies.hazard("expires on delay queues", description)]
         if blocked := await probes.blocked(connection):
-            what = (
+            description = (
                 f"delayed jobs and retries of all queues are held up in {', '.join(blocked)}, which did not pass on"
                 f" a probe within {probes.TIMEOUT:.0f} s; usually one queue has reached a policy's max-length and"
                 " refuses its due jobs, or a policy sets dead-letter-routing-key"
             )
-            return [Problem(Level.WARNING, CheckState.DELAYS_BLOCKED, "delay queues", what, "postroom queues")]
+            return [Problem(Level.WARNING, CheckState.DELAYS_BLOCKED, "delay queues", description, "postroom queues")]
     except BrokerError as error:
-        what = f"the delay queues were not checked: {first_line(str(error))}"
+        description = f"the delay queues were not checked: {first_line(str(error))}"
         if not connection.alive:
-            return [Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "broker", what, "postroom doctor")]
-        unchecked.append(what)
+            return [Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "broker", description, "postroom doctor")]
+        unchecked.append(description)
     return []
 
 
@@ -231,15 +235,16 @@ def risks(broker: address.Address) -> Iterator[tuple[str, Finding]]:
         )
 
 
-def _differences(declaration: Declaration, wanted: dict[str, Any], found: dict[str, Any]) -> Iterator[Finding]:
-    for name in sorted(wanted.keys() | found.keys()):
-        if wanted.get(name) != found.get(name):
+def _differences(declaration: Declaration, wanted: dict[str, Any], actual: dict[str, Any]) -> Iterator[Finding]:
+    for name in sorted(wanted.keys() | actual.keys()):
+        if wanted.get(name) != actual.get(name):
             yield Finding.warning(
                 f"queue {declaration.name}",
-                f"it is declared differently: its {name} is {_shown(found, name)}, not {_shown(wanted, name)}",
+                f"it is declared differently: its {name} is {_format_argument(actual, name)},"
+                f" not {_format_argument(wanted, name)}",
                 HOW_TO_REPLACE,
             )
 
 
-def _shown(arguments: dict[str, Any], name: str) -> str:
+def _format_argument(arguments: dict[str, Any], name: str) -> str:
     return repr(arguments[name]) if name in arguments else "none"

@@ -34,19 +34,19 @@ class DroppedLetters:
         """Calls ``bury`` and returns its result. Logs an error if the number of dead letters is the same afterwards,
         which suggests that RabbitMQ has deleted an older one."""
         async with self._turn:
-            before = 0 if queue in self._watched else await self._count(queue)
-        if not before:
+            count_before = 0 if queue in self._watched else await self._count(queue)
+        if not count_before:
             return await bury()
         self._watched.add(queue)
         try:
             is_buried = await bury()
-            if is_buried and await self._count(queue) == before:
+            if is_buried and await self._count(queue) == count_before:
                 self._quiet_until[queue] = time.monotonic() + QUIET
                 log.error(
                     "%s still has %d dead letters after one was added, so RabbitMQ seems to delete the oldest: raise"
                     " or remove the policy's max-length or max-length-bytes on %s, or retry or drop dead letters",
                     queue,
-                    before,
+                    count_before,
                     topology.dead(queue),
                 )
             return is_buried

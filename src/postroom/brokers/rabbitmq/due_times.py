@@ -35,11 +35,17 @@ def due(key: bytes, properties: bytes, message: Message) -> float | None:
 def if_early(key: bytes, properties: bytes, message: Message) -> float | None:
     """Returns the due time of an event that has left the delay queues too early, and otherwise None. An event that
     ``make_due`` has rejected there is not early."""
-    moment = due(key, properties, message)
-    if moment is None or (ahead := moment - time.time()) <= 0:
+    due_time = due(key, properties, message)
+    if due_time is None:
+        return None
+    seconds_early = due_time - time.time()
+    if seconds_early <= 0:
         return None
     reasons = set(messages.death_reasons(properties))
-    return None if "rejected" in reasons or (reasons <= {"expired"} and ahead < MAX_CLOCK_SKEW) else moment
+    is_clock_skew = reasons <= {"expired"} and seconds_early < MAX_CLOCK_SKEW
+    if "rejected" in reasons or is_clock_skew:
+        return None
+    return due_time
 
 
 async def put_back(

@@ -43,17 +43,17 @@ async def keep_renewing(
 async def _renew(connection: AMQPConnection, reader: CarefulReader, queues: Collection[str]) -> None:
     """Renews each queue that exists and that this account may read. Raises BrokerError."""
     for level in range(delays.RUNGS):
-        with _going_on(connection, delays.rung(level)):
+        with _logging_failure(connection, delays.rung(level)):
             await _renew_rung(connection, delays.rung(level))
     exchanges = {topology.dead(name): topology.EXCHANGE for name in queues}
     exchanges[delays.UNROUTABLE] = delays.UNROUTABLE
     for name, exchange in exchanges.items():
-        with _going_on(connection, name):
+        with _logging_failure(connection, name):
             await _renew_carefully(connection, reader, name, exchange)
 
 
 @contextmanager
-def _going_on(connection: AMQPConnection, name: str) -> Iterator[None]:
+def _logging_failure(connection: AMQPConnection, name: str) -> Iterator[None]:
     """Keeps the failure of one queue from stopping the renewal of the others."""
     try:
         with suppress(NotPermitted):
@@ -68,7 +68,10 @@ async def _renew_rung(connection: AMQPConnection, name: str) -> None:
     """Renews a delay queue, unless somebody is reading it. Its first event is returned, which is harmless: see
     ``due_times``."""
     counts = await connection.counts(name)
-    if counts is not None and not counts[1]:
+    if counts is None:
+        return
+    _, consumers = counts
+    if not consumers:
         await _subscribe_briefly(connection, name)
 
 
@@ -76,9 +79,12 @@ async def _renew_carefully(connection: AMQPConnection, reader: CarefulReader, na
     """Renews a queue in which a returned event could be deleted (see ``rotation``), unless somebody is reading it or
     it cannot be read safely."""
     counts = await connection.counts(name)
-    if counts is None or counts[1]:
+    if counts is None:
         return
-    if not counts[0]:
+    ready, consumers = counts
+    if consumers:
+        return
+    if not ready:
         await _subscribe_briefly(connection, name)
     elif await reader.risk(name, exchange) is None:
         await reader.visit(connection, name, exchange, _keep_the_rest)

@@ -25,6 +25,7 @@ class ExtraConnections:
             return first
         async with self._connecting:
             while len(self.opened) < index:
+                # The session's own connection counts as number 1.
                 extra = await self._connect(f"{self._name} {len(self.opened) + 2}")
                 extra.isolates_timeouts = True
                 extra.lost.add_done_callback(lambda lost: self._on_lost(lost.result()))

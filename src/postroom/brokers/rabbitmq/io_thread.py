@@ -1,4 +1,4 @@
-"""The thread whose event loop runs a process's ``Sender`` or its ``ConnectionPool``."""
+"""The thread whose event loop runs a process's ``Sender`` or its ``ControlConnections``."""
 
 import asyncio
 import os

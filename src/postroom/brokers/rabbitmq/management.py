@@ -56,7 +56,8 @@ class Management:
         self._tls = None if parts.scheme == "http" else address.tls or {}
         self._prefix = f"/{parts.path}".rstrip("/")
         self._user = parts.user or address.user
-        self._login = url if parts.password else broker, None if parts.password else secrets
+        # The URL and the secrets file in which ``passwords`` looks.
+        self._login: tuple[str, str | None] = (url, None) if parts.password else (broker, secrets)
         self._vhost = quote(address.vhost, safe="")
         self._samples: tuple[float, dict[str, QueueSample]] = float("-inf"), {}
 
@@ -64,15 +65,15 @@ class Management:
         """Returns the names of Postroom's queues, which it recognises by their dead-letter queues. Leaves out other
         namespaces, which it recognises by their exchanges. Raises BrokerError."""
         names = self.rows("queues", "name&disable_stats=true")
-        others = tuple(
+        other_namespaces = tuple(
             name.removesuffix(EXCHANGE) for name in self.rows("exchanges") if name.endswith(SEPARATOR + EXCHANGE)
         )
-        return sorted(name for name in names if name + DEAD_SUFFIX in names and not name.startswith(others))
+        return sorted(name for name in names if name + DEAD_SUFFIX in names and not name.startswith(other_namespaces))
 
     def samples(self) -> dict[str, QueueSample]:
         """Returns the metrics of all queues by name, cached for one second. Raises BrokerError."""
-        asked, samples = self._samples
-        if time.monotonic() - asked > 1:
+        fetched_at, samples = self._samples
+        if time.monotonic() - fetched_at > 1:
             columns = "name,messages_ready,messages_unacknowledged,consumers,message_stats.ack_details.rate"
             samples = {name: _sample(row) for name, row in self.rows("queues", columns).items()}
             self._samples = time.monotonic(), samples
@@ -93,15 +94,15 @@ class Management:
     def limits(self) -> dict[str, tuple[int, int]]:
         """Returns the current use and the limit for ``max-queues`` and ``max-connections``, if the virtual host
         limits them. All namespaces share these limits. Raises BrokerError."""
-        uses = {
+        usage_paths = {
             "max-queues": f"/api/queues/{self._vhost}?columns=name&disable_stats=true",
             "max-connections": f"/api/vhosts/{self._vhost}/connections?columns=name",
         }
         return {
-            key: (len(self._get(uses[key]) or []), limit)
+            key: (len(self._get(usage_paths[key]) or []), limit)
             for row in self._get(f"/api/vhost-limits/{self._vhost}") or []
             for key, limit in row["value"].items()
-            if key in uses and limit >= 0
+            if key in usage_paths and limit >= 0
         }
 
     def rows(self, kind: str, columns: str = "name") -> dict[str, dict[str, Any]]:
@@ -112,8 +113,8 @@ class Management:
             raise self._error("answers 404, so the path is wrong (leave out /api) or it lacks the virtual host")
         if not isinstance(rows, list):
             raise self._error(f"does not answer with a list of {kind}")
-        named = {self.names.short(str(row.get("name"))): row for row in rows}
-        return {name: row for name, row in named.items() if name is not None}
+        rows_by_name = {self.names.short(str(row.get("name"))): row for row in rows}
+        return {name: row for name, row in rows_by_name.items() if name is not None}
 
     def _get(self, path: str) -> Any:
         for password in passwords(*self._login):
@@ -121,20 +122,20 @@ class Management:
             try:
                 login = base64.b64encode(f"{self._user}:{password}".encode()).decode()
                 connection.request("GET", self._prefix + path, headers={"Authorization": f"Basic {login}"})
-                answer = connection.getresponse()
-                body = answer.read(MAX_RESPONSE_SIZE + 1)
+                response = connection.getresponse()
+                body = response.read(MAX_RESPONSE_SIZE + 1)
             except (OSError, http.client.HTTPException) as error:
                 raise self._error(f"does not answer ({error or type(error).__name__})") from error
             finally:
                 connection.close()
-            if answer.status != 401:
+            if response.status != 401:
                 break
-        if answer.status == 404:
+        if response.status == 404:
             return None
-        if answer.status in (401, 403):
+        if response.status in (401, 403):
             raise self._error(f"refuses user {self._user!r}: it needs the tag monitoring, and the right password")
-        if answer.status != 200:
-            raise self._error(f"answers {answer.status} {answer.reason}")
+        if response.status != 200:
+            raise self._error(f"answers {response.status} {response.reason}")
         try:
             return json.loads(body)
         except ValueError as error:
@@ -146,14 +147,16 @@ class Management:
             return http.client.HTTPConnection(host, port, timeout=TIMEOUT)
         return http.client.HTTPSConnection(host, port, timeout=TIMEOUT, context=tls_context(self._tls))
 
-    def _error(self, what: str) -> BrokerError:
+    def _error(self, problem: str) -> BrokerError:
         return BrokerError(
-            f"RabbitMQ's management API at {self.url} {what}: check the API and the setting management"
+            f"RabbitMQ's management API at {self.url} {problem}: check the API and the setting management"
         )
 
 
 def _sample(row: dict[str, Any]) -> QueueSample:
     counts = [row.get(name) for name in ("messages_ready", "messages_unacknowledged", "consumers")]
     ready, in_hand, consumers = (count if isinstance(count, int) else None for count in counts)
-    rate = ((row.get("message_stats") or {}).get("ack_details") or {}).get("rate")
+    statistics = row.get("message_stats") or {}
+    acknowledgements = statistics.get("ack_details") or {}
+    rate = acknowledgements.get("rate")
     return QueueSample(ready, in_hand, consumers, float(rate) if isinstance(rate, int | float) else None)

@@ -27,21 +27,30 @@ _BROKER_HEADERS = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-cou
 
 _FLAGS = struct.Struct(">H")
 _SECONDS = struct.Struct(">Q")
-_CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY = 1 << 15, 1 << 14, 1 << 13, 1 << 12, 1 << 11
-_CORRELATION_ID, _REPLY_TO, _EXPIRATION, _MESSAGE_ID, _TIMESTAMP = 1 << 10, 1 << 9, 1 << 8, 1 << 7, 1 << 6
+# The flags by which AMQP says which properties are present. The properties follow in this order.
+_CONTENT_TYPE = 1 << 15
+_CONTENT_ENCODING = 1 << 14
+_HEADERS = 1 << 13
+_DELIVERY_MODE = 1 << 12
+_PRIORITY = 1 << 11
+_CORRELATION_ID = 1 << 10
+_REPLY_TO = 1 << 9
+_EXPIRATION = 1 << 8
+_MESSAGE_ID = 1 << 7
+_TIMESTAMP = 1 << 6
 _USER_ID = 1 << 4
-_SENT = _FLAGS.pack(_CONTENT_TYPE | _HEADERS | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP)
-_SENT_WITH_REPLY_TO = _FLAGS.pack(
+_SENT_FLAGS = _FLAGS.pack(_CONTENT_TYPE | _HEADERS | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP)
+_SENT_FLAGS_WITH_REPLY_TO = _FLAGS.pack(
     _CONTENT_TYPE | _HEADERS | _DELIVERY_MODE | _CORRELATION_ID | _REPLY_TO | _MESSAGE_ID | _TIMESTAMP
 )
 _JSON = tables.short_text("application/json")
 _PERSISTENT = b"\x02"
 # Nearly every message of Postroom begins with this: its only header is the time, which follows. Then come the
 # delivery mode and the length of its id.
-_PLAIN = _SENT + _JSON + tables.encode({PUBLISHED: 0.0})[:-8]
+_PLAIN_PREFIX = _SENT_FLAGS + _JSON + tables.encode({PUBLISHED: 0.0})[:-8]  # without the 8 bytes of the float
 _PLAIN_REST = struct.Struct(">dBB")
-_PLAIN_SIZE = len(_PLAIN)
-_PLAIN_ID = _PLAIN_SIZE + _PLAIN_REST.size
+_PLAIN_SIZE = len(_PLAIN_PREFIX)
+_PLAIN_ID_OFFSET = _PLAIN_SIZE + _PLAIN_REST.size
 
 
 def encode(message: Message, headers: Mapping[str, Header] | None = None, limit: int = MAX_PROPERTIES) -> bytes:
@@ -53,20 +62,23 @@ def encode(message: Message, headers: Mapping[str, Header] | None = None, limit:
     seconds = _SECONDS.pack(min(max(0, int(message.published)), 2**63 - 1))
     if not message.headers and not headers:
         moment = _PLAIN_REST.pack(message.published, _PERSISTENT[0], len(event_id))
-        return b"".join((_PLAIN, moment, event_id, seconds))
-    sent: Headers = {}
+        return b"".join((_PLAIN_PREFIX, moment, event_id, seconds))
+    sent_headers: Headers = {}
     for name, value in (message.headers if headers is None else headers).items():
         if name in RESERVED:
             raise ValueError(f"the header {name!r} is reserved by RabbitMQ")
         if not name.startswith(_BROKER_HEADERS):
-            sent[name] = value
-    sent[PUBLISHED] = float(message.published)
-    flags, address = _SENT, b""
-    if REPLY_TO in sent:  # sent as AMQP's standard properties
-        reply_to, correlation = str(sent.pop(REPLY_TO)), str(sent.pop(CORRELATION, message.id))
-        flags, address = _SENT_WITH_REPLY_TO, tables.short_text(correlation) + tables.short_text(reply_to)
+            sent_headers[name] = value
+    sent_headers[PUBLISHED] = float(message.published)
+    flags = _SENT_FLAGS
+    address = b""
+    if REPLY_TO in sent_headers:  # sent as AMQP's standard properties
+        reply_to = str(sent_headers.pop(REPLY_TO))
+        correlation = str(sent_headers.pop(CORRELATION, message.id))
+        flags = _SENT_FLAGS_WITH_REPLY_TO
+        address = tables.short_text(correlation) + tables.short_text(reply_to)
     rest = (_PERSISTENT, address, bytes((len(event_id),)), event_id, seconds)
-    encoded = b"".join((flags, _JSON, tables.encode(sent), *rest))
+    encoded = b"".join((flags, _JSON, tables.encode(sent_headers), *rest))
     if len(encoded) > limit:
         raise ValueError(too_long(len(encoded), limit))
     return encoded
@@ -84,18 +96,16 @@ def encode_shortened(message: Message, headers: Headers, limit: int = MAX_PROPER
             return encode(message, headers, limit)
         except ValueError:
             texts = {name: text for name in TEXTS if len(text := str(headers.get(name, ""))) > MIN_TEXT_LENGTH}
-            foreign = sorted(
+            foreign_names = sorted(
                 (name for name in headers if name not in ALL_NAMES), key=lambda name: len(str(headers[name]))
             )
             if texts:
                 longest = max(texts, key=lambda name: len(texts[name]))
-                headers = {
-                    **headers,
-                    longest: without_middle(texts[longest], max(MIN_TEXT_LENGTH, len(texts[longest]) * 3 // 4)),
-                }
-            elif foreign:
-                gone = set(foreign[len(foreign) // 2 :])
-                headers = {name: value for name, value in headers.items() if name not in gone}
+                length = max(MIN_TEXT_LENGTH, len(texts[longest]) * 3 // 4)
+                headers = {**headers, longest: without_middle(texts[longest], length)}
+            elif foreign_names:
+                dropped_names = set(foreign_names[len(foreign_names) // 2 :])
+                headers = {name: value for name, value in headers.items() if name not in dropped_names}
             else:
                 raise
 
@@ -103,10 +113,10 @@ def encode_shortened(message: Message, headers: Headers, limit: int = MAX_PROPER
 def decode(properties: bytes, body: bytes) -> tuple[Message, int, bool]:
     """Returns the message, its redelivery count, and whether it has an id. If it has none, it gets a new one. Never
     raises: other programs may send anything, so malformed properties count as absent."""
-    if properties.startswith(_PLAIN) and len(properties) > _PLAIN_ID + 8:
-        # Exactly what ``encode`` makes of a message without headers.
+    if properties.startswith(_PLAIN_PREFIX) and len(properties) > _PLAIN_ID_OFFSET + 8:
+        # Exactly what ``encode`` makes of a message without headers. The last 8 bytes are the timestamp.
         published, _, length = _PLAIN_REST.unpack_from(properties, _PLAIN_SIZE)
-        plain_id = properties[_PLAIN_ID:-8]
+        plain_id = properties[_PLAIN_ID_OFFSET:-8]
         if len(plain_id) == length and plain_id.isascii() and -(2**53) < published < 2**53:
             return Message(plain_id.decode(), body, {}, published), 0, True
     try:
@@ -114,13 +124,15 @@ def decode(properties: bytes, body: bytes) -> tuple[Message, int, bool]:
     except (ValueError, IndexError, struct.error):
         event_id, headers, seconds = "", {}, None
     returns = headers.get(RETURNS, 0)
-    returns = (returns if isinstance(returns, int) else 0) + (headers.pop(RETURNED, None) is True)
+    returns = returns if isinstance(returns, int) else 0
+    if headers.pop(RETURNED, None) is True:
+        returns += 1
     headers.pop(DUE, None)
     published = headers.pop(PUBLISHED, None)
-    if not isinstance(published, float) or not abs(published) < 2**53:
+    if not isinstance(published, float) or not abs(published) < 2**53:  # NaN, or too large to be exact
         published = time.time() if seconds is None else float(seconds)
-    kept = {name: value for name, value in headers.items() if not name.startswith(_BROKER_HEADERS)}
-    message = Message(id=event_id or new_id(), body=body, headers=kept, published=published)
+    kept_headers = {name: value for name, value in headers.items() if not name.startswith(_BROKER_HEADERS)}
+    message = Message(id=event_id or new_id(), body=body, headers=kept_headers, published=published)
     return message, returns, bool(event_id)
 
 
@@ -145,6 +157,7 @@ def death_reasons(properties: bytes) -> list[str]:
 
 def can_publish_again(properties: bytes) -> bool:
     """Returns whether RabbitMQ would accept these properties from any account, and route them only by their key."""
+    # The bytes are the header CC, which adds routing keys: the length of its name, the name, and the type "array".
     return not _FLAGS.unpack_from(properties)[0] & _USER_ID and b"\x02CCA" not in properties
 
 

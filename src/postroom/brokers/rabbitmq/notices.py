@@ -29,8 +29,8 @@ WHEN_IT_ARRIVES: Final = ""
 Notice = str | Question
 """The name of a queue that may have been paused or resumed, or a question."""
 
-_answer: msgspec.json.Decoder[Answer] = msgspec.json.Decoder(Answer)
-_question: msgspec.json.Decoder[CancelQuestion | list[str]] = msgspec.json.Decoder(CancelQuestion | list[str])
+_answer_decoder: msgspec.json.Decoder[Answer] = msgspec.json.Decoder(Answer)
+_question_decoder: msgspec.json.Decoder[CancelQuestion | list[str]] = msgspec.json.Decoder(CancelQuestion | list[str])
 
 
 async def is_paused(connection: AMQPConnection, queue: str) -> bool | None:
@@ -42,8 +42,8 @@ async def is_paused(connection: AMQPConnection, queue: str) -> bool | None:
     # See ``Declaration.exists``. Binding a queue to the marker needs only the read permission.
     try:
         async with await connection.channel() as channel:
-            mine = await channel.call("queue_declare", queue="", exclusive=True, arguments={"x-expires": 1000})
-            await channel.call("queue_bind", queue=mine.queue, exchange=marker.name)
+            temporary = await channel.call("queue_declare", queue="", exclusive=True, arguments={"x-expires": 1000})
+            await channel.call("queue_bind", queue=temporary.queue, exchange=marker.name)
     except NotFound:
         return False
     except NotPermitted:
@@ -71,19 +71,19 @@ async def ask(connection: AMQPConnection, question: Question, seconds: float, ta
         return
     answers = await QueueBrowser.on(connection, REPLIES, 0, no_ack=True)
     _publish(answers.channel, question, "report" if isinstance(question, list) else "cancel", reply_to=REPLIES)
-    until = time.monotonic() + seconds
-    answered = 0
+    deadline = time.monotonic() + seconds
+    answer_count = 0
     try:
-        while answered != consumers and time.monotonic() < until:
+        while answer_count != consumers and time.monotonic() < deadline:
             if connection.blocked:
                 raise BrokerError(
                     "RabbitMQ is low on memory or disk and has stopped all publishers, the workers' answers too: "
                     "rabbitmq-diagnostics alarms"
                 )
             for _, _, body, _, _ in await answers.page(timeout=BLOCKED_CHECK_INTERVAL):
-                answered += 1
+                answer_count += 1
                 with suppress(msgspec.MsgspecError):  # another version's answer, which means nothing to us
-                    if take(str(answered), _answer.decode(body)):  # each consumer answers once
+                    if take(str(answer_count), _answer_decoder.decode(body)):  # each consumer answers once
                         return
     except NotFound:
         return  # no consumer has ever been connected
@@ -115,8 +115,8 @@ async def listen(
     be empty. Returns False if this account may get only the notices."""
     await topology.declare_control(connection)
     channel = await connection.channel()
-    mine = await channel.call("queue_declare", queue="", exclusive=True, auto_delete=True)
-    await channel.call("queue_bind", queue=mine.queue, exchange=topology.CONTROL)
+    inbox = await channel.call("queue_declare", queue="", exclusive=True, auto_delete=True)
+    await channel.call("queue_bind", queue=inbox.queue, exchange=topology.CONTROL)
 
     def on_messages(delivered: list[Delivered]) -> None:
         for _, properties, body, key, _ in delivered:
@@ -124,24 +124,24 @@ async def listen(
             if key == absences.ROUTING_KEY.encode():
                 on_absences(body, address)
             else:
-                on_notice(_notice_of(body), address)
+                on_notice(_decode_notice(body), address)
 
     channel.on_messages = on_messages
     channel.on_closed = lambda reason: connection.abort(str(reason))
-    await channel.call("basic_consume", queue=mine.queue, no_ack=True, exclusive=True)
+    await channel.call("basic_consume", queue=inbox.queue, no_ack=True, exclusive=True)
     try:
         async with await connection.channel() as binding:
             await binding.call(
-                "queue_bind", queue=mine.queue, exchange=topology.EXCHANGE, routing_key=absences.ROUTING_KEY
+                "queue_bind", queue=inbox.queue, exchange=topology.EXCHANGE, routing_key=absences.ROUTING_KEY
             )
     except NotPermitted:
         return False
     return True
 
 
-def _notice_of(body: bytes) -> Notice:
+def _decode_notice(body: bytes) -> Notice:
     try:
-        sent = _question.decode(body)
+        question = _question_decoder.decode(body)
     except msgspec.MsgspecError:
         return body.decode("utf-8", "replace")
-    return sent if isinstance(sent, list) else event_question(sent.queue, sent.event, sent.how)
+    return question if isinstance(question, list) else event_question(question.queue, question.event, question.how)

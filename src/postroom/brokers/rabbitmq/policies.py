@@ -58,12 +58,13 @@ def _is_limited(value: Any, row: Row) -> bool:
 
 
 def _is_nearly_full(column: str) -> Callable[[Any, Row], bool]:
+    """Returns a check whether the ready messages or bytes in the API's ``column`` are close to the limit."""
     return lambda limit, row: (
         (row.get(column) or 0) - (row.get(f"{column}_unacknowledged") or 0) >= NEARLY_FULL * limit
     )
 
 
-def _lengths(effect: str) -> dict[str, Rule]:
+def _length_rules(effect: str) -> dict[str, Rule]:
     return {
         "max-length": Rule(effect, _is_nearly_full("messages")),
         "max-length-bytes": Rule(effect, _is_nearly_full("message_bytes")),
@@ -81,13 +82,13 @@ _CONSUMED: Final = {
     "delayed-retry-type": Rule("jobs that a worker returns come after later ones, so order_by does not hold"),
     "consumer-timeout": Rule(
         "RabbitMQ hands a job out again when a job takes longer than these milliseconds",
-        _never,
-        lambda value, row: value < 1000 * DEFAULT_TIMEOUT,
+        is_problem=_never,
+        applies=lambda value, row: value < 1000 * DEFAULT_TIMEOUT,
     ),
 }
 _WITHOUT_DEAD_LETTERS: Final = {
     **_EXPIRES,
-    **_lengths("when the queue is full, RabbitMQ deletes its oldest jobs, unless overflow is reject-publish"),
+    **_length_rules("when the queue is full, RabbitMQ deletes its oldest jobs, unless overflow is reject-publish"),
     "message-ttl": Rule("RabbitMQ deletes jobs that have waited for longer"),
 }
 
@@ -96,10 +97,14 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
         **_EXPIRES,
         **_DROP_HEAD,
         **_CONSUMED,
-        **_lengths("a full queue refuses new jobs, and its due jobs hold up the delays and retries of all queues"),
+        **_length_rules(
+            "a full queue refuses new jobs, and its due jobs hold up the delays and retries of all queues"
+        ),
         "message-ttl": Rule("jobs that have waited for longer become dead letters"),
         "delivery-limit": Rule(
-            "a job that is returned more often, as at restarts, becomes a dead letter", _never, _is_limited
+            "a job that is returned more often, as at restarts, becomes a dead letter",
+            is_problem=_never,
+            applies=_is_limited,
         ),
     },
     "adopted queues": {
@@ -107,24 +112,26 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
         **_CONSUMED,
         "delivery-limit": Rule(
             "RabbitMQ deletes a job that is returned more often, as at restarts",
-            lambda value, row: value <= adoption.MAX_RETURNS,
-            lambda value, row: _is_limited(value, row) and row.get("type") == "quorum",
+            is_problem=lambda value, row: value <= adoption.MAX_RETURNS,
+            applies=lambda value, row: _is_limited(value, row) and row.get("type") == "quorum",
         ),
     },
     "dead letters": {
         **_WITHOUT_DEAD_LETTERS,
         "delivery-limit": Rule(
-            "RabbitMQ deletes jobs that other programs read and return more often", _never, _is_limited
+            "RabbitMQ deletes jobs that other programs read and return more often",
+            is_problem=_never,
+            applies=_is_limited,
         ),
     },
     "delay queues": {
         **_EXPIRES,
         **_DROP_HEAD,
-        **_lengths("a full delay queue refuses delayed jobs, and retries become dead letters"),
+        **_length_rules("a full delay queue refuses delayed jobs, and retries become dead letters"),
         "message-ttl": Rule(
             "longer delays end early, so workers must delay those jobs again",
-            _never,
-            lambda value, row: value < row["arguments"].get("x-message-ttl", 0),
+            is_problem=_never,
+            applies=lambda value, row: value < row["arguments"].get("x-message-ttl", 0),
         ),
         "dead-letter-routing-key": Rule("delayed jobs and retries do not reach their queues any more"),
     },
@@ -149,7 +156,7 @@ class HarmfulPolicy(Struct, frozen=True):
 
 def findings(api: "Management") -> Iterator[Finding]:
     """Yields the doctor's warnings about all policies and limits that can do harm. Raises BrokerError."""
-    for harm in _harms(api, lambda rule, value, row: rule.applies(value, row)):
+    for harm in _find_harmful_policies(api, lambda rule, value, row: rule.applies(value, row)):
         yield Finding.warning(*harm.describe(), REMEDY)
     for key, (used, limit) in api.limits().items():
         yield Finding.warning("virtual host", _limit_text(key, used, limit), "postroom help harmful-policy")
@@ -157,15 +164,17 @@ def findings(api: "Management") -> Iterator[Finding]:
 
 def hazards(api: "Management") -> list[Problem]:
     """Returns the policies and limits that endanger events now. Raises BrokerError."""
-    found = []
-    for harm in _harms(api, lambda rule, value, row: rule.applies(value, row) and rule.is_problem(value, row)):
-        about, what = harm.describe()
+    problems = []
+    for harm in _find_harmful_policies(
+        api, lambda rule, value, row: rule.applies(value, row) and rule.is_problem(value, row)
+    ):
+        subject, description = harm.describe()
         state = " is full or nearly full" if harm.key.startswith("max-length") else ""
-        found.append(hazard(f"{harm.key} on {harm.kind}", f"{about}{state}: {what}"))
+        problems.append(hazard(f"{harm.key} on {harm.kind}", f"{subject}{state}: {description}"))
     for key, (used, limit) in api.limits().items():
         if used >= NEARLY_FULL * limit:
-            found.append(hazard(key, _limit_text(key, used, limit)))
-    return found
+            problems.append(hazard(key, _limit_text(key, used, limit)))
+    return problems
 
 
 def hazard(subject: str, what: str) -> Problem:
@@ -176,17 +185,17 @@ def _limit_text(key: str, used: int, limit: int) -> str:
     return f"the virtual host's limit {key} is {limit:,}, and {used:,} are in use: at the limit, {LIMITS[key]}"
 
 
-def _harms(api: "Management", select: Callable[[Rule, Any, Row], bool]) -> Iterator[HarmfulPolicy]:
+def _find_harmful_policies(api: "Management", select: Callable[[Rule, Any, Row], bool]) -> Iterator[HarmfulPolicy]:
     rows = api.rows("queues", _COLUMNS)
     harms: dict[tuple[str, str], dict[str, Any]] = {}
-    for name, kind in _kinds(api.queues(), rows):
+    for name, kind in _classify_queues(api.queues(), rows):
         for key, value in sorted(dict(rows[name].get("effective_policy_definition") or {}).items()):
             if key in RULES[kind] and select(RULES[kind][key], value, rows[name]):
                 harms.setdefault((kind, key), {})[name] = value
     return (HarmfulPolicy(kind, key, values) for (kind, key), values in harms.items())
 
 
-def _kinds(queues: list[str], rows: Mapping[str, Row]) -> Iterator[tuple[str, str]]:
+def _classify_queues(queues: list[str], rows: Mapping[str, Row]) -> Iterator[tuple[str, str]]:
     """Yields the existing RabbitMQ queues that hold events, each with its key in ``RULES``."""
     for queue in queues:
         targets = [queue, *topology.shards(queue)]

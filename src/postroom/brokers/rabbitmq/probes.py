@@ -33,22 +33,22 @@ async def blocked(connection: AMQPConnection) -> list[str]:
         raise BrokerError(f"the limit max-queues leaves no room for the queue {delays.PROBES}")
     await topology.declare_probes(connection)
     channel = await connection.channel()
-    own = (await channel.call("queue_declare", queue="", exclusive=True)).queue
-    await channel.call("queue_bind", queue=own, exchange=delays.DUE, routing_key=delays.due_binding(delays.PROBES))
-    arrivals = await QueueBrowser.on(connection, own, 0, no_ack=True)
-    missing = {}
+    inbox = (await channel.call("queue_declare", queue="", exclusive=True)).queue
+    await channel.call("queue_bind", queue=inbox, exchange=delays.DUE, routing_key=delays.due_binding(delays.PROBES))
+    arrivals = await QueueBrowser.on(connection, inbox, 0, no_ack=True)
+    pending_levels = {}
     for level in levels:
         exchange, key = delays.route(delays.PROBES, 2**level)
-        missing[key.encode()] = level
+        pending_levels[key.encode()] = level
         channel.publish(exchange, key, b"null", expiration="0")
     await channel.close()  # which waits until RabbitMQ has taken the probes
-    until = time.monotonic() + TIMEOUT
-    while missing and (left := until - time.monotonic()) > 0:
-        for _, _, _, arrived, _ in await arrivals.page(timeout=left):
-            missing.pop(arrived, None)
+    deadline = time.monotonic() + TIMEOUT
+    while pending_levels and (remaining := deadline - time.monotonic()) > 0:
+        for _, _, _, arrived_key, _ in await arrivals.page(timeout=remaining):
+            pending_levels.pop(arrived_key, None)
     # An event may have entered an empty delay queue just before the probe, which then waits behind it.
-    conclusive = await _worth_probing(connection) if missing else []
-    return [delays.rung(level) for level in missing.values() if level in conclusive]
+    conclusive = await _worth_probing(connection) if pending_levels else []
+    return [delays.rung(level) for level in pending_levels.values() if level in conclusive]
 
 
 async def _worth_probing(connection: AMQPConnection) -> list[int]:

@@ -45,7 +45,10 @@ async def count(connection: AMQPConnection, name: str) -> int | None:
     """Returns the number of events in a queue that only readers consume, or None if it does not exist. Waits up to
     ``COUNT_TIMEOUT`` for another reader to finish. After that, the number may be too low, but is never 0."""
     counts = await _counts_when_free(connection, name, time.monotonic() + COUNT_TIMEOUT)
-    return None if counts is None else max(counts[0], int(counts[1] > 0))
+    if counts is None:
+        return None
+    ready, readers = counts
+    return max(ready, 1) if readers else ready
 
 
 async def pause() -> None:
@@ -54,6 +57,10 @@ async def pause() -> None:
 
 
 async def _counts_when_free(connection: AMQPConnection, name: str, until: float) -> tuple[int, int] | None:
-    while (counts := await connection.counts(name)) and counts[1] and time.monotonic() < until:
+    """Returns the numbers of ready events and readers once there is no reader, or at the monotonic time ``until``."""
+    while counts := await connection.counts(name):
+        _, readers = counts
+        if not readers or time.monotonic() >= until:
+            break
         await pause()
     return counts

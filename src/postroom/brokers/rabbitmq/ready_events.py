@@ -31,8 +31,8 @@ async def peek(connection: AMQPConnection, reader: CarefulReader, queue: str, li
     """Returns the first ``limit`` ready events, urgent ones first, without removing them. Events in shards are not
     included. Raises MissingQueue."""
     await topology.counts(connection, queue)
-    urgent = await _first(connection, reader, topology.urgent(queue), limit)
-    return urgent + await _first(connection, reader, queue, limit - len(urgent))
+    urgent = await _read_first(connection, reader, topology.urgent(queue), limit)
+    return urgent + await _read_first(connection, reader, queue, limit - len(urgent))
 
 
 async def delete_ready(
@@ -44,15 +44,16 @@ async def delete_ready(
 
     def choose(event: Message) -> bool:
         nonlocal deleted
-        deleted += (is_chosen := which(event))
+        is_chosen = which(event)
+        deleted += is_chosen
         return is_chosen
 
     for name in (topology.urgent(queue), queue):
-        await _first(connection, reader, name, MAX_PEEKED, choose)
+        await _read_first(connection, reader, name, MAX_PEEKED, choose)
     return deleted
 
 
-async def _first(
+async def _read_first(
     connection: AMQPConnection,
     reader: CarefulReader,
     name: str,
@@ -62,53 +63,53 @@ async def _first(
     """Returns the first ``limit`` events of a RabbitMQ queue. Deletes those that ``delete`` selects, and requeues the
     others, or copies of them. Puts back any that a delivery limit dead-letters because of this read."""
     ready, consumers = await connection.counts(name) or (0, 0)
-    wanted = min(limit, ready, 65_535)
+    wanted = min(limit, ready, 65_535)  # AMQP allows no higher prefetch.
     if wanted <= 0:
         return []
-    letters = await _count(connection, topology.dead(topology.queue_of(name)))
+    letters = await _count_ready(connection, topology.dead(topology.queue_of(name)))
     browser = await QueueBrowser.on(connection, name, wanted)
     events = seen(await browser.take(name, wanted))
-    deleted = {event.tag for event in events if delete(event.message)}
-    for tag in sorted(deleted):
+    deleted_tags = {event.tag for event in events if delete(event.message)}
+    for tag in sorted(deleted_tags):
         browser.ack(tag)
     await browser.stop()  # or the copies would come here
-    more = seen(await browser.page(timeout=0))  # the acknowledgements have made room for these
-    kept = [event for event in events + more if event.tag not in deleted]
-    returned = await _replace_some(browser, reader, name, kept)
+    extra_events = seen(await browser.page(timeout=0))  # the acknowledgements have made room for these
+    kept = [event for event in events + extra_events if event.tag not in deleted_tags]
+    returned = await _replace_endangered(browser, reader, name, kept)
     await browser.channel.close()
     await until_requeued(connection, name, consumers)
-    is_short = await _count(connection, name) < ready - len(deleted)
+    is_short = await _count_ready(connection, name) < ready - len(deleted_tags)
     if returned and (is_short or any(event.redelivered for event in returned)):
         patience = REQUEUE_TIMEOUT if is_short and not consumers else DEAD_LETTER_DELAY
         await _undo_burials(connection, reader, name, returned, letters, patience)
     return [event.message for event in events]
 
 
-async def _replace_some(
+async def _replace_endangered(
     browser: QueueBrowser, reader: CarefulReader, name: str, events: list[BrowsedEvent]
 ) -> list[BrowsedEvent]:
     """Replaces by copies the events that one more redelivery could harm, and returns the events that were not
     replaced. A redelivery counts against a suspect, and an adopted quorum queue deletes an event at its delivery
     limit."""
     connection = browser.channel.connection
-    is_foreign = False
+    is_adopted = False
     if name == topology.queue_of(name) and any(event.returns for event in events):
         with suppress(DeclarationConflict):
-            is_foreign = bool(await topology.check_queue(connection, name))
-    others = {event.tag: event for event in events}
+            is_adopted = bool(await topology.check_queue(connection, name))
+    unreplaced = {event.tag: event for event in events}
 
     async def replace(event: BrowsedEvent) -> None:
         await due_times.put_back(confirms, event.message, event.message.headers, name, event.early)
         browser.ack(event.tag)
-        del others[event.tag]
+        del unreplaced[event.tag]
 
-    if chosen := [event for event in events if is_foreign or h.is_suspect(event.message.headers)]:
+    if endangered := [event for event in events if is_adopted or h.is_suspect(event.message.headers)]:
         confirms = await ConfirmChannel.on(connection)
         with suppress(BrokerError):  # they are then returned
             if not await reader.obstacle(name, topology.EXCHANGE):
-                for start in range(0, len(chosen), COPIES_AT_ONCE):
-                    await confirmed([replace(event) for event in chosen[start : start + COPIES_AT_ONCE]])
-    return list(others.values())
+                for start in range(0, len(endangered), COPIES_AT_ONCE):
+                    await confirmed([replace(event) for event in endangered[start : start + COPIES_AT_ONCE]])
+    return list(unreplaced.values())
 
 
 async def _undo_burials(
@@ -122,16 +123,22 @@ async def _undo_burials(
     """Puts back the ``returned`` events that RabbitMQ dead-letters within ``patience`` seconds because of a policy's
     delivery limit. ``letters`` is the number of dead letters before the read. Copying all events instead would
     reorder queues without a limit."""
-    dead, waiting = topology.dead(topology.queue_of(name)), returned
-    until = time.monotonic() + patience
-    while waiting and time.monotonic() < until:
+    dead = topology.dead(topology.queue_of(name))
+    waiting = returned
+    deadline = time.monotonic() + patience
+    while waiting and time.monotonic() < deadline:
         await asyncio.sleep(DEAD_LETTER_INTERVAL)
-        if await _count(connection, dead) > letters:
-            before, waiting = len(waiting), await dead_letters.put_back(connection, reader, name, waiting)
-            letters = await _count(connection, dead)
-            if len(waiting) < before:  # more may follow, and those that came during the sweep are in ``letters``
-                letters, until = 0, time.monotonic() + DEAD_LETTER_DELAY
+        if await _count_ready(connection, dead) > letters:
+            count_before = len(waiting)
+            waiting = await dead_letters.put_back(connection, reader, name, waiting)
+            letters = await _count_ready(connection, dead)
+            if (
+                len(waiting) < count_before
+            ):  # more may follow, and those that came during the sweep are in ``letters``
+                letters = 0
+                deadline = time.monotonic() + DEAD_LETTER_DELAY
 
 
-async def _count(connection: AMQPConnection, name: str) -> int:
-    return (await connection.counts(name) or (0, 0))[0]
+async def _count_ready(connection: AMQPConnection, name: str) -> int:
+    ready, _ = await connection.counts(name) or (0, 0)
+    return ready

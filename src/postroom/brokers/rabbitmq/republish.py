@@ -53,8 +53,9 @@ class Republisher:
         exchange, key = delays.route(target, delay) if delay > 0 else (topology.EXCHANGE, target)
         if delay > 0:
             headers = {**headers, messages.DUE: time.time() + delay}
-        first = exchange if delay > 0 else target
-        subscription, tag = delivery.tag.subscription, delivery.tag
+        first_queue = exchange if delay > 0 else target
+        tag = delivery.tag
+        subscription = tag.subscription
         backoff = backoffs()
         while subscription.holds(tag):
             sending = asyncio.ensure_future(self._republish(delivery, headers, exchange, key))
@@ -72,13 +73,13 @@ class Republisher:
             except (BrokerError, SettingsError) as error:
                 pause = next(backoff)
                 if isinstance(error, ValueRefused):
-                    if self._record_refusal(first) >= FULL_AFTER:
+                    if self._record_refusal(first_queue) >= FULL_AFTER:
                         raise
                     pause = min(pause, MAX_REFUSAL_BACKOFF)
                 self._warn_once(f"a job of {delivery.queue!r} cannot be put back: {error}")
                 await asyncio.wait([subscription.void], timeout=pause)
             else:
-                self._refusals.pop(first, None)
+                self._refusals.pop(first_queue, None)
                 subscription.replaced(tag)
                 return True
         return False
@@ -130,6 +131,7 @@ class Republisher:
             raise
 
     async def _ready(self, queue: str, rungs: int) -> ConfirmChannel:
+        """Returns the channel for a queue's copies, after declaring the queue and ``rungs`` delay queues."""
         async with self._lock:
             connection = await self._connected()
             if connection.blocked:

@@ -72,22 +72,23 @@ class _RequestSender(Sender):
         super().submit(accepted)
 
     def _is_idle(self, channel: ConfirmChannel) -> bool:
-        return super()._is_idle(channel) and not self._asked_by(channel)
+        return super()._is_idle(channel) and not self._requests_on(channel)
 
-    def _asked_by(self, channel: ConfirmChannel) -> list[BatchMessage]:
+    def _requests_on(self, channel: ConfirmChannel) -> list[BatchMessage]:
         return [item for item in self._items.copy().values() if item.channel is channel and item.state != UNSENT]
 
     async def _new_channel(self, connection: AMQPConnection) -> ConfirmChannel:
         confirms = await super()._new_channel(connection)
-        channel, settle = confirms.channel, confirms.channel.on_closed
+        channel = confirms.channel
+        settle = channel.on_closed
 
         def closed(reason: ChannelClosed) -> None:
-            for item in self._asked_by(confirms):
-                why = (
+            for item in self._requests_on(confirms):
+                explanation = (
                     f"no reply can come to the request {item.id} of queue {item.call.queue!r}, which may have run: "
                     f"the channel to RabbitMQ is gone ({reason}); retry only if running it twice is harmless"
                 )
-                self._pending.fail(item.id, NoReply(why))
+                self._pending.fail(item.id, NoReply(explanation))
             settle(reason)
 
         channel.on_closed = closed

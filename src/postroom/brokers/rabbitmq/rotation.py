@@ -75,7 +75,7 @@ class CarefulReader:
             await rotate(connection, queue, exchange, judge, copy)
             return
         if has_limit:
-            raise BrokerError(_risk(queue, obstacle, has_limit=has_limit))
+            raise BrokerError(_describe_risk(queue, obstacle, has_limit=has_limit))
         returns = 0
 
         async def counting(page: list[BrowsedEvent]) -> Sequence[SweepAction]:
@@ -87,7 +87,9 @@ class CarefulReader:
             await visit(connection, queue, counting, copy)
         finally:
             if returns and obstacle:
-                log.warning("%s (deliveries so far: %d)", _risk(queue, obstacle, has_limit=has_limit), returns + 1)
+                log.warning(
+                    "%s (deliveries so far: %d)", _describe_risk(queue, obstacle, has_limit=has_limit), returns + 1
+                )
         if returns > MAX_RETURNS and not await self.obstacle(queue, exchange):
             await rotate(connection, queue, exchange, _keep, copy)
 
@@ -95,7 +97,9 @@ class CarefulReader:
         """Returns why reading the queue could delete its events, or None if it is harmless."""
         has_limit = await asyncio.to_thread(self._has_limit, queue)
         obstacle = None if has_limit is False else await self.obstacle(queue, exchange)
-        return obstacle and _risk(queue, obstacle, has_limit=has_limit)
+        if obstacle is None:
+            return None
+        return _describe_risk(queue, obstacle, has_limit=has_limit)
 
     async def obstacle(self, queue: str, exchange: str) -> str | None:
         """Returns why no copies can be published to the queue (an alarm or a missing permission), or None. It tries a
@@ -119,7 +123,7 @@ class CarefulReader:
         return None
 
 
-def _risk(queue: str, obstacle: str | None, has_limit: bool | None) -> str:
+def _describe_risk(queue: str, obstacle: str | None, has_limit: bool | None) -> str:
     cause = f"{obstacle}, so each read of the RabbitMQ queue {queue!r} counts as a delivery of its jobs"
     if has_limit:
         return f"{cause}, and its policy's delivery-limit would delete them: read it when copies can be published"
@@ -135,10 +139,10 @@ async def rotate(connection: AMQPConnection, queue: str, exchange: str, judge: J
     that ``exchange`` routes back. Waits for other readers first. Raises BrokerError.
 
     If ``judge`` or ``copy`` raises, or the caller is cancelled, the remaining events are kept first."""
-    until = time.monotonic() + readers.TIMEOUT
+    deadline = time.monotonic() + readers.TIMEOUT
     rotation = _Rotation(await ConfirmChannel.on(connection), queue, exchange, judge, copy)
-    while left := await readers.wait_for_turn(connection, queue, until):
-        if await rotation.attempt(left):
+    while ready := await readers.wait_for_turn(connection, queue, deadline):
+        if await rotation.attempt(ready):
             return
         await readers.pause()
 
@@ -155,9 +159,8 @@ class _Rotation:
         self._copy = copy
         self._error: BaseException | None = None
         self._redelivered: set[int] = set()
-        self._refused: list[
-            tuple[QueueBrowser, BrowsedEvent]
-        ] = []  # kept events for whose copies the queue has no room yet
+        # The kept events for whose copies the queue has no room yet.
+        self._refused: list[tuple[QueueBrowser, BrowsedEvent]] = []
 
     async def attempt(self, left: int) -> bool:
         """Makes the pass through ``left`` events and returns True, or returns False if another reader has subscribed
@@ -179,14 +182,17 @@ class _Rotation:
     async def _attempt(self, left: int) -> bool:
         browser = await QueueBrowser.on(self._connection, self._queue, min(left, PREFETCH))
         is_alone = await browser.is_alone(self._queue)
-        await (self._run(browser, left) if is_alone else self._retreat(browser))
+        if is_alone:
+            await self._run(browser, left)
+        else:
+            await self._retreat(browser)
         return is_alone
 
     async def _run(self, first: QueueBrowser, left: int) -> None:
         """Receives, judges and settles ``left`` events, with a new consumer for each ``PREFETCH`` of them, and then
         closes the channels. Each consumer is cancelled before its events are acknowledged, so that none receives a
         copy."""
-        browsers = [first]
+        browsers = [first]  # The loop appends to this list.
         for browser in browsers:
             wanted = min(left, PREFETCH)
             events = seen(await browser.take(self._queue, wanted))
@@ -195,7 +201,7 @@ class _Rotation:
             left -= len(events)
             if left and len(events) == wanted:  # at once, so that the queue never seems free to another reader
                 browsers.append(await QueueBrowser.on(self._connection, self._queue, min(left, PREFETCH)))
-            events = _by_burial(events)
+            events = _sort_by_burial(events)
             for start in range(0, len(events), PAGE_SIZE):
                 page = events[start : start + PAGE_SIZE]
                 await self._settle(browser, page, await self._actions(page))
@@ -243,17 +249,21 @@ class _Rotation:
         await browser.channel.close()
 
     async def _actions(self, page: list[BrowsedEvent]) -> list[SweepAction]:
+        """Returns an action for each event. Duplicates are dropped, and events without a verdict are kept."""
         duplicates = {event.tag for event in page if self._is_duplicate(event)}
-        decided: Sequence[SweepAction] = []
+        verdicts: Sequence[SweepAction] = []
         if self._error is None:
             try:
-                decided = await self._judge([event for event in page if event.tag not in duplicates])
+                verdicts = await self._judge([event for event in page if event.tag not in duplicates])
             except asyncio.CancelledError:
                 raise
             except BaseException as error:  # noqa: BLE001 - ``attempt`` raises it
                 self._error = self._error or error
-        rest = iter(decided)
-        return [SweepAction.DROP if event.tag in duplicates else next(rest, SweepAction.KEEP) for event in page]
+        remaining_verdicts = iter(verdicts)
+        return [
+            SweepAction.DROP if event.tag in duplicates else next(remaining_verdicts, SweepAction.KEEP)
+            for event in page
+        ]
 
     def _is_duplicate(self, event: BrowsedEvent) -> bool:
         """Returns whether the event is a copy of a redelivered event of this pass, and remembers redelivered events
@@ -261,23 +271,23 @@ class _Rotation:
         if not event.redelivered and not self._redelivered:
             return False
         message = event.message
-        mark = hash((message.id, message.published, message.body, *sorted(map(str, message.headers.items()))))
+        fingerprint = hash((message.id, message.published, message.body, *sorted(map(str, message.headers.items()))))
         if event.redelivered:
-            self._redelivered.add(mark)
+            self._redelivered.add(fingerprint)
             return False
-        is_copy = mark in self._redelivered
-        self._redelivered.discard(mark)
+        is_copy = fingerprint in self._redelivered
+        self._redelivered.discard(fingerprint)
         return is_copy
 
     async def _settle(self, browser: QueueBrowser, page: list[BrowsedEvent], actions: Sequence[SweepAction]) -> None:
         """Applies the actions, and replaces the kept events by copies. An event that cannot be requeued is kept, and
         so are all later pages."""
-        gone = {event.tag for event, action in zip(page, actions, strict=True) if action is SweepAction.DROP}
+        removed_tags = {event.tag for event, action in zip(page, actions, strict=True) if action is SweepAction.DROP}
 
         async def requeue(event: BrowsedEvent) -> None:
             assert self._copy is not None, "a judge that requeues needs a way to copy"
             await self._copy(event)
-            gone.add(event.tag)
+            removed_tags.add(event.tag)
 
         try:
             await settle(browser, page, actions, requeue)
@@ -285,7 +295,7 @@ class _Rotation:
             if not browser.channel.open:
                 raise
             self._error = self._error or error
-        await self._keep([(browser, event) for event in page if event.tag not in gone])
+        await self._keep([(browser, event) for event in page if event.tag not in removed_tags])
 
     async def _keep(self, held: list[tuple[QueueBrowser, BrowsedEvent]]) -> None:
         """Replaces the events by copies. Those that a full queue refuses wait in ``_refused``, as do the events of
@@ -304,20 +314,24 @@ class _Rotation:
         if self._refused:
             self._refused += held
         else:
-            await confirmed([keep(*each) for each in held])
+            await confirmed([keep(browser, event) for browser, event in held])
 
     async def _publish_again(self, event: BrowsedEvent) -> None:
-        message, key = event.message, event.key if self._exchange == self._queue else self._queue
+        message = event.message
+        # Only ``delays.UNROUTABLE`` has an exchange of its own name. Its events need their keys to find their queues.
+        key = event.key if self._exchange == self._queue else self._queue
         if event.named and messages.can_publish_again(event.properties):
             await self._confirms.send(message.id, self._exchange, key, event.properties, message.body)
         else:
             await self._confirms.republish(message, message.headers, self._exchange, key)
 
 
-def _by_burial(events: list[BrowsedEvent]) -> list[BrowsedEvent]:
+def _sort_by_burial(events: list[BrowsedEvent]) -> list[BrowsedEvent]:
     """Returns the events sorted by their time of burial; one without that time stays behind its predecessor. A letter
     that arrives during a pass would otherwise stay ahead of older ones."""
-    died, places = 0.0, {}
+    buried_at = 0.0
+    burial_times = {}
     for event in events:
-        died = places[event.tag] = h.moment(event.message.headers, h.DIED) or died
-    return sorted(events, key=lambda event: places[event.tag])
+        buried_at = h.moment(event.message.headers, h.DIED) or buried_at
+        burial_times[event.tag] = buried_at
+    return sorted(events, key=lambda event: burial_times[event.tag])

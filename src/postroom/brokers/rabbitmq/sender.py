@@ -45,6 +45,7 @@ TRIM_INTERVAL: Final = 1.0  # seconds between attempts to close surplus channels
 CLOSED: Final = "the connection was closed by this program"
 BLOCKED: Final = "it is low on memory or disk and has stopped all publishers"
 
+# The states of a ``BatchMessage``. A message that is SENT or UNKNOWN may have reached its queue.
 UNSENT, SENT, CONFIRMED, FAILED, UNKNOWN = range(5)
 
 
@@ -174,6 +175,7 @@ class Sender:
             self._ready.append(queue)
 
     def _room(self) -> int:
+        """Returns how many more messages may be sent before confirms must arrive."""
         if self._written_bytes - self._settled_bytes >= MAX_UNCONFIRMED_BYTES:
             return 0
         return MAX_UNCONFIRMED - (self._written - self._settled)
@@ -196,7 +198,9 @@ class Sender:
                 sent += self._number(queue, pieces)
                 self._ready.append(queue)
             else:
-                self._loop.call_soon_threadsafe(lambda its: self._background.start(self._prepare(its)), queue)
+                self._loop.call_soon_threadsafe(
+                    lambda unprepared: self._background.start(self._prepare(unprepared)), queue
+                )
         if pieces and not connection.write(pieces):
             # The connection is dead, but no byte was sent. So everything can safely be sent on the next one.
             for queue, part in reversed(sent):
@@ -210,6 +214,7 @@ class Sender:
             self._loop.call_soon_threadsafe(connection.abort, "its socket accepts no more data")
 
     def _is_open(self, queue: _SenderQueue, call: PublishBatch) -> bool:
+        """Returns whether the queue has a usable channel, and everything that the call needs is declared."""
         channel = queue.channel
         if not queue.declared or channel is None or not channel.open or channel.orphans >= ORPHANS_TO_FAIL:
             return False
@@ -220,7 +225,8 @@ class Sender:
     def _number(self, queue: _SenderQueue, pieces: list[bytes]) -> list[tuple[_SenderQueue, BatchSlice]]:
         """Marks as many items of the queue's first part as fit as SENT, and appends their frames to ``pieces``.
         Returns the part to send, or nothing if it is refused or its publisher has given up."""
-        part, channel = queue.waiting.popleft(), queue.channel
+        part = queue.waiting.popleft()
+        channel = queue.channel
         assert channel is not None
         queue.retried = 0
         if refusal := channel.refusal(part.items):
@@ -232,23 +238,24 @@ class Sender:
         if part.call.urgent and not all(queue.urgent[target] for target in part.call.urgent):
             for item in part.items:
                 item.key = item.key.replace(topology.URGENT, "")
-        fitting, size = 0, 0
-        limit = MAX_UNCONFIRMED_BYTES - (self._written_bytes - self._settled_bytes)
+        item_count = 0
+        size = 0
+        byte_limit = MAX_UNCONFIRMED_BYTES - (self._written_bytes - self._settled_bytes)
         for item in part.items[: self._room()]:
-            if size >= limit:
+            if size >= byte_limit:
                 break
             item.state, item.channel = SENT, channel
             size += len(item.body)
-            fitting += 1
+            item_count += 1
         if part.call.given_up:  # at this very moment: see Publisher._give_up
-            for item in part.items[:fitting]:
+            for item in part.items[:item_count]:
                 item.state = UNSENT
             return []
-        if fitting < len(part.items):
-            queue.waiting.appendleft(BatchSlice(part.call, part.items[fitting:]))
-            part = BatchSlice(part.call, part.items[:fitting])
+        if item_count < len(part.items):
+            queue.waiting.appendleft(BatchSlice(part.call, part.items[item_count:]))
+            part = BatchSlice(part.call, part.items[:item_count])
         pieces += channel.frames(part.items)
-        self._written += fitting
+        self._written += item_count
         self._written_bytes += size
         return [(queue, part)]
 
@@ -261,25 +268,29 @@ class Sender:
 
     async def run(self) -> None:
         """Connects, and reconnects after every failure, until the task is cancelled."""
-        backoff, wanted, logged = backoffs(), backoffs(MAX_BACKOFF_WHILE_WAITING), ""
+        idle_backoff = backoffs()
+        busy_backoff = backoffs(MAX_BACKOFF_WHILE_WAITING)
+        logged_error = ""
         while True:
             started = time.monotonic()
             try:
                 connection = await self._connect()
                 await self._use(connection)
             except (BrokerError, SettingsError) as error:
-                if str(error) != logged:
-                    logged = str(error)
-                    log.warning("%s", logged)
-                self._explain(error)
+                if str(error) != logged_error:
+                    logged_error = str(error)
+                    log.warning("%s", logged_error)
+                self._record_connection_error(error)
             else:
-                if logged:
+                if logged_error:
                     log.info("connected to RabbitMQ again")
-                backoff, wanted, logged = backoffs(), backoffs(MAX_BACKOFF_WHILE_WAITING), ""
+                idle_backoff = backoffs()
+                busy_backoff = backoffs(MAX_BACKOFF_WHILE_WAITING)
+                logged_error = ""
                 why = await asyncio.shield(connection.lost)
                 self._lose()
                 log.warning("the publishing connection to RabbitMQ was lost: %s", why)
-            await self._back_off(started, next(backoff), next(wanted))
+            await self._back_off(started, next(idle_backoff), next(busy_backoff))
 
     async def close(self) -> None:
         """Disconnects, and fails the messages that were not sent. Those that are still unconfirmed become UNKNOWN."""
@@ -288,10 +299,10 @@ class Sender:
             self._closed = True
             connection = self._connection
         self._fail(list(self._queues.values()))
-        until = self._loop.time() + CLOSE_TIMEOUT
+        deadline = self._loop.time() + CLOSE_TIMEOUT
         if connection is not None:
             await connection.close(timeout=CLOSE_TIMEOUT)
-        await self._background.wait(until - self._loop.time())
+        await self._background.wait(deadline - self._loop.time())
 
     async def _use(self, connection: AMQPConnection) -> None:
         try:
@@ -314,7 +325,7 @@ class Sender:
                 queue.channel, queue.declared = None, False
                 queue.urgent.clear()
 
-    def _explain(self, error: Exception) -> None:
+    def _record_connection_error(self, error: Exception) -> None:
         """Records the connection error in all waiting calls, and fails them if the error is permanent."""
         permanent = not isinstance(error, CannotConnect) or error.permanent
         with self._lock:
@@ -332,22 +343,23 @@ class Sender:
         for part in waiting:
             part.fail(why or part.call.why or CLOSED)
 
-    async def _back_off(self, started: float, seconds: float, wanted: float) -> None:
-        """Sleeps for ``wanted`` seconds, and at least until ``MIN_BACKOFF`` after the last attempt ``started``. Then
-        sleeps for up to ``seconds`` more while no publish is waiting."""
+    async def _back_off(self, started: float, idle_delay: float, busy_delay: float) -> None:
+        """Sleeps for ``busy_delay`` seconds, and at least until ``MIN_BACKOFF`` after the last attempt ``started``.
+        Then sleeps for up to ``idle_delay`` more while no publish is waiting."""
         self._wanted.clear()
-        await asyncio.sleep(max(wanted, started + MIN_BACKOFF - time.monotonic()))
+        await asyncio.sleep(max(busy_delay, started + MIN_BACKOFF - time.monotonic()))
         if any(queue.waiting for queue in self._queues.copy().values()):
             return
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(idle_delay):
                 await self._wanted.wait()
 
     # Channels
 
     async def _prepare(self, queue: _SenderQueue) -> None:
         """Declares the queue and opens its channel. Then sends its waiting messages, or fails them after an error."""
-        connection, why = self._connection, ""
+        connection = self._connection
+        failure = ""
         with self._lock:
             calls = [part.call for part in queue.waiting]
         if connection is not None and calls:
@@ -355,10 +367,10 @@ class Sender:
             try:
                 await self._open(queue, connection, calls)
             except BrokerError as error:
-                why = str(error)
+                failure = str(error)
             self._preparing.remove(queue)
-        if why and connection is self._connection and connection is not None and connection.alive:
-            self._fail([queue], why)
+        if failure and connection is self._connection and connection is not None and connection.alive:
+            self._fail([queue], failure)
         with self._lock:
             self._ready.append(queue)
             self._write()

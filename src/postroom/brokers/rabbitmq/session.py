@@ -43,6 +43,9 @@ NO_RULES: Final = KeyRules()
 FULL_QUEUE_DELAY: Final = 1.0  # seconds by which a copy is delayed if its queue is full
 SHARDS_TIMEOUT: Final = 5.0  # seconds that a copy waits for new shards before it is published anyway
 COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a slow count should not end the others
+CLOSE_TIMEOUT: Final = 2  # seconds that ``close`` waits for copies, and then again for subscriptions
+JOIN_INTERVAL: Final = 0.1  # seconds between attempts to join the sessions that share a queue's shards
+MAX_PREFETCH: Final = 65_535  # the highest that AMQP allows
 MAX_SUBSCRIBING: Final = 8  # queues that are declared and subscribed to at the same time
 MAX_SUBSCRIBING_KEYED: Final = 32  # the same for queues with keys and their shards
 
@@ -137,7 +140,9 @@ class RabbitMQSession(Session):
             self.listener.on_disconnect(why)
             await self._reconnect()
             # An unresponsive queue is retried separately.
-            responsive = [each for each in self._subscriptions.values() if not each.unresponsive]
+            responsive = [
+                subscription for subscription in self._subscriptions.values() if not subscription.unresponsive
+            ]
             await asyncio.gather(*(self._align(subscription, fresh=True) for subscription in responsive))
             if self._connection.alive:
                 log.info("%s: connected to RabbitMQ again", self.name)
@@ -175,13 +180,14 @@ class RabbitMQSession(Session):
     async def close(self) -> None:
         self._closing = True
         self._background.cancel()
-        await self._copying.wait(2)  # an event would run twice if its copy were published and it were requeued too
+        # An event would run twice if its copy were published and it were requeued too.
+        await self._copying.wait(CLOSE_TIMEOUT)
         self._copying.cancel()
         if self._connection is not None and self._connection.alive:
-            closing = [self._loop.create_task(each.close()) for each in self._subscriptions.values()]
+            closing = [self._loop.create_task(subscription.close()) for subscription in self._subscriptions.values()]
             if closing:
-                await asyncio.wait(closing, timeout=2)
-            await asyncio.gather(*(each.close() for each in (self._connection, *self._extra.opened)))
+                await asyncio.wait(closing, timeout=CLOSE_TIMEOUT)
+            await asyncio.gather(*(connection.close() for connection in (self._connection, *self._extra.opened)))
         await self._republisher.close()
         self._lose_all()
         await self._background.wait(0.5)
@@ -196,11 +202,11 @@ class RabbitMQSession(Session):
             for delivery in deliveries:
                 if not isinstance(delivery.tag.subscription, Shard):
                     self.move_into_shard(delivery)
-            deliveries = [each for each in deliveries if isinstance(each.tag.subscription, Shard)]
-        marked = (each for each in deliveries if each.returns and h.is_suspect(each.message.headers))
-        if suspects := [each for each in marked if not self._has_order_key(each)]:
+            deliveries = [delivery for delivery in deliveries if isinstance(delivery.tag.subscription, Shard)]
+        marked = (delivery for delivery in deliveries if delivery.returns and h.is_suspect(delivery.message.headers))
+        if suspects := [delivery for delivery in marked if not self._has_order_key(delivery)]:
             self._withhold(self._background.start(self._deliver_with_notes(suspects)))
-            deliveries = [each for each in deliveries if each not in suspects]
+            deliveries = [delivery for delivery in deliveries if delivery not in suspects]
         if deliveries:
             self.listener.on_deliveries(deliveries)
 
@@ -220,7 +226,9 @@ class RabbitMQSession(Session):
         those that had started in isolation."""
         for delivery in await self._notes.started(suspects):
             delivery.message.headers[h.SUSPECT] = delivery.returns
-        if held := self._without_cancelled([each for each in suspects if each.tag.subscription.holds(each.tag)]):
+        held = [suspect for suspect in suspects if suspect.tag.subscription.holds(suspect.tag)]
+        held = self._without_cancelled(held)
+        if held:
             self.listener.on_deliveries(held)
 
     async def note(self, delivery: Delivery, headers: Headers) -> bool:
@@ -248,7 +256,7 @@ class RabbitMQSession(Session):
     def _without_cancelled(self, deliveries: list[Delivery]) -> list[Delivery]:
         """Deletes the events that were cancelled, and returns the others. A flow's step and a task of Celery are
         returned as events that have ended, because only their contents say who waits for them."""
-        gone = []
+        cancelled = []
         for delivery in deliveries:
             message = delivery.message
             if not self._cancelled.includes(delivery.queue, message) or h.BURYING in message.headers:
@@ -257,9 +265,9 @@ class RabbitMQSession(Session):
             if h.STEP in message.headers or records_starts(delivery.queue):
                 message.headers = cancellation_headers(message.headers, time.time())
             else:
-                gone.append(delivery)
-        self.ack(gone)
-        return [each for each in deliveries if each not in gone] if gone else deliveries
+                cancelled.append(delivery)
+        self.ack(cancelled)
+        return [delivery for delivery in deliveries if delivery not in cancelled] if cancelled else deliveries
 
     def move_into_shard(self, delivery: Delivery) -> None:
         """Moves an event to the shard of its key. An event without a limit key gets an empty one."""
@@ -355,10 +363,11 @@ class RabbitMQSession(Session):
             return self._republisher.reject(delivery, error)
 
     async def reply(self, delivery: Delivery, reply: Reply) -> None:
-        headers, request = delivery.message.headers, delivery.message.id
-        correlation = h.text(headers, h.CORRELATION) or request
-        to = f"the request {request} of {delivery.queue}"
-        await self._republisher.reply(h.text(headers, h.REPLY_TO), correlation, reply, to)
+        headers = delivery.message.headers
+        request_id = delivery.message.id
+        correlation = h.text(headers, h.CORRELATION) or request_id
+        description = f"the request {request_id} of {delivery.queue}"
+        await self._republisher.reply(h.text(headers, h.REPLY_TO), correlation, reply, description)
 
     # Subscriptions
 
@@ -370,7 +379,7 @@ class RabbitMQSession(Session):
             self._add(subscription)
         if rules != self._rules.get(queue):
             self._apply_rules(subscription, rules, prefetch)
-        limit = SHARD_PREFETCH if _needs_shards(rules) else min(max(1, prefetch), 65_535)
+        limit = SHARD_PREFETCH if _needs_shards(rules) else min(max(1, prefetch), MAX_PREFETCH)
         if subscription.wanted != limit or subscription.beyond != beyond:
             fresh = subscription.wanted is None
             subscription.beyond = beyond
@@ -387,9 +396,9 @@ class RabbitMQSession(Session):
         subscription = self._subscriptions.get(queue)
         if subscription is not None and subscription.wanted is not None:
             subscription.paused = False  # so that the next subscribe reports a pause again
-            for each in self._parts(queue):
-                each.wanted = None
-                self.realign(each)
+            for part in self._parts(queue):
+                part.wanted = None
+                self.realign(part)
 
     def resubscribe(self, queue: str) -> None:
         subscription = self._subscriptions[queue]
@@ -415,7 +424,7 @@ class RabbitMQSession(Session):
                 await self._probe(subscription.unresponsive)
                 subscription.unresponsive = ""
             # A subscription that works does not wait for those that begin.
-            async with self._turns_of(subscription) if subscription.channel is None else nullcontext():
+            async with self._semaphore_for(subscription) if subscription.channel is None else nullcontext():
                 if not connection.alive:
                     raise BrokerError(f"the connection to RabbitMQ is gone: {connection.lost.result()}")
                 subscription_connection = await self._extra.for_subscription(subscription.position, connection)
@@ -441,8 +450,9 @@ class RabbitMQSession(Session):
             else:
                 self._try_later(subscription)
 
-    def _turns_of(self, subscription: RabbitMQSubscription) -> asyncio.Semaphore:
-        """A queue with keys starts in three steps, and must not wait behind all other queues for each of them."""
+    def _semaphore_for(self, subscription: RabbitMQSubscription) -> asyncio.Semaphore:
+        """Returns the semaphore that limits how many subscriptions start at once. Queues with keys have their own,
+        because they start in three steps, and must not wait behind all other queues for each step."""
         return self._subscribing_keyed if subscription.events_of in self._shares else self._subscribing
 
     async def _probe(self, queue: str) -> None:
@@ -484,9 +494,9 @@ class RabbitMQSession(Session):
         self.listener.on_subscription_lost(queue, why, outlasted=outlasted)
         # The listener sees a queue and its shards as one queue, so the deliveries of all of them are invalid now.
         for other in self._parts(queue):
-            left = channel if other is subscription else other.lose()
-            if left is not None:
-                self._background.start(self._leave(other, left))
+            lost_channel = channel if other is subscription else other.lose()
+            if lost_channel is not None:
+                self._background.start(self._leave(other, lost_channel))
         for shard in self._shards(queue):
             shard.wanted = None
 
@@ -556,15 +566,17 @@ class RabbitMQSession(Session):
             connection = self._connection
             if connection is not None and connection.alive and not connection.closing:
                 try:
-                    async with self._turns_of(main) if share.must_join else nullcontext():
+                    async with self._semaphore_for(main) if share.must_join else nullcontext():
                         await share.rebalance(connection)
                 except BrokerError as error:
                     self._warn_once(f"the shards of {main.queue!r} cannot be distributed: {error}")
                     if share.unresponsive and share not in self._probed:
                         self._probed.add(share)
                         self._background.start(self._wait_for_members(topology.members(main.queue), share))
-            soon = not share.joined and not share.unresponsive
-            await asyncio.sleep(0.1 if soon else random.uniform(0.5 * REBALANCE_INTERVAL, 1.5 * REBALANCE_INTERVAL))
+            if share.joined or share.unresponsive:
+                await asyncio.sleep(random.uniform(0.5 * REBALANCE_INTERVAL, 1.5 * REBALANCE_INTERVAL))
+            else:
+                await asyncio.sleep(JOIN_INTERVAL)
 
     async def _wait_for_members(self, members: str, share: ShardShare) -> None:
         """Probes the members queue with a backoff until it can be consumed, and then lets the share join it again."""
@@ -597,7 +609,8 @@ class RabbitMQSession(Session):
             if notice in self._subscriptions:
                 self.realign(self._subscriptions[notice], fresh=True)
             return
-        if self._subscriptions.keys().isdisjoint(notice if isinstance(notice, list) else [notice.queue]):
+        queues = notice if isinstance(notice, list) else [notice.queue]
+        if self._subscriptions.keys().isdisjoint(queues):
             return
         if isinstance(notice, CancelQuestion) and notice.how == notices.WHEN_IT_ARRIVES:
             self._cancelled.add(CancelledEvent(notice.queue, notice.event))
@@ -640,9 +653,9 @@ class RabbitMQSession(Session):
 
     async def _ask_paused(self, subscription: RabbitMQSubscription, connection: AMQPConnection) -> None:
         async with subscription.asking:
-            for each in (subscription, *self._shards(subscription.queue)):
-                each.look_for_urgent()
-            before = subscription.paused
+            for part in (subscription, *self._shards(subscription.queue)):
+                part.look_for_urgent()
+            was_paused = subscription.paused
             marker = topology.marker(subscription.queue)
             is_paused = partial(notices.is_paused, connection, subscription.queue)
             paused = await self._absences.unless_missing(("exchange", marker), connection, is_paused)
@@ -654,7 +667,7 @@ class RabbitMQSession(Session):
             for shard in self._shards(subscription.queue):
                 shard.paused = subscription.paused
                 self.realign(shard)
-            if subscription.paused and not before:
+            if subscription.paused and not was_paused:
                 await subscription.align(connection)
                 subscription.reported_paused = True
                 self.listener.on_pause(subscription.queue)
@@ -676,9 +689,9 @@ class RabbitMQSession(Session):
         connection = self._connection
         if connection is None or not connection.alive:
             return False
-        own = int(queue in self._subscriptions and self._subscriptions[queue].wanted is not None)
+        own_consumers = int(queue in self._subscriptions and self._subscriptions[queue].wanted is not None)
         _, consumers = await self.count(connection, queue)
-        return consumers > own
+        return consumers > own_consumers
 
     async def count(self, connection: AMQPConnection, queue: str) -> tuple[int, int]:
         """Returns a queue's numbers of ready events and consumers. Both are 0 if the queue is missing, or if this

@@ -114,14 +114,14 @@ class Shard(RabbitMQSubscription):
         self._probe = None
         self._end_wait()
 
-    def _on_messages(self, channel: Channel, taken: list[Delivered]) -> None:
+    def _on_messages(self, channel: Channel, delivered: list[Delivered]) -> None:
         if channel is not self._channel:
             return
         self.received = True
-        if not self._active and not all(key.endswith(self._urgent_keys) for *_, key, _ in taken):
+        if not self._active and not all(key.endswith(self._urgent_keys) for *_, key, _ in delivered):
             self._active = True
             self._taken_over = channel.connection.loop.time() + TAKEOVER_DELAY
-        super()._on_messages(channel, taken)
+        super()._on_messages(channel, delivered)
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
         """Passes the deliveries to the session, or holds them back until no other session can be working on the
@@ -133,7 +133,8 @@ class Shard(RabbitMQSubscription):
             return
         if not self._active:
             self._waiting += deliveries
-            self._deadline = self._deadline or loop.call_later(STANDBY_TIMEOUT, self.give_up)
+            if self._deadline is None:
+                self._deadline = loop.call_later(STANDBY_TIMEOUT, self.give_up)
             self._session.realign(self)
             return
         deliveries = self._end_wait() + deliveries
@@ -162,7 +163,9 @@ class Shard(RabbitMQSubscription):
         """Removes and returns the deliveries that were held back."""
         if self._deadline is not None:
             self._deadline.cancel()
-        waiting, self._waiting, self._deadline = self._waiting, [], None
+        waiting = self._waiting
+        self._waiting = []
+        self._deadline = None
         return waiting
 
     async def align(self, connection: AMQPConnection) -> None:
@@ -251,18 +254,18 @@ class ShardShare:
         if not self.unresponsive:
             _, sessions = await self._session.count(connection, topology.members(self._main.queue))
         share = math.ceil(len(self.shards) / max(1, sessions))
-        mine = [shard for shard in self.shards if shard.wanted is not None]
-        quiet = [shard for shard in mine if not shard.received and not shard.in_hand]
-        for shard in mine:
+        own_shards = [shard for shard in self.shards if shard.wanted is not None]
+        quiet_shards = [shard for shard in own_shards if not shard.received and not shard.in_hand]
+        for shard in own_shards:
             shard.received = False
-        if len(mine) > share:
-            for shard in sorted(mine, key=lambda shard: shard.in_hand)[: len(mine) - share]:
+        if len(own_shards) > share:
+            for shard in sorted(own_shards, key=lambda shard: shard.in_hand)[: len(own_shards) - share]:
                 shard.give_up()
-        elif len(mine) < share:
-            await self._take_up(share - len(mine), connection)
-        elif quiet and await self._take_up(1, connection):
+        elif len(own_shards) < share:
+            await self._take_up(share - len(own_shards), connection)
+        elif quiet_shards and await self._take_up(1, connection):
             # A shard had no consumer, so another may have two, and this session may be the inactive one.
-            random.choice(quiet).give_up()
+            random.choice(quiet_shards).give_up()
 
     async def _take_up(self, limit: int, connection: AMQPConnection) -> int:
         """Takes up to ``limit`` unconsumed shards, and returns how many. RabbitMQ counts only active consumers."""
@@ -287,7 +290,10 @@ class ShardShare:
         until all shards are declared again."""
         with suppress(NotPermitted):
             members = await connection.counts(topology.members(self._main.queue))
-            if members is None or members[1]:
+            if members is None:
+                return
+            _, sessions = members
+            if sessions:
                 return
             async with await connection.channel() as channel:
                 for shard in self.shards:

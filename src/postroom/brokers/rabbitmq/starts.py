@@ -88,17 +88,19 @@ class StartNotes:
         while True:
             await asyncio.sleep(RENEW_INTERVAL)
             if not self._reading.locked() and time.monotonic() - self._read_at > RENEW_INTERVAL:
-                self._read, self._offset = bytearray(), None
-            held, self._noted = _held(self._noted), []
+                self._read = bytearray()
+                self._offset = None
+            held = _held(self._noted)
+            self._noted = []
             if held:
                 await self.write(held)
 
     async def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
         """Returns the deliveries that have a note, or all of them if this account may not use the stream."""
-        asked = time.monotonic()
+        asked_at = time.monotonic()
         async with self._reading:
             for seconds in backoffs():
-                if self._read_at > asked or not _held(deliveries):
+                if self._read_at > asked_at or not _held(deliveries):
                     break
                 try:
                     await self._catch_up()
@@ -112,8 +114,9 @@ class StartNotes:
     async def _catch_up(self) -> None:
         """Adds the stream's new notes to the cache, up to an end marker that it publishes first, because a stream
         does not tell a reader where it ends. Raises BrokerError."""
-        began, end = time.monotonic(), new_id().encode()
-        await self._publish(end)
+        began_at = time.monotonic()
+        end_marker = new_id().encode()
+        await self._publish(end_marker)
         async with await self._connect("starts", has_replica(self._stream)) as connection:
             start = "first" if self._offset is None else self._offset + 1
             browser = await QueueBrowser.on(connection, self._stream, PREFETCH, start)
@@ -121,8 +124,8 @@ class StartNotes:
                 notes = entries(browser, page)
                 self._read += b"".join(note.message.body for note in notes)
                 self._offset = notes[-1].offset
-                if any(note.message.body == end for note in notes):
-                    self._read_at = began
+                if any(note.message.body == end_marker for note in notes):
+                    self._read_at = began_at
                     return
         raise BrokerError(f"RabbitMQ does not hand out the stream {self._stream!r}: it may have no leader")
 
@@ -132,7 +135,10 @@ class StartNotes:
             raise _Alarm("RabbitMQ has a memory or disk alarm")
         sending = asyncio.ensure_future(self._send(connection, Message("note", note, {}, time.time())))
         try:
-            while not (await asyncio.wait([sending], timeout=ALARM_INTERVAL))[0]:
+            while True:
+                done, _ = await asyncio.wait([sending], timeout=ALARM_INTERVAL)
+                if done:
+                    break
                 if connection.blocked:
                     raise _Alarm("RabbitMQ has a memory or disk alarm")
             sending.result()
@@ -145,7 +151,8 @@ class StartNotes:
 
     async def _send(self, connection: AMQPConnection, note: Message) -> None:
         async with self._opening:
-            if (confirms := self._confirms) is None or not confirms.open:
+            confirms = self._confirms
+            if confirms is None or not confirms.open:
                 await declare(connection, self._queue)
                 confirms = self._confirms = await ConfirmChannel.on(connection)
         await confirms.republish(note, {}, topology.EXCHANGE, self._stream)
@@ -167,7 +174,7 @@ class _Alarm(BrokerError):
 
 
 def _held(deliveries: Iterable[Delivery]) -> list[Delivery]:
-    return [each for each in deliveries if each.tag.subscription.holds(each.tag)]
+    return [delivery for delivery in deliveries if delivery.tag.subscription.holds(delivery.tag)]
 
 
 def _is_forbidden(error: Exception) -> bool:

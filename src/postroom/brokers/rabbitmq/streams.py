@@ -38,7 +38,8 @@ def has_replica(stream: str) -> NodeCheck:
         if stream in connection.readable_streams:
             return
         with suppress(NotFound):
-            await (await QueueBrowser.on(connection, stream, 1, "next")).channel.close()
+            browser = await QueueBrowser.on(connection, stream, prefetch=1, start="next")
+            await browser.channel.close()
             connection.readable_streams.add(stream)
 
     return ask
@@ -49,10 +50,10 @@ async def newest(connection: AMQPConnection, stream: str) -> Entry:
     if stream in connection.readable_streams:
         with suppress(NotFound):
             browser = await QueueBrowser.on(connection, stream, 1, "last")
-            taken = await browser.page(timeout=EMPTY_TIMEOUT)
+            page = await browser.page(timeout=EMPTY_TIMEOUT)
             await browser.channel.close()
-            if taken:
-                return _entry(taken[0])
+            if page:
+                return _entry(page[0])
     await topology.declare_stream(connection, stream)
     return await last(connection, stream)
 
@@ -61,16 +62,16 @@ async def last(connection: AMQPConnection, stream: str) -> Entry:
     """Returns the newest entry or one shortly before it, because RabbitMQ starts at the beginning of the last chunk.
     Adds a first entry to an empty stream. Raises BrokerError."""
     browser = await QueueBrowser.on(connection, stream, 1, "last")
-    taken = await browser.page(timeout=EMPTY_TIMEOUT)
-    if not taken:
+    page = await browser.page(timeout=EMPTY_TIMEOUT)
+    if not page:
         browser.channel.publish(
             topology.EXCHANGE, stream, b"null", message_id=new_id(), delivery_mode=2, timestamp=int(time.time())
         )
-        taken = await browser.page(timeout=DELIVERY_TIMEOUT)
-    if not taken:
+        page = await browser.page(timeout=DELIVERY_TIMEOUT)
+    if not page:
         raise BrokerError(f"RabbitMQ does not hand out the stream {stream!r}: it may have no leader")
     await browser.channel.close()
-    return _entry(taken[0])
+    return _entry(page[0])
 
 
 async def read_range(connection: AMQPConnection, stream: str, start: Start, last: int, take: PageCallback) -> None:
@@ -81,9 +82,9 @@ async def read_range(connection: AMQPConnection, stream: str, start: Start, last
         page = await browser.page(timeout=DELIVERY_TIMEOUT)
         if not page:
             raise BrokerError(f"the broker did not deliver the stream {stream!r} within {DELIVERY_TIMEOUT:g} s")
-        read = entries(browser, page)
-        offset = read[-1].offset
-        take(read)
+        page_entries = entries(browser, page)
+        offset = page_entries[-1].offset
+        take(page_entries)
     if page := await browser.page(timeout=REST_OF_CHUNK_TIMEOUT):
         take(entries(browser, page))
 
@@ -102,16 +103,16 @@ class RabbitMQStreamReader:
         self._last: Entry | None = None  # the last entry that was read
 
     async def read(self) -> list[Entry]:
-        taken: list[Delivered] = []
-        while not taken:
+        page: list[Delivered] = []
+        while not page:
             browser = self._browser or await self._open()
             try:
-                taken = await browser.page(timeout=None)
+                page = await browser.page(timeout=None)
             except BrokerError:
                 self._browser = None
-        read = entries(browser, taken)
-        self._last = read[-1]
-        return read
+        page_entries = entries(browser, page)
+        self._last = page_entries[-1]
+        return page_entries
 
     async def close(self) -> None:
         if self._connection is not None:
@@ -122,7 +123,8 @@ class RabbitMQStreamReader:
         permanent error if no subscription has worked yet."""
         if self.lost_since is None:
             self.lost_since = time.monotonic()
-        logged, backoff = "", backoffs()
+        logged_error = ""
+        backoff = backoffs()
         while True:
             try:
                 if self._connection is not None:
@@ -135,12 +137,12 @@ class RabbitMQStreamReader:
                 # After a first success no error is permanent: passwords and host names change while programs run.
                 if not self._worked and (isinstance(error, SettingsError) or error.permanent):
                     raise
-                if str(error) != logged:
-                    logged = str(error)
-                    log.warning("stream %s: %s; trying again until it succeeds", self._stream, logged)
+                if str(error) != logged_error:
+                    logged_error = str(error)
+                    log.warning("stream %s: %s; trying again until it succeeds", self._stream, logged_error)
                 await asyncio.sleep(next(backoff))
             else:
-                if logged:
+                if logged_error:
                     log.info("stream %s: connected to RabbitMQ again", self._stream)
                 self.lost_since, self._worked = None, True
                 return self._browser
@@ -153,14 +155,14 @@ class RabbitMQStreamReader:
         browser.channel.on_cancelled = lambda: connection.abort(f"RabbitMQ ended the subscription to {self._stream}")
         if last is None:
             return browser
-        taken = await browser.page(1, DELIVERY_TIMEOUT)
-        if not taken:
+        page = await browser.page(1, DELIVERY_TIMEOUT)
+        if not page:
             # RabbitMQ may just have started and deliver nothing yet. Then this raises BrokerError.
             await newest(connection, self._stream)
-            taken = await browser.page(1, 0)
-        if not taken:
+            page = await browser.page(1, timeout=0)
+        if not page:
             raise StreamChanged(f"the stream {self._stream!r} ends before offset {last.offset}, which was read")
-        first = _entry(taken[0])
+        first = _entry(page[0])
         if (first.offset, first.message.id) != (last.offset, last.message.id):
             raise StreamChanged(f"the stream {self._stream!r} no longer has the entry at offset {last.offset}")
         return browser
@@ -169,12 +171,14 @@ class RabbitMQStreamReader:
 def entries(browser: QueueBrowser, page: list[Delivered]) -> list[Entry]:
     """Acknowledges a page of deliveries, so that RabbitMQ sends more, and returns them as entries."""
     channel = browser.channel
-    channel.connection.write([frames.ack(channel.number, page[-1][0], multiple=True)])
-    return [_entry(each) for each in page]
+    last_tag = page[-1][0]
+    channel.connection.write([frames.ack(channel.number, last_tag, multiple=True)])
+    return [_entry(delivered) for delivered in page]
 
 
 def _entry(delivered: Delivered) -> Entry:
-    message, _, named = messages.decode(delivered[1], delivered[2])
+    _, properties, body, _, _ = delivered
+    message, _, named = messages.decode(properties, body)
     offset = message.headers.pop(OFFSET)
     assert isinstance(offset, int)
     if not named:  # each reader would give it another id

@@ -32,12 +32,12 @@ CONSUMER_TIMEOUT: Final = 2**31 - 1
 DEFAULT_TIMEOUT: Final = 1800.0  # seconds: RabbitMQ's own setting. A client cannot read it
 LIFTED_SINCE: Final = (4, 3)  # from this version on, a consumer may set its own
 
-_SETTING: Final = (
+_HOW_TO_RAISE_TIMEOUT: Final = (
     "set consumer_timeout in rabbitmq.conf to more milliseconds than a job takes (consumer_timeout = 86400000 is a"
     " day) and restart the node, or, from RabbitMQ 3.12 on, set a policy with consumer-timeout"
 )
 TIMEOUT_ADVICE: Final = (
-    f". A job took longer than that. It goes on, and its outcome counts when it comes back; {_SETTING}"
+    f". A job took longer than that. It goes on, and its outcome counts when it comes back; {_HOW_TO_RAISE_TIMEOUT}"
 )
 
 
@@ -176,7 +176,7 @@ class RabbitMQSubscription:
         channel = await connection.channel()
         # The session handles a lost connection for all queues.
         channel.on_closed = lambda reason: self._on_lost(channel, str(reason)) if connection.alive else None
-        channel.on_messages = lambda taken: self._on_messages(channel, taken)
+        channel.on_messages = lambda delivered: self._on_messages(channel, delivered)
         channel.on_cancelled = lambda: self._on_lost(channel, "RabbitMQ ended the subscription")
         self._clear()
         self._channel = channel
@@ -189,7 +189,7 @@ class RabbitMQSubscription:
         if channel is self._channel:
             refused = "invalid arg 'x-consumer-timeout'" in why
             self._has_refused_timeout |= refused
-            # That refusal is no outage, after which nothing would be held against a redelivered event.
+            # That refusal is not reported as an outage, because redeliveries after an outage do not count as crashes.
             is_outage = not refused or self._acks.in_hand > 0
             self.lose()
             if is_outage:
@@ -238,7 +238,8 @@ class RabbitMQSubscription:
             await topology.wait_until_started(connection, name)
 
     async def _align_urgent(self) -> None:
-        if not self.has_urgent or self._takes_urgent is (self._urgent is not None):
+        is_subscribed = self._urgent is not None
+        if not self.has_urgent or self._takes_urgent is is_subscribed:
             return
         if self._urgent is None:
             self._urgent = self._next_tag()
@@ -316,14 +317,15 @@ class RabbitMQSubscription:
             self._holding_back = self._changes = False
         self._send_soon()
 
-    def _on_messages(self, channel: Channel, taken: list[Delivered]) -> None:
+    def _on_messages(self, channel: Channel, delivered: list[Delivered]) -> None:
         if channel is not self._channel:
             return
-        self._acks.delivered([each[0] for each in taken])
+        self._acks.delivered([raw_message[0] for raw_message in delivered])
         deliveries = []
-        for tag, properties, body, key, redelivered in taken:
+        for tag, properties, body, key, redelivered in delivered:
             message, returns, named = messages.decode(properties, body)
             delivery = Delivery(self.events_of, message, returns, Tag(self, channel, tag), named=named)
+            # A delayed event's routing key begins with a digit and a dot for each delay queue.
             if len(key) > 2 * delays.RUNGS and (due := due_times.if_early(key, properties, message)):
                 self._session.wait_again(delivery, due, is_crowded_out="maxlen" in messages.death_reasons(properties))
                 continue
@@ -332,12 +334,8 @@ class RabbitMQSubscription:
                 continue
             if redelivered and (self.form == adoption.CLASSIC or adoption.is_uncounted(properties)):
                 delivery.returns += 1
-                if (
-                    not returns
-                    and not h.is_suspect(message.headers)
-                    and self.wanted is not None
-                    and self.paused is False
-                ):
+                is_consuming = self.wanted is not None and self.paused is False
+                if not returns and not h.is_suspect(message.headers) and is_consuming:
                     self._session.count_return(delivery)
                     continue
             deliveries.append(delivery)
@@ -357,10 +355,10 @@ class RabbitMQSubscription:
     def _give_late_back(self, deliveries: list[Delivery]) -> list[Delivery]:
         """Requeues events that arrived after unsubscribing, except for suspects, which it returns. The listener
         replaces those by copies, because release 0.2 and earlier count a redelivery as a crash."""
-        marked = [each for each in deliveries if h.is_suspect(each.message.headers)]
-        self._late = [tag for tag in self._late if tag in self._acks] + [each.tag.number for each in marked]
-        self._session.give_back([each for each in deliveries if not h.is_suspect(each.message.headers)])
-        return marked
+        suspects = [delivery for delivery in deliveries if h.is_suspect(delivery.message.headers)]
+        self._late = [tag for tag in self._late if tag in self._acks] + [delivery.tag.number for delivery in suspects]
+        self._session.give_back([delivery for delivery in deliveries if not h.is_suspect(delivery.message.headers)])
+        return suspects
 
     # Settling
 
@@ -432,15 +430,16 @@ class RabbitMQSubscription:
             self._timer = loop.call_at(max(due, loop.time() + ACK_BATCH_DELAY), self.send)
 
     def _acknowledge(self, channel: Channel, now: float) -> None:
-        prefix, alone = self._acks.take(now)
-        written = [] if prefix is None else [frames.ack(channel.number, prefix, multiple=True)]
-        written += [frames.ack(channel.number, tag) for tag in alone]
-        if written:
-            channel.connection.write(written)
+        multiple_tag, single_tags = self._acks.take(now)
+        ack_frames = [] if multiple_tag is None else [frames.ack(channel.number, multiple_tag, multiple=True)]
+        ack_frames += [frames.ack(channel.number, tag) for tag in single_tags]
+        if ack_frames:
+            channel.connection.write(ack_frames)
 
     async def close(self) -> None:
         """Sends all acknowledgements and closes the channel, which requeues the other deliveries."""
-        channel, consumer = self._channel, self._consumer
+        channel = self._channel
+        consumer = self._consumer
         if channel is None or not channel.open:
             return
         self._acknowledge(channel, float("inf"))
@@ -498,20 +497,22 @@ class Acks:
     def take(self, now: float) -> tuple[int | None, list[int]]:
         """Removes and returns the tags to acknowledge now: one for a ``multiple`` ack, or None, and a list of tags
         that have waited too long behind an unfinished delivery and need an ack each."""
-        prefix = None
-        order, in_hand, finished = self._order, self._in_hand, self._finished
+        multiple_tag = None
+        order = self._order
+        in_hand = self._in_hand
+        finished = self._finished
         while order and order[0] not in in_hand:
             tag = order.popleft()
             if finished.pop(tag, None) is not None:
-                prefix = tag
-        alone = []
+                multiple_tag = tag
+        single_tags = []
         while self._finished:
-            tag, since = next(iter(self._finished.items()))
-            if now - since < MAX_ACK_DELAY:
+            tag, finished_at = next(iter(self._finished.items()))
+            if now - finished_at < MAX_ACK_DELAY:
                 break
             del self._finished[tag]
-            alone.append(tag)
-        return prefix, alone
+            single_tags.append(tag)
+        return multiple_tag, single_tags
 
     def next_due(self) -> float | None:
         """Returns when the oldest unsent acknowledgement is due, or None if there is none."""
@@ -538,5 +539,5 @@ def in_hand_limit(version: str) -> InHandLimit | None:
     return InHandLimit(
         DEFAULT_TIMEOUT,
         f"RabbitMQ {version} hands a job out again that a worker holds for longer than its consumer_timeout, which is"
-        f" 30 minutes unless you have raised it: {_SETTING}, or give the job a lower timeout",
+        f" 30 minutes unless you have raised it: {_HOW_TO_RAISE_TIMEOUT}, or give the job a lower timeout",
     )

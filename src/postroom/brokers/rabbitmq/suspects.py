@@ -49,7 +49,8 @@ class SuspectNotes:
         try:
             async with asyncio.timeout(NOTES_TIMEOUT), await self._connect("suspects") as connection:
                 await declare(connection)
-                await (await ConfirmChannel.on(connection)).republish(note, {}, topology.EXCHANGE, QUEUE)
+                confirms = await ConfirmChannel.on(connection)
+                await confirms.republish(note, {}, topology.EXCHANGE, QUEUE)
         except (BrokerError, SettingsError, TimeoutError) as error:
             why = str(error) or "RabbitMQ does not answer"
             log.warning("the start of suspect %s %s cannot be noted: %s", delivery.queue, delivery.message.id, why)

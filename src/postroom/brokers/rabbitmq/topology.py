@@ -140,13 +140,13 @@ async def declare_stream(connection: AMQPConnection, stream: str) -> None:
     """Declares the shared exchanges, a stream and its binding. Raises BrokerError."""
     await declare_exchanges(connection)
     arguments = RECENT if stream.endswith(RECENT_SUFFIX) else STREAM
-    until = connection.loop.time() + RESTART_TIMEOUT
+    deadline = connection.loop.time() + RESTART_TIMEOUT
     while True:
         try:
             await declare_all(connection, [declared(stream, arguments, [(EXCHANGE, stream)])])
             return
         except NotFound:
-            if connection.loop.time() > until:
+            if connection.loop.time() > deadline:
                 raise
         await asyncio.sleep(0.1)
 
@@ -232,29 +232,31 @@ async def _make_known(connection: AMQPConnection, key: str, declarations: list[D
 
 
 def _without_known(declaration: Declaration) -> Declaration:
-    return structs.replace(declaration, bindings=[each for each in declaration.bindings if each[0] != delays.KNOWN])
+    bindings = [(source, key) for source, key in declaration.bindings if source != delays.KNOWN]
+    return structs.replace(declaration, bindings=bindings)
 
 
 async def declare_urgent(connection: AMQPConnection, target: str) -> bool:
     """Declares the urgent queue of a main queue or shard, and notifies the consumers if it is new. Returns False if
     this account may not create it: urgent events then wait with the others. Raises BrokerError."""
-    queue, name = queue_of(target), urgent(target)
+    queue = queue_of(target)
+    name = urgent(target)
     arguments = _main_arguments(queue)
     if target != queue:
         arguments["x-single-active-consumer"] = True
         await declare_urgent(connection, queue)  # so that checking one queue shows whether any urgent queue exists
-    due = delays.due_binding(name)
-    declaration = declared(name, arguments, [(EXCHANGE, name), (delays.KNOWN, due)])
-    new = not await probably_exists(declaration, connection)
+    due_key = delays.due_binding(name)
+    declaration = declared(name, arguments, [(EXCHANGE, name), (delays.KNOWN, due_key)])
+    is_new = not await probably_exists(declaration, connection)
     try:
         if target != queue:  # Consumers find this urgent queue only through its shard.
             await ensure_shards(connection, queue)
-        await declare_all(connection, [delays.known(due), declaration], needed=[declaration])
+        await declare_all(connection, [delays.known(due_key), declaration], needed=[declaration])
     except BrokerError as error:
         if isinstance(error, NotFound) or isinstance(error.__cause__, NotPermitted):
             return False
         raise
-    if new:
+    if is_new:
         await notify(connection, queue)
     return True
 

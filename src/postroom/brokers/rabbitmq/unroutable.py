@@ -48,21 +48,21 @@ async def recover(
 ) -> None:
     """Periodically moves unroutable events into their queue, if it is one of this consumer's ``queues``. Runs until
     cancelled. ``current`` returns the consumer's connection, which is used to count the waiting events."""
-    done: tuple[int | None, set[str]] = None, set()
-    misses = 0
+    # The number of events that the last pass has left, and its queues. Another pass is useless until either changes.
+    last_pass: tuple[int | None, set[str]] = None, set()
+    misses = 0  # checks in a row that could not count ``UNROUTABLE``
     while True:
         connection = current()
         waiting: int | None = 0
         try:
             if connection is not None and connection.alive and not connection.closing:
                 waiting = await delays.count_unroutable(connection)
-                mine = set(queues()) if waiting else set()
-                if waiting and (waiting, mine) != done:
-                    async with await connect("unroutable events") as other:
-                        await visit_unroutable(
-                            other, CarefulReader(partial(temporary, connect)), partial(_requeue_own, mine)
-                        )
-                    done = await delays.count_unroutable(connection), mine
+                own_queues = set(queues()) if waiting else set()
+                if waiting and (waiting, own_queues) != last_pass:
+                    async with await connect("unroutable events") as second_connection:
+                        reader = CarefulReader(partial(temporary, connect))
+                        await visit_unroutable(second_connection, reader, partial(_requeue_own, own_queues))
+                    last_pass = await delays.count_unroutable(connection), own_queues
         except FAILURES as error:
             log.warning("delayed jobs whose queue exists again are not in it yet: %s; trying again", error)
         misses = misses + 1 if waiting is None else 0
@@ -101,17 +101,17 @@ async def _free(connection: AMQPConnection) -> None:
     Events that are not due yet can be browsed, and their routing keys show which queues may be missing. Stuck events
     cannot be browsed, so ``CAUGHT`` gets a copy of all due events for a while."""
     interrupted = await CAUGHT.exists(connection)
-    delayed: set[str] = set()
+    destinations: set[str] = set()
 
     async def note(page: list[BrowsedEvent]) -> list[SweepAction]:
-        delayed.update(delays.destination(event.key) for event in page)
+        destinations.update(delays.destination(event.key) for event in page)
         return [SweepAction.KEEP] * len(page)
 
     for level in range(delays.RUNGS):
         await visit(connection, delays.rung(level), note)
-    for name in delayed:
+    for name in destinations:
         await delays.protect(connection, name)
-    kept = set() if interrupted else delayed  # their events reach ``UNROUTABLE`` by themselves
+    protected = set() if interrupted else destinations  # their events reach ``UNROUTABLE`` by themselves
     confirms = await ConfirmChannel.on(connection)
     channel = await connection.channel()
     missing: set[str] = set()
@@ -120,11 +120,14 @@ async def _free(connection: AMQPConnection) -> None:
     async def keep_missing(page: list[BrowsedEvent]) -> list[SweepAction]:
         """Requeues the events of missing queues. Drops the others, which are duplicates."""
         nonlocal until
-        names = {delays.destination(event.key) for event in page} - kept
-        if gone := {name for name in names if await connection.counts(name) is None}:
-            missing.update(gone)
+        names = {delays.destination(event.key) for event in page} - protected
+        if missing_now := {name for name in names if await connection.counts(name) is None}:
+            missing.update(missing_now)
             until = max(until, time.monotonic() + CHECK_INTERVAL)
-        return [SweepAction.REQUEUE if delays.destination(event.key) in gone else SweepAction.DROP for event in page]
+        return [
+            SweepAction.REQUEUE if delays.destination(event.key) in missing_now else SweepAction.DROP
+            for event in page
+        ]
 
     async def keep(event: BrowsedEvent) -> None:
         await confirms.republish(event.message, event.message.headers, delays.UNROUTABLE, event.key)
@@ -136,15 +139,15 @@ async def _free(connection: AMQPConnection) -> None:
         # A starting RabbitMQ routes events before it knows all queues, so these may be the only copies.
         await visit(connection, CAUGHT.name, keep_all, keep)
     await channel.call("exchange_declare", exchange=SINCE_START, type="fanout", durable=False)
-    everything = {"queue": CAUGHT.name, "exchange": delays.DUE, "routing_key": "#"}
+    catch_all_binding = {"queue": CAUGHT.name, "exchange": delays.DUE, "routing_key": "#"}
     await declare_all(connection, [CAUGHT])
     try:
-        await channel.call("queue_bind", **everything)
+        await channel.call("queue_bind", **catch_all_binding)
         while time.monotonic() < until:
             await visit(connection, CAUGHT.name, keep_missing, keep)
             await asyncio.sleep(IDLE_TIMEOUT)
     finally:  # also on exit: if release 0.1 runs next, the duplicates would pile up
-        await channel.call("queue_unbind", **everything)
+        await channel.call("queue_unbind", **catch_all_binding)
     await asyncio.sleep(IDLE_TIMEOUT)  # for events in flight, which would be deleted with the queue
     await visit(connection, CAUGHT.name, keep_missing, keep)
     for name in missing:
