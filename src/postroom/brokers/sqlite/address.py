@@ -10,6 +10,6 @@ def path_of(url: str) -> str:
     scheme, _, path = url.partition(":///")
     if scheme != "sqlite" or not path.strip("/"):
         raise SettingsError(f"the broker URL {url!r} names no file; write sqlite:///postroom.db")
-    # settings has made the path absolute; sqlite:////abs, as others write it, has one slash more.
-    # SQLite keeps its files beside the one that a link leads to, so ours are there too.
+    # The settings have made the path absolute. Other libraries write sqlite:////abs, which may leave an extra slash.
+    # SQLite keeps its files beside the target of a symbolic link, so Postroom's files go there too.
     return os.path.realpath(path.replace("//", "/", 1) if path.startswith("//") else path)

@@ -86,12 +86,16 @@ class SQLiteBroker(TableBroker):
         return streams.entry(*rows[0])
 
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
-        following = streams.StreamFollower(self.path, stream)
-        after = following.seek(time.time() - age) if start is None else start - 1
-        return PollingReader(following.entries, after, following.close)
+        follower = streams.StreamFollower(self.path, stream)
+        after = follower.seek(time.time() - age) if start is None else start - 1
+        return PollingReader(follower.entries, after, follower.close)
 
     def read_range(self, stream: str, start: int | None, age: float, last: int, take: PageCallback) -> None:
-        offset = self._rows(streams.BEFORE, stream, time.time() - age)[0][0] if start is None else start - 1
+        if start is None:
+            since = time.time() - age
+            offset = self._rows(streams.BEFORE, stream, since)[0][0]
+        else:
+            offset = start - 1
         while rows := self._rows(streams.BEYOND, stream, offset, READ_BATCH_SIZE):
             page = [streams.entry(*row) for row in rows]
             offset = page[-1].offset
@@ -117,7 +121,7 @@ class SQLiteBroker(TableBroker):
     def hazards(self) -> "list[Problem]":
         from . import diagnose
 
-        self._rows("SELECT 1 FROM queues LIMIT 1")  # a file that cannot be read is no matter of writes
+        self._rows("SELECT 1 FROM queues LIMIT 1")  # Raises for an unreadable file, which is no write problem.
         return diagnose.hazards(self._handle)
 
     def clean_up(self) -> Batches:
@@ -175,7 +179,7 @@ class SQLiteBroker(TableBroker):
             number = declare(connection, queue)
             connection.executemany(
                 "INSERT INTO dead (queue, published, id, headers, body) VALUES (?, ?, ?, ?, ?)",
-                [(number, each.published, each.id, encoded(each.headers), each.body) for each in letters],
+                [(number, letter.published, letter.id, encoded(letter.headers), letter.body) for letter in letters],
             )
 
     # See ``TableBroker``.
@@ -193,8 +197,8 @@ class SQLiteBroker(TableBroker):
 
     def _requeue(self, queue: str, letters: Sequence[tuple[int, Headers]]) -> int:
         with self._writing() as connection:
-            again = [(urgent(headers), encoded(headers), key(headers), number) for number, headers in letters]
-            connection.executemany(REQUEUE, again)
+            rows = [(urgent(headers), encoded(headers), key(headers), number) for number, headers in letters]
+            connection.executemany(REQUEUE, rows)
             numbers = [(number,) for number, _ in letters]
             return connection.executemany("DELETE FROM dead WHERE seq = ?", numbers).rowcount
 
@@ -229,7 +233,8 @@ class SQLiteBroker(TableBroker):
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         self._release_dead_sessions()
-        for page in self._pages("SELECT max(seq) FROM events", READY_TO_MOVE, queue, (-1 << 62,), MOVE_BATCH_SIZE):
+        start = (-1 << 62,)  # below the numbers of all urgent events
+        for page in self._pages("SELECT max(seq) FROM events", READY_TO_MOVE, queue, start, MOVE_BATCH_SIZE):
             events = [(number, message(*rest)) for number, *rest in page]
             yield [event for _, event in events]
             self._change(self.statements.delete_delayed, events)
@@ -256,23 +261,24 @@ class SQLiteBroker(TableBroker):
                     liveness.remove(connection, session.id, returns=1)
                     liveness.delete_files(self.path, session)
 
-    def _delete(self, queue: str, table: str, which: str, on_deleted: DeletedCallback) -> int:
-        """Deletes the queue's current rows from ``table`` in batches, and returns their number. ``which`` is empty,
-        or a further SQL condition that ends with ``AND``."""
+    def _delete(self, queue: str, table: str, condition: str, on_deleted: DeletedCallback) -> int:
+        """Deletes the queue's current rows from ``table`` in batches, and returns their number. ``condition`` is
+        empty, or a further SQL condition that ends with ``AND``."""
         ((last,),) = self._rows(f"SELECT max(seq) FROM {table}")  # noqa: S608
         page = f"""{table} WHERE seq IN (
-    SELECT seq FROM {table} WHERE {which} queue = (SELECT id FROM queues WHERE name = ?) AND seq <= ?
+    SELECT seq FROM {table} WHERE {condition} queue = (SELECT id FROM queues WHERE name = ?) AND seq <= ?
     LIMIT {PURGE_BATCH_SIZE})
 """  # noqa: S608
         select = f"SELECT id, body, headers, published FROM {page}"  # noqa: S608
-        deleted, is_listing = 0, on_deleted([])
+        deleted = 0
+        is_listing = on_deleted([])
         while True:
             with self._writing() as connection:
                 rows = connection.execute(select, (queue, last)).fetchall() if is_listing else []
-                gone = connection.execute(f"DELETE FROM {page}", (queue, last)).rowcount  # noqa: S608
+                batch_count = connection.execute(f"DELETE FROM {page}", (queue, last)).rowcount  # noqa: S608
             is_listing = on_deleted([message(*row) for row in rows])
-            deleted += gone
-            if gone < PURGE_BATCH_SIZE:
+            deleted += batch_count
+            if batch_count < PURGE_BATCH_SIZE:
                 return deleted
 
     @contextmanager

@@ -33,6 +33,7 @@ def exact(number: str) -> str:
 
 
 def _select(condition: str) -> str:
+    """Returns SQL for one row: a JSON array of the matching events, their joined bodies, and their highest number."""
     return f"""
 SELECT json_group_array(json_array(seq, id, {HEADERS}, {exact("published")}, returns, length(body))),
        {_BODIES if sqlite3.sqlite_version_info >= (3, 37) else _HEX_BODIES}, max(seq)
@@ -43,6 +44,7 @@ FROM (SELECT seq, id, headers, published, returns, CAST(body AS BLOB) AS body FR
 _OLDEST = _select(f"""
 WHERE state = {READY} AND queue = (SELECT id FROM queues WHERE id = ? AND {IS_OPEN}) AND seq BETWEEN ? AND ?
 ORDER BY seq LIMIT ?""")  # noqa: S608
+# The unary plus keeps SQLite from using an index for a column, so that it finds the rows by their numbers.
 _NUMBERS = f"WHERE seq IN (SELECT value FROM json_each(?1)) AND +queue = ?2 AND +state IN ({READY}, {BLOCKED})"  # noqa: S608
 _BY_NUMBER = _select(_NUMBERS)
 _CLAIM = f"""
@@ -116,5 +118,6 @@ def decode_rows(rows: str) -> list[Any]:
     except msgspec.DecodeError:
         import json  # accepts numbers that are out of range, as SQLite does
 
+        # No 64-bit integer has more than 20 characters.
         decoded = json.loads(rows, parse_int=lambda digits: int(digits) if len(digits) <= 20 else None)
     return decoded

@@ -16,7 +16,7 @@ TRIM_BATCH_SIZE: Final = 250
 VACUUM_BATCH_SIZE: Final = 128  # pages
 
 SPARE_BYTES: Final = 8 << 20
-"""So much may stay free in the file, and in its log, so that they do not shrink and grow with each small backlog."""
+"""The free space that the file and its log may keep, so that they do not shrink and grow with each small backlog."""
 SPARE_SHARE: Final = 0.25
 """Shrinking begins only when this share of the file is free."""
 

@@ -45,7 +45,7 @@ _WRITER: Final = (0x40000200, 1)
 """A byte of the database that SQLite does not use. A Postroom process locks it while it writes."""
 _F_OFD_SETLK: Final[Any] = getattr(fcntl, "F_OFD_SETLK", 37) if sys.platform == "linux" else None
 """A Python that was built with old headers, as some of conda's are, lacks the constant. macOS may have it, but its
-``struct flock`` is not the one that ``_set`` packs."""
+``struct flock`` is not the one that ``_set_lock`` packs."""
 _IN_USE: Final = (128, 1)
 """A byte of the log's index (``-shm``). A process that finds it unlocked resets the index."""
 _WAL_FORMAT: Final = b"\x02\x02"
@@ -280,7 +280,7 @@ def _identities(path: str) -> list[tuple[int, int]]:
 
 def _close_outdated(path: str, deadline: float) -> None:
     """Closes this process's outdated connections to ``path``: while one is open, SQLite gives its index to new ones
-    too. Raises Busy if another thread still uses one at ``deadline``."""
+    too. Raises DatabaseBusy if another thread still uses one at ``deadline``."""
     for handle in list(_handles):
         # The thread that holds its lock may be waiting to open it again. Then it has closed it.
         while handle.path == path and handle.outdated():
@@ -311,7 +311,7 @@ def connect(path: str, deadline: float) -> sqlite3.Connection:
 
 def retry_while_locked(act: Callable[[], T], deadline: float) -> T:
     """Calls ``act`` and returns its result. Retries until ``deadline`` while the file is locked."""
-    pause = 0.0002
+    pause = 0.0002  # It grows from 0.2 ms to 5 ms, with jitter so that waiting processes do not retry together.
     while True:
         try:
             return act()
@@ -345,19 +345,19 @@ class DatabaseLocks:
         return self._descriptor is not None and os.pread(self._descriptor, 2, 18) != _WAL_FORMAT
 
     def share(self) -> None:
-        """Takes the lock that keeps other processes from deleting the log. Raises Busy while one is deleting it."""
+        """Keeps other processes from deleting the log. Raises DatabaseBusy while one is deleting it."""
         if self._descriptor is not None:
-            _set(self._descriptor, fcntl.F_RDLCK, _SHARED)
+            _set_lock(self._descriptor, fcntl.F_RDLCK, _SHARED)
 
     def write(self) -> None:
-        """Takes the write lock. Raises Busy while another Postroom process holds it."""
+        """Takes the write lock. Raises DatabaseBusy while another Postroom process holds it."""
         if self._descriptor is not None:
-            _set(self._descriptor, fcntl.F_WRLCK, _WRITER)
+            _set_lock(self._descriptor, fcntl.F_WRLCK, _WRITER)
 
     def written(self) -> None:
         """Releases the write lock."""
         if self._descriptor is not None:
-            _set(self._descriptor, fcntl.F_UNLCK, _WRITER)
+            _set_lock(self._descriptor, fcntl.F_UNLCK, _WRITER)
 
     def close(self) -> None:
         """Releases all locks. A child that was forked meanwhile may still hold them."""
@@ -374,7 +374,7 @@ class IndexLock:
         """Whether this process was forked in the middle of a transaction, whose locks SQLite still counts."""
         self._descriptor = os.open(path, os.O_RDONLY)
         weakref.finalize(self, os.close, self._descriptor).atexit = False
-        _set(self._descriptor, fcntl.F_RDLCK, _IN_USE)
+        _set_lock(self._descriptor, fcntl.F_RDLCK, _IN_USE)
 
     def present(self) -> bool:
         """Returns whether the locked file has not been deleted."""
@@ -386,7 +386,7 @@ _indexes: "weakref.WeakValueDictionary[str, IndexLock]" = weakref.WeakValueDicti
 
 def index_lock(path: str) -> IndexLock | None:
     """Returns the lock on the index of the database at ``path``, which lasts while it is referenced, or None if locks
-    are not supported. Raises Busy while another process resets the index, and BrokerError if it was deleted.
+    are not supported. Raises DatabaseBusy while another process resets the index, and BrokerError if it was deleted.
 
     All connections of a process share it, because closing its descriptor releases SQLite's locks for all of them."""
     if not locks_supported():
@@ -410,7 +410,7 @@ def locks_supported() -> bool:
         return False
     with Path(os.devnull).open("rb") as file:
         try:
-            _set(file.fileno(), fcntl.F_RDLCK, _WRITER)
+            _set_lock(file.fileno(), fcntl.F_RDLCK, _WRITER)
         except OSError:
             return False
     return True
@@ -418,12 +418,13 @@ def locks_supported() -> bool:
 
 def lock_whole(descriptor: int) -> None:
     """Locks a file exclusively, until this descriptor and its copies in forked children are closed."""
-    _set(descriptor, fcntl.F_WRLCK, (0, 0))
+    _set_lock(descriptor, fcntl.F_WRLCK, (0, 0))  # A length of 0 means up to the end of the file.
 
 
-def _set(descriptor: int, kind: int, place: tuple[int, int]) -> None:
+def _set_lock(descriptor: int, kind: int, byte_range: tuple[int, int]) -> None:
     try:
-        fcntl.fcntl(descriptor, _F_OFD_SETLK, struct.pack("hhqqi0q", kind, os.SEEK_SET, *place, 0))
+        # This is Linux's struct flock: type, whence, start, length, and a process id that must be 0.
+        fcntl.fcntl(descriptor, _F_OFD_SETLK, struct.pack("hhqqi0q", kind, os.SEEK_SET, *byte_range, 0))
     except BlockingIOError as error:
         raise DatabaseBusy("database is locked") from error
 

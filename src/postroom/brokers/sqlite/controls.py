@@ -21,6 +21,7 @@ from .lines import escaped_key, unescaped_key
 from .schema import CONTROL_STATEMENTS, declare
 from .statements import LINE_ROW
 
+# The version is the time in microseconds (?7), but always above the queue's highest version so far.
 _UPSERT: Final = f"""
 INSERT INTO controls ({COLUMNS})
 VALUES (?1, ?2, ?3, ?4, ?5, ?6,

@@ -22,7 +22,7 @@ from .schema import NONE
 LARGE_LOG = 1 << 30
 CHECK_TIMEOUT = 10.0
 
-_WRITE = "INSERT INTO events (queue, state, published, id, body) VALUES (0, ?, 0, '', x'')"  # it is rolled back
+_TEST_INSERT = "INSERT INTO events (queue, state, published, id, body) VALUES (0, ?, 0, '', x'')"  # it is rolled back
 
 # Prefixes of file system types.
 NETWORKED = ("nfs", "cifs", "smb", "afs", "ceph", "gluster", "lustre", "fuse.sshfs", "fuse.s3fs")
@@ -42,7 +42,7 @@ def file(path: Path) -> Generator[Finding, None, bool]:
     if trouble := mounts.find_location_problem(str(path)):
         yield Finding.problem("file", trouble)
         return False
-    yield from _file_system(folder)
+    yield from _check_file_system(folder)
     if {"site-packages", "dist-packages"} & set(folder.parts):
         yield Finding.warning(
             "file",
@@ -55,7 +55,8 @@ def file(path: Path) -> Generator[Finding, None, bool]:
         )
     if not path.exists():
         for disk in find_nearly_full([str(folder)]):  # the list of problems has it once the file exists
-            yield (Finding.problem if disk.critical else Finding.warning)("file", disk.describe(), "make room")
+            make_finding = Finding.problem if disk.critical else Finding.warning
+            yield make_finding("file", disk.describe(), "make room")
         yield Finding.warning(
             "file",
             f"{path} does not exist yet, so no worker uses it and no queue was checked",
@@ -76,7 +77,7 @@ def file(path: Path) -> Generator[Finding, None, bool]:
     return True
 
 
-def _file_system(folder: Path) -> Iterator[Finding]:
+def _check_file_system(folder: Path) -> Iterator[Finding]:
     place = mounts.place(str(folder))
     kind = "" if place is None else place.kind
     if kind.startswith(NETWORKED):
@@ -109,10 +110,11 @@ def _content(path: Path) -> Iterator[Finding]:
         yield Finding.problem("file", f"{path} cannot be opened: {error}")
         return
     deadline = time.monotonic() + CHECK_TIMEOUT
+    # SQLite calls the handler every 100,000 instructions, and interrupts the statement if it returns true.
     connection.set_progress_handler(lambda: time.monotonic() > deadline, 100_000)
     try:
         ((mode,),) = connection.execute("PRAGMA journal_mode").fetchall()
-        result = [row[0] for row in connection.execute("PRAGMA quick_check(3)").fetchall()]
+        verdicts = [row[0] for row in connection.execute("PRAGMA quick_check(3)").fetchall()]
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_INTERRUPT:
             yield Finding.ok(
@@ -123,13 +125,14 @@ def _content(path: Path) -> Iterator[Finding]:
             yield Finding.problem("file", f"{path} cannot be checked: {error}")
         return
     except sqlite3.DatabaseError as error:
-        result, mode = [str(error)], "wal"
+        verdicts = [str(error)]
+        mode = "wal"
     finally:
         connection.close()
-    if result != ["ok"]:
+    if verdicts != ["ok"]:
         yield Finding.problem(
             "file",
-            f"{path} is damaged: {'; '.join(result)}",
+            f"{path} is damaged: {'; '.join(verdicts)}",
             f'stop all processes, keep a copy, restore a backup or run sqlite3 "{path}" .recover',
         )
     elif mode != "wal":
@@ -150,18 +153,18 @@ def _content(path: Path) -> Iterator[Finding]:
 def hazards(handle: Handle) -> list[Problem]:
     """Returns the file's current problems: a nearly full disk, and a failure to insert a test event, as when a
     forgotten transaction keeps the file locked. The insert is rolled back."""
-    found = [low_disk(disk, "the broker's file") for disk in find_nearly_full([str(Path(handle.path).parent)])]
+    problems = [low_disk(disk, "the broker's file") for disk in find_nearly_full([str(Path(handle.path).parent)])]
     deadline = time.monotonic() + handle.timeout
     with handle.lock:
         try:
             connection = handle.connection(deadline)
             handle.begin(deadline)
-            connection.execute(_WRITE, (NONE,))
+            connection.execute(_TEST_INSERT, (NONE,))
         except sqlite3.Error as error:
-            found.append(no_writes(faults.explain(error, handle.path)))
+            problems.append(no_writes(faults.explain(error, handle.path)))
         finally:
             handle.end()
-    return found
+    return problems
 
 
 def files_in(folder: Path) -> Iterator[Path]:

@@ -11,7 +11,7 @@ from pathlib import Path
 from postroom.brokers import mounts
 from postroom.errors import BrokerError
 
-_FOR_GOOD = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
+_PERMANENT_CODES = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
 
 
 def kind(error: Exception) -> int:
@@ -27,7 +27,7 @@ def busy(error: Exception) -> bool:
 
 def is_permanent(error: Exception) -> bool:
     """Returns whether the error is permanent, so that retrying is pointless."""
-    return kind(error) in _FOR_GOOD
+    return kind(error) in _PERMANENT_CODES
 
 
 def explain(error: Exception, path: str) -> str:
@@ -48,7 +48,7 @@ def explain(error: Exception, path: str) -> str:
     if code in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY) and usable(path):
         for beside in (f"{path}-wal", f"{path}-shm", f"{path}-consumers"):
             if Path(beside).exists() and not usable(beside):
-                return f"this user may not write {beside}: run as root  {_as_database(path, beside)}"
+                return f"this user may not write {beside}: run as root  {_repair_command(path, beside)}"
     match code:
         case sqlite3.SQLITE_FULL:
             return f"the disk that holds {path} is full: make room"
@@ -82,6 +82,7 @@ def _is_mounted_read_only(error: Exception, path: str) -> bool:
 
 def _too_many_open(error: Exception) -> bool:
     """Returns whether the cause is that this process is out of file descriptors, which SQLite does not report."""
+    # Try to open as many files as a connection needs: the database, its log, its index and Postroom's lock.
     opened: list[int] = []
     try:
         while kind(error) == sqlite3.SQLITE_CANTOPEN and len(opened) < 4:
@@ -93,15 +94,15 @@ def _too_many_open(error: Exception) -> bool:
     return isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE)
 
 
-def _as_database(path: str, beside: str) -> str:
+def _repair_command(path: str, beside: str) -> str:
     """Returns the shell command that gives the path ``beside`` the owner or permissions of the database."""
-    database, its = Path(path).stat(), Path(beside).stat()
-    if (its.st_uid, its.st_gid) != (database.st_uid, database.st_gid):
+    database = Path(path).stat()
+    sidecar = Path(beside).stat()
+    if (sidecar.st_uid, sidecar.st_gid) != (database.st_uid, database.st_gid):
         return f"chown -R --reference={shlex.quote(path)} {shlex.quote(beside)}"
-    who = "".join(
-        letter for letter, both in (("u", 0o600), ("g", 0o060), ("o", 0o006)) if database.st_mode & both == both
-    )
-    return f"chmod -R {who}+rwX {shlex.quote(beside)}"
+    read_write_bits = {"u": 0o600, "g": 0o060, "o": 0o006}
+    user_classes = "".join(letter for letter, bits in read_write_bits.items() if database.st_mode & bits == bits)
+    return f"chmod -R {user_classes}+rwX {shlex.quote(beside)}"
 
 
 def usable(file: str) -> bool:

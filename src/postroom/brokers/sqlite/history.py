@@ -29,7 +29,7 @@ from . import faults, sidecar_files
 FOLDER_SUFFIX: Final = "-history"
 LOCK_TIMEOUT: Final = 5.0
 TRIM_TO: Final = 0.8  # of the size limit. The rest is for new segments, and for the journal of a transaction
-MAX_FILE: Final = 0.9
+MAX_FILE: Final = 0.9  # of the size limit. Beyond it, ``append`` deletes the oldest segments at once
 
 VERSION: Final = 2
 
@@ -89,15 +89,15 @@ class SQLiteSegments:
 
     def append(self, segments: Sequence[Segment], gaps: Sequence[GapRow], size: int) -> float:
         with self._writing() as connection:
-            own = gaps[0]
-            ((stored,),) = connection.execute("SELECT total(since) FROM history_gaps WHERE id = ?", (own.id,))
-            if stored >= own.since:
-                return own.since
+            own_gap = gaps[0]
+            ((stored,),) = connection.execute("SELECT total(since) FROM history_gaps WHERE id = ?", (own_gap.id,))
+            if stored >= own_gap.since:
+                return own_gap.since
             _insert(connection, segments)
             connection.executemany(_SET_GAP, map(astuple, gaps))
-            began = min([own.since, *(segment.first for segment in segments)])
+            began = min([own_gap.since, *(segment.first for segment in segments)])
             connection.execute("INSERT OR IGNORE INTO history_gaps VALUES (?, 0, ?, 'before', '')", (BEGAN, began))
-            while _used(connection) > size * MAX_FILE and _trim_some(connection, float("inf"), size):
+            while _used_bytes(connection) > size * MAX_FILE and _trim_some(connection, float("inf"), size):
                 pass
         return float(stored)
 
@@ -141,10 +141,12 @@ class SQLiteSegments:
         return True
 
     def trim(self, before: float, size: int) -> None:
-        more = self._file.exists()
-        while more:
+        has_more = self._file.exists()
+        while has_more:
             with self._writing() as connection:
-                more = _trim_some(connection, float("inf") if _used(connection) > size * TRIM_TO else before, size)
+                is_too_large = _used_bytes(connection) > size * TRIM_TO
+                has_more = _trim_some(connection, float("inf") if is_too_large else before, size)
+                # Rows without a kind expire after an hour, other gaps with the segments, and 'before' never.
                 connection.execute(
                     "DELETE FROM history_gaps WHERE kind <> 'before' AND until < CASE kind WHEN '' THEN"
                     " strftime('%s', 'now') - 3600 ELSE ? END",
@@ -198,13 +200,13 @@ class SQLiteSegments:
 
 
 def _insert(connection: sqlite3.Connection, segments: Sequence[Segment]) -> None:
-    for each in segments:
-        row = each.queue, each.first, each.last, each.hour, each.size
-        id = connection.execute("INSERT INTO history VALUES (NULL, ?, ?, ?, ?, ?)", row).lastrowid
-        connection.execute("INSERT INTO history_bodies VALUES (?, ?)", (id, each.body))
-        bounds = each.prefix, each.low, each.high, id
+    for segment in segments:
+        row = segment.queue, segment.first, segment.last, segment.hour, segment.size
+        segment_id = connection.execute("INSERT INTO history VALUES (NULL, ?, ?, ?, ?, ?)", row).lastrowid
+        connection.execute("INSERT INTO history_bodies VALUES (?, ?)", (segment_id, segment.body))
+        bounds = segment.prefix, segment.low, segment.high, segment_id
         connection.execute("UPDATE history_ranges SET prefix = ?, low = ?, high = ? WHERE segment = ?", bounds)
-        keys = [(bucket, id, hashes) for bucket, hashes in enumerate(each.keys) if hashes]
+        keys = [(bucket, segment_id, hashes) for bucket, hashes in enumerate(segment.keys) if hashes]
         connection.executemany("INSERT INTO history_keys VALUES (?, ?, ?)", keys)
 
 
@@ -213,7 +215,7 @@ def _delete(connection: sqlite3.Connection, ids: Sequence[int]) -> None:
         connection.executemany(statement, [(id,) for id in ids])
 
 
-def _used(connection: sqlite3.Connection) -> int:
+def _used_bytes(connection: sqlite3.Connection) -> int:
     statement = "SELECT (page_count - freelist_count) * page_size FROM pragma_page_count, pragma_freelist_count,"
     return int(connection.execute(f"{statement} pragma_page_size").fetchall()[0][0])
 
@@ -222,10 +224,13 @@ def _trim_some(connection: sqlite3.Connection, before: float, size: int) -> bool
     """Deletes the oldest segments that end before the time ``before``, and extends the gap ``TRIMMED`` over them.
     Stops at a hundredth of ``size``, which keeps the journal small. Returns whether there were any."""
     oldest = "SELECT id, last, size FROM history WHERE last < ? ORDER BY last LIMIT 500"
-    ids, until, room = [], 0.0, min(size // 100, 4_000_000)
-    for id, last, its_size in connection.execute(oldest, (before,)).fetchall():
-        ids.append(id)
-        until, room = last, room - its_size
+    ids = []
+    until = 0.0
+    room = min(size // 100, 4_000_000)
+    for segment_id, last, segment_size in connection.execute(oldest, (before,)).fetchall():
+        ids.append(segment_id)
+        until = last
+        room -= segment_size
         if room <= 0:
             break
     if ids:

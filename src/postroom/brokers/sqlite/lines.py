@@ -1,7 +1,7 @@
 """The lines of a queue in SQLite (see ``brokers/lines``). A round is one transaction, so there are no conflicts.
 
 Filing changes no event: a cursor has the last urgent and the last ordinary number that was filed. SQLite reuses the
-highest number once its row is deleted, so two rows that are no events keep the numbers above the cursors.
+highest number once its row is deleted, so two placeholder rows keep the numbers above the cursors.
 
 A session that consumes through the lines has a second row in ``subscriptions``, with the negative id of the queue.
 """
@@ -30,7 +30,14 @@ from .connection import Handle
 from .pauses import IS_OPEN
 from .schema import BLOCKED, CONTROL_STATEMENTS, IN_HAND, NEXT_URGENT, NONE, READY
 
-_STANDING: Final = f"""
+# Values: the queue's id, the session's id, the version that the session knows, and the queue's name.
+# Columns:
+# - whether the session is registered, and whether the queue is paused or held
+# - the version of the head row, and its state unless the session knows that version
+# - the version of the queue's controls
+# - three lists of sessions: those that consume through the lines, all subscribers, and those that hold events
+#   without consuming through the lines
+_ROUND_START: Final = f"""
 SELECT EXISTS (SELECT 1 FROM holds WHERE id = ?2), (SELECT NOT {IS_OPEN} FROM queues WHERE id = ?1),
        version, CASE WHEN version IS NOT ?3 THEN state END,
        (SELECT coalesce(max(version), 0) FROM controls WHERE controls.queue = ?4 AND {BY_VERSION}),
@@ -59,6 +66,7 @@ FROM events WHERE state = {IN_HAND} AND queue = ?
 
 
 def _first_in(state: int, index: str) -> str:
+    """Returns SQL for the first ?4 events of the queue ?1 in this state, with numbers above ?2 and up to ?3."""
     return f"""SELECT * FROM (
         SELECT seq, headers, published, due, id FROM events INDEXED BY {index}
         WHERE state = {state} AND queue = ?1 AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4)"""  # noqa: S608
@@ -100,7 +108,7 @@ class SQLiteLines(LineStore):
     def begin(self, known_version: int | None, is_urgent: bool) -> RoundStart:
         self._passed.clear()
         ((registered, paused, self._version, head, controls_version, *lists),) = self._connection.execute(
-            _STANDING, (self._number, self.holder, known_version, self._queue)
+            _ROUND_START, (self._number, self.holder, known_version, self._queue)
         ).fetchall()
         if not registered:
             raise SessionLost
@@ -149,7 +157,8 @@ class SQLiteLines(LineStore):
         ]
 
     def arrivals(self, cursor: dict[str, bytes], limit: int) -> tuple[list[Arrival], bool]:
-        arrivals, has_more = [], False
+        arrivals = []
+        has_more = False
         for name, (first, last) in _RANGES.items():
             after = int(cursor.get(name, first - 1))
             rows: list[_ArrivalRow] = decode_rows(self._value(_ARRIVALS, self._number, after, last, limit))
@@ -186,7 +195,8 @@ class SQLiteLines(LineStore):
 
     def _replace(self, rows: Sequence[RowChange], version: int) -> None:
         """Writes the rows with one statement. Their states are passed end to end, beside their positions."""
-        places, start = [], 1
+        places = []
+        start = 1  # SQL's substr counts from 1.
         for row in rows:
             places.append((escaped_key(row.key), row.timer, start, len(row.state or b"")))
             start += len(row.state or b"")
@@ -198,13 +208,13 @@ class SQLiteLines(LineStore):
         )
 
     def _protect_numbers(self, name: str) -> None:
-        """Moves the row that is no event behind all events of a range."""
-        following = _NEXT_NUMBERS[name]
-        move = f"UPDATE events SET seq = {following} WHERE queue = 0 AND key = ?"  # noqa: S608
+        """Moves a placeholder row behind all events of the range ``name``, so that their numbers are not reused."""
+        next_number = _NEXT_NUMBERS[name]
+        move = f"UPDATE events SET seq = {next_number} WHERE queue = 0 AND key = ?"  # noqa: S608
         if not self._connection.execute(move, (name,)).rowcount:
             self._connection.execute(
                 "INSERT INTO events (seq, queue, state, published, id, body, key)"  # noqa: S608
-                f" VALUES ({following}, 0, {NONE}, 0, '', x'', ?)",
+                f" VALUES ({next_number}, 0, {NONE}, 0, '', x'', ?)",
                 (name,),
             )
 

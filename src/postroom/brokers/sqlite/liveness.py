@@ -72,12 +72,12 @@ class SQLiteRegistration:
                 self._lock = None
             self._lock = Lock(self._path)
         if self.socket is None or not self.socket.present():
-            known = ""
+            earlier_trouble = ""
             if self.socket is not None:
-                known = self.socket.trouble
+                earlier_trouble = self.socket.trouble
                 self.socket.close()
             self.socket = wake.WakeSocket(self._path)
-            if self.socket.trouble and not known:
+            if self.socket.trouble and not earlier_trouble:
                 log.warning(
                     "the wake-up socket cannot be opened (%s): new jobs are seen within 0.5 s", self.socket.trouble
                 )
@@ -88,12 +88,12 @@ class SQLiteRegistration:
         which the caller assigns to ``id`` after the commit. Call it in a transaction, after ``prepare``."""
         if self.id:
             remove(connection, self.id, returns=0)
-        new = connection.execute(
+        session_id = connection.execute(
             "INSERT INTO holds (name, lock, socket, lease) VALUES (?, ?, ?, ?)",
             (self._name, *self.prepare(), time.monotonic() + LEASE),
         ).lastrowid
-        assert new is not None
-        return new
+        assert session_id is not None
+        return session_id
 
     def complete(self) -> bool:
         """Returns whether the files of the lock and the socket still exist."""
@@ -112,10 +112,11 @@ class SQLiteRegistration:
         """Returns the other sessions that are dead or hang. Without ``everyone``, it probes only a sample of the
         locks, and checks leases only every 5 s."""
         select = "SELECT id, lock, socket, lease FROM holds WHERE id != ?"
-        asked = others = [SessionRow(*row) for row in connection.execute(select, (self.id,)).fetchall()]
-        if not everyone and len(asked) > PROBE_SAMPLE_SIZE:
-            asked = random.sample(asked, PROBE_SAMPLE_SIZE)
-        unresponsive = [other for other in asked if not alive(self._path, other.lock)]
+        others = [SessionRow(*row) for row in connection.execute(select, (self.id,)).fetchall()]
+        probed = others
+        if not everyone and len(probed) > PROBE_SAMPLE_SIZE:
+            probed = random.sample(probed, PROBE_SAMPLE_SIZE)
+        unresponsive = [other for other in probed if not alive(self._path, other.lock)]
         now = time.monotonic()
         if now >= self._lenient_until and (everyone or now >= self._checked + RENEW_INTERVAL):
             self._checked = now
@@ -167,7 +168,8 @@ def delete_files(path: str, session: SessionRow) -> None:
 
 
 def renew_if_due(connection: sqlite3.Connection, session: int) -> None:
-    """Call it in a transaction that claims events. An idle session's lease has expired, so it would seem to hang."""
+    """Renews the session's lease if less than half of it is left. Call it in a transaction that claims events: an
+    idle session's lease has expired, so it would seem to hang as soon as it holds one."""
     lease = time.monotonic() + LEASE
     connection.execute("UPDATE holds SET lease = ? WHERE id = ? AND lease < ?", (lease, session, lease - LEASE / 2))
 

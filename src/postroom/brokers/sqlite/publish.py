@@ -18,10 +18,12 @@ from .schema import DELAYED, NEXT_URGENT, READY, declare
 INSERT_BATCH_SIZE = 10
 """How many events one statement inserts. One by one they take almost twice as long."""
 
+# All rows share the first four values: queue, state, due and since. Each row has five more of its own.
 _ROWS = [
     f"(?1, ?2, ?3, ?4, {', '.join(f'?{5 * row + column}' for column in range(5, 10))})"
     for row in range(INSERT_BATCH_SIZE)
 ]
+# ``_INSERT[n]`` inserts n events.
 _INSERT = [
     "INSERT INTO events (queue, state, due, since, published, id, headers, body, key)"  # noqa: S608
     f" VALUES {', '.join(_ROWS[:rows])}"
@@ -51,14 +53,14 @@ class SQLitePublisher(TablePublisher):
         while calls:
             with self._handle.lock:
                 taken = take(calls[:MAX_CALLS_PER_COMMIT])
-                again = self._commit_or_split(taken) if taken else []
+                to_retry = self._commit_or_split(taken) if taken else []
             # Now that the lock is free: a caller may go on with a fork in C, and the child could not release it.
             for call in taken:
-                if call in again:
+                if call in to_retry:
                     call.taken = False
                 else:
                     call.gate.open()
-            calls = again + calls[MAX_CALLS_PER_COMMIT:]
+            calls = to_retry + calls[MAX_CALLS_PER_COMMIT:]
 
     def _commit_or_split(self, calls: list[PublishCall]) -> list[PublishCall]:
         """Commits the calls together, or one by one if that fails, and records each failure on its call. Returns the
@@ -71,6 +73,7 @@ class SQLitePublisher(TablePublisher):
                 for call in calls:
                     call.doubt(str(error), error)
             elif faults.busy(error):
+                # ``retry_while_locked`` gives up a few milliseconds before the deadline.
                 late = [call for call in calls if time.monotonic() >= call.deadline - 0.01]
                 for call in late:
                     call.fail(faults.explain(error, self._path), error)
@@ -105,10 +108,12 @@ class SQLitePublisher(TablePublisher):
             self._handle.end()
         self._queues.update(numbers)
         for name, number in numbers.items():
-            enough = sum(_to_wake(call) for call in calls if call.queue == name)
-            if sockets[name] and enough:
+            wake_count = sum(_to_wake(call) for call in calls if call.queue == name)
+            if sockets[name] and wake_count:
                 with suppress(OSError):  # too many files are open: consumers also poll
-                    wake.notify(self._path, sockets[name], wake.ANYTHING if name in with_urgent else number, enough)
+                    wake.notify(
+                        self._path, sockets[name], wake.ANYTHING if name in with_urgent else number, wake_count
+                    )
 
     def _insert(self, connection: sqlite3.Connection, call: PublishCall, numbers: dict[str, int]) -> bool:
         """Inserts the events of a call, and returns whether any of them is urgent. Creates the queue if necessary,
@@ -116,21 +121,22 @@ class SQLitePublisher(TablePublisher):
         number = numbers.get(call.queue) or self._queues.get(call.queue) or declare(connection, call.queue)
         numbers[call.queue] = number
         now = time.time()
-        delayed = (READY, None, None) if call.due is None else (DELAYED, now + call.due - time.monotonic(), now)
+        # The columns state, due and since.
+        timing = (READY, None, None) if call.due is None else (DELAYED, now + call.due - time.monotonic(), now)
         is_plain = all(map(are_usual, map(attrgetter("headers"), call.messages)))
-        others = call.messages if is_plain else [each for each in call.messages if not urgent(each.headers)]
-        if len(others) < len(call.messages):
+        ordinary = call.messages if is_plain else [event for event in call.messages if not urgent(event.headers)]
+        if len(ordinary) < len(call.messages):
             connection.executemany(
                 _INSERT_URGENT,
                 [
-                    (number, *delayed, each.published, each.id, encoded(each.headers), each.body)
-                    for each in call.messages
-                    if urgent(each.headers)
+                    (number, *timing, event.published, event.id, encoded(event.headers), event.body)
+                    for event in call.messages
+                    if urgent(event.headers)
                 ],
             )
-        for start in range(0, len(others), INSERT_BATCH_SIZE):
-            values: list[object] = [number, *delayed]
-            messages = others[start : start + INSERT_BATCH_SIZE]
+        for start in range(0, len(ordinary), INSERT_BATCH_SIZE):
+            values: list[object] = [number, *timing]
+            messages = ordinary[start : start + INSERT_BATCH_SIZE]
             for message in messages:
                 headers = encoded(message.headers)
                 values += (
@@ -141,7 +147,7 @@ class SQLitePublisher(TablePublisher):
                     None if is_plain else key(message.headers),
                 )
             connection.execute(_INSERT[len(messages)], values)
-        return len(others) < len(call.messages)
+        return len(ordinary) < len(call.messages)
 
 
 def _to_wake(call: PublishCall) -> int:

@@ -26,24 +26,26 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
     """Sends the question to the consumers at these socket addresses, repeatedly, and passes their answers to
     ``take``. Returns when ``take`` returns true, when all have answered or ended, or after ``seconds``. Raises
     BrokerError if there is no socket for the answers."""
-    mine = WakeSocket(database)
+    own_socket = WakeSocket(database)
     try:
-        if mine.address is None:
-            raise BrokerError(f"the workers cannot be asked: there is no socket for their answers ({mine.trouble})")
+        if own_socket.address is None:
+            raise BrokerError(
+                f"the workers cannot be asked: there is no socket for their answers ({own_socket.trouble})"
+            )
         queue, event, how = answers.fields(question)
-        datagram = ASKING + "\0".join((mine.address, how, queue, event)).encode()
-        until = time.monotonic() + seconds
+        datagram = ASKING + "\0".join((own_socket.address, how, queue, event)).encode()
+        deadline = time.monotonic() + seconds
         ask_at = 0.0
         awaited = set(sockets)
         answered: set[str] = set()
-        while awaited and (now := time.monotonic()) < until:
+        while awaited and (now := time.monotonic()) < deadline:
             if now >= ask_at:
                 ask_at = now + RESEND_INTERVAL
-                awaited = {address for address in awaited if _sent(mine, datagram, address)}
+                awaited = {address for address in awaited if _send_question(own_socket, datagram, address)}
                 continue
-            ready, _, _ = select.select([mine.socket], [], [], max(0.0, min(ask_at, until) - now))
+            ready, _, _ = select.select([own_socket.socket], [], [], max(0.0, min(ask_at, deadline) - now))
             if ready:
-                data, sender = mine.socket.recvfrom(MAX_RECEIVE_SIZE)
+                data, sender = own_socket.socket.recvfrom(MAX_RECEIVE_SIZE)
                 sender = str(sender)  # release 0.1 answers from sockets without a name
                 answered.add(sender)
                 if data.endswith(LAST):
@@ -52,7 +54,7 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
                 if take(sender, answers.decoded(question, data)) or done:
                     return
     finally:
-        mine.close()
+        own_socket.close()
 
 
 def _name(address: str) -> str:
@@ -60,11 +62,11 @@ def _name(address: str) -> str:
     return address.rpartition("/")[2]
 
 
-def _sent(mine: WakeSocket, datagram: bytes, address: str) -> bool:
+def _send_question(own_socket: WakeSocket, datagram: bytes, address: str) -> bool:
     """Sends a question to ``address``. Returns False if that consumer has ended, and True otherwise, also after any
     other error, so that it is asked again."""
     try:
-        mine.send(datagram, address)
+        own_socket.send(datagram, address)
     except OSError as error:
         return not isinstance(error, ConnectionRefusedError | FileNotFoundError)
     return True
@@ -87,7 +89,7 @@ def answer(mine: WakeSocket, asker: str, question: Question, listener: Listener)
     for line in answers.lines(listener.on_question(question)):
         if len(line) >= MAX_RECEIVE_SIZE:
             report = msgspec.json.decode(line, type=ConsumerReport)
-            running = [structs.replace(each, stack="") for each in report.running]
+            running = [structs.replace(job, stack="") for job in report.running]
             line = msgspec.json.encode(structs.replace(report, running=running))
         if datagrams and len(datagrams[-1]) + len(line) + len(LAST) < MAX_RECEIVE_SIZE:
             datagrams[-1] += b"\n" + line
@@ -100,12 +102,12 @@ def answer(mine: WakeSocket, asker: str, question: Question, listener: Listener)
             _send_when_room(mine, datagram, asker, deadline if others else 0.0)
 
 
-def _send_when_room(mine: WakeSocket, datagram: bytes, asker: str, deadline: float) -> None:
+def _send_when_room(own_socket: WakeSocket, datagram: bytes, asker: str, deadline: float) -> None:
     """Sends a datagram, and retries until ``deadline`` while the asker's buffer is full; then raises OSError.
     The reports of more than about 500 queues exceed that buffer."""
     while True:
         try:
-            return mine.send(datagram, asker)
+            return own_socket.send(datagram, asker)
         except OSError as error:
             if error.errno not in NO_ROOM or time.monotonic() >= deadline:
                 raise

@@ -40,10 +40,10 @@ READY: Final = 0
 DELAYED: Final = 1
 IN_HAND: Final = 2
 BLOCKED: Final = 3
-NONE: Final = -1
+NONE: Final = -1  # the state of placeholder rows, which are not events
 
 NOW: Final = "(julianday('now') - 2440587.5) * 86400.0"
-"""SQL for the current time, in seconds since the epoch."""
+"""SQL for the current time, in seconds since the epoch. The epoch is the Julian day 2440587.5."""
 
 _LABEL: Final = f'"{NOT_BEFORE}":'
 IS_TIMED: Final = f"instr(headers, '{_LABEL}') > 0"
@@ -228,7 +228,7 @@ def prepare(connection: sqlite3.Connection, path: str) -> None:
     for pragma in (
         "synchronous = FULL",
         "secure_delete = FAST",  # Debian's default overwrites every deleted row, at a third of the speed
-        "journal_size_limit = 67108864",
+        "journal_size_limit = 67108864",  # 64 MiB
         "temp_store = MEMORY",
     ):
         connection.execute(f"PRAGMA {pragma}")

@@ -34,9 +34,9 @@ from .turn import (
 )
 
 LOCK_TIMEOUT = 1.0  # seconds that one attempt waits for a locked file
-LONG_LOCKED = 0.1
+LONG_LOCKED = 0.1  # seconds of waiting for the write lock, after which other sessions' expired leases are excused
 LEADER_GRACE = 1.5 * liveness.PROBE_INTERVAL  # seconds for which idle sessions leave a due event to the oldest
-LAST_LOCK_TIMEOUT = 4.0  # the same for the last turn
+LAST_LOCK_TIMEOUT = 4.0  # seconds that the last turn waits for a locked file
 
 
 class SQLiteThread(SessionThread[SQLiteSubscription]):
@@ -105,7 +105,8 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
             self._update_keyed(subscription, partial(self._new_lines, subscription))
 
     def _new_lines(self, subscription: SQLiteSubscription) -> SQLiteLines:
-        session, socket = self._registration.id, self._registration.socket
+        session = self._registration.id
+        socket = self._registration.socket
         address = None if socket is None else socket.address
         return SQLiteLines(self._path, self._handle, subscription.queue, subscription.id, session, address)
 
@@ -138,31 +139,31 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
         return min(next_work, time.monotonic() + self._next_due - time.time())
 
     def _sleep(self, seconds: float) -> None:
-        mine = self._registration.socket
-        if mine is None:
+        own_socket = self._registration.socket
+        if own_socket is None:
             self.commands.sleep(seconds, None)
-        elif self.commands.sleep(seconds, mine.socket.fileno()):
-            self._receive(mine)
+        elif self.commands.sleep(seconds, own_socket.socket.fileno()):
+            self._receive(own_socket)
 
-    def _receive(self, mine: wake.WakeSocket) -> None:
-        queues, asked = mine.receive()
+    def _receive(self, own_socket: wake.WakeSocket) -> None:
+        queues, datagrams = own_socket.receive()
         if wake.ANYTHING in queues:
             self._poll_at = 0.0
         for number in queues & self._names.keys():
             self._subscriptions[self._names[number]].empty = False
-        for asker, question in questions.decoded(asked):
-            self._post(self._session.tell, partial(questions.answer, mine, asker, question))
+        for asker, question in questions.decoded(datagrams):
+            self._post(self._session.tell, partial(questions.answer, own_socket, asker, question))
 
     def _failed(self, error: Exception) -> tuple[str, bool]:
-        why = explain(error, self._path)
+        reason = explain(error, self._path)
         if isinstance(error, CommitUnknown) and self._registered:
-            self._lose(why)  # it is unknown which events the session holds, so register again
+            self._lose(reason)  # it is unknown which events the session holds, so register again
         if not self._registration.id and (not isinstance(error, sqlite3.Error) or is_permanent(error)):
-            raise BrokerError(why) from error
+            raise BrokerError(reason) from error
         self._registration.be_lenient()
         with self._handle.lock:
             self._handle.mend(error)
-        return why, busy(error)
+        return reason, busy(error)
 
     def _register(self) -> None:
         """Registers the session with all its subscriptions, at first and after a loss."""
@@ -170,12 +171,12 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
             pass  # makes the file, beside which the lock is
         self._registration.prepare()
         with self._handle.transaction() as connection:
-            new = self._registration.enter(connection)
+            session_id = self._registration.enter(connection)
             for subscription in self._subscriptions.activate_all():
                 subscription.id = declare(connection, subscription.queue)
                 if subscription.prefetch:
-                    enter(connection, subscription, new)
-        self._registration.id = new
+                    enter(connection, subscription, session_id)
+        self._registration.id = session_id
         self._registered = True
         self._version = None
         self._poll_at = 0.0
@@ -201,7 +202,8 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
         if renew:
             self._renewed = time.monotonic()
         if turn.subscribed:
-            self._version, self._poll_at = None, 0.0  # a new queue may be paused
+            self._version = None
+            self._poll_at = 0.0  # a new queue may be paused
         if turn.has_held_queue:  # A connection's own changes leave its data_version as it is.
             self._hold_ends = self._poll_at = 0.0
         self._next_due = turn.next_due
@@ -229,16 +231,16 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
                 self._read_changes(connection)
                 self._version = (self._handle.openings, changes)
             dead = self._registration.dead(connection, everyone=everyone)
-            mend = time.monotonic() >= self._mended + liveness.RENEW_INTERVAL
-            needed = mend and (not self._registration.complete() or replies.expired(connection))
-            needed = needed or clock_was_set_back(connection)
-        if needed:
+            is_check_due = time.monotonic() >= self._mended + liveness.RENEW_INTERVAL
+            needs_repair = is_check_due and (not self._registration.complete() or replies.expired(connection))
+            needs_repair = needs_repair or clock_was_set_back(connection)
+        if needs_repair:
             with self._handle.transaction() as connection:
                 self._registration.mend(connection)
                 replies.delete_expired(connection)
                 restart_delays(connection)
                 self._next_due = standing(connection, self._registration.id)[1]
-        if mend:
+        if is_check_due:
             self._mended = time.monotonic()
         if not self._registered:
             self._lose(f"{self._path} was replaced")
@@ -274,8 +276,9 @@ class SQLiteThread(SessionThread[SQLiteSubscription]):
             if subscription is not None and subscription.prefetch:
                 subscription.urgent = subscription.urgent or bool(has_urgent)
                 subscription.empty = subscription.empty and not has_others
-        for number in queues_with_blocked(connection) if self.keyed else ():
-            self._subscriptions.activate(self._names.get(number, ""))
+        if self.keyed:
+            for number in queues_with_blocked(connection):
+                self._subscriptions.activate(self._names.get(number, ""))
         for subscription in self._subscriptions.active():
             self._report_pause(subscription, paused.get(subscription.id))
             if subscription.demand is not None and subscription.prefetch:

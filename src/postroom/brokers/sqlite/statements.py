@@ -16,18 +16,18 @@ _MESSAGE: Final = "id, body, headers, published"
 _DEAD_SESSIONS: Final = "(SELECT id FROM holds WHERE NOT alive(lock))"
 _EVENTS_WITH_ID: Final = f"events INDEXED BY events_by_id WHERE id = ?2 AND queue = {_QUEUE}"
 _DEAD_WITH_ID: Final = f"dead INDEXED BY dead_by_id WHERE id = ?2 AND queue = {_QUEUE}"
-_FOUND: Final = f"""
+_FIND_COLUMNS: Final = f"""
 CASE WHEN state = {DELAYED} AND due > {NOW} THEN 'delayed'
      WHEN state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS} THEN 'in hand' ELSE 'ready' END,
 due - {NOW}, {_MESSAGE}"""
 """The columns of ``Statements.find``."""
 
 
-def _first(state: int, place: str, more: str = "") -> str:
-    """Returns SQL for the queue's first events in this state. ``place`` is the two sort columns, and ``more`` a
+def _first(state: int, place: str, condition: str = "") -> str:
+    """Returns SQL for the queue's first events in this state. ``place`` is the two sort columns, and ``condition`` a
     further condition that begins with ``AND``."""
     return f"""SELECT * FROM (
-        SELECT {place}, seq, {_MESSAGE} FROM events WHERE state = {state} AND queue = {_QUEUE} {more}
+        SELECT {place}, seq, {_MESSAGE} FROM events WHERE state = {state} AND queue = {_QUEUE} {condition}
         ORDER BY 2, seq LIMIT ?2)"""  # noqa: S608
 
 
@@ -39,14 +39,16 @@ def _next(state: int, index: str) -> str:
         WHERE state = {state} AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4)"""  # noqa: S608
 
 
-def _count(state: int, more: str = "") -> str:
-    return f"(SELECT count(*) FROM events WHERE state = {state} AND queue = wanted.id {more})"  # noqa: S608
+def _count(state: int, condition: str = "") -> str:
+    return f"(SELECT count(*) FROM events WHERE state = {state} AND queue = wanted.id {condition})"  # noqa: S608
 
 
 def _estimate(rows: str, numbers: str = "seq > 0") -> str:
     """Returns SQL that counts the ``rows`` that meet the condition ``numbers``. They have the form ``TABLE WHERE …``,
     and an index in the order of ``seq``. Large counts are estimated from the density of the numbers at the 100
     ``places``. ``OFFSET 0`` keeps SQLite from repeating a subquery for each use of its column."""
+    # The first ``EXACT`` rows are counted. ``edge`` is the number of the last of them, or NULL if there are fewer.
+    # The ``width`` of the remaining numbers is cut into 100 ranges, each extrapolated from its first 100 rows.
     start = "edge + width * place / 100"
     stop = "edge + width * (place + 1) / 100"
     return f"""(
@@ -60,16 +62,16 @@ FROM (SELECT edge, (SELECT max(seq) FROM {rows} AND {numbers}) - edge AS width F
 ) LIMIT 1 OFFSET 0))"""  # noqa: S608
 
 
-def _count_waiting(state: int, more: str = "") -> str:
+def _count_waiting(state: int, condition: str = "") -> str:
     """Returns SQL that counts the ready or blocked events. The urgent ones have their own range of numbers."""
-    rows = f"events WHERE state = {state} AND queue = wanted.id {more}"
+    rows = f"events WHERE state = {state} AND queue = wanted.id {condition}"
     return f"{_estimate(rows)} + {_estimate(rows, 'seq < 0')}"
 
 
-def _age_of_first(which: str, state: int = READY) -> str:
-    """Returns SQL for the age of the first event in this state that matches the condition ``which``."""
+def _age_of_first(condition: str, state: int = READY) -> str:
+    """Returns SQL for the age of the first event in this state that matches the condition ``condition``."""
     return f"""{NOW} - (
-    SELECT coalesce(due, published) FROM events WHERE state = {state} AND queue = wanted.id AND {which}
+    SELECT coalesce(due, published) FROM events WHERE state = {state} AND queue = wanted.id AND {condition}
     ORDER BY seq LIMIT 1)"""  # noqa: S608
 
 
@@ -85,14 +87,16 @@ UNION ALL SELECT name, 'timed', 1, NULL FROM wanted WHERE EXISTS (SELECT 1 FROM 
 def _by_due_time(state: int) -> str:
     """Returns SQL for the figures of the ready or blocked events, of which some are timed. It counts in indexes, and
     passes the rows of timed events only if others wait too."""
-    its = f"state = {state} AND queue = wanted.id"
-    due = f"{_TIMED} AND {its} AND {TIMED_DUE} <= {NOW}"
+    timed_rows = f"{_TIMED} AND state = {state} AND queue = wanted.id"
+    due = f"{timed_rows} AND {TIMED_DUE} <= {NOW}"
     untimed = f"({IS_TIMED}) IS NOT 1"
+    # The untimed events are estimated if they far outnumber the timed ones, and otherwise counted by subtraction.
     with_number_of_untimed = f"""(
     SELECT id, name, CASE WHEN {_count_waiting(state)} > 2 * timed + {EXACT}
         THEN {_count_waiting(state, f"AND {untimed}")} ELSE {_count(state)} - timed END AS number
-    FROM (SELECT id, name, (SELECT count(*) FROM {_TIMED} AND {its}) AS timed FROM wanted LIMIT -1 OFFSET 0) wanted
+    FROM (SELECT id, name, (SELECT count(*) FROM {timed_rows}) AS timed FROM wanted LIMIT -1 OFFSET 0) wanted
     LIMIT -1 OFFSET 0) wanted"""  # noqa: S608
+    # The three parts are the untimed events, the timed ones that are due, and those that are not due yet.
     return f"""
 SELECT name, 'ready', number, CASE WHEN number > 0 THEN max(
     coalesce({_age_of_first(f"seq > 0 AND {untimed}", state)}, 0),
@@ -101,12 +105,15 @@ FROM {with_number_of_untimed}
 UNION ALL SELECT name, 'ready', (SELECT count(*) FROM {due}), {NOW} - (SELECT min(ready_at) FROM (
     SELECT max({TIMED_DUE}, coalesce(since, published)) AS ready_at FROM {due} ORDER BY {TIMED_DUE} LIMIT {EXACT}))
 FROM wanted
-UNION ALL SELECT name, 'delayed', (SELECT count(*) FROM {_TIMED} AND {its} AND {TIMED_DUE} > {NOW}), NULL FROM wanted
+UNION ALL SELECT name, 'delayed', (SELECT count(*) FROM {timed_rows} AND {TIMED_DUE} > {NOW}), NULL FROM wanted
 """  # noqa: S608
 
 
 def _figures(waiting: str) -> str:
-    """Returns SQL for the figures. ``waiting`` selects those of the ready and blocked events."""
+    """Returns SQL for the figures. ``waiting`` selects those of the ready and blocked events.
+
+    Each row has a queue's name, a figure's name, a number, and the age of the oldest ready event or NULL. Delayed
+    events that are due count as ready, and so do the events that a dead session holds (``free``)."""
     return f"""
 WITH wanted AS (SELECT * FROM queues WHERE name IN (SELECT value FROM json_each(?1))),
 places AS (SELECT value AS place FROM json_each('{list(range(100))}')),
@@ -155,12 +162,12 @@ SELECT {_MESSAGE} FROM (
     dead_letter=f"SELECT {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq DESC LIMIT 1",  # noqa: S608
     find=f"""
 SELECT * FROM (
-    SELECT {_FOUND}
+    SELECT {_FIND_COLUMNS}
     FROM {_EVENTS_WITH_ID} ORDER BY state <> {IN_HAND}, state <> {DELAYED}, state, seq LIMIT 1)
 UNION ALL SELECT * FROM (
     SELECT 'dead', NULL, {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq DESC LIMIT 1)
 """,  # noqa: S608
-    with_id=f"SELECT {_FOUND}, seq, state = {DELAYED} FROM {_EVENTS_WITH_ID} ORDER BY seq",  # noqa: S608
+    with_id=f"SELECT {_FIND_COLUMNS}, seq, state = {DELAYED} FROM {_EVENTS_WITH_ID} ORDER BY seq",  # noqa: S608
     dead_with_id=f"SELECT seq, {_MESSAGE} FROM {_DEAD_WITH_ID} ORDER BY seq",  # noqa: S608
     unfinished=f"""
 SELECT asked.value FROM json_each(?2) asked

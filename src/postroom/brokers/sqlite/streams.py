@@ -24,10 +24,12 @@ SELECT coalesce((SELECT "offset" - 1 FROM streams WHERE stream = ?1 AND publishe
                 (SELECT max("offset") FROM streams WHERE stream = ?1), 0)"""
 """Selects the offset before the first entry that was published at or after the time ?2."""
 BEYOND: Final = f'SELECT {_COLUMNS} FROM streams WHERE stream = ? AND "offset" > ? ORDER BY "offset" LIMIT ?'  # noqa: S608
-_AT: Final = f'SELECT {_COLUMNS} FROM streams WHERE "offset" = ?'  # noqa: S608
+_ENTRY_AT_OFFSET: Final = f'SELECT {_COLUMNS} FROM streams WHERE "offset" = ?'  # noqa: S608
+# Values: stream, the entry's size, published, id, headers, body
 _APPEND: Final = """
 INSERT OR IGNORE INTO streams (stream, total, published, id, headers, body) VALUES (?1,
     ?2 + coalesce((SELECT total FROM streams WHERE stream = ?1 ORDER BY "offset" DESC LIMIT 1), 0), ?3, ?4, ?5, ?6)"""
+# Deletes those of the stream's oldest entries that were published before ?2, or lie more than ?3 bytes from its end.
 _SHORTEN: Final = f"""
 DELETE FROM streams WHERE "offset" IN (SELECT "offset" FROM (
     SELECT "offset", published, total FROM streams WHERE stream = ?1 ORDER BY "offset" LIMIT {TRIM_BATCH_SIZE}
@@ -37,10 +39,10 @@ DELETE FROM streams WHERE "offset" IN (SELECT "offset" FROM (
 
 def append(connection: sqlite3.Connection, stream: str, messages: Sequence[Message]) -> None:
     """Appends entries, and trims the oldest ones if they exceed the age or size limit. Call it in a transaction."""
-    for each in messages:
-        headers = encoded(each.headers)
-        size = len(each.body) + len(headers or "")
-        connection.execute(_APPEND, (stream, size, each.published, each.id, headers, each.body))
+    for event in messages:
+        headers = encoded(event.headers)
+        size = len(event.body) + len(headers or "")
+        connection.execute(_APPEND, (stream, size, event.published, event.id, headers, event.body))
         connection.execute(_SHORTEN, (stream, time.time() - STREAM_RETENTION, max_stream_size(stream)))
 
 
@@ -85,8 +87,10 @@ class StreamFollower:
                     self._start = connection.execute(BEFORE, (self._stream, self._since)).fetchall()[0][0]
                 offset = min(offset, self._start)
             elif self._last is not None and is_reopened:
-                there = [entry(*row).message.id for row in connection.execute(_AT, (offset,)).fetchall()]
-                if there != [self._last]:
+                stored_ids = [
+                    entry(*row).message.id for row in connection.execute(_ENTRY_AT_OFFSET, (offset,)).fetchall()
+                ]
+                if stored_ids != [self._last]:
                     raise StreamChanged(
                         f"{self._handle.path} was replaced: its stream {self._stream!r} lacks the entry {self._last}"
                     )

@@ -25,7 +25,7 @@ from .claims import OTHERS, URGENT, Places, claim, decode_rows, promote
 from .liveness import SQLiteRegistration
 from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY, RETURNED_STATE, declare
 
-_MINE = f"state = {IN_HAND} AND holder = ?"
+_IS_HELD = f"state = {IN_HAND} AND holder = ?"
 
 
 class SQLiteSubscription(TableSubscription, kw_only=True):
@@ -110,7 +110,7 @@ class SQLiteTurn:
         self.next_due: float | None = None
 
     def settle(self, commands: Sequence[SessionCommand]) -> list[object]:
-        """Runs the loop's commands and returns their results. Raises Lost if the session was removed."""
+        """Runs the loop's commands and returns their results. Raises SessionLost if the session was removed."""
         registered, self.next_due = standing(self._connection, self._session)
         if not registered:
             raise SessionLost
@@ -121,13 +121,13 @@ class SQLiteTurn:
             self.to_wake += [([caller], wake.ANYTHING) for caller in {caller for caller, *_ in self._replies}]
         if self._done:
             self._connection.execute(
-                f"DELETE FROM events WHERE seq IN (SELECT value FROM json_each(?)) AND {_MINE}",  # noqa: S608
+                f"DELETE FROM events WHERE seq IN (SELECT value FROM json_each(?)) AND {_IS_HELD}",  # noqa: S608
                 (str(self._done), self._session),
             )
         if self._back:
             self._connection.execute(
                 f"UPDATE events SET state = {RETURNED_STATE}, holder = NULL"  # noqa: S608
-                f" WHERE seq IN (SELECT value FROM json_each(?)) AND {_MINE}",
+                f" WHERE seq IN (SELECT value FROM json_each(?)) AND {_IS_HELD}",
                 (str(self._back), self._session),
             )
         return results
@@ -156,16 +156,16 @@ class SQLiteTurn:
             self.came_back([self._copy(queue).id], urgent=seq < 0)
         elif self.next_due is None or due < self.next_due:
             self.next_due = due
-        return self._moved(
+        return self._move_event(
             "INSERT INTO events (seq, queue, state, due, since, published, id, headers, body, key)"  # noqa: S608
             f" SELECT CASE WHEN seq < 0 THEN {NEXT_URGENT} END, queue, ?, ?, ?, published, id, ?, body, key"
-            f" FROM events WHERE seq = ? AND {_MINE}",
+            f" FROM events WHERE seq = ? AND {_IS_HELD}",
             (READY if due is None else DELAYED, due, now, encoded(headers)),
             seq,
         )
 
     def retry_in_place(self, queue: str, seq: int, headers: Headers, delay: float) -> bool:
-        update = f"UPDATE events SET headers = ?, returns = 0 WHERE seq = ? AND {_MINE}"  # noqa: S608
+        update = f"UPDATE events SET headers = ?, returns = 0 WHERE seq = ? AND {_IS_HELD}"  # noqa: S608
         was_held = self._connection.execute(update, (encoded(headers), seq, self._session)).rowcount > 0
         self.give_back({queue: [seq]})
         self.reports.append((queue, methodcaller("on_retried", seq, delay)))
@@ -173,15 +173,15 @@ class SQLiteTurn:
 
     def bury(self, queue: str, seq: int, headers: Headers) -> bool:
         self._left(queue, [seq])
-        return self._moved(
+        return self._move_event(
             "INSERT INTO dead (queue, published, id, headers, body)"  # noqa: S608
-            f" SELECT queue, published, id, ?, body FROM events WHERE seq = ? AND {_MINE}",
+            f" SELECT queue, published, id, ?, body FROM events WHERE seq = ? AND {_IS_HELD}",
             (encoded(headers),),
             seq,
         )
 
     def note(self, seqs: list[int], headers: Headers) -> bool:
-        statement = f"UPDATE events SET headers = ? WHERE seq IN (SELECT value FROM json_each(?)) AND {_MINE}"  # noqa: S608
+        statement = f"UPDATE events SET headers = ? WHERE seq IN (SELECT value FROM json_each(?)) AND {_IS_HELD}"  # noqa: S608
         return self._connection.execute(statement, (encoded(headers), str(seqs), self._session)).rowcount > 0
 
     def hold(self, queue: str, line: str, seconds: float) -> bool:
@@ -199,23 +199,26 @@ class SQLiteTurn:
         return True
 
     def subscribe(self, queue: str, prefetch: int, keys: KeyDemand | None, beyond: int) -> bool:
-        known = self._copy(queue) if queue in self._known else self.subscriptions.get(queue)
-        self.subscribed |= keys is None or known is None or not known.prefetch
+        subscription = self._copy(queue) if queue in self._known else self.subscriptions.get(queue)
+        self.subscribed |= keys is None or subscription is None or not subscription.prefetch
         if prefetch == 0:
-            if known is not None:
-                known.prefetch = known.beyond = 0
-                known.waiting = False
+            if subscription is not None:
+                subscription.prefetch = subscription.beyond = 0
+                subscription.waiting = False
                 self._connection.execute(
-                    "DELETE FROM subscriptions WHERE queue IN (?1, -?1) AND hold = ?2", (known.id, self._session)
+                    "DELETE FROM subscriptions WHERE queue IN (?1, -?1) AND hold = ?2",
+                    (subscription.id, self._session),
                 )
             return True
-        if known is None:
-            known = self.subscriptions[queue] = SQLiteSubscription(queue, id=declare(self._connection, queue))
-        known.demand = keys
-        if known.prefetch == 0:
-            known.paused = False  # if it is paused, the session's thread will find that and report it
-            enter(self._connection, known, self._session)
-        known.prefetch, known.beyond = prefetch, beyond
+        if subscription is None:
+            subscription = SQLiteSubscription(queue, id=declare(self._connection, queue))
+            self.subscriptions[queue] = subscription
+        subscription.demand = keys
+        if subscription.prefetch == 0:
+            subscription.paused = False  # if it is paused, the session's thread will find that and report it
+            enter(self._connection, subscription, self._session)
+        subscription.prefetch = prefetch
+        subscription.beyond = beyond
         return True
 
     # The steps after the commands, in the same transaction.
@@ -260,14 +263,15 @@ class SQLiteTurn:
                 self.to_wake.append((others, queue))
 
     def _claim(self, subscription: SQLiteSubscription) -> None:
+        """Claims urgent events first, and fills the remaining room with ordinary ones."""
         limit = min(subscription.free(), subscription.limit)
         if subscription.urgent:
-            urgent = limit or subscription.beyond - subscription.held_urgent
+            urgent_limit = limit or subscription.beyond - subscription.held_urgent
             if limit and not subscription.empty:
-                urgent = urgent_quota(subscription.taken, limit)
+                urgent_limit = urgent_quota(subscription.taken, limit)
                 subscription.taken += limit
-            claimed = self._claim_from(subscription, URGENT, urgent)
-            subscription.urgent = claimed == urgent
+            claimed = self._claim_from(subscription, URGENT, urgent_limit)
+            subscription.urgent = claimed == urgent_limit
             limit -= min(limit, claimed)
         if limit and not subscription.empty:
             subscription.empty = self._claim_from(subscription, OTHERS, limit) < limit
@@ -285,15 +289,15 @@ class SQLiteTurn:
                 raise
             subscription.limit = limit // 2
             return limit
-        subscription.ordered = subscription.ordered or any(KEY in each.message.headers for each in deliveries)
+        subscription.ordered = subscription.ordered or any(KEY in delivery.message.headers for delivery in deliveries)
         subscription.claimed(len(deliveries), size, urgent=places is URGENT)
         self.deliveries += deliveries
         return len(deliveries)
 
-    def _moved(self, copy_it: str, values: tuple[object, ...], seq: int) -> bool:
-        """Copies the event ``seq`` with the INSERT statement ``copy_it``, and deletes the original. ``values`` are
+    def _move_event(self, insert: str, values: tuple[object, ...], seq: int) -> bool:
+        """Copies the event ``seq`` with the INSERT statement ``insert``, and deletes the original. ``values`` are
         the statement's first parameters. Returns False if the event is no longer held."""
-        if self._connection.execute(copy_it, (*values, seq, self._session)).rowcount != 1:
+        if self._connection.execute(insert, (*values, seq, self._session)).rowcount != 1:
             return False
         self._connection.execute("DELETE FROM events WHERE seq = ?", (seq,))
         return True
@@ -305,6 +309,7 @@ class SQLiteTurn:
         return self.subscriptions[queue]
 
     def _left(self, queue: str, seqs: list[int]) -> None:
+        """Records that these events have left the queue, which may unblock later events of their keys."""
         subscription = self._copy(queue)
         subscription.let_go(seqs)
         if subscription.demand is not None:

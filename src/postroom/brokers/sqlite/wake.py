@@ -127,7 +127,8 @@ def notify(database: str, sockets: Sequence[str], queue: int, enough: int) -> No
     """Sends the queue's id, or ``ANYTHING``, to these sockets until ``enough`` sessions are woken. Skips dead ones.
     The order is random, so that the sessions share the work."""
     data = str(queue).encode()
-    for address in random.sample(sockets, len(sockets)) if len(sockets) > 1 else sockets:
+    addresses = random.sample(sockets, len(sockets)) if len(sockets) > 1 else sockets
+    for address in addresses:
         try:
             _send(_sender(os.getpid()), data, database, address)
         except OSError as error:
