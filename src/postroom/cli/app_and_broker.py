@@ -19,10 +19,10 @@ def settings_for(args: Any) -> Settings:
     """Applies ``--app`` and ``--broker``, puts the working directory on ``sys.path``, and returns the settings,
     without importing the application. Raises PostroomError if it belongs to a Django project and no broker is
     named."""
-    here = str(Path.cwd())
+    working_directory = str(Path.cwd())
     # The `postroom` script lacks the working directory on its path. Add it, unless Python's option -P forbids that.
-    if here not in sys.path and "" not in sys.path and not sys.flags.safe_path:
-        sys.path.insert(0, here)
+    if working_directory not in sys.path and "" not in sys.path and not sys.flags.safe_path:
+        sys.path.insert(0, working_directory)
     runtime.override(app=args.app, broker=args.broker)
     configuration = runtime.current().configuration
     if getattr(args, "verb", "") != "doctor":  # which lists them among its findings
@@ -92,7 +92,7 @@ def _refuse_django_project(verb: str, app: str | None) -> None:
         manage = folder / "manage.py"
         if not manage.is_file() or b"DJANGO_SETTINGS_MODULE" not in manage.read_bytes():
             continue
-        if any(_configures(place) for place in places):
+        if any(_calls_configure(place) for place in places):
             return
         raise PostroomError(
             f"{folder} has a Django project, whose settings say where the broker is: "
@@ -102,13 +102,13 @@ def _refuse_django_project(verb: str, app: str | None) -> None:
 
 def _source_paths(app: str) -> list[Path]:
     """Returns the folders of the application's package, or the file of its module, without importing it."""
-    found = find_spec(re.split(r"[.:]", app)[0])
-    if found is None:
+    spec = find_spec(re.split(r"[.:]", app)[0])
+    if spec is None:
         return []
-    return [Path(place) for place in found.submodule_search_locations or [found.origin or "."]]
+    return [Path(place) for place in spec.submodule_search_locations or [spec.origin or "."]]
 
 
-def _configures(place: Path) -> bool:
+def _calls_configure(place: Path) -> bool:
     """Returns whether the source calls ``postroom.configure``, and so is independent of the Django project. It is
     searched as text, because importing it might need Django's settings."""
     files = place.rglob("*.py") if place.is_dir() else [place]

@@ -38,15 +38,14 @@ def run(args: Any) -> None:
         for entry in entries:
             show(json_line(entry))
     else:
-        rows = [
-            [format_time(each.at), *map(safe, (each.who, f"{each.via} on {each.host}", _what(each), each.reason))]
-            for each in entries
-        ]
-        shown = table(("WHEN", "WHO", "WHERE", "WHAT", "WHY"), rows)
-        show(shown or f"no change is recorded in the last {format_duration(audit_retention(broker))}")
+        rows = [_format_row(entry) for entry in entries]
+        text = table(("WHEN", "WHO", "WHERE", "WHAT", "WHY"), rows)
+        show(text or f"no change is recorded in the last {format_duration(audit_retention(broker))}")
     if args.n is None and len(latest) > count:
         show("there are older changes; -n N shows more", file=sys.stderr)
 
 
-def _what(entry: AuditEntry) -> str:
-    return f"{entry.what} (key {entry.key})" if entry.key else entry.what
+def _format_row(entry: AuditEntry) -> list[str]:
+    origin = f"{entry.via} on {entry.host}"
+    change = f"{entry.what} (key {entry.key})" if entry.key else entry.what
+    return [format_time(entry.at), safe(entry.who), safe(origin), safe(change), safe(entry.reason)]

@@ -42,33 +42,38 @@ def run(args: Any) -> int:
             record(broker, args, "cancel", args.name, f"cancelled {id} of {args.name}")
         return outcome.answer
 
-    why = "has run, is running, or does not exist"
-    return for_each_id(args, broker, act, "is cancelled", why)
+    failure = "has run, is running, or does not exist"
+    return for_each_id(args, broker, act, "is cancelled", failure)
 
 
 def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], done: str, failed: str) -> int:
-    """Calls ``act`` with each id in ``args.ids`` and, unless that succeeds, with the only delayed event whose id
-    begins like it. Prints the id with ``done`` or ``failed``. ``act`` returns whether it succeeded, or None if that
-    is unknown. Returns exit status 1 if any id failed or is ambiguous."""
+    """Calls ``act`` with each id in ``args.ids``, and prints the id with the text ``done`` or ``failed``.
+
+    ``act`` returns whether it succeeded, or None if that is unknown. An id that does not succeed is tried as the
+    prefix of a delayed event's id. Returns exit status 1 if any id fails or is ambiguous.
+    """
     status = 0
-    for given in args.ids:
-        result = act(given)
+    for given_id in args.ids:
+        result = act(given_id)
         if result:
-            show(f"{safe(given)} {done}")
+            show(f"{safe(given_id)} {done}")
             continue
-        ids = _abbreviated_ids(broker, args.name, given)
+        ids = _abbreviated_ids(broker, args.name, given_id)
         if len(ids) == 1 and act(ids[0]):
             show(f"{safe(ids[0])} {done}")
             continue
         if not ids and result is None:
-            show(f"{safe(given)} will not run if it still waits in {args.name}")
+            show(f"{safe(given_id)} will not run if it still waits in {args.name}")
             continue
         status = 1
         if len(ids) > 1:
-            those = f"{safe(ids[0])} and {safe(ids[1])} among them"
-            show(f"{len(ids)} delayed jobs begin with {safe(given)}, {those}: give more of the id", file=sys.stderr)
+            examples = f"{safe(ids[0])} and {safe(ids[1])} among them"
+            show(
+                f"{len(ids)} delayed jobs begin with {safe(given_id)}, {examples}: give more of the id",
+                file=sys.stderr,
+            )
         else:
-            show(f"{safe(given)} of {args.name} {failed}", file=sys.stderr)
+            show(f"{safe(given_id)} of {args.name} {failed}", file=sys.stderr)
     return status
 
 

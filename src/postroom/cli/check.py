@@ -53,7 +53,8 @@ from .errors import UsageError
 from .input import add_seconds, address
 from .verbs import typed
 
-MAX_AGE = 600.0
+MAX_AGE = 600.0  # seconds after which the result in a file of --cron is outdated
+MAX_NAMED_QUEUES = 3
 
 
 def add_arguments(parser: Any) -> None:
@@ -74,18 +75,18 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "--burst",
         metavar="W,C",
-        type=_pair,
+        type=_parse_thresholds,
         help="WARNING and CRITICAL thresholds for the estimated drain time of a new backlog, in seconds; by default "
         "the job's own, or 120,240",
     )
     parser.add_argument(
         "--steady",
         metavar="W,C",
-        type=_pair,
+        type=_parse_thresholds,
         help="the same for an older backlog; by default the job's own, or 30,60",
     )
-    empty = "a backlog counts as a burst if the queue was empty within this time"
-    add_seconds(parser, "--steady-after", CheckThresholds().steady_after, empty)
+    steady_after_help = "a backlog counts as a burst if the queue was empty within this time"
+    add_seconds(parser, "--steady-after", CheckThresholds().steady_after, steady_after_help)
     add_seconds(
         parser,
         "--stuck",
@@ -126,55 +127,65 @@ def run(args: Any) -> int:
     if args.cron_read is not None:
         if args.cron is not None:
             raise UsageError("give --cron to write a file, or --cron-read to read one")
-        status, text = _read(args.cron_read, args.what, args.max_age)
+        status, text = _read_cron_file(args.cron_read, args.what, args.max_age)
         show(text)
         return status
-    outcome = _outcome(args)
-    head, *details = _lines(args.what, outcome)
+    outcome = _run_check(args)
+    head, *details = _format_result(args.what, outcome)
     if args.cron == "-":
         show(_cron_line(outcome.level, head), end="")
         return outcome.level
     if args.cron is not None:
         try:
-            _write(Path(args.cron), outcome.level, head)
+            _write_cron_file(Path(args.cron), outcome.level, head)
         except OSError as error:
-            why = f"the state cannot be written to {args.cron}: {error}"
-            outcome = CheckResult([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", why)], [])
-            head, *details = _lines(args.what, outcome)
+            reason = f"the state cannot be written to {args.cron}: {error}"
+            outcome = CheckResult([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", reason)], [])
+            head, *details = _format_result(args.what, outcome)
     show("\n".join([head, *details]))
     return outcome.level
 
 
-def _outcome(args: Any) -> CheckResult:
-    own = {"outbox": _of_outbox, "live": _of_live_servers}
+def _run_check(args: Any) -> CheckResult:
+    """Runs the chosen check. If it raises PostroomError, the result has that error as its only problem."""
+    service_checks = {"outbox": _check_outbox, "live": _check_live_servers}
+    check = service_checks.get(args.what, _check_queues)
+    level = Level.UNKNOWN
+    state = CheckState.CANNOT_CHECK
     try:
-        return own.get(args.what, _of_queues)(args)
+        return check(args)
     except BrokerError as error:
-        why, level, state = str(error), Level.CRITICAL, CheckState.NO_BROKER
-        if forbidden := _forbidden_file():
-            why, level, state = forbidden, Level.UNKNOWN, CheckState.CANNOT_CHECK
+        reason = str(error)
+        if advice := _explain_forbidden_file():
+            reason = advice
+        else:
+            level = Level.CRITICAL
+            state = CheckState.NO_BROKER
     except PostroomError as error:
-        why, level, state = str(error), Level.UNKNOWN, CheckState.CANNOT_CHECK
-    about = args.what if args.what in own else _subject(args.names)
-    return CheckResult([Problem(level, state, about, why, "postroom doctor")], [])
+        reason = str(error)
+    subject = args.what if args.what in service_checks else _subject(args.names)
+    return CheckResult([Problem(level, state, subject, reason, "postroom doctor")], [])
 
 
 def _subject(queues: list[str]) -> str:
     """Returns the subject for a status that concerns these queues, or all queues."""
     names = queues or [queue.name for queue in registry.queues()]
-    return f"{', '.join(names[:3])}{' …' if len(names) > 3 else ''}" if names else "all queues"
+    if not names:
+        return "all queues"
+    ellipsis = " …" if len(names) > MAX_NAMED_QUEUES else ""
+    return ", ".join(names[:MAX_NAMED_QUEUES]) + ellipsis
 
 
-def _of_queues(args: Any) -> CheckResult:
+def _check_queues(args: Any) -> CheckResult:
     broker = broker_for(args)  # This imports the application, which declares the bounds.
-    declared_bounds_of = declared_thresholds()
+    get_thresholds = declared_thresholds()
 
     def bounds(queue: str) -> CheckThresholds:
-        declared = declared_bounds_of(queue)
+        thresholds = get_thresholds(queue)
         return structs.replace(
-            declared,
-            burst=args.burst or declared.burst,
-            steady=args.steady or declared.steady,
+            thresholds,
+            burst=args.burst or thresholds.burst,
+            steady=args.steady or thresholds.steady,
             steady_after=args.steady_after,
             stuck=args.stuck,
             dead=args.dead,
@@ -183,7 +194,7 @@ def _of_queues(args: Any) -> CheckResult:
     return check_queues(broker, args.what, args.names, bounds)
 
 
-def _of_outbox(args: Any) -> CheckResult:
+def _check_outbox(args: Any) -> CheckResult:
     if args.warning > args.critical:
         raise UsageError("--warning must not be above --critical")
     current = settings_for(args)
@@ -192,21 +203,21 @@ def _of_outbox(args: Any) -> CheckResult:
     return check_outbox(args.names, (args.warning, args.critical))
 
 
-def _of_live_servers(args: Any) -> CheckResult:
+def _check_live_servers(args: Any) -> CheckResult:
     try:
-        places = [address(name) for name in args.names]
+        addresses = [address(name) for name in args.names]
     except argparse.ArgumentTypeError as error:
         raise UsageError(f"which live server? {error}") from None
     current = settings_for(args)
-    if current.app is not None and not places:
+    if current.app is not None and not addresses:
         load_application(current.app)
         if settings().live_secret is None:
-            what = "not used, as there is no setting live_secret"
-            return CheckResult([Problem(Level.OK, CheckState.FINE, "live events", what)], [], "not used")
-    return check_live_servers(places or [("127.0.0.1", settings().live_port)])
+            message = "not used, as there is no setting live_secret"
+            return CheckResult([Problem(Level.OK, CheckState.FINE, "live events", message)], [], "not used")
+    return check_live_servers(addresses or [("127.0.0.1", settings().live_port)])
 
 
-def _forbidden_file() -> str | None:
+def _explain_forbidden_file() -> str | None:
     """Returns advice if this user has no permission to use the SQLite file, and otherwise None."""
     from postroom.brokers.sqlite.faults import usable
 
@@ -225,19 +236,19 @@ def _forbidden_file() -> str | None:
     )
 
 
-def _lines(what: str, outcome: CheckResult) -> list[str]:
+def _format_result(check_name: str, outcome: CheckResult) -> list[str]:
     statuses = sorted(outcome.statuses, key=lambda status: -SEVERITY.index(status.level))
     text = outcome.fine or pluralize(len({status.subject for status in statuses}), "queue")
-    if bad := [status for status in statuses if status.level]:
-        others = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""
-        text = f"{_sentence(bad[0])}{others}"
-    head = f"POSTROOM {what.upper()} {outcome.level.name} - {text}"
-    perfdata = " ".join(_measure(measure) for measure in outcome.measures if measure.value is not None)
-    details = [f"{status.level.name}: {_sentence(status)}" for status in statuses]
+    if problems := [status for status in statuses if status.level]:
+        others = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
+        text = f"{_format_status(problems[0])}{others}"
+    head = f"POSTROOM {check_name.upper()} {outcome.level.name} - {text}"
+    perfdata = " ".join(_format_measure(measure) for measure in outcome.measures if measure.value is not None)
+    details = [f"{status.level.name}: {_format_status(status)}" for status in statuses]
     return [f"{head} | {perfdata}" if perfdata else head, *details]
 
 
-def _sentence(status: Problem) -> str:
+def _format_status(status: Problem) -> str:
     """Returns a status in one line, with its subject, state and remedy. Values from payloads are left out, because a
     monitoring system passes the text on."""
     text = f"{status.subject}: {status.sentence()} [{status.state.value}]"
@@ -252,7 +263,7 @@ def _one_line(text: str) -> str:
     return safe(" ".join(text.split())).replace("|", "/")
 
 
-def _measure(measure: Measure) -> str:
+def _format_measure(measure: Measure) -> str:
     bounds = "" if measure.bounds is None else f";{measure.bounds[0]:g};{measure.bounds[1]:g}"
     value = f"{measure.value:.6g}"
     if "e" in value:  # Nagios reads no exponent
@@ -264,11 +275,11 @@ def _cron_line(level: Level, head: str) -> str:
     return f"{int(time.time())}|{level.value}|{level.name}|{head.replace('|', '/')}\n"
 
 
-def _write(path: Path, level: Level, head: str) -> None:
+def _write_cron_file(path: Path, level: Level, head: str) -> None:
     """Atomically replaces the file with the line ``epoch|status|STATE|text``. Raises OSError."""
-    number, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
-        with os.fdopen(number, "w") as file:
+        with os.fdopen(descriptor, "w") as file:
             file.write(_cron_line(level, head))
         Path(name).chmod(0o644)  # its reader is usually another user
         Path(name).replace(path)
@@ -277,15 +288,20 @@ def _write(path: Path, level: Level, head: str) -> None:
         raise
 
 
-def _read(path: str, what: str, most: float) -> tuple[int, str]:
+def _read_cron_file(path: str, check_name: str, max_age: float) -> tuple[int, str]:
     try:
         line = sys.stdin.read() if path == "-" else Path(path).read_text()
         stamp, status, _, text = line.rstrip("\n").split("|", 3)
-        age, level = time.time() - int(stamp), Level(int(status))
+        age = time.time() - int(stamp)
+        level = Level(int(status))
     except (OSError, ValueError) as error:
-        return _old(what, f"{path} cannot be read ({error}): install what `postroom deploy cron` prints")
-    if age > most:
-        return _old(what, f"{path} was written {format_duration(age)} ago, so the current state is unknown")
+        return _report_unusable_file(
+            check_name, f"{path} cannot be read ({error}): install what `postroom deploy cron` prints"
+        )
+    if age > max_age:
+        return _report_unusable_file(
+            check_name, f"{path} was written {format_duration(age)} ago, so the current state is unknown"
+        )
     return level.value, _restore_performance_data(text)
 
 
@@ -294,12 +310,12 @@ def _restore_performance_data(text: str) -> str:
     return re.sub(r" /((?: '[^']+'=\S+)+)$", r" |\1", text)
 
 
-def _old(what: str, why: str) -> tuple[int, str]:
-    status = Problem(Level.UNKNOWN, CheckState.OLD_FILE, "all queues", why, f"postroom check {what}")
-    return Level.UNKNOWN.value, f"POSTROOM {what.upper()} UNKNOWN - {_sentence(status)}"
+def _report_unusable_file(check_name: str, reason: str) -> tuple[int, str]:
+    status = Problem(Level.UNKNOWN, CheckState.OLD_FILE, "all queues", reason, f"postroom check {check_name}")
+    return Level.UNKNOWN.value, f"POSTROOM {check_name.upper()} UNKNOWN - {_format_status(status)}"
 
 
-def _pair(text: str) -> tuple[float, float]:
+def _parse_thresholds(text: str) -> tuple[float, float]:
     try:
         warning, critical = (float(part) for part in text.split(","))
     except ValueError:

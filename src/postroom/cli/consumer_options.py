@@ -115,8 +115,8 @@ def run_consumer(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
 
 def _run(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
     """Runs a consumer. Only its executors import the application, unless ``--in-process`` is given."""
-    sized = bool(pool_flags(args) or args.concurrency)
-    if sized and args.in_process:
+    has_fixed_size = bool(pool_flags(args) or args.concurrency)
+    if has_fixed_size and args.in_process:
         raise UsageError("--in-process runs one job at a time, in this process: leave out --processes and --threads")
     app = application_for(args)
     if args.loglevel is not None:
@@ -128,7 +128,7 @@ def _run(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
 
     reset_inherited_signals()
     style = log_to_stderr(as_json=args.json, verbose=args.verbose)
-    each = args.each or sys.stdout.isatty()
+    prints_jobs = args.each or sys.stdout.isatty()
     if args.in_process:
         from postroom.core.consumer import in_process
         from postroom.core.executor import handler_log
@@ -140,7 +140,9 @@ def _run(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
         current().extensions.awaits_startup = True
         load_application(app)
         handlers_log.imported()
-        return in_process.run(app, queues, flags, prints=each, health=args.health, until_empty=args.until_empty)
+        return in_process.run(
+            app, queues, flags, prints=prints_jobs, health=args.health, until_empty=args.until_empty
+        )
     import asyncio
 
     from msgspec import structs
@@ -167,7 +169,7 @@ def _run(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
         queues=queues,
         flags=flags,
         grace=args.grace,
-        each=each,
+        each=prints_jobs,
         health=args.health,
         log=style,
         kill_after=kill_after,
@@ -177,10 +179,10 @@ def _run(args: Any, queues: "QueueSelection", is_worker: bool) -> int:
         until_empty=args.until_empty,
         reload=is_worker and args.reload,
     )
-    return asyncio.run(consume(options, _watch))
+    return asyncio.run(consume(options, _send_alerts))
 
 
-async def _watch(*given: Any) -> None:
+async def _send_alerts(*arguments: Any) -> None:
     from postroom.operate.health.alerts import send_alerts  # imported only if the setting alerts is used
 
-    await send_alerts(*given)
+    await send_alerts(*arguments)

@@ -46,8 +46,8 @@ def run(args: Any) -> None:
     try:
         server = standalone.server(app, host, port)
     except OSError as error:
-        what = error.strerror or error
-        raise PostroomError(f"cannot listen on {host}:{port} ({what}): give another port with --listen") from None
+        reason = error.strerror or error
+        raise PostroomError(f"cannot listen on {host}:{port} ({reason}): give another port with --listen") from None
     for number in (signal.SIGTERM, signal.SIGINT):
         # `shutdown` waits for this thread.
         signal.signal(number, lambda *_: threading.Thread(target=server.shutdown).start())

@@ -100,18 +100,21 @@ def run(args: Any) -> int:
 
 
 def _check_arguments(args: Any) -> None:
-    texts = (args.error is not None) + (args.payload is not None)
-    filtered = bool(texts) or args.event_name is not None
-    if args.name is None and args.action != "list" and (args.action == "show" or args.all or not filtered):
+    text_filters = [text for text in (args.error, args.payload) if text is not None]
+    has_filter = bool(text_filters) or args.event_name is not None
+    needs_queue = args.action == "show" or args.all or not has_filter
+    if args.name is None and args.action != "list" and needs_queue:
         raise UsageError(f"which queue? postroom dead {args.action} Q …; postroom dead list shows all queues")
-    ways = bool(args.ids) + bool(args.all) + (texts or filtered)
+    selector_count = bool(args.ids) + bool(args.all) + len(text_filters)
+    if args.event_name is not None and not text_filters:  # With a text, --name only narrows the selection.
+        selector_count += 1
     if args.action == "list" and (args.ids or args.all):
         raise UsageError("dead list takes no ids: use --error TEXT, --payload TEXT and -n N to list fewer")
-    if args.action == "list" and texts > 1:
+    if args.action == "list" and len(text_filters) > 1:
         raise UsageError("dead list takes --error TEXT or --payload TEXT, not both")
-    if args.action == "show" and (len(args.ids) != 1 or ways > 1):
+    if args.action == "show" and (len(args.ids) != 1 or selector_count > 1):
         raise UsageError("dead show takes the id of one letter, or its beginning")
-    if args.action in ("requeue", "drop") and ways != 1:
+    if args.action in ("requeue", "drop") and selector_count != 1:
         raise UsageError(
             f"which letters? dead {args.action} takes ids, --error TEXT, --payload TEXT or --all, one of the four; "
             "--name NAME goes alone or with a TEXT"
@@ -124,7 +127,7 @@ def _chooser(args: Any) -> LetterChooser:
     return choose_dead_letters(name=args.event_name, error=args.error, payload=args.payload, whole=whole)
 
 
-def _with_text(args: Any) -> str:
+def _describe_filters(args: Any) -> str:
     text = args.payload if args.error is None else args.error
     name = "" if args.event_name is None else f" named {args.event_name!r}"
     return name if text is None else f"{name} with {text!r}"
@@ -137,12 +140,15 @@ def _list(broker: Broker, args: Any) -> int:
     with ProgressCounter("dead letters") as progress:
         letters, total = list_dead_letters(broker, args.name, chooser, args.n, progress)
     if args.json:
-        for each in letters:
-            show(json_line(each))
+        for letter in letters:
+            show(json_line(letter))
         return 0
-    rows = [[safe(each.id), format_time(each.died), format_count(each.attempts), _reason(each)] for each in letters]
-    shown = table(("ID", "DIED", "ATTEMPTS", "REASON"), rows, right=(2,), fit=True)
-    show(shown or f"{args.name} has no dead letters{_with_text(args)}")
+    rows = [
+        [safe(letter.id), format_time(letter.died), format_count(letter.attempts), _format_reason(letter)]
+        for letter in letters
+    ]
+    text = table(("ID", "DIED", "ATTEMPTS", "REASON"), rows, right=(2,), fit=True)
+    show(text or f"{args.name} has no dead letters{_describe_filters(args)}")
     if total > len(letters):
         show(f"the latest {format_count(len(letters))} of {format_count(total)}; -n N shows more")
     return 0
@@ -151,7 +157,7 @@ def _list(broker: Broker, args: Any) -> int:
 def _list_groups(broker: Broker, args: Any, chooser: LetterChooser) -> int:
     with ProgressCounter("dead letters") as progress:
         groups = group_dead_letters(broker, queues_with_dead_letters(broker), chooser, progress)
-    groups.sort(key=lambda each: (each.queue, -each.count))
+    groups.sort(key=lambda group: (group.queue, -group.count))
     if args.json:
         for group in groups:
             fields = msgspec.structs.asdict(group)
@@ -159,25 +165,25 @@ def _list_groups(broker: Broker, args: Any, chooser: LetterChooser) -> int:
             show(json_line(fields))
         return 0
     rows = [
-        [safe(each.queue), format_count(each.count), format_time(each.latest.died), _reason(each.latest)]
-        for each in groups[: args.n]
+        [safe(group.queue), format_count(group.count), format_time(group.latest.died), _format_reason(group.latest)]
+        for group in groups[: args.n]
     ]
-    shown = table(("QUEUE", "LETTERS", "LATEST", "ITS REASON"), rows, right=(1,), fit=True)
-    show(shown or f"there are no dead letters{_with_text(args)}")
+    text = table(("QUEUE", "LETTERS", "LATEST", "ITS REASON"), rows, right=(1,), fit=True)
+    show(text or f"there are no dead letters{_describe_filters(args)}")
     if len(groups) > args.n:
         show(f"{format_count(args.n)} of {format_count(len(groups))} errors; -n N shows more")
     return 0
 
 
-def _reason(its: Letter) -> str:
-    return prefix_with_name(its.name, first_line(prefix_with_step(its.step, its.reason)))
+def _format_reason(letter: Letter) -> str:
+    return prefix_with_name(letter.name, first_line(prefix_with_step(letter.step, letter.reason)))
 
 
 def _show(broker: Broker, args: Any) -> int:
     with ProgressCounter("dead letters") as progress:
         (messages,) = find_dead_letters(broker, args.name, args.ids, progress).values()
     for message in messages:
-        show(json_line(_fields(message)) if args.json else _page(message))
+        show(json_line(_fields(message)) if args.json else _format_letter(message))
     return 0
 
 
@@ -191,27 +197,33 @@ def _fields(message: Message) -> dict[str, Any]:
     }
 
 
-def _page(message: Message) -> str:
+def _format_letter(message: Message) -> str:
     dead_letter = dead_letter_details(message)
-    lines = [
-        f"id            {safe(dead_letter.id)}",
-        *([f"name          {safe(dead_letter.name)}"] if dead_letter.name else []),
-        *([f"step          {safe(dead_letter.step)}"] if dead_letter.step else []),
-        f"died          {format_time(dead_letter.died)}"
-        + (f" on {safe(dead_letter.host)}" if dead_letter.host else ""),
+    lines = [f"id            {safe(dead_letter.id)}"]
+    if dead_letter.name:
+        lines.append(f"name          {safe(dead_letter.name)}")
+    if dead_letter.step:
+        lines.append(f"step          {safe(dead_letter.step)}")
+    host = f" on {safe(dead_letter.host)}" if dead_letter.host else ""
+    crashes = f", of which {dead_letter.crashes} killed the executor" if dead_letter.crashes else ""
+    lines += [
+        f"died          {format_time(dead_letter.died)}{host}",
         f"reason        {first_line(dead_letter.reason)}",
-        f"attempts      {dead_letter.attempts}"
-        + (f", of which {dead_letter.crashes} killed the executor" if dead_letter.crashes else ""),
+        f"attempts      {dead_letter.attempts}{crashes}",
         f"enqueued      {format_time(dead_letter.published)}",
         f"first failed  {format_time(dead_letter.first_failed)}",
     ]
-    last = h.text(message.headers, h.LAST_ERROR)
-    if last:
-        lines.append(f"last error    {first_line(last)}")
+    last_error = h.text(message.headers, h.LAST_ERROR)
+    if last_error:
+        lines.append(f"last error    {first_line(last_error)}")
     # Postroom's own headers are shown above.
-    own = {name: value for name, value in message.headers.items() if not name.startswith(h.PREFIX)}
-    if own:
-        lines += ["", "headers", *(f"  {safe(name)}: {safe(str(value))}" for name, value in sorted(own.items()))]
+    custom_headers = {name: value for name, value in message.headers.items() if not name.startswith(h.PREFIX)}
+    if custom_headers:
+        lines += [
+            "",
+            "headers",
+            *(f"  {safe(name)}: {safe(str(value))}" for name, value in sorted(custom_headers.items())),
+        ]
     lines += ["", "payload", *("  " + line for line in format_payload(message.body, indent=2).splitlines())]
     traceback = h.text(message.headers, h.TRACEBACK).rstrip()
     if traceback:
@@ -221,8 +233,9 @@ def _page(message: Message) -> str:
 
 def _requeue_or_drop(broker: Broker, args: Any) -> int:
     drops = args.action == "drop"
-    move, done = (drop_dead_letters, "dropped") if drops else (requeue_dead_letters, "requeued")
-    where = args.name or "all queues"
+    move = drop_dead_letters if drops else requeue_dead_letters
+    verb = "dropped" if drops else "requeued"
+    scope = args.name or "all queues"
     queues = queues_with_dead_letters(broker) if args.name is None else [args.name]
     choose = _chooser(args)
     if args.ids:
@@ -232,14 +245,14 @@ def _requeue_or_drop(broker: Broker, args: Any) -> int:
     elif drops and not args.yes:
         with ProgressCounter("dead letters") as progress:
             choose, number = pin_dead_letters(broker, queues, choose, progress)
-        which = pluralize(number, "dead letter") + (", all of them," if args.all else _with_text(args))
-        if number and not confirmed(f"{where}: {which} will be gone for good. Drop?", yes=False):
+        selection = pluralize(number, "dead letter") + (", all of them," if args.all else _describe_filters(args))
+        if number and not confirmed(f"{scope}: {selection} will be gone for good. Drop?", yes=False):
             show("nothing was dropped", file=sys.stderr)
             return 1
     with ProgressCounter("dead letters") as progress:
         moved = move(broker, queues, choose, progress)
-    record(broker, args, args.action, args.name or "", f"{done} {pluralize(moved, 'dead letter')} of {where}")
-    show(f"{pluralize(moved, 'dead letter')} of {where} {done}")
+    record(broker, args, args.action, args.name or "", f"{verb} {pluralize(moved, 'dead letter')} of {scope}")
+    show(f"{pluralize(moved, 'dead letter')} of {scope} {verb}")
     if not moved and drops and args.payload is not None:
         show(f"{args.payload!r} must be a whole value of the payload, not a part of one", file=sys.stderr)
     return 0

@@ -44,9 +44,9 @@ def add_arguments(parser: Any) -> None:
         help="for supervisor: leave out the common group, so that you can add a program without stopping the others. "
         "Commands must then name each program",
     )
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument("--group", metavar="NAME", help="with --worker: print only a service for this group")
-    which.add_argument(
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument("--group", metavar="NAME", help="with --worker: print only a service for this group")
+    selection.add_argument(
         "--exclude",
         metavar="NAME",
         action="append",

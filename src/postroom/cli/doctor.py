@@ -14,7 +14,7 @@ from postroom.operate.health.doctor import diagnose_application, send_test_alert
 from .app_and_broker import settings_for
 from .verbs import typed
 
-COLOURS = {"ok": "32", "warning": "33", "problem": "31"}
+COLOURS = {"ok": "32", "warning": "33", "problem": "31"}  # ANSI codes for green, yellow and red
 
 
 def add_arguments(parser: Any) -> None:
@@ -26,7 +26,8 @@ def run(args: Any) -> int:
     """Prints the findings, and returns exit status 1 if any is a problem."""
     settings_for(args)
     problems = 0
-    for finding in [send_test_alert()] if args.test_alert else diagnose_application():
+    findings = [send_test_alert()] if args.test_alert else diagnose_application()
+    for finding in findings:
         problems += finding.level == "problem"
         print(json_line(finding) if args.json else _line(finding), flush=True)
     return int(problems > 0)

@@ -34,7 +34,8 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> int:
     """Shows where the value is, erases it after confirmation, and records that in the audit log. ``--dry-run`` only
     shows it. Returns exit status 1 if the user does not confirm, or if a place may still have the value."""
-    broker, value = broker_for(args), Value(args.value)
+    broker = broker_for(args)
+    value = Value(args.value)
     report = Erasure(broker, value, delete=False)
     if args.dry_run or not args.yes:
         report = erase_value(broker, value, delete=False)
@@ -62,6 +63,5 @@ def _show(report: Erasure, args: Any, head: str) -> int:
 
 
 def _table(report: Erasure, head: str) -> str:
-    return table(
-        (head, "PLACE"), [(format_count(number), safe(place)) for place, number in report.counts.items()], (0,)
-    )
+    rows = [(format_count(number), safe(place)) for place, number in report.counts.items()]
+    return table((head, "PLACE"), rows, right=(0,))

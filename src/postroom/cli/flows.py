@@ -61,12 +61,12 @@ def run(args: Any) -> None:
         record(broker, args, "rewind", args.name, f"rewound {args.id} of {args.name} to step {args.rewind}")
         return show(f"{safe(args.id)} runs again from step {safe(args.rewind)}")
     if args.name is None:
-        return _count(broker_for(args), args)
+        return _show_counts(broker_for(args), args)
     broker = broker_with_queue(args)
     return _list(broker, args) if args.id is None else _show(broker, args)
 
 
-def _count(broker: Broker, args: Any) -> None:
+def _show_counts(broker: Broker, args: Any) -> None:
     names = known_queues(broker)
     if not names and not broker.lists_queues:
         raise PostroomError("which queues? Name one, or the application with --app MODULE (or POSTROOM_APP)")
@@ -84,50 +84,58 @@ def _count(broker: Broker, args: Any) -> None:
 
 
 def _list(broker: Broker, args: Any) -> None:
-    listed = flows_by_state(broker, args.name, args.n)
+    flows = flows_by_state(broker, args.name, args.n)
     if args.json:
-        for flow in listed:
+        for flow in flows:
             show(json_line(flow))
         return
-    rows = [[safe(flow.id), flow.state, format_duration(flow.age), summarize_flow(flow)] for flow in listed]
-    shown = table(("ID", "STATE", "FOR", ""), rows, right=(2,), fit=True)
-    show(shown or f"no flow of {args.name} is in progress")
+    rows = [[safe(flow.id), flow.state, format_duration(flow.age), summarize_flow(flow)] for flow in flows]
+    text = table(("ID", "STATE", "FOR", ""), rows, right=(2,), fit=True)
+    show(text or f"no flow of {args.name} is in progress")
     for state, number in count_flows(broker, [args.name]).get(args.name, {}).items():
         if number > args.n:
             show(f"{state}: the longest {args.n} of {number:,}")
 
 
 def _show(broker: Broker, args: Any) -> None:
-    its = inspect_flow(broker, args.name, args.id)
-    if its is None:
+    details = inspect_flow(broker, args.name, args.id)
+    if details is None:
         raise PostroomError(
             f"queue {args.name!r} has no flow whose id begins with {args.id!r}: it ended long ago, was deleted, "
             f"or has not begun; see postroom peek {args.name}"
         )
     if args.json:
-        show(json_line({**structs.asdict(its.flow), "steps": its.steps, "event": its.event, "gap": its.gap}))
+        show(
+            json_line(
+                {**structs.asdict(details.flow), "steps": details.steps, "event": details.event, "gap": details.gap}
+            )
+        )
         return
-    flow, since = its.flow, ""
+    flow = details.flow
+    since = ""
     if flow.since is not None:
         since = f" for {format_duration(flow.age)}, since {format_time(flow.since)}"
     lines = [f"id         {safe(flow.id)}", f"state      {word(flow.state)}{since}"]
-    if what := its.situation:
-        label = "now" if what == FLOW_IS_RESUMING else LABELS.get(flow.state, "")
-        lines.append(f"{label:9}  {what}")
+    if situation := details.situation:
+        label = "now" if situation == FLOW_IS_RESUMING else LABELS.get(flow.state, "")
+        lines.append(f"{label:9}  {situation}")
     if flow.cancelling:
         lines.append(f"{'':9}  it is {FLOW_IS_CANCELLING}")
     if flow.turn:
         lines.append(f"restarts   {flow.turn:,}")
-    if its.steps:
-        rows = [row for step in its.steps for row in (_row(step), *(_row(part, "  ") for part in step.parts))]
+    if details.steps:
+        rows = []
+        for step in details.steps:
+            rows.append(_row(step))
+            rows.extend(_row(part, indent="  ") for part in step.parts)
         lines += ["", table(("STEP", "ENDED", ""), rows, fit=True)]
-    if its.gap:
-        lines += ["", safe(its.gap)]
-    for step in its.steps:
+    if details.gap:
+        lines += ["", safe(details.gap)]
+    for step in details.steps:
         if step.traceback:
             lines += ["", safe(step.name), safe_lines(step.traceback.rstrip())]
-    if its.event and its.event.traceback:
-        lines += ["", safe_lines(its.event.traceback.rstrip())]
+    if details.event and details.event.traceback:
+        lines += ["", safe_lines(details.event.traceback.rstrip())]
     show("\n".join(lines))
 
 

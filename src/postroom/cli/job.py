@@ -26,7 +26,7 @@ from .app_and_broker import broker_for
 from .search import hit_fields, hit_table
 from .verbs import typed
 
-TIMEOUT = 10.0
+TIMEOUT = 10.0  # seconds to search for the job
 
 
 def add_arguments(parser: Any) -> None:
@@ -42,7 +42,7 @@ def run(args: Any) -> None:
     story = find_event_story(broker, args.name, args.id, TIMEOUT)
     if story.now is None:
         raise PostroomError(" ".join([f"nothing is known about the job {story.id!r}.", *story.gaps]))
-    show(json_line(_fields(story)) if args.json else _page(story))
+    show(json_line(_fields(story)) if args.json else _format_story(story))
 
 
 def _fields(story: EventStory) -> dict[str, Any]:
@@ -58,10 +58,10 @@ def _fields(story: EventStory) -> dict[str, Any]:
         "attempts": [
             {
                 name: value
-                for name, value in structs.asdict(each).items()
+                for name, value in structs.asdict(attempt).items()
                 if name not in ("payload", "timeline", "final")
             }
-            for each in story.attempts
+            for attempt in story.attempts
         ],
         "parent": dict(zip(("queue", "id"), story.parent, strict=True)) if story.parent[0] else None,
         "children": list(map(hit_fields, story.children.hits)),
@@ -69,7 +69,7 @@ def _fields(story: EventStory) -> dict[str, Any]:
     }
 
 
-def _page(story: EventStory) -> str:
+def _format_story(story: EventStory) -> str:
     assert story.now is not None
     assert story.children is not None
     now = story.now
@@ -90,14 +90,16 @@ def _page(story: EventStory) -> str:
     lines += _section("payload", "is not kept" if story.body is None else format_payload(story.body, indent=2))
     lines += _section("result", format_payload(story.result, indent=2) if story.result else "")
     for attempt in story.attempts:
-        lines += _attempt(attempt)
-    if not any(each.traceback for each in story.attempts):
+        lines += _format_attempt(attempt)
+    if not any(attempt.traceback for attempt in story.attempts):
         lines += _section("latest traceback", safe_lines(h.text(now.headers, h.TRACEBACK)))
     lines += _section("it has enqueued", hit_table(story.children.hits))
-    return "\n".join([*lines, *(["", *map(safe, story.gaps)] if story.gaps else [])])
+    if story.gaps:
+        lines += ["", *map(safe, story.gaps)]
+    return "\n".join(lines)
 
 
-def _attempt(attempt: RecordedAttempt) -> list[str]:
+def _format_attempt(attempt: RecordedAttempt) -> list[str]:
     release = f", release {attempt.release}" if attempt.release else ""
     is_suspension = attempt.outcome == "consumed" and attempt.step and role_of(attempt.queue) is not QueueRole.STEPS
     outcome = "suspended" if is_suspension else word(attempt.outcome)
@@ -106,8 +108,14 @@ def _attempt(attempt: RecordedAttempt) -> list[str]:
     when = f"{format_time(attempt.started)}, {format_duration(attempt.seconds)}"
     head = f"attempt {attempt.attempt}: {outcome}, {when} on {attempt.host}{release}"
     log = [f"{format_time(line.at)} {line.level} {line.text}" for line in attempt.log]
-    return ["", safe(head), *_section("", safe_lines("\n".join([*log, attempt.traceback or attempt.error])))[2:]]
+    output = safe_lines("\n".join([*log, attempt.traceback or attempt.error]))
+    return ["", safe(head), *_indent(output)]
 
 
 def _section(head: str, text: str) -> list[str]:
-    return ["", head, *(f"  {line}" for line in text.rstrip().splitlines())] if text.strip() else []
+    """Returns the lines of a heading and its indented text, or none if the text is blank."""
+    return ["", head, *_indent(text)] if text.strip() else []
+
+
+def _indent(text: str) -> list[str]:
+    return [f"  {line}" for line in text.rstrip().splitlines()]

@@ -15,7 +15,7 @@ from postroom.operate import limits
 from .audit_entries import record
 from .verbs import typed
 
-MAX_NAMED: Final = 5
+MAX_NAMED: Final = 5  # paused or held keys that a command lists
 
 
 def change_and_record(broker: Broker, args: Any, values: Mapping[Setting, object]) -> str:

@@ -47,33 +47,43 @@ def run(args: Any) -> None:
     broker = broker_with_queue(args)
     store = limits.require_controls(broker, args.name)
     key = None if args.key is None else limits.find_key(store, args.name, args.key)
-    done = change_and_record(broker, args, values) if values else ""
+    confirmation = change_and_record(broker, args, values) if values else ""
     if args.remove_unused:
         change = limits.remove_unused(store, args.name)
         record(broker, args, change.action, args.name, change.what)
-        done = change.what
-    found = limits.read_limits(store, args.name, args.n, key)
+        confirmation = change.what
+    queue_limits = limits.read_limits(store, args.name, args.n, key)
     if args.json:
-        show(json_line(found))
+        show(json_line(queue_limits))
         return
-    show(done or _page(found, closed_for=store.queue_closed_until(args.name) - store.now()))
+    show(confirmation or _format_limits(queue_limits, closed_for=store.queue_closed_until(args.name) - store.now()))
     show_steps_apart(args.name, "limits")
 
 
-def _page(found: QueueLimits, closed_for: float) -> str:
+def _format_limits(queue_limits: QueueLimits, closed_for: float) -> str:
     rows = []
-    if found.declared_total is not None or found.changed_total != LimitValues():
-        rows.append(["the whole queue", *_cells(found.declared_total, found.changed_total), _queue_state(closed_for)])
-    if found.declared_per_key is not None:
-        rows.append([f"each {found.key_fields or 'key'}", *_cells(found.declared_per_key, LimitValues()), ""])
-    rows += [[f"key {key.key!r}", *_cells(found.declared_per_key, key), _state(key)] for key in found.keys]
+    if queue_limits.declared_total is not None or queue_limits.changed_total != LimitValues():
+        rows.append(
+            [
+                "the whole queue",
+                *_cells(queue_limits.declared_total, queue_limits.changed_total),
+                _queue_state(closed_for),
+            ]
+        )
+    if queue_limits.declared_per_key is not None:
+        rows.append(
+            [f"each {queue_limits.key_fields or 'key'}", *_cells(queue_limits.declared_per_key, LimitValues()), ""]
+        )
+    rows += [
+        [f"key {key.key!r}", *_cells(queue_limits.declared_per_key, key), _state(key)] for key in queue_limits.keys
+    ]
     lines = [table(("FOR", "LIMIT", "RATE", "STATE"), rows)]
-    if found.declared_total is None:
-        lines.append(f"no declaration of {safe(found.queue)} with limits or keys is known")
-    if found.has_more_keys:
+    if queue_limits.declared_total is None:
+        lines.append(f"no declaration of {safe(queue_limits.queue)} with limits or keys is known")
+    if queue_limits.has_more_keys:
         lines.append("there are more keys; -n N shows more, and --key K shows one")
-    if found.has_unused:
-        command = typed(f"postroom limits {safe(found.queue)} --remove-unused")
+    if queue_limits.has_unused:
+        command = typed(f"postroom limits {safe(queue_limits.queue)} --remove-unused")
         lines.append(f"some settings no longer fit the declaration, and have no effect; to remove them: {command}")
     return "\n".join(filter(None, lines))
 

@@ -15,7 +15,7 @@ def log_to_stderr(as_json: bool = False, verbose: bool = False) -> LogStyle:
     event."""
     style = LogStyle(as_json=as_json, clock="%H:%M:%S") if sys.stderr.isatty() else LogStyle(as_json=as_json)
     handler = logging.StreamHandler()
-    handler.setFormatter(LineFormatter(style, _described))
+    handler.setFormatter(LineFormatter(style, _describe_record))
     log = logging.getLogger("postroom")
     log.handlers[:] = [handler]
     log.setLevel(logging.DEBUG if verbose else logging.INFO)
@@ -29,5 +29,5 @@ FIELDS = ("queue", "event", "attempt", "next_try")
 """The extra attributes of a log record that JSON lines include. ``next_try`` is in seconds from now."""
 
 
-def _described(record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
+def _describe_record(record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
     return typed(record.getMessage()), {name: getattr(record, name) for name in FIELDS if hasattr(record, name)}

@@ -45,7 +45,7 @@ def main(argv: list[str] | None = None, **provided: object) -> int:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EIO) or error.filename is not None:
             raise
         _discard_output()
-        return _complain(f"the output cannot be written: {error.strerror}", 1)
+        return _report_error(f"the output cannot be written: {error.strerror}", 1)
     return status
 
 
@@ -62,15 +62,15 @@ def _dispatch(words: list[str], provided: dict[str, object]) -> int:
         return 0
     name = words[0].replace("-", "_")
     if name not in VERBS:
-        return _complain(f"there is no command {words[0]!r}{command_hint(words[0], VERBS)}", 2)
+        return _report_error(f"there is no command {words[0]!r}{command_hint(words[0], VERBS)}", 2)
     if IS_WINDOWS:
-        return _complain(NEEDS_WSL, 1)
-    if name in ("worker", "process_queue") and (wrong := wrong_flag_message(words, name)):
-        return _complain(wrong, 2)
+        return _report_error(NEEDS_WSL, 1)
+    if name in ("worker", "process_queue") and (message := wrong_flag_message(words, name)):
+        return _report_error(message, 2)
     for word in words:
         if not is_utf8(word):
-            wrong = f"the argument {masked(word)!a} is not valid UTF-8: correct it, or your terminal's locale"
-            return _complain(wrong, _usage_status(name))
+            message = f"the argument {masked(word)!a} is not valid UTF-8: correct it, or your terminal's locale"
+            return _report_error(message, _usage_status(name))
     verb = verb_module(name)
     from .input import Parser
 
@@ -117,7 +117,7 @@ def run_verb(verb: ModuleType, args: Any) -> int:
         if getattr(sys, name) is None:  # closed, as by >&-: a file that is opened later would get what is printed
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123
             os.set_inheritable(getattr(sys, name).fileno(), True)
-    codecs.register_error("postroom.escaped", _escaped)
+    codecs.register_error("postroom.escaped", _escape_unencodable)
     for stream in (sys.stdout, sys.stderr):
         # If the output cannot encode a character, it gets an escape instead of a traceback.
         if hasattr(stream, "reconfigure"):
@@ -126,12 +126,14 @@ def run_verb(verb: ModuleType, args: Any) -> int:
         status = int(verb.run(args) or 0)
         sys.stdout.flush()
     except PostroomError as error:
-        return _complain(str(error), 1)
+        return _report_error(str(error), 1)
     except UsageError as error:
-        return _complain(str(error), _usage_status(args.verb))
+        return _report_error(str(error), _usage_status(args.verb))
     except OSError as error:
         if error.errno in (errno.EMFILE, errno.ENFILE):
-            return _complain("this process may not open as many files as it needs: raise the limit (ulimit -n)", 1)
+            return _report_error(
+                "this process may not open as many files as it needs: raise the limit (ulimit -n)", 1
+            )
         raise
     return status
 
@@ -141,7 +143,7 @@ def _discard_output() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _escaped(error: UnicodeError) -> tuple[str, int]:
+def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
     """Replaces characters that cannot be encoded with JSON escapes, which keeps JSON output valid."""
     assert isinstance(error, UnicodeEncodeError)
     return json_escaped(error.object[error.start : error.end]), error.end
@@ -171,11 +173,11 @@ def _explain(topic: str) -> int:
     if topic.replace("-", "_") in VERBS:
         return main([topic, "--help"])
     if topic not in STATES:
-        return _complain(f"there is no help on {topic!r}{did_you_mean(topic, [*VERBS, *STATES])}", 2)
+        return _report_error(f"there is no help on {topic!r}{did_you_mean(topic, [*VERBS, *STATES])}", 2)
     show(paragraph(topic))
     return 0
 
 
-def _complain(sentence: str, status: int) -> int:
+def _report_error(sentence: str, status: int) -> int:
     show(f"postroom: {safe_record(typed(sentence))}", file=sys.stderr)
     return status

@@ -52,15 +52,15 @@ def run(args: Any) -> None:
             asyncio.run(_serve(args.serve, exporter.scrape, read_backlog, PROMETHEUS_CONTENT_TYPE))
             return
         if not history.wait(READ_TIMEOUT):
-            why = first_line(history.problem) or f"it takes longer than {READ_TIMEOUT:g} s"
-            show(f"postroom: the workers' counters cannot be read: {why}", file=sys.stderr)
+            reason = first_line(history.problem) or f"it takes longer than {READ_TIMEOUT:g} s"
+            show(f"postroom: the workers' counters cannot be read: {reason}", file=sys.stderr)
         show(prometheus_text(broker, history, finder), end="")
     finally:
         history.close()
 
 
 async def _serve(
-    listen: tuple[str, int], scrape: Callable[[], Awaitable[str]], read_backlog: Callable[[], str], kind: str
+    listen: tuple[str, int], scrape: Callable[[], Awaitable[str]], read_backlog: Callable[[], str], content_type: str
 ) -> None:
     from postroom.base.system.endpoint import serve
 
@@ -79,7 +79,9 @@ async def _serve(
 
     for number in stop_signals():
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-    server = await serve(listen, {"/metrics": partial(page, scrape), "/backlog": partial(page, backlog)}, kind)
+    server = await serve(
+        listen, {"/metrics": partial(page, scrape), "/backlog": partial(page, backlog)}, content_type
+    )
     show(f"serving metrics on {url(*listen)}/metrics", flush=True)
     await stopped.wait()
     server.close()

@@ -46,43 +46,47 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    new = broker_for(args)
+    target = broker_for(args)
     if args.from_celery:
-        _from_celery(new, args)
+        _from_celery(target, args)
         return
     current = settings()
     in_database = names_database(args.source)
-    url = (
-        runtime.current().configuration.url_of_database(args.source)[0]
-        if in_database
-        else broker_url(args.source, str(Path.cwd()))
-    )
+    if in_database:
+        url = runtime.current().configuration.url_of_database(args.source)[0]
+    else:
+        url = broker_url(args.source, str(Path.cwd()))
     if url == current.broker:
         raise PostroomError(f"{masked(url)} is the broker in use: --from names the other one")
-    old = new_broker(url, None if in_database or masked(url) != url else current.secrets)
-    if old.file is not None and not old.file.exists():
-        raise PostroomError(f"there is no file {old.file}: correct the URL of --from")
-    anything = False
+    has_credentials = in_database or masked(url) != url
+    source = new_broker(url, None if has_credentials else current.secrets)
+    if source.file is not None and not source.file.exists():
+        raise PostroomError(f"there is no file {source.file}: correct the URL of --from")
+    has_moved = False
     try:
         with ProgressCounter("jobs") as progress:
-            for moved in move_events(old, new, args.names, current.publish_timeout, progress):
-                what = [f"the steps and results of {pluralize(moved.results, 'job')}"] if moved.results else []
+            for moved in move_events(source, target, args.names, current.publish_timeout, progress):
+                descriptions = (
+                    [f"the steps and results of {pluralize(moved.results, 'job')}"] if moved.results else []
+                )
                 if moved.events or moved.letters:
-                    what.append(f"{pluralize(moved.events, 'job')} and {pluralize(moved.letters, 'dead letter')}")
+                    descriptions.append(
+                        f"{pluralize(moved.events, 'job')} and {pluralize(moved.letters, 'dead letter')}"
+                    )
                 if moved.controls:
-                    what.append(pluralize(moved.controls, "run-time setting"))
+                    descriptions.append(pluralize(moved.controls, "run-time setting"))
                 for warning in moved.left_behind:
                     progress.wipe()
                     show(f"{safe(moved.queue)}: {warning}", flush=True)
-                for each in what:
-                    anything = True
-                    record(new, args, "move", moved.queue, f"moved {each} into {moved.queue}")
+                for description in descriptions:
+                    has_moved = True
+                    record(target, args, "move", moved.queue, f"moved {description} into {moved.queue}")
                     progress.wipe()
-                    show(f"{safe(moved.queue)}: {each} moved", flush=True)
+                    show(f"{safe(moved.queue)}: {description} moved", flush=True)
     finally:
-        old.close()
-    if not anything:
-        show(f"nothing waits in {old.url}")
+        source.close()
+    if not has_moved:
+        show(f"nothing waits in {source.url}")
 
 
 def _from_celery(broker: Broker, args: Any) -> None:

@@ -26,8 +26,8 @@ def run(args: Any) -> None:
     from .keys import change_and_record, resume_command, show_steps_apart
 
     if args.key is not None:
-        done = change_and_record(broker_with_queue(args), args, {Setting.PAUSED: True})
-        show(f"{done}; to resume: {resume_command(args.name, args.key)}")
+        confirmation = change_and_record(broker_with_queue(args), args, {Setting.PAUSED: True})
+        show(f"{confirmation}; to resume: {resume_command(args.name, args.key)}")
         return
     broker = broker_for(args)
     for queue in require_queues(broker, args.name):

@@ -59,13 +59,15 @@ def _show_delayed(args: Any, events: list[tuple[float, Message]]) -> None:
         for seconds, message in events:
             show(json_line({**_fields(args.name, message), "due": time.time() + seconds}))
     else:
-        rows = [_delayed_row(args.name, seconds, each) for seconds, each in events]
+        rows = [_delayed_row(args.name, seconds, message) for seconds, message in events]
         heads = ("ID", "DUE IN", "ATTEMPT", "LAST ERROR", "PAYLOAD")
         show(table(heads, rows, right=(1, 2), fit=True) or f"no job of {args.name} is retrying or scheduled")
         tracebacks: dict[tuple[str, ...], str] = {}
-        for _, each in events:
-            if traceback := h.text(each.headers, h.TRACEBACK).rstrip():
-                tracebacks.setdefault(traceback_locations(traceback), f"\n{safe(each.id)}\n{safe_lines(traceback)}")
+        for _, message in events:
+            if traceback := h.text(message.headers, h.TRACEBACK).rstrip():
+                tracebacks.setdefault(
+                    traceback_locations(traceback), f"\n{safe(message.id)}\n{safe_lines(traceback)}"
+                )
         for traceback in tracebacks.values():
             show(traceback)
 

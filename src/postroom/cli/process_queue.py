@@ -19,13 +19,15 @@ from .consumer_options import add_consumer_options, celery_queues, run_consumer
 
 
 def add_arguments(parser: Any) -> None:
-    which = parser.add_mutually_exclusive_group(required=True)
-    which.add_argument("--queue", metavar="Q", action="append", help="this queue; can be repeated")
-    which.add_argument("--queue_name", metavar="Q", help="Zulip's name for --queue")
-    which.add_argument("--multi_threaded", metavar="Q", action="extend", nargs="+", help="these queues, as in Zulip")
-    which.add_argument("--all", action="store_true", help="every queue whose jobs the application can run")
-    which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
-    which.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
+    selection = parser.add_mutually_exclusive_group(required=True)
+    selection.add_argument("--queue", metavar="Q", action="append", help="this queue; can be repeated")
+    selection.add_argument("--queue_name", metavar="Q", help="Zulip's name for --queue")
+    selection.add_argument(
+        "--multi_threaded", metavar="Q", action="extend", nargs="+", help="these queues, as in Zulip"
+    )
+    selection.add_argument("--all", action="store_true", help="every queue whose jobs the application can run")
+    selection.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
+    selection.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
     parser.add_argument("--worker_num", metavar="N", type=int, help="what worker classes see as self.worker_num")
     add_consumer_options(parser, is_worker=False)
 

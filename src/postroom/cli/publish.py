@@ -25,11 +25,13 @@ from .app_and_broker import broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
 
-MAX_LINE_LENGTH = 1 << 24
+MAX_LINE_LENGTH = 16 * 1024 * 1024  # bytes
+READ_SIZE = 256 * 1024  # bytes
 EACH_LINE = "each line is one job (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each value of a list)"
 UNENCRYPTED = "warning: without --app, no argument is known to be a secret, so none is encrypted"
 
 Lines = list[tuple[int, bytes]]
+"""Lines of the input, each with its line number."""
 
 
 def add_arguments(parser: Any) -> None:
@@ -56,11 +58,11 @@ def run(args: Any) -> None:
     records that in the audit log. Raises PostroomError at a bad line, after publishing the earlier ones."""
     broker = broker_for(args)
     if registry.queues():
-        declared = registry.find_route(args.name)
+        route = registry.find_route(args.name)
     else:
         if broker.queues():
             require_queue(broker, args.name)
-        declared = Queue(args.name)  # it takes any JSON
+        route = Queue(args.name)  # it takes any JSON
         if has_key():
             show(UNENCRYPTED, file=sys.stderr)
     if args.json not in (None, "-"):
@@ -72,32 +74,30 @@ def run(args: Any) -> None:
                 "Use double quotes inside it, and single quotes around it for the shell"
             ) from error
         event = publish_json(
-            declared, payload, PublishOptions(delay=args.delay, urgent=args.urgent, event_id=args.job_id)
+            route, payload, PublishOptions(delay=args.delay, urgent=args.urgent, event_id=args.job_id)
         )
         show(event)
-        record(broker, args, "publish", declared.name, f"enqueued {event} in {declared.name}")
+        record(broker, args, "publish", route.name, f"enqueued {event} in {route.name}")
         return
     if args.job_id is not None:
         raise UsageError("--job-id is for one job, with its JSON on the command line")
     if sys.stdin.isatty():
-        show(f"type jobs for {declared.name}, one line of JSON each; Ctrl-D ends", file=sys.stderr)
+        show(f"type jobs for {route.name}, one line of JSON each; Ctrl-D ends", file=sys.stderr)
     published = 0
     try:
-        for window in _windows(lambda: os.read(sys.stdin.fileno(), 1 << 18)):
-            published += _publish(declared, window, args, published)
+        for batch in _read_batches(lambda: os.read(sys.stdin.fileno(), READ_SIZE)):
+            published += _publish(route, batch, args, published)
     finally:
         if published:
-            record(
-                broker, args, "publish", declared.name, f"enqueued {pluralize(published, 'job')} in {declared.name}"
-            )
-    show(f"{pluralize(published, 'job')} enqueued in {declared.name}")
+            record(broker, args, "publish", route.name, f"enqueued {pluralize(published, 'job')} in {route.name}")
+    show(f"{pluralize(published, 'job')} enqueued in {route.name}")
 
 
-def _windows(read: Callable[[], bytes]) -> Iterator[Lines]:
+def _read_batches(read: Callable[[], bytes]) -> Iterator[Lines]:
     """Yields the non-blank lines that ``read`` returns, with their numbers, in batches as soon as they arrive, so
     that a slow writer's events are not held back. Converts UTF-16, and raises PostroomError for an overlong line."""
     number = 0
-    rest = b""
+    partial_line = b""
     data = read()
     utf_16 = getincrementaldecoder("utf-16")("replace") if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else None
     ended = False
@@ -105,46 +105,46 @@ def _windows(read: Callable[[], bytes]) -> Iterator[Lines]:
         ended = not data
         if utf_16 is not None:  # PowerShell writes it
             data = utf_16.decode(data, ended).encode(errors="replace")
-        lines = (rest + data).splitlines(keepends=True)
+        lines = (partial_line + data).splitlines(keepends=True)
         # A line that ends in \r may still get its \n.
-        rest = lines.pop() if lines and not ended and not lines[-1].endswith(b"\n") else b""
+        partial_line = lines.pop() if lines and not ended and not lines[-1].endswith(b"\n") else b""
         texts = (line.removeprefix(BOM_UTF8) for line in lines)  # concatenated files may each have a BOM
-        if window := [(place, text) for place, text in enumerate(texts, number + 1) if text.strip()]:
-            yield window
+        if batch := [(line_number, text) for line_number, text in enumerate(texts, number + 1) if text.strip()]:
+            yield batch
         number += len(lines)
-        if len(rest) > MAX_LINE_LENGTH:
+        if len(partial_line) > MAX_LINE_LENGTH:
             raise PostroomError(f"line {number + 1} is over {MAX_LINE_LENGTH} bytes: {EACH_LINE}")
         if not ended:
             data = read()
 
 
-def _publish(route: Route[Any], window: Lines, args: Any, before: int) -> int:
+def _publish(route: Route[Any], batch: Lines, args: Any, before: int) -> int:
     """Publishes the lines up to the first bad one, and returns how many. Raises PostroomError with the line's number
     if there is a bad one, or if publishing fails. ``before`` counts the events published earlier, for that
     message."""
     options = PublishOptions(delay=args.delay, urgent=args.urgent)
     messages = []
-    bad = ""
-    for number, line in window:
+    line_error = ""
+    for number, line in batch:
         try:
             payload = parse_exactly(line)
             messages.append(message_of(route, content_of_json(route, payload), options))
         except BadBody as error:
-            bad = f"line {number}: not JSON: {error}" + (f"; {EACH_LINE}" if "truncated" in str(error) else "")
+            line_error = f"line {number}: not JSON: {error}" + (f"; {EACH_LINE}" if "truncated" in str(error) else "")
             break
         except WrongPayload as error:
-            bad = f"line {number}: {error}" + (f"; {EACH_LINE}" if isinstance(payload, list) else "")
+            line_error = f"line {number}: {error}" + (f"; {EACH_LINE}" if isinstance(payload, list) else "")
             break
     try:
         send(route, messages, options)
     except PublishError as error:
-        sure = before + len(messages) - len(error.unpublished)
+        confirmed_count = before + len(messages) - len(error.unpublished)
         raise PostroomError(
-            f"lines {window[0][0]} to {window[len(messages) - 1][0]}: {error}. "
-            f"{pluralize(sure, 'job')} enqueued for certain"
+            f"lines {batch[0][0]} to {batch[len(messages) - 1][0]}: {error}. "
+            f"{pluralize(confirmed_count, 'job')} enqueued for certain"
         ) from error
-    if bad:
+    if line_error:
         raise PostroomError(
-            f"{bad}. {pluralize(before + len(messages), 'job')} enqueued, but not this line or those after it"
+            f"{line_error}. {pluralize(before + len(messages), 'job')} enqueued, but not this line or those after it"
         )
     return len(messages)

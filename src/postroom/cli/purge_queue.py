@@ -45,23 +45,23 @@ def run(args: Any) -> int:
     if args.all:
         application_for(args)  # the broker may have the queues of other applications too
         broker = broker_for(args)
-        queues = _existing(broker)
+        queues = _read_existing_figures(broker)
     else:
         broker = broker_for(args)
         if args.dead or not broker.has_foreign_queue(args.name):
             require_queue(broker, args.name)
         queues = {args.name: broker.figures(args.name)}
     noun = "dead letter" if args.dead else "job"
-    there = sum(each.dead if args.dead else each.ready + (each.delayed or 0) for each in queues.values())
-    which = pluralize(len(queues), "queue") if args.all else args.name
-    if not confirmed(f"Delete {pluralize(there, noun)} of {which}, for good?", yes=args.yes):
+    total = sum(figures.dead if args.dead else figures.ready + (figures.delayed or 0) for figures in queues.values())
+    scope = pluralize(len(queues), "queue") if args.all else args.name
+    if not confirmed(f"Delete {pluralize(total, noun)} of {scope}, for good?", yes=args.yes):
         show("nothing was deleted", file=sys.stderr)
         return 1
     for name in queues:
-        gone = purge_dead_letters(broker, name) if args.dead else purge_queue(broker, name)
-        record(broker, args, "purge", name, f"deleted {pluralize(gone, noun)} of {name}")
-        show(f"{pluralize(gone, noun)} of {name} deleted")
-    if not args.dead and any(each.delayed is None for each in queues.values()) and broker.delayed():
+        deleted_count = purge_dead_letters(broker, name) if args.dead else purge_queue(broker, name)
+        record(broker, args, "purge", name, f"deleted {pluralize(deleted_count, noun)} of {name}")
+        show(f"{pluralize(deleted_count, noun)} of {name} deleted")
+    if not args.dead and any(figures.delayed is None for figures in queues.values()) and broker.delayed():
         show("delayed jobs are not deleted, because RabbitMQ does not store them by queue: they will still arrive")
     return 0
 
@@ -87,12 +87,12 @@ def _remove(args: Any) -> int:
     return 0
 
 
-def _existing(broker: Broker) -> dict[str, Figures]:
+def _read_existing_figures(broker: Broker) -> dict[str, Figures]:
     """Returns the figures of the application's queues, without those that the broker does not have yet."""
-    found = {}
+    figures_by_queue = {}
     for name, figures in broker.all_figures(sorted(queue.name for queue in registry.queues())).items():
         if isinstance(figures, Figures):
-            found[name] = figures
+            figures_by_queue[name] = figures
         elif not isinstance(figures, MissingQueue):
             raise figures
-    return found
+    return figures_by_queue

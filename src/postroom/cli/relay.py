@@ -45,8 +45,8 @@ def run(args: Any) -> None:
             "to the database, or bind() must get its engine when the application is imported, before any lifespan"
         )
     if args.create_tables:
-        for each in outboxes:
-            database = each.open()
+        for outbox in outboxes:
+            database = outbox.open()
             database.create_tables()
             database.close()
         return
@@ -58,6 +58,6 @@ def run(args: Any) -> None:
     signal.set_wakeup_fd(writer)
     for number in stop_signals():
         signal.signal(number, lambda *_: None)
-    log.info("relaying the outbox of %s", ", ".join(each.name for each in outboxes))
+    log.info("relaying the outbox of %s", ", ".join(outbox.name for outbox in outboxes))
     relay(outboxes, lambda seconds: bool(select.select([reader], [], [], seconds)[0]))
     log.info("stopped")

@@ -28,32 +28,36 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> None:
     """Prints the running events, longest first, then other consumers, then the stacks of long-running handlers.
     Names on stderr the queues for which some consumer did not answer."""
-    listed = list_queues(broker_for(args), args.names, [], everyone=True)
-    reports = [report for state in listed.queues for report in state.reports]
-    running = [(each, report) for report in reports for each in report.running]
+    listing = list_queues(broker_for(args), args.names, [], everyone=True)
+    reports = [report for state in listing.queues for report in state.reports]
+    running = [(job, report) for report in reports for job in report.running]
     running.sort(key=lambda pair: -pair[0].seconds)
-    silent = [each.queue for each in listed.queues if each.figures and each.figures.consumers > len(each.reports)]
-    if listed.report_error:
-        show(typed(first_line(listed.report_error)), file=sys.stderr)
-    elif silent:
-        what = f"not every worker of {', '.join(map(safe, silent))} has answered within {REPORT_TIMEOUT:g} s"
-        show(typed(f"{what}: try again, or see postroom check worker"), file=sys.stderr)
+    silent_queues = [
+        state.queue for state in listing.queues if state.figures and state.figures.consumers > len(state.reports)
+    ]
+    if listing.report_error:
+        show(typed(first_line(listing.report_error)), file=sys.stderr)
+    elif silent_queues:
+        message = (
+            f"not every worker of {', '.join(map(safe, silent_queues))} has answered within {REPORT_TIMEOUT:g} s"
+        )
+        show(typed(f"{message}: try again, or see postroom check worker"), file=sys.stderr)
     if args.json:
-        for each, report in running:
-            fields = {"consumer": report.consumer, "queue": report.queue, **structs.asdict(each)}
+        for job, report in running:
+            fields = {"consumer": report.consumer, "queue": report.queue, **structs.asdict(job)}
             show(json_line(fields | {"stopping": report.stopping}))
         return
     rows = [
         [
             safe(report.queue),
-            with_name(each.event, each.name),
-            format_duration(each.seconds),
-            format_duration(each.limit),
-            str(each.executor),
+            with_name(job.event, job.name),
+            format_duration(job.seconds),
+            format_duration(job.limit),
+            str(job.executor),
             safe(report.consumer) + (": stopping" if report.stopping else ""),
-            format_progress(each.progress),
+            format_progress(job.progress),
         ]
-        for each, report in running
+        for job, report in running
     ]
     for consumer in sorted({report.consumer for report in reports}):
         if activity := _other_activity([report for report in reports if report.consumer == consumer]):
@@ -61,11 +65,11 @@ def run(args: Any) -> None:
     if rows:
         heads = ("QUEUE", "JOB", "RUNNING FOR", "TIME LIMIT", "PID", "WORKER", "PROGRESS")
         show(table(heads, rows, right=(2, 3, 4)))
-        for each, _ in running:
-            if each.stack:
-                show(f"\nThe job {safe(each.event)} is here:")
-                show(safe_lines(each.stack.rstrip()))
-    elif not silent:
+        for job, _ in running:
+            if job.stack:
+                show(f"\nThe job {safe(job.event)} is here:")
+                show(safe_lines(job.stack.rstrip()))
+    elif not silent_queues:
         show(typed("no worker runs: postroom worker starts one"))
 
 

@@ -39,21 +39,23 @@ def run(args: Any) -> None:
         raise UsageError("schedule list takes no name")
     schedules = list_schedules(broker)
     if args.json:
-        for each in schedules:
-            show(json_line(each))
+        for schedule in schedules:
+            show(json_line(schedule))
         return
     rows = [
         [
-            each.queue,
-            safe(each.schedule),
-            format_time(each.latest.timestamp() if each.latest else None, zone=True),
-            format_time(each.next.timestamp() if each.next else None, zone=True),
-            safe(each.name or ""),
-            first_line(each.problem) or ("" if each.next else "PAUSED"),
+            schedule.queue,
+            safe(schedule.schedule),
+            format_time(schedule.latest.timestamp() if schedule.latest else None, zone=True),
+            format_time(schedule.next.timestamp() if schedule.next else None, zone=True),
+            safe(schedule.name or ""),
+            first_line(schedule.problem) or ("" if schedule.next else "PAUSED"),
         ]
-        for each in schedules
+        for schedule in schedules
     ]
     heads = ["queue", "schedule", "latest", "next", "name", ""]
-    if not any(each.name for each in schedules):
-        heads, rows = heads[:4], [row[:4] for row in rows]
+    if not any(schedule.name for schedule in schedules):
+        name_column = heads.index("name")
+        heads = heads[:name_column]
+        rows = [row[:name_column] for row in rows]
     show(table(heads, rows) or "no queue has a schedule: give @job or @assign_queue the argument every=")

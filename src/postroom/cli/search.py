@@ -40,7 +40,8 @@ from .errors import UsageError
 from .input import add_seconds, confirmed, positive
 from .output import table
 
-MAX_SELECTED = 1_000_000
+MAX_SELECTED = 1_000_000  # jobs that one command retries, cancels or drops
+MAX_PAYLOAD_LENGTH = 300  # characters
 MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows the full error
 
 
@@ -99,7 +100,7 @@ def run(args: Any) -> int:
     outcome = args.outcome or ""
     query = SearchQuery(args.text.strip(), args.queue, states, args.name, outcome, release=args.release)
     if args.action:
-        return _act(broker, query, args)
+        return _preview_and_apply(broker, query, args)
     result = search_events(broker, query, args.n, args.timeout)
     _show(result, args, "nothing was found in what could be searched" if result.gaps else "no job matches")
     return 0
@@ -118,25 +119,28 @@ def hit_fields(hit: SearchHit) -> dict[str, Any]:
 
 
 def _row(hit: SearchHit) -> list[str]:
-    error = (
-        truncate(first_line(hit.error and prefix_with_step(hit.step, extract_exception(hit.error))), MAX_ERROR_LENGTH)
-        or UNKNOWN
-    )
+    exception = prefix_with_step(hit.step, extract_exception(hit.error)) if hit.error else ""
+    error = truncate(first_line(exception), MAX_ERROR_LENGTH) or UNKNOWN
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
-    content = fields or UNKNOWN if hit.body is None else truncate(format_payload(hit.body), 300)
+    content = fields or UNKNOWN
+    if hit.body is not None:
+        content = truncate(format_payload(hit.body), MAX_PAYLOAD_LENGTH)
     return [hit_phase(hit), safe(hit.queue), with_name(hit.id, hit.name), format_time(hit.at), error, content]
 
 
 def _show(result: SearchResult, args: Any, nothing: str) -> None:
     """Prints the hits, or the text ``nothing`` if there are none, and then notes on what was not shown or searched.
     With ``--json``, the hits are JSON lines and the notes go to stderr."""
-    notes = [
-        f"{state}: {args.n:,} of {'at least ' * (state in result.more)}{number:,} are shown; -n N shows more"
-        for state, number in result.counts.items()
-        if number > args.n
-    ]
-    notes += ["finished: there are older attempts; -n N shows more"] * ("finished" in result.more)
-    notes += [safe(gap) for gap in result.gaps] + ["--timeout SECONDS searches for longer"] * result.timed_out
+    notes = []
+    for state, number in result.counts.items():
+        if number > args.n:
+            qualifier = "at least " if state in result.more else ""
+            notes.append(f"{state}: {args.n:,} of {qualifier}{number:,} are shown; -n N shows more")
+    if "finished" in result.more:
+        notes.append("finished: there are older attempts; -n N shows more")
+    notes.extend(safe(gap) for gap in result.gaps)
+    if result.timed_out:
+        notes.append("--timeout SECONDS searches for longer")
     if args.json:
         for hit in result.hits:
             show(json_line(hit_fields(hit)))
@@ -146,27 +150,31 @@ def _show(result: SearchResult, args: Any, nothing: str) -> None:
         show(note, file=sys.stderr if args.json else sys.stdout)
 
 
-def _act(broker: Broker, query: SearchQuery, args: Any) -> int:
-    done, effect = SEARCH_ACTIONS[args.action].done, SEARCH_ACTIONS[args.action].effect
+def _preview_and_apply(broker: Broker, query: SearchQuery, args: Any) -> int:
+    verb = SEARCH_ACTIONS[args.action].done
+    effect = SEARCH_ACTIONS[args.action].effect
     selection = select_events(broker, args.action, query, args.n, args.timeout, MAX_SELECTED)
-    _show(selection.result, args, f"no job was found that can be {done}")
+    _show(selection.result, args, f"no job was found that can be {verb}")
     if not selection.total:
         return 0
     sys.stdout.flush()
     if not args.yes and not sys.stdin.isatty():
         raise UsageError(
-            f"{pluralize(selection.total, 'job')} would be {done}: without a terminal to ask on, add --yes"
+            f"{pluralize(selection.total, 'job')} would be {verb}: without a terminal to ask on, add --yes"
         )
     if not confirmed(f"{effect} {args.action.capitalize()} {pluralize(selection.total, 'job')}?", yes=args.yes):
-        show(f"nothing was {done}", file=sys.stderr)
+        show(f"nothing was {verb}", file=sys.stderr)
         return 1
     for queue, marks in selection.marks.items():
         try:
             number = apply_action(broker, args.action, queue, marks)
         except (PostroomError, KeyboardInterrupt):  # some events may have been changed
-            record(broker, args, args.action, queue, f"{done} jobs of {queue}, but not all")
+            record(broker, args, args.action, queue, f"{verb} jobs of {queue}, but not all")
             raise
-        record(broker, args, args.action, queue, f"{done} {pluralize(number, 'job')} of {queue}")
-        gone = f"; {len(marks) - number:,} had started or changed meanwhile" if number < len(marks) else ""
-        show(f"{pluralize(number, 'job')} of {queue} {done}{gone}", file=sys.stderr if args.json else sys.stdout)
+        record(broker, args, args.action, queue, f"{verb} {pluralize(number, 'job')} of {queue}")
+        skipped_note = f"; {len(marks) - number:,} had started or changed meanwhile" if number < len(marks) else ""
+        show(
+            f"{pluralize(number, 'job')} of {queue} {verb}{skipped_note}",
+            file=sys.stderr if args.json else sys.stdout,
+        )
     return 0

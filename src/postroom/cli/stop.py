@@ -31,6 +31,6 @@ def run(args: Any) -> int:
             show(f"{safe(event)} is being stopped, and will be a dead letter")
         else:
             status = 1
-            why = "it has ended, waits in the queue, or runs in a batch"
-            show(f"no worker can stop {safe(event)} of {args.name}: {why}", file=sys.stderr)
+            reason = "it has ended, waits in the queue, or runs in a batch"
+            show(f"no worker can stop {safe(event)} of {args.name}: {reason}", file=sys.stderr)
     return status

@@ -19,13 +19,15 @@ def add_arguments(parser: Any) -> None:
         "names", metavar="NAME", nargs="*", help="only these groups or queues; a job's queue has its name"
     )
     parser.add_argument("--exclude", metavar="NAME", action="append", help="not this group or queue; can be repeated")
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument("--queue", metavar="Q", action="append", help="this queue, and never a group; can be repeated")
-    which.add_argument(
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument(
+        "--queue", metavar="Q", action="append", help="this queue, and never a group; can be repeated"
+    )
+    selection.add_argument(
         "--all", action="store_true", help="every queue whose jobs the application can run, which is the default"
     )
-    which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
-    which.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
+    selection.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
+    selection.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
     add_consumer_options(parser, is_worker=True)
     parser.add_argument(
         "--reload",
@@ -72,6 +74,8 @@ def run(args: Any) -> int:
         require_watchfiles()
     from postroom.core.consumer.queue_selection import QueueSelection  # --help does without
 
-    queues = [*(args.queue or ()), *(() if args.queues is None else celery_queues(args.queues))]
+    queues = list(args.queue or ())
+    if args.queues is not None:
+        queues += celery_queues(args.queues)
     choice = QueueSelection(names=args.names, queues=queues, excluded=args.exclude or [], only_shared=args.shared)
     return run_consumer(args, choice, is_worker=True)

@@ -31,7 +31,8 @@ async def run(app: str, is_worker: bool, grace: float | None, pool: list[str], r
     is_worker = is_worker or bool(application.is_worker)
     if grace is None:
         grace = max(default_grace(is_worker=is_worker), application.needed_grace)
-    consumer = [*(["worker"] if is_worker else ["process_queue", "--all"]), "--each", "--app", app]
+    subcommand = ["worker"] if is_worker else ["process_queue", "--all"]
+    consumer = [*subcommand, "--each", "--app", app]
     programs = _programs(
         app, application, is_worker=is_worker, consumer=[*consumer, "--grace", f"{grace:g}", *pool], as_json=as_json
     )

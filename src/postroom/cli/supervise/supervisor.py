@@ -91,13 +91,13 @@ class Supervisor:
         failures = 0
         while not self._stopping:
             started = time.monotonic()
-            how = await self._run_once(program)
+            ending = await self._run_once(program)
             if self._stopping:
                 return
-            lasted = time.monotonic() - started
-            failures = failures + 1 if lasted < HEALTHY_AFTER else 1
+            run_time = time.monotonic() - started
+            failures = failures + 1 if run_time < HEALTHY_AFTER else 1
             delay = restart_delay(failures - 1, random.random())
-            text = f"{how} after {lasted:.1f} s; it is started again in {delay:.1f} s"
+            text = f"{ending} after {run_time:.1f} s; it is started again in {delay:.1f} s"
             if failures % CRASH_LOOP == 0:
                 text += (
                     f"\nit has not lasted {HEALTHY_AFTER:.0f} s in {failures} attempts; its output says why."
@@ -124,20 +124,20 @@ class Supervisor:
                 )
         except OSError as error:
             return f"cannot be started ({error})"
-        guarding = guard(process.pid, self._grace + KILL_AFTER)
+        guard_process = guard(process.pid, self._grace + KILL_AFTER)
         self._running[program.name] = process
         if self._stopping:  # the shutdown began while it was starting, so it has done no work yet
             _kill_group(process.pid)
-        pumping = asyncio.ensure_future(self._forward_output(program, process))
+        forwarder = asyncio.ensure_future(self._forward_output(program, process))
         exited = asyncio.ensure_future(process.wait())
         while process.returncode is None:  # wait() also waits for the pipe, which a child may keep open
             await asyncio.wait([exited], timeout=EXIT_CHECK_INTERVAL)
         exited.cancel()
         _kill_group(process.pid)  # processes that it left
-        guarding.communicate(b"\n")
+        guard_process.communicate(b"\n")
         del self._running[program.name]
-        await asyncio.wait([pumping], timeout=1.0)  # a process that left the group may keep the pipe open
-        pumping.cancel()
+        await asyncio.wait([forwarder], timeout=1.0)  # a process that left the group may keep the pipe open
+        forwarder.cancel()
         status = process.returncode or 0
         return f"ended with status {status}" if status >= 0 else f"was killed by {signal_name(-status)}"
 
