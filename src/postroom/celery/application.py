@@ -15,7 +15,7 @@ def load(name: str) -> None:
     """Imports the application and its tasks, and declares their queues. Further calls do nothing. Raises
     SettingsError, and whatever the imports raise."""
     extensions = current().extensions
-    if any(isinstance(each, CeleryExtension) for each in extensions.installed):
+    if any(isinstance(installed, CeleryExtension) for installed in extensions.installed):
         return
     app = find(name)
     extension = CeleryExtension(app)

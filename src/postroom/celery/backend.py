@@ -39,9 +39,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
         conf = self.app.conf
         self._failure_expires = self.prepare_expires(conf.get("result_failure_expires"))
-        given = conf.get("result_chord_expires")
-        usual = self.expires and max(self.expires, DEFAULT_RETENTION)
-        self.chord_retention: float | None = usual if given is None else self.prepare_expires(given)
+        chord_expires = conf.get("result_chord_expires")
+        default_retention = self.expires and max(self.expires, DEFAULT_RETENTION)
+        self.chord_retention: float | None = (
+            default_retention if chord_expires is None else self.prepare_expires(chord_expires)
+        )
         """Seconds for which a chord waits for its next task. By default it outlasts a backlog or a dead letter."""
 
     def as_uri(self, include_password: bool = False) -> str:
@@ -60,8 +62,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = task_id
         seconds = self._failure_expires if state == states.FAILURE else self.expires
-        stored = ResultState.DONE if state == states.SUCCESS else ResultState.OPEN
-        self._write(self.get_key_for_task(task_id), self.encode(meta), stored, seconds)
+        row_state = ResultState.DONE if state == states.SUCCESS else ResultState.OPEN
+        self._write(self.get_key_for_task(task_id), self.encode(meta), row_state, seconds)
         return result
 
     def set(self, key: bytes, value: str | bytes) -> None:
@@ -113,14 +115,16 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         READY_STATES: frozenset[str] = states.READY_STATES,  # noqa: N803 - Celery's name
     ) -> Iterator[tuple[str, Meta]]:
         """Yields the tasks' results as they become ready. ``on_message`` receives each state that is seen."""
-        began, iterations = time.monotonic(), 0
+        began = time.monotonic()
+        iterations = 0
         waiting: dict[str, bytes | None] = dict.fromkeys(task_ids)
         while True:
             ids = list(waiting)
             for id, body in zip(ids, self.mget([self.get_key_for_task(id) for id in ids]), strict=True):
                 if body is None or body == waiting[id]:
                     continue
-                waiting[id], meta = body, self.decode_result(body)
+                meta = self.decode_result(body)
+                waiting[id] = body
                 if on_message is not None:
                     on_message(meta)
                 if meta["status"] in READY_STATES:
@@ -157,7 +161,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 def _refuse_to_wait(awaited: Any) -> None:
     """Raises PostroomError if the task of this result, or of one of its members or parents, is not published until
     the caller's own transaction commits."""
-    unseen, seen = [awaited], set()
+    unseen = [awaited]
+    seen = set()
     while unseen:
         result = unseen.pop()
         if result is None or id(result) in seen:  # the members of a group share their parent

@@ -74,29 +74,31 @@ class Beat(Extension):
     def __init__(self, app: Celery) -> None:
         self._app = app
         self._entries: dict[str, Mapping[str, Any]] = {}
-        self._others: list[Mapping[str, Any]] = []
+        self._unsupported_entries: list[Mapping[str, Any]] = []
         self._findings: list[Finding] = []
         self._invalid: list[PlannedSchedule] = []
         self._accept = prepare_accept_content(app.conf.accept_content)
         if reason := _own_scheduler(app):
-            what = f"Postroom leaves all of its entries to `celery beat`, because {reason}"
-            self._findings.append(Finding.warning("beat_schedule", what, "keep beat running, or remove that setting"))
+            message = f"Postroom leaves all of its entries to `celery beat`, because {reason}"
+            self._findings.append(
+                Finding.warning("beat_schedule", message, "keep beat running, or remove that setting")
+            )
             return
         if not app.conf.beat_schedule and app.conf.result_expires == DEFAULTS["result_expires"]:
             # Such a project may never have run beat, and may rely on results that the cleanup would delete.
-            what = "old results are not deleted, because it has its default and there is no beat_schedule"
+            message = "old results are not deleted, because it has its default and there is no beat_schedule"
             remedy = "set it to a number of seconds to have them deleted each night, or to None to keep them"
-            self._findings.append(Finding.warning("result_expires", what, remedy))
+            self._findings.append(Finding.warning("result_expires", message, remedy))
             return
         for name, entry in {**app.conf.beat_schedule, **default_entries(app)}.items():
             try:
                 self._declare(name, entry, _schedule(app, entry))
             except DeclarationError as error:
-                what = f"Postroom does not run its entry {name!r}, because {error}"
+                message = f"Postroom does not run its entry {name!r}, because {error}"
                 self._findings.append(
-                    Finding.warning("beat_schedule", what, "change the entry, or keep beat running")
+                    Finding.warning("beat_schedule", message, "change the entry, or keep beat running")
                 )
-                self._others.append(entry)
+                self._unsupported_entries.append(entry)
                 if not _is_schedule(when := entry.get("schedule")):  # so `celery beat` cannot run it either
                     self._invalid.append(PlannedSchedule(_queue(name), repr(when), None, None, problem=str(error)))
 
@@ -104,9 +106,11 @@ class Beat(Extension):
         def publish_task(tick: Tick) -> None:
             deadline = self._app.conf.beat_cron_starting_deadline
             # The wait for a free executor does not count, because `celery beat` would not have waited for one.
-            late = current_event().published - tick.due.timestamp()
-            if schedule.cron and deadline is not None and late > deadline:
-                raise Drop(f"the entry {name!r} is {late:.0f} s late, and beat_cron_starting_deadline is {deadline}")
+            lateness = current_event().published - tick.due.timestamp()
+            if schedule.cron and deadline is not None and lateness > deadline:
+                raise Drop(
+                    f"the entry {name!r} is {lateness:.0f} s late, and beat_cron_starting_deadline is {deadline}"
+                )
             entry = ScheduleEntry(**{**fields, "name": name, "app": self._app})
             headers = {**(entry.options.get("headers") or {}), HEADER: name}
             task_id = str(uuid.uuid5(uuid.NAMESPACE_URL, current_event().id))  # the same after a redelivery
@@ -168,7 +172,7 @@ class Beat(Extension):
         if not headers.get(SENT_BY_BEAT) or HEADER in headers or headers["retries"]:
             return None
         call = message.task, *body_of(message, self._accept)[:2]
-        if any(_is_call_of(entry, *call) for entry in self._others):
+        if any(_is_call_of(entry, *call) for entry in self._unsupported_entries):
             return None
         return next((name for name, entry in self._entries.items() if _is_call_of(entry, *call)), None)
 
@@ -196,28 +200,31 @@ def _schedule(app: Celery, entry: Mapping[str, Any]) -> ScheduleTimes:
         raise DeclarationError(f"{when!r} is neither a crontab nor an interval")
     if when.nowfun is not None:
         raise DeclarationError("its crontab has a nowfun")
-    fields = [_field(when.minute, 60), _field(when.hour, 24), _field(when.day_of_month, 31)]
-    fields += [_field(when.month_of_year, 12), _field(when.day_of_week, 7)]
+    minute = _format_cron_field(when.minute, possible=60)
+    hour = _format_cron_field(when.hour, possible=24)
+    day_of_month = _format_cron_field(when.day_of_month, possible=31)
+    month = _format_cron_field(when.month_of_year, possible=12)
+    day_of_week = _format_cron_field(when.day_of_week, possible=7)
     weekdays: tuple[int, ...] = ()
-    if fields[2] != "*" and fields[4] != "*":  # Celery requires both days to match, and cron only one of them
-        fields[4], weekdays = "*", tuple(sorted(when.day_of_week))
-    return parse_schedule(
-        ScheduleTimes(cron=" ".join(fields), timezone=str(app.timezone), weekdays=weekdays), "latest"
-    )
+    if day_of_month != "*" and day_of_week != "*":  # Celery requires both days to match, and cron only one of them.
+        day_of_week = "*"
+        weekdays = tuple(sorted(when.day_of_week))
+    cron = f"{minute} {hour} {day_of_month} {month} {day_of_week}"
+    return parse_schedule(ScheduleTimes(cron=cron, timezone=str(app.timezone), weekdays=weekdays), "latest")
 
 
 def _is_schedule(when: object) -> bool:
     return isinstance(when, Number | timedelta) or hasattr(when, "is_due")
 
 
-def _field(values: Collection[int], possible: int) -> str:
+def _format_cron_field(values: Collection[int], possible: int) -> str:
     return "*" if len(values) == possible else ",".join(map(str, sorted(values)))
 
 
 def _queue(name: str) -> str:
     """Returns the name of an entry's queue. If the entry's name has to be changed, a hash keeps it unique."""
     plain = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII).strip("-")[:60]
-    if plain != name or name in ("dead", "stream"):
+    if plain != name or name in ("dead", "stream"):  # These two endings of a queue's name are reserved.
         plain += "-" + hashlib.sha256(name.encode()).hexdigest()[:6]
     return BEAT_PREFIX + plain
 
@@ -229,7 +236,7 @@ def _is_call_of(entry: Mapping[str, Any], task: str, args: Sequence[Any], kwargs
         return False
     planned: list[Any] = [list(entry.get("args") or ()), entry.get("kwargs") or {}]
     sent = [list(args), kwargs]
-    if planned == sent or any(isinstance(each, BeatLazyFunc) for each in (*planned[0], *planned[1].values())):
+    if planned == sent or any(isinstance(argument, BeatLazyFunc) for argument in (*planned[0], *planned[1].values())):
         return True
     try:
         return bool(json.loads(json.dumps(planned)) == sent)

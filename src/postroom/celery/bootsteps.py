@@ -15,7 +15,7 @@ def create(app: Celery, parent: object, options: dict[str, Any]) -> list[object]
     whose constructor raises is logged and left out, since it may need a part that only Celery's own worker has."""
     steps = []
     for kind in ("worker", "consumer"):
-        for step in _in_order(app.steps[kind]):
+        for step in _sort_by_requirements(app.steps[kind]):
             try:
                 steps.append(step(parent, **options))
             except Exception:
@@ -23,12 +23,12 @@ def create(app: Celery, parent: object, options: dict[str, Any]) -> list[object]
     return steps
 
 
-def _in_order(steps: set[Any]) -> list[Any]:
+def _sort_by_requirements(steps: set[Any]) -> list[Any]:
     """Returns the classes of these steps, each after those that it requires. Celery's own steps are left out."""
     graph: dict[Any, list[Any]] = {}
     pending = sorted(map(symbol_by_name, steps), key=str)
     for step in pending:
         if step not in graph:
-            graph[step] = [symbol_by_name(each) for each in step.requires]
+            graph[step] = [symbol_by_name(requirement) for requirement in step.requires]
             pending += graph[step]
     return [step for step in TopologicalSorter(graph).static_order() if not step.__module__.startswith("celery.")]

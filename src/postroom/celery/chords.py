@@ -33,7 +33,10 @@ _HEADER: Final = HEADER.encode()
 def is_duplicate(message: TaskMessage) -> bool:
     """Returns whether this is a chord's body, of which another copy has started. The first copy is recorded as
     started. A retry or a redelivery does not count as another copy."""
-    if _HEADER not in bytes(message.headers) or HEADER not in (headers := headers_of(message)):
+    if _HEADER not in bytes(message.headers):  # This saves decoding the headers of most tasks.
+        return False
+    headers = headers_of(message)
+    if HEADER not in headers:
         return False
     claim, token = headers[HEADER]
     return not start_body(claim, headers["id"], token)
@@ -141,5 +144,7 @@ def _first_tasks(signature: Any) -> Iterator[Any]:
         return
     tasks = signature.tasks
     members = [tasks] if isinstance(tasks, canvas.Signature) else list(tasks)
-    for member in members[:1] if isinstance(signature, canvas._chain) else members:
+    if isinstance(signature, canvas._chain):
+        members = members[:1]
+    for member in members:
         yield from _first_tasks(member)

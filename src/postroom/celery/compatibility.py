@@ -40,7 +40,9 @@ class Group(Struct, frozen=True):
 def classify(kind: Kind, name: str) -> Group:
     """Returns the group that lists this name, or else ``UNKNOWN``."""
     for group in GROUPS:
-        if any(each == name or (each.endswith("*") and fnmatchcase(name, each)) for each in group.names(kind)):
+        if any(
+            pattern == name or (pattern.endswith("*") and fnmatchcase(name, pattern)) for pattern in group.names(kind)
+        ):
             return group
     return UNKNOWN
 

@@ -32,7 +32,7 @@ from .transactions import send_task, uncommitted_task
 log = logging.getLogger("postroom")
 
 MAX_SCHEDULED: Final = 1000  # of each queue
-FAR: Final = 3600.0
+STAND_IN_AFTER: Final = 3600.0
 """A revoked task that is due later than this many seconds is replaced by a stand-in, which is due at once, so that
 it cannot outlive its revocation."""
 
@@ -47,7 +47,7 @@ INSTEAD: Final = {
 
 
 class Node:
-    """The consumers of one host. ``is_first``: it reports what belongs to no host."""
+    """The consumers of one host. The node with ``is_first`` also reports the tasks that wait in the broker."""
 
     def __init__(self, app: Celery, name: str, reports: list[ConsumerReport], is_first: bool) -> None:
         self._app = app
@@ -72,12 +72,17 @@ class Node:
         """Lists the running tasks. Their arguments are left out, because consumers do not report payloads."""
         return [
             {
-                **{"id": each.event, "name": each.name, "type": each.name, "hostname": self._name},
-                **{"time_start": time.time() - each.seconds, "worker_pid": each.executor, "acknowledged": False},
+                "id": task.event,
+                "name": task.name,
+                "type": task.name,
+                "hostname": self._name,
+                "time_start": time.time() - task.seconds,
+                "worker_pid": task.executor,
+                "acknowledged": False,
                 "delivery_info": {"exchange": "", "routing_key": self._celery_name(report.queue)},
             }
             for report in self._reports
-            for each in report.running
+            for task in report.running
         ]
 
     def reserved(self, **_: Any) -> Any:
@@ -89,17 +94,21 @@ class Node:
     def scheduled(self, **_: Any) -> Any:
         """Lists the tasks with a countdown, up to ``MAX_SCHEDULED`` of each queue. They wait in the broker, so only
         the first node reports them."""
-        return [each for queue in queues(self._app) for each in self._delayed(queue)] if self._is_first else []
+        if not self._is_first:
+            return []
+        return [task for queue in queues(self._app) for task in self._delayed(queue)]
 
     def query_task(self, ids: Any = (), **_: Any) -> Any:
-        wanted = set(maybe_list(ids))
-        found = {each["id"]: ["active", each] for each in self.active() if each["id"] in wanted}
-        for queue in {report.queue for report in self._reports} if self._is_first else ():
-            for task_id in wanted - set(found):
+        task_ids = set(maybe_list(ids))
+        tasks = {task["id"]: ["active", task] for task in self.active() if task["id"] in task_ids}
+        if not self._is_first:
+            return tasks
+        for queue in {report.queue for report in self._reports}:
+            for task_id in task_ids - set(tasks):
                 event = broker().find(queue, task_id)
                 if event is not None and event.state is EventState.DELAYED:
-                    found[task_id] = ["scheduled", {"id": task_id}]
-        return found
+                    tasks[task_id] = ["scheduled", {"id": task_id}]
+        return tasks
 
     def stats(self, **_: Any) -> Any:
         """Returns the node's finished tasks, pool size and uptime. ``total`` counts by queue, whereas Celery counts
@@ -110,7 +119,7 @@ class Node:
             total[self._celery_name(report.queue)] += report.done
             slots[report.consumer] = max(slots[report.consumer], report.slots)  # its queues share a pool
         pool = {"implementation": "postroom", "max-concurrency": slots.total()}
-        return {"total": dict(total), "pool": pool, "uptime": round(max(each.up for each in self._reports))}
+        return {"total": dict(total), "pool": pool, "uptime": round(max(report.up for report in self._reports))}
 
     def _delayed(self, queue: str) -> Iterator[dict[str, Any]]:
         accept = prepare_accept_content(self._app.conf.accept_content)
@@ -120,7 +129,8 @@ class Node:
             return
         for _, event in delayed:
             message = msgspec.json.decode(event.body, type=TaskMessage)
-            (args, kwargs, _), properties = body_of(message, accept), properties_of(message)
+            args, kwargs, _ = body_of(message, accept)
+            properties = properties_of(message)
             request = {"id": event.id, "name": message.task, "type": message.task, "args": args, "kwargs": kwargs}
             request["delivery_info"] = properties.get("delivery_info")
             yield {"eta": headers_of(message)["eta"], "priority": properties.get("priority"), "request": request}
@@ -138,17 +148,18 @@ QUESTIONS: Final[dict[str, Callable[..., Any]]] = {
 def answer(app: Celery, command: Mapping[str, Any]) -> dict[str, Any]:
     """Carries out a command, and returns the reply of each node. An unknown command is logged, and answered with an
     error. Raises BrokerError."""
-    method, arguments = command["method"], command["arguments"]
+    method = command["method"]
+    arguments = command["arguments"]
     if method in QUESTIONS:
         return {name: QUESTIONS[method](node, **arguments) for name, node in _nodes(app, command).items()}
     if method == "revoke":
         reply = _revoke(app, maybe_list(arguments["task_id"]) or [], terminate=bool(arguments.get("terminate")))
     elif method == "revoke_by_stamped_headers":
         stamps = arguments["headers"]
-        stamps = stamps if isinstance(stamps, Mapping) else dict(each.split("=", 1) for each in stamps)
+        stamps = stamps if isinstance(stamps, Mapping) else dict(stamp.split("=", 1) for stamp in stamps)
         revocations.revoke(revocations.stamp_keys(stamps), terminate=bool(arguments.get("terminate")))
-        rest = "" if arguments.get("terminate") else ", but not terminated"
-        reply = {"ok": f"headers {stamps} flagged as revoked{rest}"}
+        suffix = "" if arguments.get("terminate") else ", but not terminated"
+        reply = {"ok": f"headers {stamps} flagged as revoked{suffix}"}
     else:
         advice = INSTEAD.get(method, "postroom --help lists the commands that it has")
         reply = {"error": f"Postroom does not carry out Celery's control command {method}: {advice}"}
@@ -158,8 +169,8 @@ def answer(app: Celery, command: Mapping[str, Any]) -> dict[str, Any]:
 
 def queues(app: Celery) -> list[str]:
     """Returns Postroom's names of the queues that the application names, this process has used, or the broker has."""
-    found = {*map(celery_queue, names(app)), *current().registry.queues, *broker().queues()}
-    return sorted(name for name in found if name.startswith(CELERY_PREFIX))
+    candidates = {*map(celery_queue, names(app)), *current().registry.queues, *broker().queues()}
+    return sorted(name for name in candidates if name.startswith(CELERY_PREFIX))
 
 
 def _reports(app: Celery) -> list[ConsumerReport]:
@@ -171,40 +182,43 @@ def _nodes(app: Celery, command: Mapping[str, Any]) -> dict[str, Node]:
     by_name: defaultdict[str, list[ConsumerReport]] = defaultdict(list)
     for report in _reports(app):
         by_name["celery@" + report.consumer.rpartition(" on ")[2]].append(report)
-    destination, pattern = command.get("destination"), command.get("pattern")
+    destination = command.get("destination")
+    pattern = command.get("pattern")
     chosen = [name for name in sorted(by_name) if not destination or name in destination]
     chosen = [name for name in chosen if not pattern or match(name, pattern, command.get("matcher"))]
     return {name: Node(app, name, by_name[name], is_first=name == chosen[0]) for name in chosen}
 
 
 def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
-    wanted = [str(each) for each in ids if each]
-    revocations.revoke(list(wanted), terminate=terminate)
-    for task_id in wanted:
+    task_ids = [str(task_id) for task_id in ids if task_id]
+    revocations.revoke(list(task_ids), terminate=terminate)
+    for task_id in task_ids:
         if (waiting := uncommitted_task(task_id)) is not None:
             queue, body = waiting
             send_task(queue, revocations.stand_in(body), 0, joins=True)
             (current().database or broker()).cancel(queue, task_id, running=False)
     for queue in queues(app):
         relay_of_process().settle(queue, settings().publish_timeout)  # the task may still be in the outbox
-        for task in _due_far_ahead(queue, wanted):
+        for task in _due_far_ahead(queue, task_ids):
             send_task(queue, revocations.stand_in(task.body), 0, joins=False)
             broker().cancel(queue, task.id, running=False)
-    running = {each.event: report.queue for report in _reports(app) for each in report.running}
-    for task_id in wanted:
+    running = {job.event: report.queue for report in _reports(app) for job in report.running}
+    for task_id in task_ids:
         if task_id not in running:
             mark_as_revoked(app, task_id)
         elif terminate:  # its executor does this too, unless it hangs in C
             broker().cancel(running[task_id], task_id, running=True)
-    return {"ok": f"tasks {wanted} flagged as revoked"}
+    return {"ok": f"tasks {task_ids} flagged as revoked"}
 
 
 def _due_far_ahead(queue: str, task_ids: list[str]) -> list[Message]:
-    """Returns those of the tasks that wait in this queue for longer than ``FAR``. An id that the queue does not have
-    costs no request."""
+    """Returns those of the tasks that wait in this queue for longer than ``STAND_IN_AFTER``. An id that the queue
+    does not have costs no request."""
     if broker().shows_events:
         present = broker().unfinished(queue, task_ids).ids.intersection(task_ids)
-        found = (broker().find(queue, task_id) for task_id in present)
-        return [task.message for task in found if task is not None and task.due > FAR]
+        tasks = (broker().find(queue, task_id) for task_id in present)
+        return [task.message for task in tasks if task is not None and task.due > STAND_IN_AFTER]
     wanted = set(task_ids)
-    return [task for due, task in broker().peek_delayed(queue, sys.maxsize) if task.id in wanted and due > FAR]
+    return [
+        task for due, task in broker().peek_delayed(queue, sys.maxsize) if task.id in wanted and due > STAND_IN_AFTER
+    ]

@@ -49,47 +49,50 @@ class Doctor(Extension):
             return
         self._has_logged = True
         uses = list(not_honoured(self._app))
-        problems = [each for each in _structure(self._app) if each.level == "problem"]
-        harmless = [each for each in uses if each.group.support is Support.WITHOUT_EFFECT]
-        for each in (*problems, *_grouped([each for each in uses if each not in harmless])):
-            log.warning("%s: %s; to fix it: %s", each.about, each.what, each.remedy)
+        problems = [finding for finding in _check_structure(self._app) if finding.level == "problem"]
+        harmless = [use for use in uses if use.group.support is Support.WITHOUT_EFFECT]
+        harmful = [use for use in uses if use not in harmless]
+        for finding in (*problems, *_group_by_reason(harmful)):
+            log.warning("%s: %s; to fix it: %s", finding.about, finding.what, finding.remedy)
         if harmless:
-            log.warning("%s: without effect here: %s; postroom doctor says why", ABOUT, _listed(harmless))
+            log.warning("%s: without effect here: %s; postroom doctor says why", ABOUT, _format_uses(harmless))
 
     def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
         app = self._app
         yield Finding.ok(ABOUT, f"the application has {pluralize(len(own_tasks(app)), 'task')}")
-        yield from _structure(app)
-        yield from _grouped(list(not_honoured(app)))
-        for check in (_pickle, _side_effects, _monitoring):
+        yield from _check_structure(app)
+        yield from _group_by_reason(list(not_honoured(app)))
+        for check in (_check_pickle, _check_side_effects, _check_monitoring):
             yield from check(app)
         if broker is not None:
-            yield from _unnamed_queues(broker)
+            yield from _check_unnamed_queues(broker)
 
 
-def _grouped(uses: list[UsedFeature]) -> Iterator[Finding]:
+def _group_by_reason(uses: list[UsedFeature]) -> Iterator[Finding]:
     """Yields one finding for all uses that share a reason. It shows no values, because they may be secrets."""
     by_group: defaultdict[Group, list[UsedFeature]] = defaultdict(list)
     for use in uses:
         by_group[use.group].append(use)
     for group, members in by_group.items():
-        what = f"{_listed(members)} {'is' if len(members) == 1 else 'are'} {group.support}, because {group.reason}"
+        message = (
+            f"{_format_uses(members)} {'is' if len(members) == 1 else 'are'} {group.support}, because {group.reason}"
+        )
         remedy = group.instead or "remove it once Celery's own workers are gone"
-        yield Finding("problem" if group.is_problem else "warning", ABOUT, what, remedy)
+        yield Finding("problem" if group.is_problem else "warning", ABOUT, message, remedy)
 
 
-def _listed(uses: list[UsedFeature]) -> str:
+def _format_uses(uses: list[UsedFeature]) -> str:
     forms = {"setting": "{name}", "task option": "the option {name} (of {tasks})", "signal": "the signal {name}"}
-    return ", ".join(forms[use.kind].format(name=use.name, tasks=_some(use.tasks)) for use in uses)
+    return ", ".join(forms[use.kind].format(name=use.name, tasks=_abbreviate_names(use.tasks)) for use in uses)
 
 
-def _structure(app: Celery) -> Iterator[Finding]:
+def _check_structure(app: Celery) -> Iterator[Finding]:
     """Yields the findings about the values of honoured settings, and about what extends Celery."""
-    for check in (_connections, _worker, _singletons, _routing):
+    for check in (_check_connections, _check_worker, _check_singletons, _check_routing):
         yield from check(app)
 
 
-def _connections(app: Celery) -> Iterator[Finding]:
+def _check_connections(app: Celery) -> Iterator[Finding]:
     url = app.conf.broker_write_url or "amqp://"
     first = url if isinstance(url, str) else url[0]
     if not first.startswith("postroom://"):
@@ -99,22 +102,22 @@ def _connections(app: Celery) -> Iterator[Finding]:
             'set it to "postroom://", also in the environment variable CELERY_BROKER_URL, which has precedence',
         )
     if str(app.conf.result_backend).startswith("rpc"):
-        what = "the result backend rpc:// sends results through the broker, which postroom:// cannot do"
-        yield Finding.problem(ABOUT, what, 'set result_backend to "postroom://"')
+        message = "the result backend rpc:// sends results through the broker, which postroom:// cannot do"
+        yield Finding.problem(ABOUT, message, 'set result_backend to "postroom://"')
     if app.conf.task_always_eager:
         yield Finding.warning(ABOUT, "task_always_eager runs every task in its caller", "remove it, except in tests")
 
 
-def _worker(app: Celery) -> Iterator[Finding]:
+def _check_worker(app: Celery) -> Iterator[Finding]:
     if steps := [name for kind in ("worker", "consumer") for name in _started_steps(app, kind)]:
         yield Finding.problem(
             ABOUT,
-            f"bootsteps are created, but not started: {_some(steps)}",
+            f"bootsteps are created, but not started: {_abbreviate_names(steps)}",
             "use the signals worker_ready and worker_shutdown; for a liveness probe, --health",
         )
     if commands := _control_commands():
-        what = f"custom control commands are not carried out: {_some(commands)}"
-        yield Finding.problem(ABOUT, what, "make each a task")
+        message = f"custom control commands are not carried out: {_abbreviate_names(commands)}"
+        yield Finding.problem(ABOUT, message, "make each a task")
 
 
 def _started_steps(app: Celery, kind: str) -> Iterator[str]:
@@ -131,7 +134,7 @@ def _control_commands() -> list[str]:
     return [name for name, function in commands.items() if not function.__module__.startswith("celery.")]
 
 
-def _singletons(app: Celery) -> Iterator[Finding]:
+def _check_singletons(app: Celery) -> Iterator[Finding]:
     """Yields a problem if celery-singleton would take ``postroom://`` for the URL of its Redis."""
     names = [
         task.name
@@ -141,31 +144,37 @@ def _singletons(app: Celery) -> Iterator[Finding]:
         and config.backend_class.__init__.__module__.startswith("celery_singleton.")  # others may ignore the URL
     ]
     if names:
-        what = f"celery-singleton takes broker_url for its Redis, so each call of these tasks raises: {_some(names)}"
-        yield Finding.problem(ABOUT, what, "set singleton_backend_url to the URL of a Redis server")
+        message = (
+            "celery-singleton takes broker_url for its Redis, so each call of these tasks raises: "
+            f"{_abbreviate_names(names)}"
+        )
+        yield Finding.problem(ABOUT, message, "set singleton_backend_url to the URL of a Redis server")
 
 
-def _routing(app: Celery) -> Iterator[Finding]:
+def _check_routing(app: Celery) -> Iterator[Finding]:
     for queue in app.amqp.queues.values():
-        kinds = {each.exchange.type for each in (queue, *queue.bindings) if each.exchange}
+        kinds = {binding.exchange.type for binding in (queue, *queue.bindings) if binding.exchange}
         arguments = set(queue.queue_arguments or ()) - {"x-max-priority", "x-queue-type"}
         arguments |= {name for name in ("message_ttl", "max_length", "max_length_bytes") if getattr(queue, name)}
         if isinstance(queue, Broadcast):
-            what = f"no task can be published to the broadcast queue {queue.alias}"
-            yield Finding.problem(ABOUT, what, "give each host a queue of its own, and publish to each")
+            message = f"no task can be published to the broadcast queue {queue.alias}"
+            yield Finding.problem(ABOUT, message, "give each host a queue of its own, and publish to each")
         elif unknown := kinds - {"direct", "topic", "fanout"}:
-            what = f"the queue {queue.name} has an exchange of the type {_some(unknown)}"
-            yield Finding.problem(ABOUT, what, "use direct, topic or fanout")
+            message = f"the queue {queue.name} has an exchange of the type {_abbreviate_names(unknown)}"
+            yield Finding.problem(ABOUT, message, "use direct, topic or fanout")
         elif arguments:
-            what = f"the arguments of the queue {queue.name} have no effect: {_some(arguments)}"
-            yield Finding.warning(ABOUT, what, "give its tasks expires; a failed task is a dead letter anyway")
-    ranked = [name for name, task in app.tasks.items() if task.priority is not None]
-    if ranked and priorities(app) == (None, False):
-        what = f"without task_default_priority, only the priorities 1 and 2 overtake others: {_some(ranked)}"
-        yield Finding.warning(ABOUT, what, "set it to 5, and all lower numbers overtake tasks without a priority")
+            message = f"the arguments of the queue {queue.name} have no effect: {_abbreviate_names(arguments)}"
+            yield Finding.warning(ABOUT, message, "give its tasks expires; a failed task is a dead letter anyway")
+    prioritized_tasks = [name for name, task in app.tasks.items() if task.priority is not None]
+    if prioritized_tasks and priorities(app) == (None, False):
+        message = (
+            "without task_default_priority, only the priorities 1 and 2 overtake others: "
+            f"{_abbreviate_names(prioritized_tasks)}"
+        )
+        yield Finding.warning(ABOUT, message, "set it to 5, and all lower numbers overtake tasks without a priority")
 
 
-def _pickle(app: Celery) -> Iterator[Finding]:
+def _check_pickle(app: Celery) -> Iterator[Finding]:
     for setting, store, victims in (
         ("accept_content", "the broker, the outbox or the result backend", "reads tasks or results"),
         ("result_accept_content", "the result backend", "reads results"),
@@ -180,7 +189,7 @@ def _pickle(app: Celery) -> Iterator[Finding]:
             return
 
 
-def _side_effects(app: Celery) -> Iterator[Finding]:
+def _check_side_effects(app: Celery) -> Iterator[Finding]:
     """Yields a warning for the task classes that run code of their own at a call that may be rolled back."""
     if current().database is None and "sqlalchemy" not in sys.modules:  # only its web server may call bind()
         return
@@ -194,20 +203,23 @@ def _side_effects(app: Celery) -> Iterator[Finding]:
     if classes:
         yield Finding.warning(
             ABOUT,
-            f"these task classes override apply_async or delay: {_some(classes)}. A rollback drops the task, but "
+            f"these task classes override apply_async or delay: {_abbreviate_names(classes)}. A "
+            "rollback drops the task, but "
             "does not undo what they did outside the database, such as taking a lock",
             "give the class outbox=False if it has such a side effect, and otherwise outbox=True",
         )
 
 
-def _monitoring(app: Celery) -> Iterator[Finding]:
+def _check_monitoring(app: Celery) -> Iterator[Finding]:
     if monitors := [name for name in ("flower", "django_celery_monitor") if find_spec(name)]:
-        what = f"Celery's events are not sent, so these installed monitors see nothing: {_some(monitors)}"
-        yield Finding.warning(ABOUT, what, "use Postroom's dashboard and postroom metrics")
+        message = (
+            f"Celery's events are not sent, so these installed monitors see nothing: {_abbreviate_names(monitors)}"
+        )
+        yield Finding.warning(ABOUT, message, "use Postroom's dashboard and postroom metrics")
     if readers := _redis_readers(app):
         yield Finding.warning(
             ABOUT,
-            f"these modules seem to read Celery's queues from Redis, where none is: {_some(readers)}",
+            f"these modules seem to read Celery's queues from Redis, where none is: {_abbreviate_names(readers)}",
             "use postroom.queue_figures; of a channel's client, only llen and ping work",
         )
 
@@ -215,7 +227,7 @@ def _monitoring(app: Celery) -> Iterator[Finding]:
 def _redis_readers(app: Celery) -> list[str]:
     """Returns the imported modules, in the packages that have tasks, that mention Celery and read Redis's lists."""
     packages = {task.__module__.partition(".")[0] for task in app.tasks.values()} - {"celery", "postroom"}
-    found = []
+    readers = []
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] in packages and (path := getattr(module, "__file__", None)):
             try:
@@ -225,15 +237,16 @@ def _redis_readers(app: Celery) -> list[str]:
             has_channel = b".client.llen(" in code or re.search(rb"channel(\(\))?\.client\b", code)  # its llen works
             reads = b".lrange(" in code or b'"unacked"' in code or (b".llen(" in code and not has_channel)
             if reads and b"celery" in code:
-                found.append(name)
-    return found
+                readers.append(name)
+    return readers
 
 
-def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
+def _check_unnamed_queues(broker: Broker) -> Iterator[Finding]:
     """Yields a problem for each Celery queue that has waiting tasks, no consumer and no declared handler. Only a call
     has named such a queue, so ``process_queue --all`` does not consume it."""
-    unnamed = [name for name in broker.queues() if name.startswith(CELERY_PREFIX)]
-    for name, figures in broker.all_figures([each for each in unnamed if each not in assignments()]).items():
+    celery_queues = [name for name in broker.queues() if name.startswith(CELERY_PREFIX)]
+    unassigned = [name for name in celery_queues if name not in assignments()]
+    for name, figures in broker.all_figures(unassigned).items():
         if isinstance(figures, Figures) and (figures.ready or figures.delayed) and not figures.consumers:
             yield Finding.problem(
                 f"queue {name}",
@@ -242,5 +255,5 @@ def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
             )
 
 
-def _some(names: Collection[str]) -> str:
+def _abbreviate_names(names: Collection[str]) -> str:
     return ", ".join(sorted(names)[:MAX_NAMES]) + (" …" if len(names) > MAX_NAMES else "")

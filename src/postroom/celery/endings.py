@@ -95,7 +95,8 @@ def describe(app: Celery, message: TaskMessage) -> tuple[Task, dict[str, Any]]:
 def has_ended(task: Task, request: dict[str, Any], among: Collection[str] = OUTCOMES) -> bool:
     """Returns whether the result backend has one of these states for the task. If so, and the backend is Postroom's,
     it also counts the task in its chord, because the task may have been interrupted before that."""
-    backend, context = task.backend, Context(request)
+    backend = task.backend
+    context = Context(request)
     if isinstance(backend, DisabledBackend) or backend.as_uri() == "rpc://":
         return False
     stored = backend.get_task_meta(context.id, cache=False)
@@ -110,7 +111,8 @@ def fail(task: Task, request: dict[str, Any], error: BaseException) -> None:
     """Stores a task's failure, fails its chain and its chord, calls its errbacks and sends ``task_failure``. It calls
     the task's handlers only for the errors for which Celery does. Raises if the backend or the broker fails."""
     error = _storable(task.backend, error)
-    context, info = Context(request), _info_of(error)
+    context = Context(request)
+    info = _info_of(error)
     if isinstance(error, ResultNotStored):  # its successors are running
         context.errbacks = context.chain = None
     task.backend.mark_as_failure(context.id, error, request=context, store_result=_stores_errors(task, context))
@@ -155,7 +157,9 @@ def revoke(task: Task, request: dict[str, Any], reason: str, signum: int | None 
 
 def retry(task: Task, request: dict[str, Any], error: WorkerLostError) -> None:
     """Publishes the retry of a task that has lost its process, calls ``on_retry`` and sends ``task_retry``."""
-    context, info, countdown = Context(request), _info_of(error), task.default_retry_delay
+    context = Context(request)
+    info = _info_of(error)
+    countdown = task.default_retry_delay
     if _stores_errors(task, context):
         task.backend.mark_as_retry(context.id, error, request=context)
     task.signature_from_request(context, countdown=countdown, retries=context.retries + 1).apply_async()
@@ -215,4 +219,6 @@ def _call_handler(task: Task, handler: Callable[..., object], *arguments: object
 
 def _stores_errors(task: Task, context: Context) -> bool:
     ignores = context.get("ignore_result")
-    return not (task.ignore_result if ignores is None else ignores) or bool(task.store_errors_even_if_ignored)
+    if ignores is None:
+        ignores = task.ignore_result
+    return not ignores or bool(task.store_errors_even_if_ignored)

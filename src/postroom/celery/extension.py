@@ -47,20 +47,23 @@ class CeleryExtension(Extension):
             self.declare(queue_of(name).name)
 
     def on_startup(self, startup: Startup, flags: PoolFlags) -> None:
-        ours = [queue for queue in startup.queues if queue.startswith(CELERY_PREFIX)]
-        if startup.queues and not ours:
+        task_queues = [queue for queue in startup.queues if queue.startswith(CELERY_PREFIX)]
+        if startup.queues and not task_queues:
             self.attach()
             return
         from . import worker  # noqa: F401 - the forked executors share it
         from .lifecycle import Lifecycle
 
         lifecycle = self._lifecycle = Lifecycle(self.app, flags)
-        selected = lifecycle.start([queue.removeprefix(CELERY_PREFIX) for queue in ours])
+        selected = lifecycle.start([queue.removeprefix(CELERY_PREFIX) for queue in task_queues])
         startup.announces |= lifecycle.announces
         startup.main_process = "parent" if lifecycle.forks else "executor"
-        self.attach(None if ours else selected)
-        if ours:
-            startup.queues = [*map(celery_queue, selected), *(each for each in startup.queues if each not in ours)]
+        self.attach(None if task_queues else selected)
+        if task_queues:
+            startup.queues = [
+                *map(celery_queue, selected),
+                *(name for name in startup.queues if name not in task_queues),
+            ]
             if not startup.queues:
                 raise DeclarationError(
                     "a receiver of Celery's signals has deselected every queue that the command names: name another"
@@ -74,7 +77,8 @@ class CeleryExtension(Extension):
             self._runner.run(message)
 
         conf = self.app.conf
-        tasks, kibibytes = conf.worker_max_tasks_per_child, conf.worker_max_memory_per_child
+        tasks = conf.worker_max_tasks_per_child
+        kibibytes = conf.worker_max_memory_per_child
         if self._lifecycle is not None:
             tasks, kibibytes = self._lifecycle.limits_per_child
         options = {
@@ -111,7 +115,8 @@ class CeleryExtension(Extension):
         for name, task in self.app.tasks.items():
             if name.startswith("celery."):
                 continue
-            options = {"queue": queue} if (queue := getattr(task, "queue", None)) else {}
+            queue = getattr(task, "queue", None)
+            options = {"queue": queue} if queue else {}
             try:
                 routed = celery_queue(self.app.amqp.router.route(options, name, task_type=task)["queue"].name)
             except Exception:  # noqa: BLE001, S112 - the application's router may need the arguments of a call
@@ -134,7 +139,7 @@ class CeleryExtension(Extension):
     def _start_intervals(self) -> dict[str, float]:
         tasks = {} if self.app.conf.worker_disable_rate_limits else self.app.tasks
         rates = {name[:MAX_NAME_LENGTH]: rate(task.rate_limit) for name, task in tasks.items()}
-        return {name: 1 / each for name, each in rates.items() if each}
+        return {name: 1 / per_second for name, per_second in rates.items() if per_second}
 
     @property
     def _policy(self) -> QueuePolicy:

@@ -40,8 +40,11 @@ THREAD_TIMEOUT: Final = 1.0  # seconds that an exit waits for the threads of wor
 
 
 class Lifecycle:
-    """Also stands for Celery's worker and its consumer, as the sender of signals and the parent of bootsteps. So it
-    has those of their attributes that describe the configuration."""
+    """Sends the startup and shutdown signals of Celery's worker.
+
+    Receivers and bootsteps get this object in the place of Celery's worker and consumer. So it has the attributes
+    with which those describe their configuration.
+    """
 
     def __init__(self, app: Celery, flags: PoolFlags) -> None:
         self.app = app
@@ -84,7 +87,7 @@ class Lifecycle:
         self.steps += bootsteps.create(app, self, self.options)  # signals refer only weakly to their receivers
         self.pool = SimpleNamespace(limit=self.concurrency, num_processes=self.concurrency)
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
-        queues = [each for each in app.amqp.queues.consume_from.values() if not isinstance(each, Broadcast)]
+        queues = [queue for queue in app.amqp.queues.consume_from.values() if not isinstance(queue, Broadcast)]
         self.task_consumer = SimpleNamespace(queues=queues)
         return [*(queue.name for queue in queues), *undefined]
 
@@ -93,7 +96,8 @@ class Lifecycle:
         """Whether any signal of ``announce`` has a receiver, or the loader has a hook for the shutdown."""
         hook = getattr(self.app.loader.on_worker_shutdown, "__func__", None)
         return hook is not BaseLoader.on_worker_shutdown or any(
-            each.receivers for each in (signals.worker_ready, signals.worker_shutting_down, signals.worker_shutdown)
+            signal.receivers
+            for signal in (signals.worker_ready, signals.worker_shutting_down, signals.worker_shutdown)
         )
 
     @property
@@ -153,7 +157,8 @@ class Lifecycle:
             fixup.close_cache()
 
     def _read_settings(self) -> None:
-        conf, flags = self.app.conf, self._flags
+        conf = self.app.conf
+        flags = self._flags
         size = flags.processes or flags.concurrency
         if not size and not flags.threads and str(conf.worker_concurrency).isdecimal():  # it may also be "auto"
             size = int(conf.worker_concurrency)
@@ -167,8 +172,8 @@ class Lifecycle:
     def _has_pool(self, *kinds: str) -> bool:
         """Returns whether the pool, which is an alias, a class or its path, is of one of these kinds. It is not
         imported, because gevent need not be installed."""
-        described = str(getattr(self.pool_cls, "__mro__", self.pool_cls)).lower()
-        return any(kind in described for kind in kinds)
+        description = str(getattr(self.pool_cls, "__mro__", self.pool_cls)).lower()
+        return any(kind in description for kind in kinds)
 
     def _select(self, named: Sequence[str]) -> list[str]:
         """Selects the ``named`` queues, or else all, in Celery's application. Returns those that it cannot create,
@@ -195,15 +200,14 @@ class Lifecycle:
 
     def _set_up_logging(self) -> None:
         """Lets Celery configure logging. Its records are escaped, and with ``--json`` they get Postroom's format."""
-        ours = next(
-            (each.formatter for each in logging.root.handlers if isinstance(each.formatter, LineFormatter)), None
-        )
+        formatters = (handler.formatter for handler in logging.root.handlers)
+        line_formatter = next((formatter for formatter in formatters if isinstance(formatter, LineFormatter)), None)
         self._has_own_logging = bool(self.app.log.setup(self.loglevel, hostname=self.hostname))
         for handler in (*logging.root.handlers, *logging.getLogger("celery.task").handlers):
             if not isinstance(handler.formatter, ColorFormatter):
                 continue
-            if ours is not None and ours.style.as_json:
-                handler.setFormatter(ours)
+            if line_formatter is not None and line_formatter.style.as_json:
+                handler.setFormatter(line_formatter)
             else:
                 handler.formatter.use_color = False  # its colours could not be told from those in a task's error
                 handler.setFormatter(EscapingFormatter(handler.formatter))

@@ -93,7 +93,8 @@ def body_of(message: TaskMessage, accept: Collection[str] | None) -> tuple[Any, 
             data = compression.decompress(data, method)
         args, kwargs, canvas = serialization.loads(data, encoded.content_type, encoded.content_encoding, accept)
     elif accept is not None and JSON in accept and serialization.registry._decoders.get(JSON) is json.loads:
-        args, kwargs = _loads(message.args), _loads(message.kwargs)
+        args = _loads(message.args)
+        kwargs = _loads(message.kwargs)
         canvas = None if message.canvas is _NO_FIELDS else _loads(message.canvas)
     else:  # the application refuses JSON, or has registered a decoder of its own
         data = b"[%b,%b,%b]" % (bytes(message.args), bytes(message.kwargs), bytes(message.canvas))
@@ -103,7 +104,8 @@ def body_of(message: TaskMessage, accept: Collection[str] | None) -> tuple[Any, 
 
 def request_of(message: TaskMessage, hostname: str, redelivered: bool) -> dict[str, Any]:
     """Returns the request as Celery's worker builds it, but without the body."""
-    request, properties = headers_of(message), properties_of(message)
+    request = headers_of(message)
+    properties = properties_of(message)
     route = properties.get("delivery_info") or {}
     request.update(
         hostname=hostname,

@@ -39,9 +39,10 @@ def move(app: Celery, url: str, queues: list[str], progress: Callable[[int], Non
             for queue in queues:
                 before = total
                 for _ in _move_queue(app, connection, queue, left):
-                    progress(total := total + 1)
+                    total += 1
+                    progress(total)
                 yield celery_queue(queue), total - before
-            if delayed := _in_delay_queues(connection):
+            if delayed := _count_delayed(connection):
                 left.append(f"{pluralize(delayed, 'task')} in the queues celery_delayed_*, until they are due")
         except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
             raise PostroomError(f"Celery's broker {masked_url(url)} cannot be used: {error}") from error
@@ -55,7 +56,9 @@ def _refuse_workers(app: Celery, connection: Any, queues: list[str]) -> None:
     """Raises PostroomError if Celery's workers still run: on RabbitMQ those of these queues, and elsewhere any that
     answer a ping. A running worker holds tasks that would be missed, or on Redis run twice."""
     if connection.transport.driver_type == "amqp":
-        running = [name for name in queues if (its := _declared(connection, name)) and its.consumer_count]
+        running = [
+            name for name in queues if (counts := _read_queue_counts(connection, name)) and counts.consumer_count
+        ]
     else:
         mailbox = app.control.mailbox(connection)
         mailbox.producer_pool = None  # the application's pool publishes to Postroom
@@ -74,7 +77,7 @@ def _restore_unacknowledged(channel: Any) -> None:
 def _move_queue(app: Celery, connection: Any, queue: str, left: list[str]) -> Iterator[None]:
     """Moves the tasks of one queue into Postroom, and yields after each. Messages that cannot be moved are requeued,
     and described in ``left``."""
-    if connection.transport.driver_type == "amqp" and _declared(connection, queue) is None:
+    if connection.transport.driver_type == "amqp" and _read_queue_counts(connection, queue) is None:
         return
     refused: list[tuple[Any, str]] = []
     with connection.channel() as channel:
@@ -113,14 +116,14 @@ def _publish(app: Celery, queue: str, message: Any) -> str:
     return ""
 
 
-def _in_delay_queues(connection: Any) -> int:
-    if connection.transport.driver_type != "amqp" or _declared(connection, "celery_delayed_0") is None:
+def _count_delayed(connection: Any) -> int:
+    if connection.transport.driver_type != "amqp" or _read_queue_counts(connection, "celery_delayed_0") is None:
         return 0
-    levels = (_declared(connection, f"celery_delayed_{level}") for level in range(DELAY_LEVELS))
-    return sum(each.message_count for each in levels if each is not None)
+    levels = (_read_queue_counts(connection, f"celery_delayed_{level}") for level in range(DELAY_LEVELS))
+    return sum(counts.message_count for counts in levels if counts is not None)
 
 
-def _declared(connection: Any, queue: str) -> Any:
+def _read_queue_counts(connection: Any, queue: str) -> Any:
     """Returns RabbitMQ's counts for a queue, or None if it does not exist."""
     with connection.channel() as channel:
         try:

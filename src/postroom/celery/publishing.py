@@ -24,16 +24,18 @@ LOCKING_BASES: Final = frozenset({"celery_once.tasks", "celery_singleton.singlet
 def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bool = True) -> None:
     """Publishes a message of kombu's to the Celery queue ``queue``. Raises as ``queue_json_publish``, but like
     Celery it blocks a running event loop instead of refusing it."""
-    headers, properties, declared = message["headers"], message["properties"], queue_of(queue)
+    headers = message["headers"]
+    properties = message["properties"]
+    route = queue_of(queue)
     payload = pack(message["body"], message["content-type"], message["content-encoding"], headers, properties)
     urgent = is_urgent(app, properties.get("priority"))
     event = new_message(
-        declared, payload, str(headers["id"]), priority=int(urgent), name=headers["task"][:MAX_NAME_LENGTH]
+        route, payload, str(headers["id"]), priority=int(urgent), name=headers["task"][:MAX_NAME_LENGTH]
     )
     eta = headers.get("eta")
     delay = max(0.0, maybe_make_aware(maybe_iso8601(eta)).timestamp() - time.time()) if eta else 0.0
     joins = outbox and current().database is not None and _joins(app, headers, properties)
-    transactions.send_task(declared.name, event, delay_in_seconds(declared, delay), joins=joins)
+    transactions.send_task(route.name, event, delay_in_seconds(route, delay), joins=joins)
 
 
 def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:
@@ -42,8 +44,8 @@ def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any
     running = _state.get_current_worker_task()
     if running is not None and (_continues(running.request, headers) or _tracer_publishes(running)):
         return False
-    wanted = properties.get("outbox")
-    return joins_by_default(app.tasks.get(headers["task"])) if wanted is None else bool(wanted)
+    outbox_option = properties.get("outbox")
+    return joins_by_default(app.tasks.get(headers["task"])) if outbox_option is None else bool(outbox_option)
 
 
 def joins_by_default(task: object) -> bool:
@@ -65,12 +67,12 @@ def _continues(request: Any, headers: Mapping[str, Any]) -> bool:
 def _tracer_publishes(task: Any) -> bool:
     """Returns whether the caller is Celery's tracer outside the task's own code, as for the rest of a chain and for
     errbacks. Such publishes must not be lost with a session that the task has left open."""
-    inside = {getattr(each, "__code__", None) for each in (task.run, inspect.unwrap(task.run))}
+    task_code = {getattr(function, "__code__", None) for function in (task.run, inspect.unwrap(task.run))}
     traced = False
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         code = frame.f_code
-        if code in inside or code.co_flags & inspect.CO_COROUTINE:
+        if code in task_code or code.co_flags & inspect.CO_COROUTINE:
             return False
         traced = traced or code.co_name == "trace_task"
         frame = frame.f_back

@@ -46,8 +46,15 @@ def declared(name: str) -> Queue[TaskMessage]:
             if name not in queues:
                 # Celery retries a task itself. After a crash the event is delivered once more than the task may run,
                 # so that the handler can store its failure.
-                most = MAX_RUNS + 1
-                Queue(name, TaskMessage, max_attempts=most, max_crashes=most, backoff=1, max_bytes=MAX_BODY_BYTES)
+                deliveries = MAX_RUNS + 1
+                Queue(
+                    name,
+                    TaskMessage,
+                    max_attempts=deliveries,
+                    max_crashes=deliveries,
+                    backoff=1,
+                    max_bytes=MAX_BODY_BYTES,
+                )
     queue: Queue[TaskMessage] = queues[name]
     return queue
 
@@ -75,15 +82,15 @@ def names(app: Celery) -> list[str]:
     router that is a function, may name others."""
     app.finalize(auto=True)  # its receivers may add entries, queues and routes
     entries = (entry.get("options") or {} for entry in app.conf.beat_schedule.values())
-    found = [
+    targets = [
         app.conf.task_default_queue,
         *(name for name, queue in app.amqp.queues.items() if not isinstance(queue, Broadcast)),
-        *_routed(app),
+        *_find_routed_queues(app),
         *(getattr(task, "queue", None) for task in app.tasks.values()),
         *(options.get("queue") for options in entries),
     ]
     broadcasts = {queue.alias for queue in app.amqp.queues.values() if isinstance(queue, Broadcast)}
-    return sorted({getattr(each, "name", each) for each in found if each} - broadcasts)
+    return sorted({getattr(target, "name", target) for target in targets if target} - broadcasts)
 
 
 def is_urgent(app: Celery, priority: int | None) -> bool:
@@ -91,25 +98,27 @@ def is_urgent(app: Celery, priority: int | None) -> bool:
 
     RabbitMQ runs high numbers first, but only in queues with a maximum priority. So without one the numbers were
     meant for Redis, which runs low ones first. A priority is urgent if it is better than ``task_default_priority``.
-    Without that setting, these are all above 0 for RabbitMQ, and 1 and 2 for Redis. Kombu makes 0 of no priority,
-    so 0 is not urgent, and no priority may be that Redis runs after 0."""
-    usual, high_first = priorities(app)
+    Without that setting, these are all above 0 for RabbitMQ, and 1 and 2 for Redis. Kombu gives 0 to a task without a
+    priority, so 0 is not urgent. Nor is 3 or more, which Redis would run after such a task."""
+    default_priority, high_first = priorities(app)
     if priority is None:
         return False
     if high_first:
-        return priority > (usual or 0)
-    return 0 < priority < SECOND_STEP if usual is None else priority < usual
+        return priority > (default_priority or 0)
+    if default_priority is None:
+        return 0 < priority < SECOND_STEP
+    return priority < default_priority
 
 
 @cache
 def priorities(app: Celery) -> tuple[int | None, bool]:
     """Returns the default priority, and whether high numbers run first."""
     queues = app.amqp.queues.values()
-    has_maximum = any(each.max_priority or "x-max-priority" in (each.queue_arguments or ()) for each in queues)
+    has_maximum = any(queue.max_priority or "x-max-priority" in (queue.queue_arguments or ()) for queue in queues)
     return app.conf.task_default_priority, has_maximum or bool(app.conf.task_queue_max_priority)
 
 
-def _routed(app: Celery) -> Iterator[Any]:
+def _find_routed_queues(app: Celery) -> Iterator[Any]:
     for router in app.amqp.routes:
         if isinstance(router, MapRoute):
             for route in (*router.map.values(), *router.patterns.values()):

@@ -58,8 +58,8 @@ def revoke(keys: list[Key], terminate: bool) -> None:
     revocation = Revocation(keys, terminate=terminate)
     if broker().other_processes:
         TypedStream(broker(), STREAM, Revocation).append(revocation, settings().publish_timeout)
-    if not broker().other_processes or current() in _known:
-        _revoked().add(revocation, time.time())
+    if not broker().other_processes or current() in _state_by_runtime:
+        _get_revocation_state().add(revocation, time.time())
 
 
 def stand_in(body: bytes) -> Message:
@@ -81,7 +81,7 @@ class TaskRevocations(Extension):
     def wrap(self, queue: str, handler: Handler) -> Handler:
         if not queue.startswith(CELERY_PREFIX):
             return handler
-        revoked = _revoked()
+        revoked = _get_revocation_state()
 
         def unless_revoked(attempt: Attempt) -> Any:
             try:
@@ -157,13 +157,12 @@ class _RevocationState:
                 self._broker.cancel_in_hand(attempt.queue, attempt.events[0].id)
 
 
-_known: Final[WeakKeyDictionary[object, _RevocationState]] = (
-    WeakKeyDictionary()
-)  # by runtime, as each test has its own
-register_at_fork(after_in_child=_known.clear)
+# The key is the runtime, because each test has its own.
+_state_by_runtime: Final[WeakKeyDictionary[object, _RevocationState]] = WeakKeyDictionary()
+register_at_fork(after_in_child=_state_by_runtime.clear)
 
 
-def _revoked() -> _RevocationState:
-    if current() not in _known:
-        _known[current()] = _RevocationState(broker())
-    return _known[current()]
+def _get_revocation_state() -> _RevocationState:
+    if current() not in _state_by_runtime:
+        _state_by_runtime[current()] = _RevocationState(broker())
+    return _state_by_runtime[current()]

@@ -43,7 +43,8 @@ class _OneOutcome(trace.TraceInfo):  # type: ignore[misc]
         return super().handle_retry(task, request, **options)
 
     def handle_failure(self, task: Task, request: Any, **options: Any) -> Any:
-        run, error = progress.get() or TraceState(), self.retval
+        run = progress.get() or TraceState()
+        error = self.retval
         if run.outcome is not None:
             return None
         # Older versions of Celery would fail the stored success. The tracer calls these handlers directly.

@@ -59,7 +59,7 @@ class KombuChannel(memory.Channel):  # type: ignore[misc]
             return [routing_key]
         # On a real broker it is the workers that bind the queues of task_queues.
         for queue in list(_app().amqp.queues.values()):
-            if any(each.exchange and each.exchange.name == exchange for each in (queue, *queue.bindings)):
+            if any(binding.exchange and binding.exchange.name == exchange for binding in (queue, *queue.bindings)):
                 if isinstance(queue, Broadcast):
                     raise PostroomError(
                         f"the task {task} is routed to the broadcast queue {exchange!r}, but Postroom runs a task in "
@@ -95,13 +95,15 @@ class KombuChannel(memory.Channel):  # type: ignore[misc]
     def _control(self, message: dict[str, Any]) -> None:
         from .control import answer  # a process that only publishes does not need it
 
-        kind = message["content-type"]
-        command = serialization.loads(message["body"], kind, message["content-encoding"], [kind])
+        content_type = message["content-type"]
+        command = serialization.loads(message["body"], content_type, message["content-encoding"], [content_type])
         replies = answer(_app(), command)
-        for node, reply in replies.items() if "reply_to" in command else ():
-            _, encoding, body = serialization.dumps({node: reply}, serialization.registry.type_to_name[kind])
-            sent = self.prepare_message(body, 0, kind, encoding, {"ticket": command["ticket"]})
-            super().basic_publish(sent, command["reply_to"]["exchange"], command["reply_to"]["routing_key"])
+        if "reply_to" not in command:
+            return
+        for node, reply in replies.items():
+            _, encoding, body = serialization.dumps({node: reply}, serialization.registry.type_to_name[content_type])
+            reply_message = self.prepare_message(body, 0, content_type, encoding, {"ticket": command["ticket"]})
+            super().basic_publish(reply_message, command["reply_to"]["exchange"], command["reply_to"]["routing_key"])
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         if not queue or queue.endswith(PIDBOX):
@@ -205,7 +207,7 @@ def _figures(queue: str) -> Figures:
         try:
             return broker().figures(celery_queue(queue))
         except MissingQueue:
-            return Figures(0, 0, 0, 0, 0, None, paused=False)
+            return Figures(ready=0, in_hand=0, delayed=0, dead=0, consumers=0, oldest=None, paused=False)
 
 
 def _refuse_to_consume(queue: str) -> NoReturn:

@@ -47,7 +47,10 @@ def not_honoured(app: Celery) -> Iterator[UsedFeature]:
         if kind == "task option":
             if users := tuple(task.name for task in tasks if _has_option(task, name)):
                 yield UsedFeature(kind, name, group, users)
-        elif _has_setting(app, name) if kind == "setting" else _has_receiver(getattr(signals, name)):
+        elif kind == "setting":
+            if _has_setting(app, name):
+                yield UsedFeature(kind, name, group)
+        elif _has_receiver(getattr(signals, name)):
             yield UsedFeature(kind, name, group)
 
 

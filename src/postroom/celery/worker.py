@@ -73,15 +73,16 @@ class TaskRunner:
         soft = soft or task.soft_time_limit or self._soft_time_limit
         if h.CRASHES in history and not _runs_again(task, request, history, hard):
             return
-        if request["expires"] and self._moment(request["expires"]) <= attempt.clock():
+        if request["expires"] and self._parse_timestamp(request["expires"]) <= attempt.clock():
             endings.revoke(task, request, "expired")
             raise TooLate("it has expired")
         if signals.task_received.receivers:
             signals.task_received.send(sender=None, request=Context(request, name=task.name, task_name=task.name))
         attempt.max_attempts = 1  # from here on it has started, even if Celery then fails to store its result
         if hard or soft:
-            _limit(attempt, hard, soft)
-        run, pid = TraceState(), os.getpid()
+            _set_time_limits(attempt, hard, soft)
+        run = TraceState()
+        pid = os.getpid()
         progress.set(run)
         try:
             _, info, _, _ = tracer(request["id"], request["args"], request["kwargs"], request)
@@ -121,12 +122,13 @@ class TaskRunner:
             raise Bury(exception_text.sentence(error) + advice) from error
         return request
 
-    def _moment(self, text: str) -> float:
+    def _parse_timestamp(self, text: str) -> float:
         moment: float = maybe_make_aware(datetime.fromisoformat(text), self._app.timezone).timestamp()
         return moment
 
 
 def _is_redelivered(history: Headers) -> bool:
+    """Returns whether the event was delivered before. A delivery that only postponed it does not count."""
     if h.GENERATION in history:
         return h.CRASHES in history or h.number(history, h.GENERATION) > h.number(history, h.PUT_OFF)
     return h.CRASHES in history
@@ -158,10 +160,10 @@ def _runs_again(task: Task, request: dict[str, Any], history: Headers, time_limi
     if overdue:
         raise Bury(f"TimeLimitExceeded: it was killed at its time limit of {time_limit} s") from error
     if task.acks_late and repeatable:
-        why = f"That has happened {crashes} times"
+        reason = f"That has happened {crashes} times"
     else:
-        why = f"It may have run, and it lacks {'reject_on_worker_lost' if task.acks_late else 'acks_late'}"
-    raise Bury(f"{exception_text.sentence(error)} {why}, so it is not run again") from error
+        reason = f"It may have run, and it lacks {'reject_on_worker_lost' if task.acks_late else 'acks_late'}"
+    raise Bury(f"{exception_text.sentence(error)} {reason}, so it is not run again") from error
 
 
 def _retry_if_lost(task: Task, request: dict[str, Any], lost: exceptions.WorkerLostError) -> bool:
@@ -204,7 +206,7 @@ def _fail(task: Task, request: dict[str, Any], error: BaseException) -> None:
     raise error
 
 
-def _limit(attempt: Attempt, hard: float | None, soft: float | None) -> None:
+def _set_time_limits(attempt: Attempt, hard: float | None, soft: float | None) -> None:
     """Sets a task's soft and hard time limits, in seconds, for the consumer to enforce. As in Celery, the soft one
     raises SoftTimeLimitExceeded, and the hard one kills the process without an exception."""
     if soft and (not hard or soft < hard):
