@@ -42,7 +42,8 @@ def _for_installed_program(program: Path, given: Mapping[str, object]) -> Path:
         return program.parent
     folder = Path.cwd() if caller is None else caller.parent
     for former in (_scripts(), _PACKAGE, _PACKAGE / "core" / "executor"):
-        if (file := existing_file(given, former)) not in (None, existing_file(given, folder)):
+        file = existing_file(given, former)
+        if file not in (None, existing_file(given, folder)):
             warnings.warn(
                 f"Postroom now keeps this project's queues in {str(folder)!r}, but jobs may still wait in {file!r}."
                 f" Stop the processes that use this file, run postroom move --from sqlite:///{file} and delete it."

@@ -40,27 +40,32 @@ def check_declarations(app_configs: Iterable[AppConfig] | None = None, **kwargs:
     """Reports wrong declarations, handlers that cannot be imported or that no consumer imports, payload types that
     cannot be decoded, ``once=True`` without a usable inbox, and doubtful schedules."""
     packages = [app.name for app in app_configs or apps.get_app_configs()]
-    jobs, before = job_modules(packages), set(sys.modules)
+    jobs = job_modules(packages)
+    earlier_modules = set(sys.modules)
     imports = {f"{package}.workers": partial(import_submodule, package, "workers") for package in packages}
-    failed = list(_failed_imports(imports | {name: partial(import_module, name) for name in jobs}))
-    unimported = [] if failed or app_configs else list(_unimported(jobs, sys.modules.keys() - before))
+    import_errors = list(_check_imports(imports | {name: partial(import_module, name) for name in jobs}))
+    unimported = (
+        []
+        if import_errors or app_configs
+        else list(_check_unimported_handlers(jobs, sys.modules.keys() - earlier_modules))
+    )
     hint = "Correct it. Until then no worker starts, and if it is in a queues.py no web server either."
-    wrong = [
+    declaration_errors = [
         Error(str(error), hint=hint, obj=place, id="postroom.E001")
         for error, place in extend.current().registry.errors or ()
     ]
     return [
-        *wrong,
-        *failed,
+        *declaration_errors,
+        *import_errors,
         *unimported,
-        *_undecodable(),
-        *_cannot_record(),
-        *_doubtful_schedules(),
-        *_without_zone(),
+        *_check_payload_types(),
+        *_check_inboxes(),
+        *_check_schedules(),
+        *_check_time_zones(),
     ]
 
 
-def _failed_imports(imports: Mapping[str, Callable[[], object]]) -> Iterator[CheckMessage]:
+def _check_imports(imports: Mapping[str, Callable[[], object]]) -> Iterator[CheckMessage]:
     hint = "Correct it. Until then no worker of this project starts."
     for place, load in imports.items():
         try:
@@ -82,45 +87,45 @@ def _failed_imports(imports: Mapping[str, Callable[[], object]]) -> Iterator[Che
             )
 
 
-def _unimported(jobs: list[str], with_workers: set[str]) -> Iterator[CheckMessage]:
-    for declared in unimported_workers(jobs, with_workers):
+def _check_unimported_handlers(jobs: list[str], with_workers: set[str]) -> Iterator[CheckMessage]:
+    for handler in unimported_workers(jobs, with_workers):
         yield Warning(
-            f"{declared.name} would never run, because workers do not import {declared.module}.",
-            hint=f"Move it to the jobs.py of an installed app, or add `import {declared.module}` to a workers.py.",
-            obj=declared.place,
+            f"{handler.name} would never run, because workers do not import {handler.module}.",
+            hint=f"Move it to the jobs.py of an installed app, or add `import {handler.module}` to a workers.py.",
+            obj=handler.place,
             id="postroom.W016",
         )
 
 
-def _undecodable() -> Iterator[CheckMessage]:
+def _check_payload_types() -> Iterator[CheckMessage]:
     for queue in map(find_queue, sorted(extend.current().registry.queues)):
-        what = find_decoding_problem(queue.payload)
-        if what:
+        problem = find_decoding_problem(queue.payload)
+        if problem:
             yield Error(
-                f"No job of queue {queue.name!r} could run: {what}.",
+                f"No job of queue {queue.name!r} could run: {problem}.",
                 hint="Change its payload type.",
                 obj=queue.place,
                 id="postroom.E004",
             )
 
 
-def _doubtful_schedules() -> Iterator[CheckMessage]:
+def _check_schedules() -> Iterator[CheckMessage]:
     for name, assignment in assignments().items():
         if assignment.schedule is None:
             continue
         from postroom.base.schedules.schedule_doubts import find_doubt
 
-        found = find_doubt(assignment.schedule)
-        if found:
+        doubt = find_doubt(assignment.schedule)
+        if doubt:
             yield Warning(
-                f"Check the schedule of queue {name!r}. {found.what}.",
-                hint=f"{found.advice}.",
+                f"Check the schedule of queue {name!r}. {doubt.what}.",
+                hint=f"{doubt.advice}.",
                 obj=assignment.place,
                 id="postroom.W015",
             )
 
 
-def _without_zone() -> Iterator[CheckMessage]:
+def _check_time_zones() -> Iterator[CheckMessage]:
     zone = django_settings.TIME_ZONE
     if zone in (None, "UTC", "Etc/UTC"):
         return
@@ -135,12 +140,12 @@ def _without_zone() -> Iterator[CheckMessage]:
             )
 
 
-def _cannot_record() -> Iterator[CheckMessage]:
+def _check_inboxes() -> Iterator[CheckMessage]:
     for assignment in assignments().values():
-        what = _why_not_once(assignment) if assignment.options.once else ""
-        if what:
+        problem = _why_not_once(assignment) if assignment.options.once else ""
+        if problem:
             yield Error(
-                f"{what}.",
+                f"{problem}.",
                 hint="using= of assign_queue names a database of DATABASES that has the table postroom_inbox.",
                 obj=assignment.place,
                 id="postroom.E005",
@@ -148,7 +153,8 @@ def _cannot_record() -> Iterator[CheckMessage]:
 
 
 def _why_not_once(assignment: Assignment) -> str:
-    name, alias = assignment.queue.name, assignment.options.using or DEFAULT_DB_ALIAS
+    name = assignment.queue.name
+    alias = assignment.options.using or DEFAULT_DB_ALIAS
     try:
         DjangoInbox(name, alias)
     except DeclarationError as error:
@@ -182,7 +188,7 @@ def check_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> l
 def check_names_of_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Reports Django settings such as POSTROOM_BROKER, which work only as environment variables, unless
     ``POSTROOM`` has that key too."""
-    given = getattr(django_settings, "POSTROOM", {})
+    postroom_settings = getattr(django_settings, "POSTROOM", {})
     return [
         Warning(
             f"The setting POSTROOM_{key} has no effect.",
@@ -191,7 +197,7 @@ def check_names_of_settings(app_configs: Iterable[Any] | None = None, **kwargs: 
             id="postroom.W013",
         )
         for key in KEYS
-        if key not in given and hasattr(django_settings, f"POSTROOM_{key}")
+        if key not in postroom_settings and hasattr(django_settings, f"POSTROOM_{key}")
     ]
 
 
@@ -199,12 +205,11 @@ def check_names_of_settings(app_configs: Iterable[Any] | None = None, **kwargs: 
 def check_processors(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Reports processor apps that the email backends or MIDDLEWARE use but INSTALLED_APPS lacks: their events would
     have no handler."""
-    backends = (
-        [mailer.get("BACKEND", "") for mailer in django_settings.MAILERS.values()]
-        if hasattr(django_settings, "MAILERS")
-        else [django_settings.EMAIL_BACKEND]
-    )
-    used = {app: path for path in (*backends, *django_settings.MIDDLEWARE) for app in _processors_of(path)}
+    if hasattr(django_settings, "MAILERS"):
+        backends = [mailer.get("BACKEND", "") for mailer in django_settings.MAILERS.values()]
+    else:
+        backends = [django_settings.EMAIL_BACKEND]
+    path_by_app = {app: path for path in (*backends, *django_settings.MIDDLEWARE) for app in _processors_of(path)}
     return [
         Warning(
             f"{path} enqueues jobs that no worker of this project will run.",
@@ -212,7 +217,7 @@ def check_processors(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
             obj="INSTALLED_APPS",
             id="postroom.W012",
         )
-        for app, path in used.items()
+        for app, path in path_by_app.items()
         if not apps.is_installed(app)
     ]
 
@@ -222,13 +227,13 @@ def _processors_of(path: str) -> Iterator[str]:
     if path.startswith("django."):
         return  # Django's own classes inherit none of ours, and its email backend is slow to import.
     try:
-        named = import_string(path)
+        target = import_string(path)
     except Exception:  # noqa: BLE001 - Django reports it, and only where it needs it
         return
-    for each in getattr(named, "__mro__", (named,)):
-        module = str(getattr(each, "__module__", ""))
+    for definition in getattr(target, "__mro__", (target,)):
+        module = str(getattr(definition, "__module__", ""))
         if module.startswith("postroom.processors."):
-            yield ".".join(module.split(".")[:3])
+            yield ".".join(module.split(".")[:3])  # postroom.processors.APP
 
 
 @checks.register

@@ -16,9 +16,9 @@ def connection_pools() -> list[ConnectionPool]:
     for alias, database in connections.settings.items():
         options = database["OPTIONS"].get("pool")
         if options and connections[alias].vendor == "postgresql":
-            given = {} if options is True else options
-            min_size = given.get("min_size", DEFAULT_SIZE)
-            size = given.get("max_size") or min_size
+            pool_options = {} if options is True else options
+            min_size = pool_options.get("min_size", DEFAULT_SIZE)
+            size = pool_options.get("max_size") or min_size
             shortage = (
                 f"Django's pool for the database {alias!r} has at most {size} connections, so jobs may fail while"
                 ' they wait for one. Raise max_size in its OPTIONS["pool"]'

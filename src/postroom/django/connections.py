@@ -109,7 +109,7 @@ def _when_connected(connection: Any, **kwargs: Any) -> None:
     # A wrapper that is not the thread's, such as a copy, is not cleaned up with the event either.
     use = _unfinished.latest
     is_in_event = use is not None or StatementScope.current() is not None
-    if not is_in_event or not any(each is connection for each in _wrappers()):
+    if not is_in_event or not any(database is connection for database in _wrappers()):
         return
     if use is not None:
         use.add(connection)
@@ -165,10 +165,10 @@ def keep_caches() -> None:
 def close_all() -> None:
     """Closes the calling thread's database connections, the idle ones of this process, and Django's pools with their
     threads. Call it before a fork. They all open again when they are needed."""
-    for each in connections.all(initialized_only=True):
-        close_or_warn(each.alias, each.close)
-        if each.alias in getattr(each, "_connection_pools", ()):
-            each.close_pool()  # type: ignore[attr-defined]
+    for database in connections.all(initialized_only=True):
+        close_or_warn(database.alias, database.close)
+        if database.alias in getattr(database, "_connection_pools", ()):
+            database.close_pool()  # type: ignore[attr-defined]
     idle_connections.close_idle()
 
 
@@ -207,9 +207,11 @@ _unfinished = _UnfinishedUses()
 
 
 def _on_this_thread() -> Iterator[None]:
-    """Begins a ``_ConnectionUse`` of this thread's connections, and returns a generator that yields once and then
-    ends it. First it ends the uses whose generator a time limit has interrupted. One whose generator still waits
-    belongs to an event that is running this one, as in a test."""
+    """Begins a ``_ConnectionUse`` of this thread's connections. Returns a generator that yields once, then ends it.
+
+    First it ends any earlier use whose generator was interrupted by a time limit. A use whose generator is still
+    suspended stays: it belongs to an outer event that is running this one, as in a test.
+    """
     uses = _unfinished.uses
     for earlier in reversed([*uses]) if uses else ():
         if getattr(uses[earlier](), "gi_frame", None) is None:
@@ -236,9 +238,9 @@ def _in_this_task() -> Iterator[None]:
     """Removes the unconnected database wrappers that the task has inherited from a lifespan or its handler's start,
     and yields once. Other events share them, and although async code cannot query through one, it can select a
     tenant."""
-    for each in connections.all(initialized_only=True):
-        if each.connection is None:
-            del connections[each.alias]
+    for database in connections.all(initialized_only=True):
+        if database.connection is None:
+            del connections[database.alias]
     yield
 
 
@@ -266,17 +268,18 @@ class _EventThread:
 
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         if self._late is not None:
-            return _of_late_task(self._late).submit(function)
+            return _get_thread_of_late_task(self._late).submit(function)
         task = asyncio.current_task()
         while self._calls and self._calls[0][0].done():  # the thread runs them in order
             del self._calls[:1]
         tenants: _Tenants = {}
-        for call, its in self._calls[:1]:
+        for call, calling_task in self._calls[:1]:
             # A task awaits its call. If it has ended, or makes the next one, it was cancelled while it waited.
-            if call.running() and its is not None and (its is task or its.done()):
+            if call.running() and calling_task is not None and (calling_task is task or calling_task.done()):
                 assert self._taken is not None
-                if not (busy := self._taken[1].result()).in_transaction:
-                    tenants = busy.tenants
+                busy_use = self._taken[1].result()
+                if not busy_use.in_transaction:
+                    tenants = busy_use.tenants
                     self.release(succeeded=False)
         if self._taken is None:
             try:
@@ -325,7 +328,7 @@ def _call(use: "Future[_ConnectionUse]", call: StatementScope, function: Callabl
             use.result().note_state()
 
 
-def _of_late_task(late: dict[asyncio.Task[Any], _EventThread]) -> _EventThread:
+def _get_thread_of_late_task(late: dict[asyncio.Task[Any], _EventThread]) -> _EventThread:
     task = asyncio.current_task()
     assert task is not None
     if task not in late:
@@ -360,20 +363,20 @@ class _ConnectionUse:
         self.tenants: _Tenants = {}
         self.in_transaction = False
         _unfinished.latest = self
-        for each in _wrappers():
-            if each.in_atomic_block:
-                self._held.add(each.alias)
+        for database in _wrappers():
+            if database.in_atomic_block:
+                self._held.add(database.alias)
                 continue
-            each.queries_log.clear()
-            idle_connections.prepare(each)
-            if each.connection is not None:
-                self._adopt(each)
-            if persistent_connections.applies_to(each):
-                loan = self._loans[each.alias] = persistent_connections.ConnectionLoan(each, self._adopt)
+            database.queries_log.clear()
+            idle_connections.prepare(database)
+            if database.connection is not None:
+                self._adopt(database)
+            if persistent_connections.applies_to(database):
+                loan = self._loans[database.alias] = persistent_connections.ConnectionLoan(database, self._adopt)
                 loan.begin()
-                self._states[each.alias] = WrapperState(each, loan.connect)
+                self._states[database.alias] = WrapperState(database, loan.connect)
             else:
-                self._states[each.alias] = WrapperState(each)
+                self._states[database.alias] = WrapperState(database)
 
     def _adopt(self, database: Any) -> None:
         """Adds a wrapper whose connection is older than the event, or closes that if it is broken or too old."""
@@ -401,12 +404,12 @@ class _ConnectionUse:
 
     def note_state(self) -> None:
         """Sets ``tenants`` and ``in_transaction`` to what a call of ``sync_to_async`` has left for the next one."""
-        own = [each for each in _wrappers() if each.alias not in self._held]
-        self.in_transaction = any(each.in_atomic_block for each in own)
+        databases = [database for database in _wrappers() if database.alias not in self._held]
+        self.in_transaction = any(database.in_atomic_block for database in databases)
         self.tenants = {
-            each.alias: (each.tenant, each.include_public_schema)
-            for each in own
-            if hasattr(each, "include_public_schema")
+            database.alias: (database.tenant, database.include_public_schema)
+            for database in databases
+            if hasattr(database, "include_public_schema")
         }
 
     def change_scope(self) -> None:
@@ -418,37 +421,38 @@ class _ConnectionUse:
 
     def end(self, succeeded: bool) -> None:
         self._end_watch()
-        for each in _wrappers():
-            if each.alias not in self._held:
-                _clean(each, self._states.get(each.alias), succeeded=succeeded)
-                if each.alias in self._loans:
-                    self._loans[each.alias].end()
-        (uses := _unfinished.uses).pop(self, None)
+        for database in _wrappers():
+            if database.alias not in self._held:
+                _clean(database, self._states.get(database.alias), succeeded=succeeded)
+                if database.alias in self._loans:
+                    self._loans[database.alias].end()
+        uses = _unfinished.uses
+        uses.pop(self, None)
         _unfinished.latest = next(reversed(uses)) if uses else None
 
     def _end_watch(self) -> None:
         if self.watch is not None and self.watch.end():
-            for each in self._databases.values():
-                if each.vendor == "postgresql" and each.connection is not None:
-                    each.connection.close()  # Django's pool would keep it
-                close_or_warn(each.alias, each.close)
+            for database in self._databases.values():
+                if database.vendor == "postgresql" and database.connection is not None:
+                    database.connection.close()  # Django's pool would keep it
+                close_or_warn(database.alias, database.close)
 
     def _connections(self) -> Iterator[drivers.DriverConnection]:
-        for each in [*self._databases.values()]:
-            if (driver := each.connection) is None:
+        for database in [*self._databases.values()]:
+            if (driver := database.connection) is None:
                 continue
-            if each.vendor == "postgresql":
+            if database.vendor == "postgresql":
                 yield drivers.PostgreSQL(driver)
-            elif each.vendor == "sqlite":
+            elif database.vendor == "sqlite":
                 yield drivers.SQLite(driver)
-            elif each.vendor == "mysql":
-                yield drivers.MariaDB(driver, partial(_connect_beside, each))
+            elif database.vendor == "mysql":
+                yield drivers.MariaDB(driver, partial(_open_second_connection, database))
 
 
 _checking_client: "weakref.WeakSet[Any]" = weakref.WeakSet()
 
 
-def _connect_beside(database: Any) -> AbstractContextManager[Any]:
+def _open_second_connection(database: Any) -> AbstractContextManager[Any]:
     return closing(database.get_new_connection(database.get_connection_params()))
 
 

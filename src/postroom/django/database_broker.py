@@ -25,24 +25,24 @@ from postroom.extensions.django_guard import in_a_test
 if TYPE_CHECKING:
     from postroom.extend import Broker
 
-_INSTEAD: Final = {
+_ADVICE_BY_VENDOR: Final = {
     "sqlite": 'write "sqlite:///postroom.db", which is a file of its own',
     "mysql": 'write "amqp://user@host/vhost" for RabbitMQ, or "sqlite:///postroom.db" if there is one machine',
 }
 
-_OTHERS: Final = ("cursor_factory", "context", "prepare_threshold", "client_encoding")
+_OMITTED_OPTIONS: Final = ("cursor_factory", "context", "prepare_threshold", "client_encoding")
 """Options that are the driver's, or that the broker sets itself."""
 
 _names: dict[str, str] = {}
 """The name of each database when the project was loaded. A test runner changes it."""
 
-_used: dict[str, tuple[str, ...]] = {}
+_broker_locations: dict[str, tuple[str, ...]] = {}
 """By alias: the name, host and port of the database that is the broker."""
 
-_elsewhere: "dict[ConnectionTarget, Broker]" = {}
+_other_brokers: "dict[ConnectionTarget, Broker]" = {}
 """Brokers for connections of that alias that lead to other databases."""
 
-_MAX_ELSEWHERE: Final = 16
+_MAX_OTHER_BROKERS: Final = 16
 
 
 def remember_names() -> None:
@@ -63,47 +63,48 @@ def url_of(using: str) -> tuple[str, bool]:
     if connection.vendor != "postgresql":
         raise SettingsError(
             f'the broker "database" must be PostgreSQL, and DATABASES[{alias!r}] is {connection.display_name}: '
-            + _INSTEAD.get(connection.vendor, _INSTEAD["mysql"])
+            + _ADVICE_BY_VENDOR.get(connection.vendor, _ADVICE_BY_VENDOR["mysql"])
         )
     name = str(connection.settings_dict["NAME"])
-    _used[alias] = _where(alias)
+    _broker_locations[alias] = _get_location(alias)
     return _url(connection, {}), name != _names.get(alias, name)
 
 
-def _where(alias: str) -> tuple[str, ...]:
+def _get_location(alias: str) -> tuple[str, ...]:
     return tuple(str(connections.settings[alias][key]) for key in ("NAME", "HOST", "PORT"))
 
 
-def _url(connection: Any, instead: Mapping[str, Any]) -> str:
-    parameters = {**connection.get_connection_params(), **instead}
+def _url(connection: Any, overrides: Mapping[str, Any]) -> str:
+    parameters = {**connection.get_connection_params(), **overrides}
     role = connection.settings_dict["OPTIONS"].get("assume_role")
-    left = {
+    # The parameters that have no place of their own in the URL become its query.
+    remaining = {
         name: str(int(value) if isinstance(value, bool) else value)
         for name, value in parameters.items()
-        if name not in _OTHERS and value is not None and not callable(value)
+        if name not in _OMITTED_OPTIONS and value is not None and not callable(value)
     }
     if role:
         escaped = role.replace("\\", r"\\").replace(" ", r"\ ")
-        left["options"] = f"{left.get('options', '')} -c role={escaped}".strip()
-    login = quote(left.pop("user", ""), safe="")
-    if "password" in left:
-        login += ":" + quote(left.pop("password"), safe="")
-    place = ""
-    if left.get("host", "/").replace("-", "").replace(".", "").isalnum():  # no socket, no list of hosts
-        place = left.pop("host")
-        if "port" in left:
-            place += ":" + left.pop("port")
-    database = quote(left.pop("dbname", ""), safe="")
-    options = f"?{urlencode(left, quote_via=quote)}" if left else ""
-    return f"postgresql://{login}{'@' if login else ''}{place}/{database}{options}"
+        remaining["options"] = f"{remaining.get('options', '')} -c role={escaped}".strip()
+    login = quote(remaining.pop("user", ""), safe="")
+    if "password" in remaining:
+        login += ":" + quote(remaining.pop("password"), safe="")
+    address = ""
+    if remaining.get("host", "/").replace("-", "").replace(".", "").isalnum():  # no socket, no list of hosts
+        address = remaining.pop("host")
+        if "port" in remaining:
+            address += ":" + remaining.pop("port")
+    database = quote(remaining.pop("dbname", ""), safe="")
+    options = f"?{urlencode(remaining, quote_via=quote)}" if remaining else ""
+    return f"postgresql://{login}{'@' if login else ''}{address}/{database}{options}"
 
 
 def when_connected(connection: Any, **kwargs: Any) -> None:
     """Calls ``follow`` on ``connection_created``, the first sign that a test runner has given an alias another
     database. For the connection that creates, copies or drops a database, disconnects the brokers instead."""
     if connection.alias == NO_DB_ALIAS:
-        _close_elsewhere()
-        if _used:
+        _close_other_brokers()
+        if _broker_locations:
             current().disconnect()  # with this connection a database is made, copied or deleted
     else:
         follow()
@@ -112,9 +113,9 @@ def when_connected(connection: Any, **kwargs: Any) -> None:
 def follow() -> None:
     """Makes the runtime read its settings again if the broker's alias now has another name, host or port, so that the
     broker follows a test runner or a tenant to the new database."""
-    for its_alias, where in list(_used.items()):
-        if _where(its_alias) != where:
-            _used.clear()
+    for used_alias, location in list(_broker_locations.items()):
+        if _get_location(used_alias) != location:
+            _broker_locations.clear()
             current().configuration.override({})  # tells that settings have changed
 
 
@@ -124,27 +125,27 @@ def transactions_for(its_alias: str, place: ConnectionTarget) -> Transactions | 
     transactions = current().transactions()
     if transactions is None or its_alias != _alias_for(current().configuration.version) or transactions.is_at(place):
         return transactions
-    broker = _elsewhere.get(place)
+    broker = _other_brokers.get(place)
     if broker is None:
-        if len(_elsewhere) >= _MAX_ELSEWHERE:
-            _close_elsewhere()
-        broker = _elsewhere.setdefault(place, _broker_at(its_alias, place))
+        if len(_other_brokers) >= _MAX_OTHER_BROKERS:
+            _close_other_brokers()
+        broker = _other_brokers.setdefault(place, _broker_at(its_alias, place))
     return broker.transactions
 
 
-def _broker_at(its_alias: str, place: ConnectionTarget) -> "Broker":
+def _broker_at(database_alias: str, place: ConnectionTarget) -> "Broker":
     namespace = settings().namespace or ""
 
     def url() -> str:
-        there = {"host": place.host, "port": place.port, "dbname": place.database}
-        return in_namespace(_url(connections[its_alias], there), namespace)
+        location = {"host": place.host, "port": place.port, "dbname": place.database}
+        return in_namespace(_url(connections[database_alias], location), namespace)
 
     return new_broker(url(), current_url=url)
 
 
-def _close_elsewhere() -> None:
-    for place in list(_elsewhere):
-        if (broker := _elsewhere.pop(place, None)) is not None:
+def _close_other_brokers() -> None:
+    for place in list(_other_brokers):
+        if (broker := _other_brokers.pop(place, None)) is not None:
             broker.close()
 
 
@@ -160,7 +161,9 @@ def alias() -> str | None:
         database = settings().database
     except SettingsError:
         return None  # a system check reports it
-    return None if database is None else database.partition(":")[2] or DEFAULT_DB_ALIAS
+    if database is None:
+        return None
+    return database.partition(":")[2] or DEFAULT_DB_ALIAS
 
 
 def make_tables(using: str, **kwargs: Any) -> None:
@@ -184,7 +187,8 @@ def _is_test_database(using: str) -> bool:
     """Returns whether a running test runner has created or cloned this database. A changed name alone does not prove
     that, because multi-tenant scripts change it too."""
     database = connections[using].settings_dict
-    name, configured = str(database["NAME"]), _names.get(using)
+    name = str(database["NAME"])
+    configured = _names.get(using)
     if not in_a_test() or configured is None or name == configured:
         return False
     for_tests = database["TEST"]["NAME"] or TEST_DATABASE_PREFIX + configured

@@ -21,7 +21,7 @@ def check_databases(aliases: Sequence[str]) -> list[CheckMessage]:
     messages: list[CheckMessage] = []
     for alias in aliases:
         with _left_closed(connections[alias]):
-            messages += _tables(alias)
+            messages += _check_tables(alias)
     return messages
 
 
@@ -39,13 +39,14 @@ def _left_closed(connection: Any) -> Iterator[None]:
             connection.close_pool()
 
 
-def _tables(alias: str) -> Iterator[CheckMessage]:
-    ours = (app for app in apps.get_app_configs() if app.name.startswith("postroom."))
-    models = (model for app in ours for model in app.get_models())
-    wanted = {model._meta.db_table for model in models if router.allow_migrate_model(alias, model)}
-    missing = sorted(wanted.difference([] if is_missing(alias) else connections[alias].introspection.table_names()))
+def _check_tables(alias: str) -> Iterator[CheckMessage]:
+    postroom_apps = (app for app in apps.get_app_configs() if app.name.startswith("postroom."))
+    models = (model for app in postroom_apps for model in app.get_models())
+    needed_tables = {model._meta.db_table for model in models if router.allow_migrate_model(alias, model)}
+    existing_tables = [] if is_missing(alias) else connections[alias].introspection.table_names()
+    missing = sorted(needed_tables.difference(existing_tables))
     if "postroom_outbox" not in missing:
-        yield from _unrelayed(alias)
+        yield from _check_relay(alias)
     if missing and manage.words()[1:2] != ["migrate"]:
         # Not an error: that would keep `migrate` from creating them.
         example = ", such as enqueueing in its transactions" if "postroom_outbox" in missing else ""
@@ -56,13 +57,13 @@ def _tables(alias: str) -> Iterator[CheckMessage]:
         )
 
 
-def _unrelayed(alias: str) -> Iterator[CheckMessage]:
+def _check_relay(alias: str) -> Iterator[CheckMessage]:
     used = {source.name: source.used for source in databases()}
     if alias not in used:
         return
     outbox = read_outbox(OutboxSource(alias, lambda: on_this_connection(alias), used=used[alias]))
     if outbox is not None and is_unrelayed(outbox.age(), outbox.relays):
-        waiting = sum(each.depth for each in outbox.waiting.values())
+        waiting = sum(backlog.depth for backlog in outbox.waiting.values())
         yield Warning(
             f"{waiting:,} {'job waits' if waiting == 1 else 'jobs wait'} in the outbox of {alias!r}, the oldest "
             f"for {outbox.age():,.0f} s, and no relay runs.",

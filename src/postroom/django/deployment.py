@@ -31,7 +31,7 @@ def programs() -> Programs:
         app=[] if has_manage else [f"--app={DJANGO}"],
         directory=directory,
         environment={name: os.environ[name] for name in variables if name in os.environ},
-        written=_written(),
+        written=_find_writable_folders(),
         mail_server=[*command, "mail_server"] if apps.is_installed("postroom.processors.inbound_mail") else [],
         shadowed=has_manage and _is_shadowed(),
     )
@@ -49,7 +49,7 @@ def _name(folder: Path) -> str:
     return "-".join([folder.name, *(part for part in parts if part != "settings")])
 
 
-def _written() -> list[str]:
+def _find_writable_folders() -> list[str]:
     """Returns the folders in which the project writes: those of its SQLite databases, and MEDIA_ROOT."""
     databases = django_settings.DATABASES.values()
     files = [database["NAME"] for database in databases if database.get("ENGINE", "").endswith("sqlite3")]

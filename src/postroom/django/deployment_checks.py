@@ -17,22 +17,30 @@ def check_risks() -> list[CheckMessage]:
         return [Warning(f"{NEEDS_WSL}.", hint="Run this check where you deploy.", obj="POSTROOM", id="postroom.W018")]
     current = settings()
     broker = new_broker(current.broker)
-    risks = [
-        (id, finding.what, finding.remedy)
-        for id, finding in (
-            ("postroom.W006", diagnose_password_in_url(current)),
-            ("postroom.W007", diagnose_secrets_file(current)),
-            *broker.risks(),
-        )
+    findings_with_ids = (
+        ("postroom.W006", diagnose_password_in_url(current)),
+        ("postroom.W007", diagnose_secrets_file(current)),
+        *broker.risks(),
+    )
+    warnings = [
+        _build_warning(check_id, finding.what, finding.remedy)
+        for check_id, finding in findings_with_ids
         if finding is not None
     ]
     for name in ("STATIC_ROOT", "MEDIA_ROOT"):
         root = getattr(django_settings, name)
         if broker.file is not None and root and broker.file.is_relative_to(Path(root).resolve()):
-            what = f"{broker.file}, which has all queues, is in {name}, which everybody can download"
-            risks.append(("postroom.W010", what, "put it elsewhere, and move the file"))
+            message = f"{broker.file}, which has all queues, is in {name}, which everybody can download"
+            warnings.append(_build_warning("postroom.W010", message, "put it elsewhere, and move the file"))
             break
     extend.current().extensions.load_integrations()
-    findings = [each for each in diagnose_extensions(None) if each.level != "ok"]
-    risks += [("postroom.W014", f"{each.about}: {each.what}", each.remedy) for each in findings]
-    return [Warning(f"{what[0].upper()}{what[1:]}.", hint=hint, obj="POSTROOM", id=id) for id, what, hint in risks]
+    warnings += [
+        _build_warning("postroom.W014", f"{finding.about}: {finding.what}", finding.remedy)
+        for finding in diagnose_extensions(None)
+        if finding.level != "ok"
+    ]
+    return warnings
+
+
+def _build_warning(check_id: str, message: str, hint: str) -> CheckMessage:
+    return Warning(f"{message[0].upper()}{message[1:]}.", hint=hint, obj="POSTROOM", id=check_id)

@@ -41,8 +41,8 @@ class Migrations(Extension):
             for alias, labels in _apps_by_database().items():
                 yield from in_background(partial(_diagnose_database, alias, labels)).result(TIMEOUT)
         except Exception as error:  # noqa: BLE001 - routers and migrations are the application's code
-            why = f"no answer within {TIMEOUT:g} s" if isinstance(error, TimeoutError) else first_line(str(error))
-            yield Finding.warning("migrations", f"they were not checked: {why}", "manage.py showmigrations")
+            reason = f"no answer within {TIMEOUT:g} s" if isinstance(error, TimeoutError) else first_line(str(error))
+            yield Finding.warning("migrations", f"they were not checked: {reason}", "manage.py showmigrations")
 
 
 def _apps_by_database() -> dict[str, set[str]]:
@@ -70,9 +70,9 @@ def _diagnose_database(alias: str, labels: set[str]) -> list[Finding]:
         return []
     is_ours = any(apps.get_app_config(label).name.startswith("postroom.") for label, _ in missing)
     names = truncate(", ".join(map(".".join, missing)), 200)
-    what = f"database {alias!r} has {pluralize(len(missing), 'unapplied migration')}: {names}"
-    level = Finding.problem if is_ours else Finding.warning
-    return [level("migrations", what, f"manage.py migrate --database {alias}")]
+    message = f"database {alias!r} has {pluralize(len(missing), 'unapplied migration')}: {names}"
+    build_finding = Finding.problem if is_ours else Finding.warning
+    return [build_finding("migrations", message, f"manage.py migrate --database {alias}")]
 
 
 class Receivers(Extension):

@@ -49,12 +49,13 @@ def answer(request: HttpRequest, user: str) -> HttpResponse:
     it may still be published, unless ``?seen``, the state that the page has shown last, is a later one."""
     from postroom.extensions.event_status import event_status
 
-    signed, seen = request.GET.get("event", ""), request.GET.get("seen", "")
+    signed = request.GET.get("event", "")
+    seen = request.GET.get("seen", "")
     try:
-        queue, event_id, its_user = signing.loads(signed, salt=_SALT, max_age=VALID)
+        queue, event_id, signed_user = signing.loads(signed, salt=_SALT, max_age=VALID)
     except signing.BadSignature:
         return HttpResponse(status=403)
-    if its_user != user:
+    if signed_user != user:
         return HttpResponse(status=403)
     try:
         status = event_status(queue, event_id)
@@ -62,20 +63,22 @@ def answer(request: HttpRequest, user: str) -> HttpResponse:
         return HttpResponse(str(error), status=503, content_type="text/plain")
     state: str = status.state
     if status.phase == "unknown":
-        if seen in ("", "ready") and _may_come(signed, event_id):
-            state, status = "ready", structs.replace(status, state="ready", phase="ready")
+        if seen in ("", "ready") and _may_still_be_published(signed, event_id):
+            state = "ready"
+            status = structs.replace(status, state="ready", phase="ready")
         elif seen in ENDING:  # The history learns of an ending a moment later.
-            state, status = ENDING[seen], structs.replace(status, state="running", phase="running")
-    told = {"state": state, "html": shown(queue, event_id, status)}
-    return JsonResponse(told, headers={"Cache-Control": "no-store"})
+            state = ENDING[seen]
+            status = structs.replace(status, state="running", phase="running")
+    body = {"state": state, "html": shown(queue, event_id, status)}
+    return JsonResponse(body, headers={"Cache-Control": "no-store"})
 
 
-def _may_come(signed: str, event_id: str) -> bool:
+def _may_still_be_published(signed: str, event_id: str) -> bool:
     """Returns whether an unknown event may still be published. ``signed`` dates from the rendering of the page."""
-    made = time_in_id(event_id)
-    old = made is not None and time.time() - made > PUBLISHED_WITHIN
+    created_at = time_in_id(event_id)
+    is_old = created_at is not None and time.time() - created_at > PUBLISHED_WITHIN
     try:
-        signing.loads(signed, salt=_SALT, max_age=OLD_PUBLISHED_WITHIN if old else PUBLISHED_WITHIN)
+        signing.loads(signed, salt=_SALT, max_age=OLD_PUBLISHED_WITHIN if is_old else PUBLISHED_WITHIN)
     except signing.SignatureExpired:
         return False
     return True
@@ -90,7 +93,11 @@ def render_ready(queue: str, event_id: str) -> SafeString:
 
 def shown(queue: str, event_id: str, status: "EventStatus") -> SafeString:
     """Renders the progress template, which a project may override."""
-    fraction = 1.0 if status.phase == "succeeded" else status.progress and status.progress.fraction
+    fraction: float | None = None
+    if status.phase == "succeeded":
+        fraction = 1.0
+    elif status.progress is not None:
+        fraction = status.progress.fraction
     context = {
         "queue": queue,
         "job_id": event_id,

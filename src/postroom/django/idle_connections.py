@@ -34,7 +34,7 @@ PING_AFTER: Final = 0.1  # idle seconds. A connection can break without a sign, 
 MAX_UNWANTED: Final = 4  # idle connections to other databases that may stay when a new one is opened
 
 # What DISCARD ALL does not undo: the seed of random(), and that a custom setting such as app.tenant exists.
-_LASTING: Final = re.compile(r"""set(?:seed|_config\s*\((?!\s*'\w+')|\s+(?:session\s+|local\s+)?[\w"]+\.)""")
+_SURVIVES_RESET: Final = re.compile(r"""set(?:seed|_config\s*\((?!\s*'\w+')|\s+(?:session\s+|local\s+)?[\w"]+\.)""")
 
 
 class ReusableConnection(Protocol):
@@ -84,8 +84,12 @@ def prepare(database: Any) -> None:
     if database.vendor != "postgresql" or "Database" in vars(database):
         return
     # A backend that closes in its own way may have a pool.
-    plain = type(database)._close.__module__ == "django.db.backends.postgresql.base"
-    if plain and not database.settings_dict["OPTIONS"].get("pool") and database.settings_dict["CONN_MAX_AGE"] == 0:
+    has_default_close = type(database)._close.__module__ == "django.db.backends.postgresql.base"
+    if (
+        has_default_close
+        and not database.settings_dict["OPTIONS"].get("pool")
+        and database.settings_dict["CONN_MAX_AGE"] == 0
+    ):
         driver = _DriverProxy(database.Database, database.alias)
         database.execute_wrappers.insert(0, driver.watch)
         database.Database = driver
@@ -137,17 +141,17 @@ def park(parked: ParkedConnection) -> None:
 
 def claim_newest(kind: type[P], parameters: dict[str, Any]) -> P | None:
     """Removes and returns the most recently parked connection of this kind with these parameters, if there is one."""
-    for each in reversed(_idle.copy()):
-        if isinstance(each, kind) and each.parameters == parameters and _claim(each):
-            return each
+    for parked in reversed(_idle.copy()):
+        if isinstance(parked, kind) and parked.parameters == parameters and _claim(parked):
+            return parked
     return None
 
 
 def make_room(alias: str) -> None:
     """Closes the oldest idle connection of this alias, if there is one."""
-    for each in _idle.copy():
-        if each.alias == alias and _claim(each):
-            each.close()
+    for parked in _idle.copy():
+        if parked.alias == alias and _claim(parked):
+            parked.close()
             return
 
 
@@ -211,7 +215,7 @@ class _DriverProxy:
     def watch(self, execute: Callable[..., Any], sql: object, *arguments: Any) -> Any:
         """Executes a statement, and excludes the connection from reuse if the statement's effect would outlast the
         reset. This is one of Django's ``execute_wrappers``."""
-        if self.in_use is not None and _LASTING.search(str(sql).lower()):
+        if self.in_use is not None and _SURVIVES_RESET.search(str(sql).lower()):
             self.in_use = None
         return execute(sql, *arguments)
 
@@ -221,11 +225,13 @@ def _take(alias: str, parameters: dict[str, Any]) -> _KeptConnection | None:
     is none; in the latter case it closes an outdated or surplus one to make room."""
     kept = claim_newest(_KeptConnection, parameters)
     if kept is None:
-        idle = [each for each in _idle.copy() if isinstance(each, _KeptConnection)]
+        idle = [parked for parked in _idle.copy() if isinstance(parked, _KeptConnection)]
         # The parameters of an alias change with a tenant or a password.
-        outdated = [each for each in idle if each.alias == alias and each.parameters != parameters]
-        for each in outdated[:1] or idle[:-MAX_UNWANTED][:1]:
-            _close(each)
+        outdated = [parked for parked in idle if parked.alias == alias and parked.parameters != parameters]
+        if outdated:
+            _close(outdated[0])
+        elif len(idle) > MAX_UNWANTED:
+            _close(idle[0])
         return None
     works = False
     try:
@@ -247,8 +253,8 @@ def _reusable(module: Any, connection: Any) -> ReusableConnection | None:
     else:
         return None
     try:
-        its = reusable(connection)
-        return its if its is not None and _is_direct(connection) else None
+        wrapper = reusable(connection)
+        return wrapper if wrapper is not None and _is_direct(connection) else None
     except BaseException:
         connection.close()
         raise
@@ -257,11 +263,12 @@ def _reusable(module: Any, connection: Any) -> ReusableConnection | None:
 def _is_direct(connection: Any) -> bool:
     """Returns whether the connection leads straight to PostgreSQL. A pooler shows itself by reporting a process id
     that is not the server's. A direct connection runs ``CHECK_CLIENT`` in the same round trip."""
-    before, connection.autocommit = connection.autocommit, True
+    was_autocommit = connection.autocommit
+    connection.autocommit = True
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT ({CHECK_CLIENT}) WHERE pg_catalog.pg_backend_pid() = {connection.info.backend_pid:d}")
         direct = cursor.fetchone() is not None
-    connection.autocommit = before
+    connection.autocommit = was_autocommit
     return direct
 
 

@@ -48,9 +48,10 @@ class DjangoInbox(SQLInbox):
         idle = database.connection is None
         try:
             with database.cursor() as cursor:
-                up_to_date = INBOX in database.introspection.table_names(cursor) and "run" in {
-                    column.name for column in database.introspection.get_table_description(cursor, INBOX)
-                }
+                up_to_date = False
+                if INBOX in database.introspection.table_names(cursor):
+                    columns = database.introspection.get_table_description(cursor, INBOX)
+                    up_to_date = any(column.name == "run" for column in columns)  # The second migration adds it.
             if idle:  # this thread may never consume
                 database.close()
         except Error as error:

@@ -75,15 +75,15 @@ def token_response(request: HttpRequest) -> HttpResponse:
     Args:
         request: The view's request.
     """
-    plain = {"Cache-Control": "no-store", "Content-Type": "text/plain"}
+    text_headers = {"Cache-Control": "no-store", "Content-Type": "text/plain"}
     try:
         scope = parse_scope(request.GET.get("scope", ""))
     except PostroomError as error:
-        return HttpResponse(str(error), status=400, headers=plain)
+        return HttpResponse(str(error), status=400, headers=text_headers)
     grant = _grant(request, scope)
     _leave_session_alone(request)
     if grant is None:
-        response = HttpResponse(status=403, headers=plain)
+        response = HttpResponse(status=403, headers=text_headers)
         if not scope:
             _delete_cookie(response)
         return response
@@ -93,7 +93,7 @@ def token_response(request: HttpRequest) -> HttpResponse:
         options = {**grant.options(bound=bound), "url": live_url(), "since": position()}
         response = JsonResponse(options, content_type=MEDIA_TYPE, headers={"Cache-Control": "no-store"})
     else:
-        response = HttpResponse(grant.rights, headers=plain)
+        response = HttpResponse(grant.rights, headers=text_headers)
     _set_cookies(request, response, grant.cookies(shared=not (wants_grant and scope)))
     return response
 
@@ -137,8 +137,8 @@ def _grant(request: HttpRequest, scope: Scope) -> Grant | None:
     if session is None:
         return Grant(signing_secret(), user, names, publish, since)
     name = session.get(SESSION, "") if user else _anonymous_name(session)
-    lasts = session.get_expiry_age() if str(session.get(SESSION_KEY)) == user else LIFETIME
-    return Grant(signing_secret(), user, names, publish, since, name, lasts)
+    lifetime = session.get_expiry_age() if str(session.get(SESSION_KEY)) == user else LIFETIME
+    return Grant(signing_secret(), user, names, publish, since, name, lifetime)
 
 
 def _anonymous_name(session: Any) -> str:

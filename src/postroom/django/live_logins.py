@@ -45,12 +45,14 @@ def revoke_on_flush(session: Any) -> None:
     flush = session.flush
 
     def flush_and_revoke() -> None:
-        user, name = session.get(SESSION_KEY), session.get(SESSION, "")
+        user = session.get(SESSION_KEY)
+        name = session.get(SESSION, "")
         flush()
         if user is not None:
             _revoke(user, name)
 
-    session.flush, session.aflush = flush_and_revoke, lambda: sync_to_async(flush_and_revoke)()
+    session.flush = flush_and_revoke
+    session.aflush = lambda: sync_to_async(flush_and_revoke)()
 
 
 def _log_in(request: "HttpRequest | None", **_: object) -> None:

@@ -1,8 +1,8 @@
-"""Says which Django command runs, and runs the project's ``manage.py`` again, up to its command, in each process that
-loads the project.
+"""Finds the running Django command, and repeats the project's ``manage.py`` in the processes of a worker.
 
-It may set up anything before Django reads the settings: variables, the module path, patches, or the settings
-themselves. It may have any name, and also be a module or an installed script."""
+Each process that loads the project runs ``manage.py`` up to its command, because that script may set up anything
+before Django reads the settings: variables, the module path, patches, or the settings themselves. It may have any
+name, and also be a module or an installed script."""
 
 import _thread
 import inspect
@@ -37,8 +37,8 @@ def words() -> list[str]:
         return []
     # Taken from the running ManagementUtility, because sys.argv may belong to another program.
     execute = management.ManagementUtility.execute.__code__
-    its = (frame for frame, _ in walk_stack(sys._getframe()) if frame.f_code is execute)
-    return next((list(frame.f_locals["self"].argv) for frame in its), [])
+    frames = (frame for frame, _ in walk_stack(sys._getframe()) if frame.f_code is execute)
+    return next((list(frame.f_locals["self"].argv) for frame in frames), [])
 
 
 def reports_wrong_declarations() -> bool:
@@ -56,9 +56,10 @@ def remember() -> None:
     # Workers need real threads. If manage.py replaces them, as gevent does, executors load only the settings.
     if not inspect.isbuiltin(_thread.start_new_thread):
         return
-    typed, command = _typed(), words()[1:2]
+    command_line = _read_command_line()
+    command = words()[1:2]
     if command in (["process_queue"], ["postroom"]) or not settings.SETTINGS_MODULE:
-        os.environ[VARIABLE] = json.dumps(typed, ensure_ascii=False)
+        os.environ[VARIABLE] = json.dumps(command_line, ensure_ascii=False)
     elif program := started_by():  # by a command of the project's own, which has called ours
         os.environ[VARIABLE] = json.dumps([*program, "postroom", "process_queue", "--all"], ensure_ascii=False)
 
@@ -66,11 +67,12 @@ def remember() -> None:
 def started_by() -> list[str]:
     """Returns the words before the running Django command, such as ``["/srv/shop/manage.py"]`` or ``["-m", "shop"]``.
     Empty if no command runs."""
-    typed, command = _typed(), words()[1:2]
-    return typed[: typed.index(command[0])] if command and command[0] in typed else []
+    command_line = _read_command_line()
+    command = words()[1:2]
+    return command_line[: command_line.index(command[0])] if command and command[0] in command_line else []
 
 
-def _typed() -> list[str]:
+def _read_command_line() -> list[str]:
     """Returns the command line without Python and its options. A script's path is absolute."""
     main = sys.modules["__main__"]
     spec = main.__spec__

@@ -62,7 +62,8 @@ class ConnectionLoan:
 
     def connect(self, connect: Callable[[], None]) -> None:
         """Takes the place of the wrapper's ``connect``, which it calls unless it can take a parked connection."""
-        database, parameters = self._database, self._parameters()
+        database = self._database
+        parameters = self._parameters()
         if self._is_shared:
             if self._may_take() and self._take(parameters):
                 return
@@ -74,7 +75,8 @@ class ConnectionLoan:
 
     def end(self) -> None:
         """Parks the connection, if the event has taken or opened it and it is still open. It must be clean."""
-        database, persistent = self._database, self._persistent
+        database = self._database
+        persistent = self._persistent
         if persistent is None or persistent.connection is not database.connection:
             return
         if persistent.process != os.getpid():
@@ -108,7 +110,8 @@ class ConnectionLoan:
         return database.connection is not None
 
     def _parameters(self) -> dict[str, Any]:
-        database, settings = self._database, self._database.settings_dict
+        database = self._database
+        settings = self._database.settings_dict
         parameters = {name: settings[name] for name in _SETTINGS}
         parameters["OPTIONS"] = settings["OPTIONS"].copy()
         parameters["TIME_ZONE"] = database.timezone_name
@@ -140,5 +143,5 @@ class _PersistentConnection(idle_connections.ParkedConnection):
 @cache
 def _is_djangos(backend: type, *methods: str) -> bool:
     """Returns whether no class outside Django defines one of these methods for the backend."""
-    others = [each for each in backend.__mro__ if not each.__module__.startswith("django.")]
-    return not any(name in vars(each) for each in others for name in methods)
+    foreign_bases = [base for base in backend.__mro__ if not base.__module__.startswith("django.")]
+    return not any(name in vars(base) for base in foreign_bases for name in methods)

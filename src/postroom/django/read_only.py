@@ -8,6 +8,8 @@ _READ_ONLY: Final = {
     "sqlite": "PRAGMA query_only",
 }
 
+# True if the role may change no relation outside PostgreSQL's catalog. The kinds are tables (r), partitioned tables
+# (p), views (v) and foreign tables (f).
 _MAY_WRITE_NOTHING: Final = """
 SELECT NOT EXISTS (
     SELECT FROM pg_class WHERE relkind IN ('r', 'p', 'v', 'f') AND relnamespace <> 'pg_catalog'::regnamespace

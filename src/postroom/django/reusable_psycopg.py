@@ -80,7 +80,7 @@ class _PsycopgConnection:
                 pass
         except psycopg.Error:
             return False
-        if self._poll.poll(0):  # an idle session sends only its last words
+        if self._poll.poll(0):  # The server writes to an idle session only when it ends the session.
             return False
         connection: psycopg.Connection[Any] = psycopg.Connection(pgconn)
         connection._adapters = AdaptersMap(self._adapters)

@@ -44,7 +44,7 @@ class _Psycopg2Connection:
         return True
 
     def reopen(self, ping: bool) -> bool:
-        if self._poll.poll(0):  # an idle session sends only its last words
+        if self._poll.poll(0):  # The server writes to an idle session only when it ends the session.
             return False
         if ping:
             try:

@@ -18,19 +18,28 @@ KEYS = tuple(name.upper() for name in SETTINGS if name not in ("app", "outbox"))
 def take_settings(database: ApplicationDatabase | None = None) -> None:
     """Validates the keys of ``POSTROOM``, and applies it with ``database`` as the application's database. Relative
     paths start at BASE_DIR. Raises SettingsError."""
-    given = getattr(settings, "POSTROOM", {})
-    if not isinstance(given, Mapping):
-        raise SettingsError(f'POSTROOM in settings must be a dict such as {{"BROKER": "…"}}, not {type(given)}')
-    for key in given:
+    postroom_settings = getattr(settings, "POSTROOM", {})
+    if not isinstance(postroom_settings, Mapping):
+        raise SettingsError(
+            f'POSTROOM in settings must be a dict such as {{"BROKER": "…"}}, not {type(postroom_settings)}'
+        )
+    for key in postroom_settings:
         if key not in KEYS:
             raise SettingsError(f"unknown key {key!r} of POSTROOM in settings{did_you_mean(str(key).upper(), KEYS)}")
-    current().configuration.use({**given, **_live(given)}, base_dir(given), "POSTROOM in settings", database)
+    current().configuration.use(
+        {**postroom_settings, **_build_live_defaults(postroom_settings)},
+        base_dir(postroom_settings),
+        "POSTROOM in settings",
+        database,
+    )
 
 
-def _live(given: Mapping[str, object]) -> dict[str, object]:
+def _build_live_defaults(given: Mapping[str, object]) -> dict[str, object]:
     """Returns the defaults for live events, from Django's settings. With DEBUG, browsers connect to the live server
     itself, which ``postroom run`` starts; otherwise the web server proxies them."""
     if given.get("LIVE_AUDIENCES") is None and not current().configuration.is_overridden("live_audiences"):
         return {}
-    url = strip_invisible(str(given.get("LIVE_URL") or "")) or (":8001/live/" if settings.DEBUG else "/live/")
+    url = strip_invisible(str(given.get("LIVE_URL") or ""))
+    if not url:
+        url = ":8001/live/" if settings.DEBUG else "/live/"
     return {"LIVE_URL": url, "LIVE_SECRET": given.get("LIVE_SECRET") or settings.SECRET_KEY}

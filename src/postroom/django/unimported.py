@@ -33,20 +33,31 @@ def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared
     if urls:
         get_resolver().urlconf_module  # noqa: B018 - imports the views, as Django's own checks do
     config: Any = apps.get_app_config("postroom")
-    at_start, sources = config.imported_at_start, Sources()
+    at_start = config.imported_at_start
+    sources = Sources()
     known = at_start | with_workers | set(jobs)
-    loaded = [each for each in _in_registry() if each.module not in known and not each.module.startswith("postroom.")]
+    loaded = [
+        handler
+        for handler in _in_registry()
+        if handler.module not in known and not handler.module.startswith("postroom.")
+    ]
     unloaded = list(_in_source(sources, jobs))
     if not loaded and not unloaded:
         return []
-    by_consumers = _reached(sources, _imported_by_consumers(sources, jobs), at_start)
-    loaded = [] if ANY_MODULE in by_consumers else [each for each in loaded if each.module not in by_consumers]
+    by_consumers = _follow_imports(sources, _imported_by_consumers(sources, jobs), at_start)
+    loaded = (
+        [] if ANY_MODULE in by_consumers else [handler for handler in loaded if handler.module not in by_consumers]
+    )
     if loaded:
         # Any other module was imported by a test, or by a library's own discovery, which consumers run too.
-        by_web = _reached(sources, [urls or "", *settings.MIDDLEWARE], at_start, in_functions=True)
-        loaded = [each for each in loaded if each.module in by_web]
-    found = {each.place + each.name: each for each in reversed(loaded + unloaded) if each.module not in by_consumers}
-    return sorted(found.values())
+        by_web = _follow_imports(sources, [urls or "", *settings.MIDDLEWARE], at_start, in_functions=True)
+        loaded = [handler for handler in loaded if handler.module in by_web]
+    unique_handlers = {
+        handler.place + handler.name: handler
+        for handler in reversed(loaded + unloaded)
+        if handler.module not in by_consumers
+    }
+    return sorted(unique_handlers.values())
 
 
 def web_only_modules() -> set[str]:
@@ -56,16 +67,17 @@ def web_only_modules() -> set[str]:
         return set()
     urlconfs = list(_urlconfs(get_resolver()))
     config: Any = apps.get_app_config("postroom")
-    at_start, sources = config.imported_at_start, Sources()
+    at_start = config.imported_at_start
+    sources = Sources()
     app_names = [app.name for app in apps.get_app_configs()]
     jobs = list(job_modules(app_names))
     if apps.is_installed("postroom.processors.tasks"):
         jobs += [f"{name}.tasks" for name in app_names]  # A worker imports a task before it runs it.
-    by_consumers = _reached(sources, _imported_by_consumers(sources, jobs), at_start)
+    by_consumers = _follow_imports(sources, _imported_by_consumers(sources, jobs), at_start)
     if ANY_MODULE in by_consumers:
         return set()
-    by_web = _reached(sources, urlconfs, at_start)
-    return {name for name in by_web - by_consumers - at_start if _own(sources, name)}
+    by_web = _follow_imports(sources, urlconfs, at_start)
+    return {name for name in by_web - by_consumers - at_start if _find_project_module(sources, name)}
 
 
 def _urlconfs(resolver: URLResolver) -> Iterator[str]:
@@ -80,11 +92,15 @@ def _in_registry() -> Iterator[DeclaredHandler]:
     """Yields a ``DeclaredHandler`` for each registered handler or job with the module of its function, and another
     with the module of its declaration, which differs if the function is wrapped."""
     assigned = assignments()
-    companions = {name for each in assigned.values() for name in each.companions}
+    companions = {name for assignment in assigned.values() for name in assignment.companions}
     for queue, assignment in assigned.items():
-        for each in (assignment.jobs.values() or [assignment]) if queue not in companions else ():
-            modules = each.target.__module__, each.place.module and each.place.module.__name__
-            yield from (DeclaredHandler(each.where, module, str(each.place)) for module in modules if module)
+        if queue in companions:
+            continue
+        for declaration in assignment.jobs.values() or [assignment]:
+            modules = declaration.target.__module__, declaration.place.module and declaration.place.module.__name__
+            yield from (
+                DeclaredHandler(declaration.where, module, str(declaration.place)) for module in modules if module
+            )
 
 
 def _in_source(sources: Sources, jobs: list[str]) -> Iterator[DeclaredHandler]:
@@ -100,14 +116,14 @@ def _in_source(sources: Sources, jobs: list[str]) -> Iterator[DeclaredHandler]:
         # Most commands of manage.py wait for this check, so it does not look for the users of wrappers.
         return is_job_module(module) or (module.name not in sys.modules and "postroom" in module.text)
 
-    roots = filter(None, (_own(sources, name) for name in app_names))
-    for found in find_unimported(roots, set(jobs), select=lambda modules: list(filter(is_candidate, modules))):
-        module = found.module
-        for name, line in found.declarations:
+    roots = filter(None, (_find_project_module(sources, name) for name in app_names))
+    for candidate in find_unimported(roots, set(jobs), select=lambda modules: list(filter(is_candidate, modules))):
+        module = candidate.module
+        for name, line in candidate.declarations:
             if name:
                 yield DeclaredHandler(f"{module.name}.{name}", module.name, f"{module.file}:{line}")
         if is_job_module(module):
-            for name, line in found.factory_calls:
+            for name, line in candidate.factory_calls:
                 yield DeclaredHandler(f"What {name}(…) declares", module.name, f"{module.file}:{line}")
 
 
@@ -120,16 +136,18 @@ def _imported_by_consumers(sources: Sources, jobs: list[str]) -> Iterator[str]:
         yield from (*getattr(settings, "CELERY_IMPORTS", ()), *getattr(settings, "CELERY_INCLUDE", ()))
     for app in apps.get_app_configs():
         if workers := sources.find(f"{app.name}.workers"):
-            yield from (each.name for each in (workers, *workers.submodules()))
+            yield from (module.name for module in (workers, *workers.submodules()))
         if celery is not None:
             yield f"{app.name}.tasks"
         if f"{app.name}.admin" in sys.modules and apps.is_installed("django.contrib.admin"):
             yield f"{app.name}.admin"
-        if config := _own(sources, type(app).__module__):
+        if config := _find_project_module(sources, type(app).__module__):
             yield from config.imports(in_functions=True)
 
 
-def _reached(sources: Sources, first: Iterable[str], done: Collection[str], in_functions: bool = False) -> set[str]:
+def _follow_imports(
+    sources: Sources, first: Iterable[str], done: Collection[str], in_functions: bool = False
+) -> set[str]:
     """Returns the module names ``first``, their parent packages, and all that the project's modules among them
     import, transitively. The modules ``done`` are not read. ``in_functions`` also follows imports inside
     functions."""
@@ -140,15 +158,16 @@ def _reached(sources: Sources, first: Iterable[str], done: Collection[str], in_f
         if name and name not in reached:
             reached.add(name)
             waiting.append(name.rpartition(".")[0])
-            if name not in done and (module := _own(sources, name)):
+            if name not in done and (module := _find_project_module(sources, name)):
                 waiting += module.imports(in_functions=in_functions)
     return reached
 
 
-def _own(sources: Sources, name: str) -> Module | None:
+def _find_project_module(sources: Sources, name: str) -> Module | None:
     """Returns the module's source if it belongs to the project, and otherwise None. A project may be installed like a
     library, so the package of its settings and those of its handlers count too."""
-    top, module = name.partition(".")[0], sources.find(name)
+    top = name.partition(".")[0]
+    module = sources.find(name)
     if module is None or top == "postroom":
         return None
     is_own = not is_library(module.file) or top == str(settings.SETTINGS_MODULE).partition(".")[0]

@@ -12,7 +12,7 @@ from typing import Any, Final
 from django.db.backends.dummy.base import DatabaseWrapper
 from django.utils.functional import cached_property
 
-_OF_THE_CONNECTION: Final = frozenset(
+_CONNECTION_ATTRIBUTES: Final = frozenset(
     vars(DatabaseWrapper({})).keys() - {"settings_dict", "force_debug_cursor"}
     | {"_named_cursor_idx", "search_path_set_schemas"}  # of the PostgreSQL backend, and of django-tenants
     | {"connect"}  # replaced during an event
@@ -30,10 +30,12 @@ class WrapperState:
 
     def __init__(self, database: Any, around_connect: Callable[[Callable[[], None]], None] | None = None) -> None:
         self.database = database
-        self._its = its = vars(database)
-        self._own_connect = its.get("connect")  # Django's test cases replace it to forbid a database
-        self._size = len(its) + ("connect" not in its)
-        self._saved = {name: its[name] for name in filterfalse(_OF_THE_CONNECTION.__contains__, its)}
+        self._attributes = attributes = vars(database)
+        self._own_connect = attributes.get("connect")  # Django's test cases replace it to forbid a database
+        self._size = len(attributes) + ("connect" not in attributes)
+        self._saved = {
+            name: attributes[name] for name in filterfalse(_CONNECTION_ATTRIBUTES.__contains__, attributes)
+        }
         self._wrappers = database.execute_wrappers.copy()
         connect = database.connect if around_connect is None else functools.partial(around_connect, database.connect)
         # This comes last, because a time limit may interrupt the constructor.
@@ -42,7 +44,8 @@ class WrapperState:
     def restore(self, close: Callable[[], None]) -> None:
         """Restores the wrapper. If one of its attributes has changed, this calls ``close``, because the attribute may
         describe the connection's session. The tenant of django-tenants is selected again without that."""
-        database, saved = self.database, self._saved
+        database = self.database
+        saved = self._saved
         database.execute_wrappers[:] = self._wrappers
         changed = self._changes()
         if "include_public_schema" in saved and changed.keys() & {"tenant", "include_public_schema"}:
@@ -51,31 +54,35 @@ class WrapperState:
         if changed:
             close()
             for name in changed:
-                _put(self._its, name, saved.get(name, _MISSING))
+                _put(self._attributes, name, saved.get(name, _MISSING))
             close()  # a backend that remembers what it has set in the session forgets it here
-        _put(self._its, "connect", self._own_connect or _MISSING)
+        _put(self._attributes, "connect", self._own_connect or _MISSING)
 
     def _connect(self, connect: Callable[[], None]) -> None:
         database = self.database
-        changes, wrappers = self._changes(), database.execute_wrappers.copy()
+        changes = self._changes()
+        wrappers = database.execute_wrappers.copy()
         connect()
         for name, value in self._changes().items():
             if name not in changes or changes[name] is not value:
                 _put(self._saved, name, value)
         if database.execute_wrappers != wrappers:
             self._wrappers = [
-                each for each in database.execute_wrappers if each in self._wrappers or each not in wrappers
+                wrapper
+                for wrapper in database.execute_wrappers
+                if wrapper in self._wrappers or wrapper not in wrappers
             ]
 
     def _changes(self) -> dict[str, object]:
         """Returns the attributes that were set, replaced or deleted, except for cached properties."""
-        its, saved = self._its, self._saved
-        if len(its) == self._size and all(map(is_, map(its.get, saved), saved.values())):
+        attributes = self._attributes
+        saved = self._saved
+        if len(attributes) == self._size and all(map(is_, map(attributes.get, saved), saved.values())):
             return {}  # the usual case, which this finds faster
         return {
-            name: its.get(name, _MISSING)
-            for name in its.keys() - _OF_THE_CONNECTION | saved.keys()
-            if its.get(name, _MISSING) is not saved.get(name, _MISSING)
+            name: attributes.get(name, _MISSING)
+            for name in attributes.keys() - _CONNECTION_ATTRIBUTES | saved.keys()
+            if attributes.get(name, _MISSING) is not saved.get(name, _MISSING)
             and not isinstance(getattr(type(self.database), name, None), (cached_property, functools.cached_property))
         }
 

@@ -12,7 +12,8 @@ from postroom.extend import current
 def in_process_verb(options: Mapping[str, Any]) -> Iterator[None]:
     """Redirects a verb's output to the ``stdout`` and ``stderr`` of a Django command's ``options``, if they are
     given. Undoes the verb's ``--app`` and ``--broker`` afterwards."""
-    out, err = options.get("stdout") or sys.stdout, options.get("stderr") or sys.stderr
+    out = options.get("stdout") or sys.stdout
+    err = options.get("stderr") or sys.stderr
     with redirect_stdout(out), redirect_stderr(err):
         try:
             yield

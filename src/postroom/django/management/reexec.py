@@ -60,11 +60,11 @@ def project_path() -> list[str]:
     """Returns the entries of ``sys.path`` that belong to the project. Python's own are left out: in PYTHONPATH they
     would break another Python that a worker starts."""
     paths = sysconfig.get_paths()
-    own = {paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")}
-    own |= {f"{paths[name]}/lib-dynload" for name in ("stdlib", "platstdlib")}
-    own |= {*site.getsitepackages(), site.getusersitepackages()}
+    python_paths = {paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")}
+    python_paths |= {f"{paths[name]}/lib-dynload" for name in ("stdlib", "platstdlib")}
+    python_paths |= {*site.getsitepackages(), site.getusersitepackages()}
     return [
         os.path.abspath(entry)  # noqa: PTH100 - "" is the current folder
         for entry in sys.path
-        if entry not in own and not entry.endswith(".zip")
+        if entry not in python_paths and not entry.endswith(".zip")
     ]

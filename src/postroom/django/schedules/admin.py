@@ -42,8 +42,8 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
 
     def save_model(self, request: HttpRequest, obj: Schedule, form: Any, change: bool) -> None:
         super().save_model(request, obj, form, change)
-        if found := obj.doubt():
-            self.message_user(request, f"{obj}: {found}", messages.WARNING)
+        if doubt := obj.doubt():
+            self.message_user(request, f"{obj}: {doubt}", messages.WARNING)
 
     @admin.action(description="Pause", permissions=["change"])
     def pause(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:

@@ -29,8 +29,8 @@ class StoredSchedules(Extension):
             yield Finding.warning("schedules", f"those of the database cannot be read: {error}", "manage.py migrate")
             return
         for schedule in schedules:
-            if found := schedule.doubt():
-                yield Finding.warning(f"schedule {schedule.name}", found.what, found.advice)
+            if doubt := schedule.doubt():
+                yield Finding.warning(f"schedule {schedule.name}", doubt.what, doubt.advice)
 
     def publish_schedule(self, name: str) -> str:
         return Schedule._default_manager.get(name=name).publish()
@@ -41,8 +41,9 @@ def _planned(schedule: Schedule) -> PlannedSchedule:
     try:
         times = str(schedule.times())
     except DeclarationError as error:  # the handler notices it only when the schedule is due
-        times, problem = schedule.every, problem or f"DeclarationError: {error}"
-    latest, following = (at and at.astimezone(UTC) for at in (schedule.latest, schedule.next))
-    following = following if schedule.enabled else None
+        times = schedule.every
+        problem = problem or f"DeclarationError: {error}"
+    latest = None if schedule.latest is None else schedule.latest.astimezone(UTC)
+    following = schedule.next.astimezone(UTC) if schedule.enabled and schedule.next else None
     queue, event = queue_and_event(schedule.target(), "" if latest is None else schedule.event_id(latest))
     return PlannedSchedule(queue, times, latest, following, schedule.name, problem, event, "Django admin")

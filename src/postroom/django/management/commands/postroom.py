@@ -40,8 +40,8 @@ class Command(BaseCommand):
         if name not in (*VERBS, "help"):
             raise CommandError(f"there is no command {name!r}{by_manage(command_hint(name, VERBS))}", returncode=2)
         if name == "process_queue":
-            if wrong := wrong_flag_message(words):
-                raise CommandError(wrong, returncode=2)
+            if message := wrong_flag_message(words):
+                raise CommandError(message, returncode=2)
             call_command(process_queue.Command(), *words)  # by name, it might be the project's own
             return
         if name in ("run", "worker"):

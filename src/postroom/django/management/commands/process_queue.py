@@ -9,7 +9,7 @@ from postroom.cli.main import add_broker_argument
 from postroom.django.management.options import add_skip_checks
 from postroom.django.management.reexec import replace_process
 
-_OF_ZULIP = ("queue_name", "multi_threaded", "worker_num")  # these flags have underscores
+_ZULIP_OPTIONS = ("queue_name", "multi_threaded", "worker_num")  # these flags have underscores
 
 
 class Command(BaseCommand):
@@ -24,25 +24,27 @@ class Command(BaseCommand):
         process_queue.add_arguments(parser)
 
     def run_from_argv(self, argv: list[str]) -> None:
-        if wrong := wrong_flag_message(argv[2:]):
-            self.stderr.write(wrong)
+        if message := wrong_flag_message(argv[2:]):
+            self.stderr.write(message)
             raise SystemExit(2)
         super().run_from_argv(argv)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        of_django = vars(BaseCommand().create_parser("manage.py", "process_queue").parse_args([]))
-        own = {name: value for name, value in options.items() if name not in of_django}
-        replace_process("process_queue", [word for name, value in own.items() for word in _words(name, value)])
+        django_options = vars(BaseCommand().create_parser("manage.py", "process_queue").parse_args([]))
+        own_options = {name: value for name, value in options.items() if name not in django_options}
+        replace_process(
+            "process_queue", [word for name, value in own_options.items() for word in _words(name, value)]
+        )
 
 
 def _words(name: str, value: Any) -> Iterator[str]:
     """Yields the command-line words for a parsed option: one for each item of a list, and none for None or False."""
-    flag = f"--{name if name in _OF_ZULIP else name.replace('_', '-')}"
+    flag = f"--{name if name in _ZULIP_OPTIONS else name.replace('_', '-')}"
     if value is True:
         yield flag
     elif isinstance(value, list):
-        for each in value:
-            yield f"{flag}={each}"
+        for item in value:
+            yield f"{flag}={item}"
     elif isinstance(value, tuple):  # HOST:PORT
         yield f"{flag}={':'.join(map(str, value))}"
     elif value is not None and value is not False:
