@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 _BLOCKING_DRIVERS: Final = {"postgresql": "psycopg", "sqlite": "pysqlite", "mysql": "pymysql", "mariadb": "pymysql"}
 _ONLY_ASYNCPG: Final = ("prepared_statement_cache_size", "statement_cache_size", "command_timeout", "async_fallback")
-_A_WRITE: Final = insert(table(OUTBOX))
+_SAMPLE_WRITE: Final = insert(table(OUTBOX))
+"""Is never executed. It asks a session's ``get_bind`` where a write would go."""
 
 
 class Binding:
@@ -77,8 +78,8 @@ class Binding:
         """The application's async engine, or None if it has bound only a blocking one."""
         if self._async is None:
             return None
-        its = _bind_of(self._async)
-        engine: AsyncEngine = its.engine if _is_async(its, "AsyncConnection") else its
+        bind = _bind_of(self._async)
+        engine: AsyncEngine = bind.engine if _is_async(bind, "AsyncConnection") else bind
         return engine
 
     @property
@@ -99,20 +100,22 @@ class Binding:
         if (engine := self.engine) is not None:
             return engine
         url = self.url
-        return self._derived.get(url) or self._derived.setdefault(url, _derive(url))
+        return self._derived.get(url) or self._derived.setdefault(url, _create_blocking_engine(url))
 
     @property
     def outbox_engine(self) -> Engine:
         """A blocking engine for the outbox, with a pool of its own unless the database is in memory. Requests wait
         for the outbox while they have a connection, so they may have emptied the application's pool."""
-        its = self.blocking_engine
+        engine = self.blocking_engine
         if self._sync is None or self.is_in_memory:
-            return its
-        if (own := self._for_outbox.get(its)) is None:
-            new = Engine(its.pool.recreate(), its.dialect, its.url, execution_options=its.get_execution_options())
-            own = self._for_outbox.setdefault(its, new)
-            event.listen(its, "engine_disposed", partial(_dispose_too, own, os.getpid()))
-        return own
+            return engine
+        if (outbox_engine := self._for_outbox.get(engine)) is None:
+            new = Engine(
+                engine.pool.recreate(), engine.dialect, engine.url, execution_options=engine.get_execution_options()
+            )
+            outbox_engine = self._for_outbox.setdefault(engine, new)
+            event.listen(engine, "engine_disposed", partial(_dispose_too, outbox_engine, os.getpid()))
+        return outbox_engine
 
     @property
     def is_in_memory(self) -> bool:
@@ -124,11 +127,15 @@ class Binding:
         """Whether the settings name this database as the broker. It does not connect."""
         url = self.url
         broker = current().transactions() if url.get_backend_name() == "postgresql" else None
-        host, port = url.host or url.query.get("host", "/"), url.port or url.query.get("port", 5432)
-        return broker is not None and (
-            settings().database is not None
-            or (str(port).isdigit() and broker.is_at(ConnectionTarget(str(host), int(str(port)), url.database or "")))
-        )
+        host = url.host or url.query.get("host", "/")
+        port = url.port or url.query.get("port", 5432)
+        if broker is None:
+            return False
+        if settings().database is not None:
+            return True
+        if not str(port).isdigit():
+            return False
+        return broker.is_at(ConnectionTarget(str(host), int(str(port)), url.database or ""))
 
     @property
     def file(self) -> Path | None:
@@ -141,8 +148,9 @@ class Binding:
     def connections(self) -> list[Connection]:
         """Returns the connections that a test has given to the bound factories in place of their engines."""
         binds = [] if self._sync is None else [self._blocking_bind()]
-        binds += [] if self._async is None else [getattr(_bind_of(self._async), "sync_connection", None)]
-        return [each for each in binds if isinstance(each, Connection)]
+        if self._async is not None:
+            binds.append(getattr(_bind_of(self._async), "sync_connection", None))
+        return [bind for bind in binds if isinstance(bind, Connection)]
 
     def new_session(self, **options: Any) -> Session:
         """Returns a new blocking session, from the application's factory if it has bound one."""
@@ -165,18 +173,23 @@ class Binding:
 
     def scoped_sessions(self) -> list[Any]:
         """Returns the bound scoped sessions, except that of Flask-SQLAlchemy, whose scope is the app context."""
-        return [each for each in (self._sync, self._async) if each is not self.flask_db and hasattr(each, "registry")]
+        return [
+            source
+            for source in (self._sync, self._async)
+            if source is not self.flask_db and hasattr(source, "registry")
+        ]
 
     def sessions_in_scope(self, create: bool) -> list[Session]:
         """Returns the sessions that the bound scoped sessions have here. With ``create``, missing ones are made."""
-        found = []
+        sessions = []
         for source in (self._sync if self.flask_db is None else self.flask_db.session, self._async):
             if hasattr(source, "registry"):
                 # The function that tells the scope raises outside an application context, or outside a task.
                 with suppress(RuntimeError, LookupError):
                     if create or source.registry.has():
-                        found.append(getattr(session := source(), "sync_session", session))
-        return found
+                        session = source()
+                        sessions.append(getattr(session, "sync_session", session))
+        return sessions
 
     def owns(self, connection: Engine | Connection) -> bool:
         """Returns whether an engine or a connection belongs to the bound database."""
@@ -187,7 +200,7 @@ class Binding:
     def bind_in(self, session: Session) -> Engine | Connection | None:
         """Returns the connection or engine by which a session reaches the bound database, or None. That is the one
         that it has taken, or else the one to which it says that it would send a write."""
-        return next((each for each in binds_in(session) if self.owns(each)), None)
+        return next((bind for bind in binds_in(session) if self.owns(bind)), None)
 
     def may_route_here(self, session: Session) -> bool:
         """Returns whether a session overrides ``get_bind``, and so may send a later write to the bound database."""
@@ -216,9 +229,10 @@ class Binding:
     def _blocking_bind(self) -> Any:
         if self.flask_db is None:
             return _bind_of(self._sync)
-        by_app, flask = engines_by_app(self._sync), import_module("flask")
-        here = flask.current_app._get_current_object() if flask.has_app_context() else None
-        for app in (here, self._app, *reversed(list(by_app))):
+        by_app = engines_by_app(self._sync)
+        flask = import_module("flask")
+        current_app = flask.current_app._get_current_object() if flask.has_app_context() else None
+        for app in (current_app, self._app, *reversed(list(by_app))):
             if app is not None and None in by_app.get(app, ()):
                 return by_app[app][None]
         raise SettingsError("the bound Flask-SQLAlchemy has no default database yet: call db.init_app(app) first")
@@ -227,9 +241,9 @@ class Binding:
 def binds_in(session: Session) -> Iterator[Engine | Connection]:
     """Yields the connections that a session has taken, and then the engines that it may use."""
     yield from (mark.connection for mark in writes_of(session).marks if not mark.connection.closed)
-    for question in (partial(session.get_bind, clause=_A_WRITE), session.get_bind):
+    for get_bind in (partial(session.get_bind, clause=_SAMPLE_WRITE), session.get_bind):
         try:
-            bind = question()
+            bind = get_bind()
         except Exception:  # noqa: BLE001, S112 - it needs a model, a shard or an app context, and may raise anything
             continue
         if bind is not None:
@@ -255,21 +269,23 @@ def _bind_of(source: Any) -> Any:
     """Returns the engine or connection of a source that was passed to ``bind``. Raises SettingsError if a session
     factory has none, or several."""
     factory = getattr(source, "session_factory", source)
-    its = factory.kw.get("bind") if hasattr(factory, "kw") else factory
-    if its is None and len(engines := set((factory.kw.get("binds") or {}).values())) == 1:
-        (its,) = engines
-    if not hasattr(its, "dialect"):
+    bind = factory.kw.get("bind") if hasattr(factory, "kw") else factory
+    if bind is None:
+        engines = set((factory.kw.get("binds") or {}).values())
+        if len(engines) == 1:
+            (bind,) = engines
+    if not hasattr(bind, "dialect"):
         raise SettingsError(
             "the bound session factory has no engine, or several: give it one, or pass the engine to bind()"
         )
-    return its
+    return bind
 
 
 def _in_memory(url: URL) -> bool:
     return url.get_backend_name() == "sqlite" and url.database in (None, "", ":memory:")
 
 
-def _derive(url: URL) -> Engine:
+def _create_blocking_engine(url: URL) -> Engine:
     backend = url.get_backend_name()
     advice = "pass a blocking engine for the same database too, as in bind(async_engine, engine)"
     if backend not in _BLOCKING_DRIVERS:

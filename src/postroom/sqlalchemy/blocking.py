@@ -30,7 +30,8 @@ def call_blocking(act: Callable[[], T]) -> T:
 def in_thread(act: Callable[[], T]) -> Awaitable[T]:
     """Starts a function on another thread, and returns an awaitable for its result. If the task is cancelled, the
     function and its statements go on."""
-    loop, threads = asyncio.get_running_loop(), transaction_threads(os.getpid())
+    loop = asyncio.get_running_loop()
+    threads = transaction_threads(os.getpid())
     context = copy_context()
     context.run(StatementScope.leave)  # so its statements are not cancelled either
     return asyncio.shield(loop.run_in_executor(threads, context.run, act))

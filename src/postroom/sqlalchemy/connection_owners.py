@@ -27,12 +27,12 @@ _CHECKS_CLIENT: Final = "postroom.checks_client"
 def watch_connections() -> None:
     """Installs the listeners that tie each connection to the event that uses it, so that its statements can be
     cancelled. It is idempotent."""
-    event.listen(Pool, "checkout", _taken)
-    event.listen(Engine, "engine_connect", _connected)
-    event.listen(Engine, "before_cursor_execute", _executes)
+    event.listen(Pool, "checkout", _on_checkout)
+    event.listen(Engine, "engine_connect", _on_connect)
+    event.listen(Engine, "before_cursor_execute", _before_statement)
 
 
-def _taken(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnection) -> None:
+def _on_checkout(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnection) -> None:
     """Ends a connection's previous watch at its checkout, and raises DisconnectionError, so that the pool replaces
     it, if a statement was cancelled on it. An event's psycopg connection gets a new watch, which covers
     ``Engine.raw_connection``, the usual way to COPY."""
@@ -44,7 +44,7 @@ def _taken(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnec
             _watch(proxy, drivers.PostgreSQL(connection))
 
 
-def _connected(connection: Connection) -> None:
+def _on_connect(connection: Connection) -> None:
     """Runs ``check_client`` on an idle PostgreSQL connection the first time that an event uses it. It is skipped
     without a real pool, where it would run for each use."""
     if (
@@ -64,8 +64,9 @@ def _connected(connection: Connection) -> None:
         drivers.check_client(proxy.dbapi_connection, driver.info.backend_pid)
 
 
-def _executes(connection: Connection, cursor: object, statement: str, *_: object) -> None:
-    proxy, scope = connection.connection, StatementScope.current()
+def _before_statement(connection: Connection, cursor: object, statement: str, *_: object) -> None:
+    proxy = connection.connection
+    scope = StatementScope.current()
     if scope is not None and not scope.has_used_database and _locks_sqlite(connection, statement):
         scope.note_database_use()
     if (notes := proxy.record_info) is None:  # it is detached
@@ -94,7 +95,8 @@ def _watch(proxy: PoolProxiedConnection, driver: drivers.DriverConnection) -> No
     reference = weakref.ref(proxy)  # the pool takes back a connection whose proxy is garbage
 
     def unless_returned() -> list[drivers.DriverConnection]:
-        return [driver] if (its := reference()) is not None and its.is_valid else []
+        live_proxy = reference()
+        return [driver] if live_proxy is not None and live_proxy.is_valid else []
 
     if proxy.record_info is not None:
         proxy.record_info[_WATCH] = StatementWatch(unless_returned)
@@ -104,7 +106,9 @@ def _watch(proxy: PoolProxiedConnection, driver: drivers.DriverConnection) -> No
 
 
 def _driver_of(connection: Connection) -> drivers.DriverConnection | None:
-    dialect, pool, driver = connection.dialect, connection.engine.pool, connection.connection.driver_connection
+    dialect = connection.dialect
+    pool = connection.engine.pool
+    driver = connection.connection.driver_connection
     if dialect.name == "sqlite":
         if isinstance(pool, StaticPool | SingletonThreadPool):  # events share the connection, which may hold the data
             return None
@@ -114,12 +118,12 @@ def _driver_of(connection: Connection) -> drivers.DriverConnection | None:
     if dialect.driver in _LIBPQ_DRIVERS:
         return drivers.PostgreSQL(driver)
     if dialect.driver in ("pymysql", "mysqldb", "mariadbconnector"):
-        return drivers.MariaDB(driver, partial(_beside, pool))
+        return drivers.MariaDB(driver, partial(_open_second_connection, pool))
     return None
 
 
 @contextmanager
-def _beside(pool: Pool) -> Iterator[PoolProxiedConnection]:
+def _open_second_connection(pool: Pool) -> Iterator[PoolProxiedConnection]:
     """Yields a new connection from a temporary copy of the pool, because the pool itself may have none left."""
     other = pool.recreate()
     try:

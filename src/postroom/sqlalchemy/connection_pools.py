@@ -10,8 +10,8 @@ from postroom.errors import SettingsError
 
 from .binding import Binding
 
-DEFAULT_SIZE: Final = 5
-DEFAULT_OVERFLOW: Final = 10
+DEFAULT_SIZE: Final = 5  # SQLAlchemy's default for ``pool_size``
+DEFAULT_OVERFLOW: Final = 10  # SQLAlchemy's default for ``max_overflow``
 
 
 def connection_pools(binding: Binding) -> list[ConnectionPool]:

@@ -80,7 +80,7 @@ def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
     watch_connections()
     for scoped in binding.scoped_sessions():
         event_sessions.separate_by_event(scoped)
-    if not any(isinstance(each, _Sessions) for each in runtime.extensions.installed):
+    if not any(isinstance(extension, _Sessions) for extension in runtime.extensions.installed):
         runtime.extensions.install(_Sessions(), outermost=True)  # the application's middleware may use sessions too
     runtime.configuration.use_database(SQLAlchemyDatabase(binding))
     if "alembic" in sys.modules:  # its versions before 1.18 load no plugins
@@ -124,7 +124,8 @@ def _broker_is_bound_file() -> bool:
     """Returns whether the broker is the bound SQLite file. It would take over one that is still empty, and a
     migration would then drop its tables."""
     with suppress(SettingsError):  # the application has no engine yet
-        if isinstance(database := current().database, SQLAlchemyDatabase) and (file := database.binding.file):
+        database = current().database
+        if isinstance(database, SQLAlchemyDatabase) and (file := database.binding.file):
             return current().configuration.settings().broker == f"sqlite:///{file}"
     return False
 
@@ -149,17 +150,19 @@ class SQLAlchemyDatabase:
             raise PostroomError("using= names a Django database; with SQLAlchemy pass connection=session")
         operation = QueueOperation.publication(queue, messages, delay)
         uses = self._candidates(operation.describe())
-        asked = _joined_only_for_writes(queue, uses)
-        if not any(map(_has_written, asked)):
-            uses = [use for use in uses if use not in asked]
+        optional_uses = _joined_only_for_writes(queue, uses)
+        if not any(map(_has_written, optional_uses)):
+            uses = [use for use in uses if use not in optional_uses]
         self._publish(uses, operation)
 
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
         operation = QueueOperation.publication(queue, messages, delay)
         uses = self._candidates(operation.describe())
-        asked = _joined_only_for_writes(queue, uses)
-        if not any([await blocking.call_on_session(use.session(), partial(_has_written, use)) for use in asked]):
-            uses = [use for use in uses if use not in asked]
+        optional_uses = _joined_only_for_writes(queue, uses)
+        if not any(
+            [await blocking.call_on_session(use.session(), partial(_has_written, use)) for use in optional_uses]
+        ):
+            uses = [use for use in uses if use not in optional_uses]
         publish = partial(self._publish, uses, operation)
         if uses and not current().extensions.select(Extension.around_publish):
             publish()  # to hold an event does not block, but middleware may
@@ -167,7 +170,8 @@ class SQLAlchemyDatabase:
             await asyncio.to_thread(sessions.for_thread(publish, uses))
 
     def _publish(self, uses: list[SessionUse], operation: QueueOperation) -> None:
-        if not (uses := [use for use in uses if use.is_open]):
+        uses = [use for use in uses if use.is_open]
+        if not uses:
             sessions.refuse_if_late(operation.describe())
             blocking.call_blocking(operation.run)
         elif not operation.is_empty():
@@ -175,7 +179,8 @@ class SQLAlchemyDatabase:
 
     def cancel(self, queue: str, event_id: str, running: bool) -> CancelOutcome:
         operation = QueueOperation.cancellation(queue, event_id, running=running)
-        if not (uses := self._candidates(operation.describe())):
+        uses = self._candidates(operation.describe())
+        if not uses:
             sessions.refuse_if_late(operation.describe())
             outcome = operation.run()
             assert outcome is not None
@@ -184,10 +189,14 @@ class SQLAlchemyDatabase:
         return CancelOutcome.DEFERRED
 
     def _hold(self, uses: list[SessionUse], operation: QueueOperation) -> None:
-        its = held_operations.HeldOperation(
-            operation.describe(), operation.write, operation.release, self.binding, operation.uncommitted()
+        held = held_operations.HeldOperation(
+            name=operation.describe(),
+            write=operation.write,
+            at_once=operation.release,
+            binding=self.binding,
+            events=operation.uncommitted(),
         )
-        operation.join(partial(held_operations.hold, uses, its))
+        operation.join(partial(held_operations.hold, uses, held))
 
     def _candidates(self, what: str) -> list[SessionUse]:
         uses = sessions.candidates(self.binding)
@@ -291,15 +300,17 @@ class _Greenlets:
 
 
 def _joined_only_for_writes(queue: str, uses: list[SessionUse]) -> list[SessionUse]:
-    """Returns those of ``uses`` that a publish joins only if they have written, because the event would wait for
-    long. These are the sessions that a background task has not used, and for a live event those of a handler or a
-    WebSocket, unless one of them is managed or has an explicit transaction."""
+    """Returns the sessions that a publish joins only if they have written, because they would delay it for long.
+
+    For a live event in a handler or a WebSocket, these are all sessions, unless one is managed or has an explicit
+    transaction. In a background task, they are the request's sessions that the task has not used.
+    """
     scope = sessions.scope.get()
     if scope is None:
         return []
     if queue == EVENTS and scope.is_long:
-        announced = (writes_of(session).is_explicit() for use in uses if (session := use.session()) is not None)
-        return [] if any(use.managed for use in uses) or any(announced) else uses
+        are_explicit = (writes_of(session).is_explicit() for use in uses if (session := use.session()) is not None)
+        return [] if any(use.managed for use in uses) or any(are_explicit) else uses
     return list(filter(scope.is_left_over, uses))
 
 

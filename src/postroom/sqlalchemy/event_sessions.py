@@ -51,10 +51,10 @@ class EventSessions:
         for key, (scoped, owner) in list(self.scoped.items()):
             if includes(owner) and self.scoped.pop(key, None) is not None:
                 session = getattr(scoped, "sync_session", scoped)
-                endings.append((session, partial(_or_warn, session.close)))
+                endings.append((session, partial(_end_or_warn, session.close)))
         if self.scope.failed:
             endings += [
-                (session, partial(_or_warn, session.rollback))
+                (session, partial(_end_or_warn, session.rollback))
                 for session, owner in self._transactions()
                 # In a test, the rollback of a session on a given connection may undo the test's own data.
                 if includes(owner) and not (current().test_relay and isinstance(session.bind, Connection))
@@ -62,7 +62,7 @@ class EventSessions:
         return endings
 
     def is_on_busy_thread(self, session: Session | None) -> bool:
-        return any(its is session and owner.thread in self._busy for its, owner in self._transactions())
+        return any(other is session and owner.thread in self._busy for other, owner in self._transactions())
 
     @contextmanager
     def on_thread(self, scope: SessionScope | None) -> Iterator[None]:
@@ -84,14 +84,18 @@ class EventSessions:
     def _transactions(self) -> list[tuple[Session, Caller]]:
         """Returns the sessions that are still in a transaction which this event has begun."""
         begun = list(self.begun.items()) if self.begun else []
-        return [(its.session, owner) for its, owner in begun if its.session.get_transaction() is its]
+        return [
+            (transaction.session, owner)
+            for transaction, owner in begun
+            if transaction.session.get_transaction() is transaction
+        ]
 
     def _is_running(self, owner: Caller) -> bool:
         task = None if owner.task is None or owner.task == self.scope.task else owner.task()
         return owner.thread in self._busy or (task is not None and not task.done())
 
 
-def _or_warn(end: Callable[[], None]) -> None:
+def _end_or_warn(end: Callable[[], None]) -> None:
     try:
         end()
     except SQLAlchemyError as error:
@@ -130,7 +134,10 @@ class _SessionRegistry:
         return event.scoped[self._key()][0]
 
     def has(self) -> bool:
-        return bool(self._original.has()) if (event := self._event()) is None else self._key() in event.scoped
+        event = self._event()
+        if event is None:
+            return bool(self._original.has())
+        return self._key() in event.scoped
 
     def set(self, session: Any) -> None:
         if (event := self._event()) is None:
@@ -150,4 +157,6 @@ class _SessionRegistry:
     def _event(self) -> EventSessions | None:
         event = running.get()
         # A test's own session may be the only one that sees the test's data, so its handlers use that one.
-        return None if event is not None and current().test_relay is not None and self._original.has() else event
+        if event is not None and current().test_relay is not None and self._original.has():
+            return None
+        return event

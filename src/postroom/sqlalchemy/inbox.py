@@ -154,8 +154,8 @@ class SQLAlchemyInbox(SQLInbox):
 
 
 def _blocking(session: Any) -> Session:
-    its: Session = getattr(session, "sync_session", session)
-    return its
+    sync_session: Session = getattr(session, "sync_session", session)
+    return sync_session
 
 
 def _discard(session: Session) -> None:

@@ -65,7 +65,8 @@ def wrap_async_sessions(kind: Any) -> None:
 
         return wrapper
 
-    kind.close, kind.__aexit__ = passing_the_exception(kind.close), passing_the_exception(kind.__aexit__)
+    kind.close = passing_the_exception(kind.close)
+    kind.__aexit__ = passing_the_exception(kind.__aexit__)
 
 
 def closing_error() -> BaseException | None:
@@ -178,8 +179,8 @@ def all_sessions() -> list[Session]:
 def connections_of(session: Session) -> dict[Connection, bool]:
     """Returns the connections in the session's transaction, each with whether it was given and not checked out."""
     transaction = session.get_transaction()
-    found = () if transaction is None else list(transaction._connections.values())
-    return {connection: not is_own for connection, _, _, is_own in found}
+    entries = () if transaction is None else list(transaction._connections.values())
+    return {connection: not is_own for connection, _, _, is_own in entries}
 
 
 # Eager tests run their jobs after these methods, which ``testing/commit_hooks.py`` wraps. No event comes late enough.

@@ -27,9 +27,11 @@ def follow_requests(app: Any) -> None:
         # The endpoint needs the innermost place, because other middleware may run it in another task. That middleware
         # may publish too, and so needs a scope around it, even if it is added after ``bind``.
         for route in app.routes:
-            if hasattr(mounted := getattr(route, "app", None), "user_middleware"):
+            mounted = getattr(route, "app", None)
+            if hasattr(mounted, "user_middleware"):
                 follow_requests(mounted)
-        others, own = app.user_middleware, Middleware(_Middleware)
+        others = app.user_middleware
+        own = Middleware(_Middleware)
         app.user_middleware = [own, *others, own] if others else [own]
         try:
             return build()
@@ -80,7 +82,7 @@ def _adopt_sessions_of_middleware(request: Any, scope: SessionScope) -> None:
 
     def is_meant(task: object, use: SessionUse) -> bool:
         is_of_outer = outer is not None and task == outer.task and use.number > outer.began
-        return is_of_outer or any(use.session() is each for each in in_state)
+        return is_of_outer or any(use.session() is value_in_state for value_in_state in in_state)
 
     sessions.adopt(is_meant)
 
@@ -89,5 +91,5 @@ def _leave_to_middleware(scope: SessionScope) -> None:
     """Moves the sessions that were opened before this scope from its ``holding`` to that of the outer scope. Once the
     response has started, the middleware that has opened them may be ending them in another task."""
     if (outer := scope.outer) is not None:
-        for use in [each for each in scope.holding if each.number < scope.began]:
+        for use in [holder for holder in scope.holding if holder.number < scope.began]:
             outer.holding[use] = scope.holding.pop(use)

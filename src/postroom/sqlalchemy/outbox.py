@@ -18,7 +18,7 @@ from .tables import create_tables
 NAME: Final = "default"
 """The name of the outbox in logs, checks and metrics."""
 
-_EXISTS: Final = {
+_OUTBOX_EXISTS_QUERIES: Final = {
     "postgresql": f"SELECT 1 WHERE to_regclass('{OUTBOX}') IS NOT NULL",
     "mysql": f"SELECT 1 FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = '{OUTBOX}'",  # noqa: S608
 }
@@ -71,7 +71,7 @@ class EngineOutbox:
                 transaction.execute(statement, ())
         elif not self._exists:
             # MySQL would commit the transaction if it created a table.
-            if transaction.execute(_EXISTS[transaction.dialect.vendor], ()) < 1:
+            if transaction.execute(_OUTBOX_EXISTS_QUERIES[transaction.dialect.vendor], ()) < 1:
                 self._create()
             self._exists = True
 
@@ -79,9 +79,9 @@ class EngineOutbox:
         try:
             create_tables(self._binding.outbox_engine)
         except SQLAlchemyError as error:
-            why = str(getattr(error, "orig", error)).strip().partition("\n")[0]
+            reason = str(getattr(error, "orig", error)).strip().partition("\n")[0]
             raise OutboxError(
-                f"the bound database has no outbox, and Postroom could not create it ({why}): print the SQL with "
+                f"the bound database has no outbox, and Postroom could not create it ({reason}): print the SQL with "
                 "`postroom sql`, and run it as a role that may create tables"
             ) from error
         self._exists = True

@@ -22,7 +22,8 @@ class SQLAlchemyResults:
         self._binding = binding
 
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
-        source, shared = source_of(self._binding), current_transaction()
+        source = source_of(self._binding)
+        shared = current_transaction()
         vendor = vendor_of(source.dialect.name)
 
         def run(connection: Connection) -> Any:

@@ -134,9 +134,11 @@ def _settle(how: Settle, use: SessionUse) -> held_operations.Publish:
 def _holders(scope: SessionScope) -> Iterator[SessionUse]:
     """Yields the sessions that hold events and that nothing else is using. The newest comes first, because it may
     hand its events to an older one."""
-    event, seen = event_sessions.running.get(), set[SessionUse]()
+    event = event_sessions.running.get()
+    seen = set[SessionUse]()
     while waiting := scope.holding.keys() - seen:
-        seen.add(use := max(waiting, key=lambda each: each.number))
+        use = max(waiting, key=lambda candidate: candidate.number)
+        seen.add(use)
         if not held_operations.is_holding(use):
             scope.holding.pop(use, None)
         elif scope.may_settle(use) and not (event is not None and event.is_on_busy_thread(use.session())):

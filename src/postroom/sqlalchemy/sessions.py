@@ -110,7 +110,8 @@ class SessionScope:
     def may_settle(self, use: SessionUse) -> bool:
         """Returns whether the calling code may use this session now, because nothing else is using it. A session is
         not safe for concurrent use, and one that another task or thread is using will be ended there."""
-        here, user = caller(), use.user
+        here = caller()
+        user = use.user
         is_streaming = self.responded is not None and self._answered is None
         if user.task is not None:
             task = user.task()
@@ -159,49 +160,58 @@ def candidates(binding: Binding) -> list[SessionUse]:
     """Returns the open sessions of this request, task or handler, beginning with the one that a publish joins. That
     is the newest, unless it has committed and is idle, or is that of ``once``, which surrounds all others. Raises
     SettingsError if a session may be out of reach."""
-    task, its_scope, chosen = _task(), scope.get(), _chosen.get()
+    task = _task()
+    current_scope = scope.get()
+    chosen = _chosen.get()
     uses = {entry.use for entry in _entries.get() if task is None or entry.task == task}
     if chosen is None:
-        if its_scope is not None and task in (None, its_scope.task):
-            uses.update(its_scope.shared)
+        if current_scope is not None and task in (None, current_scope.task):
+            uses.update(current_scope.shared)
         uses.update(use_of(session) for session in binding.sessions_in_scope(create=False))
-    found = _of_database(uses.difference(chosen or ()), binding) + [use for use in chosen or () if use.is_open]
-    if not found and chosen is None:
-        if its_scope is None:
+    joinable = _of_database(uses.difference(chosen or ()), binding) + [use for use in chosen or () if use.is_open]
+    if not joinable and chosen is None:
+        if current_scope is None:
             if _unreachable and _of_database(set(_unreachable), binding):
                 unbound_app.refuse_publish_in_request(is_pooled=caller().is_pooled)
-        elif not its_scope.is_answered:  # only a scope would publish what a new session holds
-            asked = next(moments)
-            found = [use_of(session) for session in binding.sessions_in_scope(create=True)]
-            for use in found:
-                use.is_spare = use.number > asked
-        found = found or [use for use, session in _open(uses) if binding.may_route_here(session)]
+        elif not current_scope.is_answered:  # only a scope would publish what a new session holds
+            before_creation = next(moments)
+            joinable = [use_of(session) for session in binding.sessions_in_scope(create=True)]
+            for use in joinable:
+                use.is_spare = use.number > before_creation
+        joinable = joinable or [use for use, session in _open(uses) if binding.may_route_here(session)]
     # After a rollback an event depends on nothing, although the session's transaction may not have ended yet.
-    found = [use for use, session in _open(found) if use.managed or not writes_of(session).is_rolled_back]
-    return sorted(found, key=lambda use: (use.is_spare, _is_idle(use), use.managed, -use.number))
+    joinable = [use for use, session in _open(joinable) if use.managed or not writes_of(session).is_rolled_back]
+    return sorted(joinable, key=lambda use: (use.is_spare, _is_idle(use), use.managed, -use.number))
 
 
 def warn_of_unjoined_transaction(what: str, binding: Binding) -> None:
     """Logs a warning if a publish that has found no session is inside a transaction that it cannot join."""
     if _chosen.get() is not None:
         return
-    task, its_scope = _task(), scope.get()
-    inherited = {entry.use for entry in _entries.get()}.union(its_scope.shared if its_scope is not None else ())
+    task = _task()
+    current_scope = scope.get()
+    inherited = {entry.use for entry in _entries.get()}.union(
+        current_scope.shared if current_scope is not None else ()
+    )
     for use, session in _open(inherited):
         writes = writes_of(session)
         if writes.is_rolled_back or (not writes.is_explicit() and writes.evidence is Evidence.ONLY_READS):
             continue
         if _of_database({use}, binding):
-            where = "the code that started this task"
-        elif task is None or _TaskSessionUse(use, task) in _entries.get() or (its_scope and its_scope.task == task):
-            where = "a session whose engine was not passed to bind()"
+            owner = "the code that started this task"
+        elif (
+            task is None
+            or _TaskSessionUse(use, task) in _entries.get()
+            or (current_scope and current_scope.task == task)
+        ):
+            owner = "a session whose engine was not passed to bind()"
         else:
             continue
         log.warning(
             "%s takes effect at once, outside the open transaction of %s: pass connection=session to join that "
             "transaction, or outbox=False if this is intended",
             what,
-            where,
+            owner,
         )
         return
 
@@ -220,7 +230,10 @@ def _of_database(uses: set[SessionUse], binding: Binding) -> list[SessionUse]:
 def _is_idle(use: SessionUse) -> bool:
     """Returns whether a session has done nothing since its commit."""
     session = use.session()
-    is_resumed = (its := scope.get()) is not None and use.committed_in is not its and use.last_used > its.began
+    current_scope = scope.get()
+    is_resumed = (
+        current_scope is not None and use.committed_in is not current_scope and use.last_used > current_scope.began
+    )
     return use.committed and not is_resumed and not (session is not None and session.in_transaction())
 
 
@@ -274,7 +287,8 @@ def for_task(start: Callable[[], Awaitable[T]], binding: Binding) -> Coroutine[A
         uses = candidates(binding)
     except SettingsError:
         uses = []  # the publish raises it again
-    task, called_in = _task(), _first_of(uses)
+    task = _task()
+    called_in = _first_of(uses)
 
     async def publish() -> T:
         if not uses or _task() == task:
@@ -301,16 +315,17 @@ def _on_behalf_of(uses: Sequence[SessionUse], called_in: _DelegatedPublish | Non
 
 def was_not_awaited() -> bool:
     """Returns whether this publish was called by an endpoint that has answered without waiting for it."""
-    call, its_scope = _called_in.get(), scope.get()
-    return call is not None and its_scope is not None and call.moment < (its_scope.responded or 0)
+    call = _called_in.get()
+    current_scope = scope.get()
+    return call is not None and current_scope is not None and call.moment < (current_scope.responded or 0)
 
 
 def refuse_if_late(what: str) -> None:
     """Raises PostroomError if this thread or task publishes for a transaction whose writes have been discarded."""
     if (called_in := _called_in.get()) is not None and called_in.use.discards != called_in.discards:
-        why = f"{what} is discarded, because the transaction ended before the job could join it"
-        log.warning("%s. Await the call inside the transaction", why)  # nobody may be waiting for the exception
-        raise PostroomError(why)
+        message = f"{what} is discarded, because the transaction ended before the job could join it"
+        log.warning("%s. Await the call inside the transaction", message)  # nobody may be waiting for the exception
+        raise PostroomError(message)
 
 
 # Recording where sessions are used
@@ -334,9 +349,12 @@ def note(session: Session) -> SessionUse:
     ``SessionUse``."""
     use = use_of(session)
     use.touch()
-    if _list(use, use.user.task) and use.user.is_pooled:
-        if (its_scope := scope.get()) is not None:
-            its_scope.shared = [*(each for each in its_scope.shared if each.is_open and each is not use), use]
+    if _add_entry(use, use.user.task) and use.user.is_pooled:
+        if (current_scope := scope.get()) is not None:
+            current_scope.shared = [
+                *(other for other in current_scope.shared if other.is_open and other is not use),
+                use,
+            ]
         elif unbound_app.is_entering_dependency():
             _unreachable.add(use)
     return use
@@ -346,16 +364,17 @@ def adopt(is_meant: Callable[[_Task | None, SessionUse], bool], others: Sequence
     """Lets this task join ``others``, and the inherited sessions that ``is_meant`` selects by their task."""
     for use in [*(entry.use for entry in _entries.get() if is_meant(entry.task, entry.use)), *others]:
         if use.is_open:
-            _list(use, _task())
+            _add_entry(use, _task())
 
 
-def _list(use: SessionUse, task: _Task | None) -> bool:
+def _add_entry(use: SessionUse, task: _Task | None) -> bool:
     """Adds a session to those of this task. Returns False if it is among them already."""
     entries = _entries.get()
     for entry in entries:
         if entry.use is use and entry.task == task:
             return False
-    _entries.set((*(each for each in entries if each.use.is_open and each.use.session()), _TaskSessionUse(use, task)))
+    open_entries = (entry for entry in entries if entry.use.is_open and entry.use.session())
+    _entries.set((*open_entries, _TaskSessionUse(use, task)))
     return True
 
 

@@ -80,7 +80,7 @@ class SharedTransaction:
             with connection.begin_nested() if is_nested else transaction:
                 try:
                     self.is_open = True
-                    done = act()
+                    result = act()
                 finally:
                     self.is_open = False
                     self.dismiss_guests()
@@ -91,7 +91,7 @@ class SharedTransaction:
         else:
             for call in self.after_commit:
                 call()
-        return done
+        return result
 
     def can_commit(self) -> bool:
         """Returns whether a commit would store what the guests have committed, and nothing else. If not, ``failure``
@@ -137,19 +137,19 @@ class SharedTransaction:
 
     def _refuse_outside_write(self, connection: Connection) -> None:
         if connection.dialect.is_async == self.connection.dialect.is_async:
-            why = "its session or connection was in use before the transaction began"
+            reason = "its session or connection was in use before the transaction began"
         else:
-            why = f"it uses the {'async' if connection.dialect.is_async else 'blocking'} engine"
+            reason = f"it uses the {'async' if connection.dialect.is_async else 'blocking'} engine"
         call = "current_async_session" if self.connection.dialect.is_async else "current_session"
         raise PostroomError(
-            f"queue {self._queue!r} writes once, and this write would be outside its transaction, because {why}: "
+            f"queue {self._queue!r} writes once, and this write would be outside its transaction, because {reason}: "
             f"use postroom.sqlalchemy.{call}()"
         )
 
     # What the guests do
 
     def enter(self, guest: "GuestConnection") -> None:
-        self._guests = [each for each in self._guests if not each.closed] + [guest]
+        self._guests = [other for other in self._guests if not other.closed] + [guest]
 
     def dismiss_guests(self) -> None:
         for guest in self._guests:
@@ -222,10 +222,11 @@ class SharedTransaction:
         """Removes a guest from the open ones, and returns whether its savepoint can be ended, which also ends all
         later ones. It can if no other guest has run a statement since, or if only this one has written. Other guests
         may have set savepoints of their own."""
-        place = self._open.index(guest)
-        has_others_writes = guest.is_entangled or any(each.is_writer for each in self._open[place + 1 :])
+        index = self._open.index(guest)
+        has_others_writes = guest.is_entangled or any(later.is_writer for later in self._open[index + 1 :])
         can_end = not guest.is_followed or (guest.is_writer and not has_others_writes)
-        del self._open[place : None if can_end else place + 1]
+        end = None if can_end else index + 1  # Ending a savepoint also removes the guests with later ones.
+        del self._open[index:end]
         if can_end:
             self._latest = guest  # so that no other is taken for what ending its savepoint changes
         return can_end
@@ -252,7 +253,9 @@ class GuestConnection(BorrowedConnection):
 
     def execution_options(self, **options: Any) -> Connection:
         self._refuse_other_level(options)
-        return super().execution_options(**{name: its for name, its in options.items() if name != "isolation_level"})
+        return super().execution_options(
+            **{name: value for name, value in options.items() if name != "isolation_level"}
+        )
 
     def close(self) -> None:
         try:
@@ -299,8 +302,8 @@ class GuestConnection(BorrowedConnection):
 
 def refuse_autocommit(connection: Connection, queue: str) -> None:
     """Raises DeclarationError if the connection commits each statement by itself."""
-    drivers: Any = connection.connection.dbapi_connection
-    if is_autocommit(connection) or getattr(drivers, "autocommit", False) is True:
+    driver_connection: Any = connection.connection.dbapi_connection
+    if is_autocommit(connection) or getattr(driver_connection, "autocommit", False) is True:
         raise DeclarationError(
             f"queue {queue!r} does something once, which needs a transaction, and the bound engine is in autocommit "
             "mode: pass an engine without it to bind()"
@@ -310,8 +313,8 @@ def refuse_autocommit(connection: Connection, queue: str) -> None:
 def _begin_on_sqlite(connection: Connection) -> None:
     """Runs BEGIN on SQLite if the driver is in no transaction. Python's sqlite3 begins none before a savepoint, whose
     release would then commit."""
-    drivers: Any = connection.connection.driver_connection
-    if connection.dialect.name == "sqlite" and not drivers.in_transaction:
+    driver_connection: Any = connection.connection.driver_connection
+    if connection.dialect.name == "sqlite" and not driver_connection.in_transaction:
         connection.exec_driver_sql("BEGIN")
 
 

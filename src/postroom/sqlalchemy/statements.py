@@ -19,8 +19,9 @@ from .writes import BOOKKEEPING
 
 T = TypeVar("T")
 
-_MARKS: Final = {"qmark": "?", "numeric_dollar": "${}"}
-_NOT_ALLOWED: Final = ("42501", 1044, 1142)
+_PLACEHOLDERS: Final = {"qmark": "?", "numeric_dollar": "${}"}
+# PostgreSQL's insufficient_privilege, and MySQL's ER_DBACCESS_DENIED_ERROR and ER_TABLEACCESS_DENIED_ERROR.
+_PERMISSION_ERROR_CODES: Final = ("42501", 1044, 1142)
 
 _has_tables: WeakSet[Engine] = WeakSet()
 
@@ -29,9 +30,11 @@ def source_of(binding: Binding) -> Engine | Connection:
     """Returns the engine or connection for the inbox and the results: that of the test if there is one, and otherwise
     the blocking engine. In a greenlet of SQLAlchemy it is the async engine's blocking facade, whose calls do not
     block the event loop."""
-    if (test_relay := current().test_relay) is not None and (its := test_relay.database(binding)) is not None:
-        source: Engine | Connection = its
-        return source
+    test_relay = current().test_relay
+    if test_relay is not None:
+        test_source: Engine | Connection | None = test_relay.database(binding)
+        if test_source is not None:
+            return test_source
     if (engine := binding.async_engine) is not None and in_greenlet():
         return engine.sync_engine
     return binding.blocking_engine
@@ -55,10 +58,10 @@ def committed(source: Engine | Connection, act: Callable[[Connection], T]) -> T:
     """Does what ``connected`` does, and commits unless the transaction belongs to a test."""
 
     def commit(connection: Connection) -> T:
-        done = act(connection)
+        result = act(connection)
         if connection is not source:
             connection.commit()
-        return done
+        return result
 
     return connected(source, commit)
 
@@ -68,7 +71,7 @@ def make_tables(source: Engine | Connection) -> None:
     try:
         create_tables(source)
     except DBAPIError as error:
-        if error_code(error) not in _NOT_ALLOWED:
+        if error_code(error) not in _PERMISSION_ERROR_CODES:
             raise
         raise PostroomError(
             "the application's database lacks Postroom's tables, and its user may not create them: print the SQL "
@@ -80,12 +83,13 @@ def make_tables(source: Engine | Connection) -> None:
 
 def execute(connection: Connection, statement: str, values: Sequence[Any], changes: bool) -> Any:
     """Runs a statement. Returns the number of rows if it ``changes`` some, and otherwise the rows."""
-    statement = _with_marks(statement, connection.dialect.paramstyle)
+    statement = _convert_placeholders(statement, connection.dialect.paramstyle)
     result = connection.exec_driver_sql(statement, tuple(values), execution_options=BOOKKEEPING)
     return result.rowcount if changes else [tuple(row) for row in result]
 
 
 @lru_cache(500)
-def _with_marks(statement: str, style: str) -> str:
-    mark = _MARKS.get(style, "%s")
-    return statement % tuple(mark.format(number + 1) for number in range(statement.count("%s")))
+def _convert_placeholders(statement: str, style: str) -> str:
+    """Replaces each ``%s`` with the placeholder of the driver's ``paramstyle``."""
+    placeholder = _PLACEHOLDERS.get(style, "%s")
+    return statement % tuple(placeholder.format(number + 1) for number in range(statement.count("%s")))

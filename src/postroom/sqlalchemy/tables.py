@@ -46,7 +46,8 @@ def create_tables(bind: Connection | Engine) -> None:
 def create_temporary_tables(connection: Connection) -> None:
     """Creates the missing tables for this connection only, which is in a test's transaction. Lasting ones would
     commit it on MariaDB and MySQL, and make parallel tests wait for it on PostgreSQL."""
-    dialect, execute = Dialect(vendor_of(connection.dialect.name)), partial(_execute, connection)
+    dialect = Dialect(vendor_of(connection.dialect.name))
+    execute = partial(_execute, connection)
     for statement in dialect.create_statements(dialect.missing_tables(execute)):
         execute(statement.replace("CREATE TABLE", "CREATE TEMPORARY TABLE"))
 

@@ -54,7 +54,8 @@ def _roll_back(session: Session, roll_back: Callable[[], None]) -> None:
         note(session)
         if session.in_transaction():
             # Other tasks may publish while the database rolls back.
-            use.discards += (writes := writes_of(session)).evidence > Evidence.ONLY_READS
+            writes = writes_of(session)
+            use.discards += writes.evidence > Evidence.ONLY_READS
             writes.is_rolled_back = True
         else:
             held_operations.rolled_back(use)
@@ -66,7 +67,8 @@ def _close(session: Session, close: Callable[[], None]) -> None:
     if (use := known_use(session)) is None:
         close()
         return
-    publish, error = None, internals.closing_error()
+    publish = None
+    error = internals.closing_error()
     use.is_open, session.info[_CLOSING] = use.managed, use
     try:
         try:
@@ -143,8 +145,10 @@ def _after_transaction(session: Session, transaction: SessionTransaction) -> Non
     failed."""
     if transaction.parent is not None:
         return
-    is_committed, closing = session.info.pop(_COMMITTED, False), session.info.get(_CLOSING)
-    use, writes = closing or known_use(session), writes_of(session)
+    is_committed = session.info.pop(_COMMITTED, False)
+    closing = session.info.get(_CLOSING)
+    use = closing or known_use(session)
+    writes = writes_of(session)
     may_have_written = not is_committed and writes.evidence > Evidence.ONLY_READS
     writes.end()
     if use is None:

@@ -38,10 +38,12 @@ moments: Final = itertools.count()
 _TALLY: Final = "postroom.tally"
 _WRITES: Final = "postroom.writes"
 
-_HAS_ID: Final = "SELECT count(pg_catalog.txid_current_if_assigned())"
+_HAS_TRANSACTION_ID_QUERY: Final = "SELECT count(pg_catalog.txid_current_if_assigned())"
 # SELECT FOR UPDATE and nextval() give a transaction an id too. Only a write also holds a table in a mode that is
-# stronger than those of SELECT, and the rollback of a savepoint releases that lock again.
-_CHANGES: Final = """
+# stronger than those of SELECT, and the rollback of a savepoint releases that lock again. The query adds the
+# number of those locks to the rows that were changed in their tables. It leaves out sequences (S), indexes (i, I),
+# TOAST tables (t), the inbox and the results. OFFSET 0 keeps the planner from turning the subquery into a join.
+_COUNT_CHANGES_QUERY: Final = """
 SELECT count(*) + coalesce(sum(
     pg_catalog.pg_stat_get_xact_tuples_inserted(relation) + pg_catalog.pg_stat_get_xact_tuples_updated(relation)
     + pg_catalog.pg_stat_get_xact_tuples_deleted(relation)), 0)
@@ -68,7 +70,7 @@ class _StatementCounter:
     """Counts the statements of one driver's connection by their ``Evidence``, and those that have failed."""
 
     def __init__(self) -> None:
-        self.statements = [0, 0, 0]
+        self.statements = [0, 0, 0]  # indexed by ``Evidence``
         self.latest = -1
         self.errors = 0
         self.changes = 0
@@ -117,8 +119,10 @@ class TransactionMark:
 
     @property
     def evidence(self) -> Evidence:
-        now = self._tally.statements
-        return max((each for each in Evidence if now[each] != self._statements[each]), default=Evidence.ONLY_READS)
+        counts = self._tally.statements
+        return max(
+            (level for level in Evidence if counts[level] != self._statements[level]), default=Evidence.ONLY_READS
+        )
 
     @property
     def errors(self) -> int:
@@ -141,15 +145,22 @@ class TransactionMark:
         if connection.closed or connection.invalidated:
             return None
         try:
-            drivers: Any = connection.connection.driver_connection
+            driver_connection: Any = connection.connection.driver_connection
             if connection.dialect.name == "sqlite":
-                return int(drivers.total_changes) - self._tally.bookkeeping_rows
-            if self._is_counted or (is_begun := is_in_transaction(drivers)) is None:
+                return int(driver_connection.total_changes) - self._tally.bookkeeping_rows
+            if self._is_counted or (is_begun := is_in_transaction(driver_connection)) is None:
                 return self._tally.changes
-            if drivers.is_closed() if hasattr(drivers, "is_closed") else drivers.closed:
+            is_closed = (
+                driver_connection.is_closed() if hasattr(driver_connection, "is_closed") else driver_connection.closed
+            )
+            if is_closed:
                 return None
             # A query would begin the transaction, and the application could no longer set its isolation level.
-            return _scalar(connection, _CHANGES) if is_begun and _scalar(connection, _HAS_ID) else 0
+            return (
+                _scalar(connection, _COUNT_CHANGES_QUERY)
+                if is_begun and _scalar(connection, _HAS_TRANSACTION_ID_QUERY)
+                else 0
+            )
         except Exception:  # noqa: BLE001 - the errors of the drivers have no common class
             return None
 
@@ -178,21 +189,20 @@ class Writes:
         """Whether the database has rolled back, as after a failed flush, while the session's transaction goes on."""
         self.began = -1
         """The moment at which the transaction began."""
-        self._paused: list[
-            TransactionMark
-        ] = []  # those of other sessions on the same connection, which had not written
+        self._paused: list[TransactionMark] = []
+        """The marks of other sessions on the same connection that had not written when this one took it."""
         self._written_before: dict[weakref.ref[SessionTransaction], list[TransactionMark]] = {}
 
     def begin(self, mark: TransactionMark) -> None:
         """Adds the mark of a connection that the session has taken. In tests several sessions share a connection, so
         the marks of the others that have not written are noted for ``end`` to reset."""
         others = mark._tally.marks
-        self._paused += [each for each in others if each._ask is None and each.has_written() is False]
+        self._paused += [other for other in others if other._ask is None and other.has_written() is False]
         others.add(mark)
         self.marks.append(mark)
 
     def begin_savepoint(self, savepoint: SessionTransaction) -> None:
-        before = {each: its for each, its in self._written_before.items() if each() is not None}
+        before = {reference: marks for reference, marks in self._written_before.items() if reference() is not None}
         self._written_before = {
             **before,
             weakref.ref(savepoint): [*filter(TransactionMark.has_written, self._counted())],
@@ -276,8 +286,8 @@ def evidence_of(context: Any) -> Evidence:
 @cache
 def count_statements() -> None:
     """Installs the listeners that count the statements and errors of every connection. It is idempotent."""
-    event.listen(Engine, "after_cursor_execute", _executed)
-    event.listen(Engine, "handle_error", _failed)
+    event.listen(Engine, "after_cursor_execute", _count_statement)
+    event.listen(Engine, "handle_error", _count_error)
 
 
 def _tally_of(connection: Connection) -> _StatementCounter:
@@ -285,8 +295,11 @@ def _tally_of(connection: Connection) -> _StatementCounter:
     return tally or connection.info.setdefault(_TALLY, _StatementCounter())
 
 
-def _executed(connection: Connection, cursor: Any, statement: str, values: Any, context: Any, many: bool) -> None:
-    tally, evidence = _tally_of(connection), evidence_of(context)
+def _count_statement(
+    connection: Connection, cursor: Any, statement: str, values: Any, context: Any, many: bool
+) -> None:
+    tally = _tally_of(connection)
+    evidence = evidence_of(context)
     if evidence is Evidence.DOUBT:
         rows = max(0, cursor.rowcount) if cursor.description is None else 0
         if context is not None and context.execution_options.get(OWN_STATEMENT) == BOOKKEEPING[OWN_STATEMENT]:
@@ -298,9 +311,10 @@ def _executed(connection: Connection, cursor: Any, statement: str, values: Any, 
     tally.changes += evidence is Evidence.WRITES
 
 
-def _failed(context: Any) -> None:
+def _count_error(context: Any) -> None:
     connection = context.connection
     if connection is not None and not (connection.closed or connection.invalidated):
-        tally, is_refused = _tally_of(connection), isinstance(context.sqlalchemy_exception, IntegrityError)
+        tally = _tally_of(connection)
+        is_refused = isinstance(context.sqlalchemy_exception, IntegrityError)
         tally.errors += 1
         tally.statements[Evidence.WRITES if is_refused else evidence_of(context.execution_context)] += 1
