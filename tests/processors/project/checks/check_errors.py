@@ -44,7 +44,7 @@ from postroom.processors.errors.queues import ErrorOccurrences, Frame, RaisedExc
 from postroom.processors.errors.report import MAX_CHARACTERS, report_of
 from postroom.processors.errors.secrets import without_literals, without_secrets, without_tokens
 from postroom.processors.errors.signals import errors_reported
-from postroom.processors.errors.source_maps import MAX_SCRIPTS, with_sources
+from postroom.processors.errors.source_maps import MAX_SCRIPTS, Script, with_sources
 from postroom.processors.errors.transport import QueueTransport
 from postroom.testing import faults
 from testbed.waiting import PATIENCE
@@ -875,3 +875,8 @@ def test_only_staff_sees_it_unless_a_function_decides(client: Client, settings: 
     assert client.get("/errors/").status_code == 403
     settings.ERRORS_VISIBLE_TO = "builtins.bool"
     assert "No errors." in client.get("/errors/").content.decode()
+
+
+def test_encoded_names_of_a_stored_source_map_have_not_changed() -> None:
+    """``tests/formats.toml`` cannot list this class, because its module needs a Django project."""
+    assert Script.__struct_encode_fields__ == ("starts", "places", "sources", "lines", "names")
