@@ -135,9 +135,8 @@ class LiveClients:
         """Resets the connection of a client that is too slow. An orderly close would wait behind the unsent data, and
         without ``SO_LINGER`` the kernel would keep that data for minutes."""
         self.dropped += 1
-        if (
-            client_socket := transport.get_extra_info("socket")
-        ) is not None:  # otherwise the application's web server has it
+        # otherwise the application's web server has it.
+        if (client_socket := transport.get_extra_info("socket")) is not None:
             client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         transport.abort()
 

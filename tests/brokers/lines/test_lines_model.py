@@ -107,9 +107,8 @@ class Turns:
 
     def __init__(self):
         self.withheld = Counter()  # by scope: the starts in a row for which its lower priorities have waited
-        self.since_lower = defaultdict(
-            lambda: IN_A_ROW
-        )  # by scope: its starts since it last passed a higher priority
+        # By scope: its starts since it last passed a higher priority.
+        self.since_lower = defaultdict(lambda: IN_A_ROW)
         self.raises_used = 0
         self.passed_by = {}  # by tenant: the others that have started while it could
 

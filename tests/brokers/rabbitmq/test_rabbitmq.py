@@ -449,9 +449,8 @@ def test_a_marked_event_that_comes_while_a_session_closes_is_not_counted_as_retu
 
         recorder.act = replace
         hold.ack(recorder.deliveries)
-        wait_until(
-            lambda: broker.figures(queue).ready == 0
-        )  # it holds up the loop, which has not read the second one yet
+        # It holds up the loop, which has not read the second one yet.
+        wait_until(lambda: broker.figures(queue).ready == 0)
         hold.unsubscribe(queue)
 
     async def look(hold: RabbitMQSession, recorder: Recorder) -> None:

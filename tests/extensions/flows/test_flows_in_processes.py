@@ -105,9 +105,8 @@ def test_a_notification_that_waits_in_the_outbox_beats_the_timeout(stage):
 
     with closing(sources()[0].open()) as outbox:
         (queue,) = outbox.queues()
-        with outbox.locked(
-            queue, wait=True, silence=PATIENCE
-        ):  # as a publisher that hangs does, so that the worker skips it
+        # As a publisher that hangs does, so that the worker skips it.
+        with outbox.locked(queue, wait=True, silence=PATIENCE):
             stage.consumer("--queue", "orders", app=APP)
             stage.until(timers_were_postponed)
     assert [result(stage, "orders", event) for event in ("paid", "unpaid")] == [20, "too late"]

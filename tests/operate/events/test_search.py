@@ -168,9 +168,8 @@ def labels(broker: Broker, text: str) -> list[str]:
 @pytest.mark.parametrize("stored", ["4711", "#4711"])
 @pytest.mark.parametrize("form", ["#4711", '"#4711"', "order=#4711", "order='#4711'", '"{}"', "“{}”", 'order="{}"'])
 def test_a_number_is_found_as_people_write_it(broker: Broker, form: str, stored: str, monkeypatch) -> None:
-    monkeypatch.setattr(
-        "postroom.operate.events.search_history.RECENT", 1
-    )  # so that only the index finds the older attempt
+    # So that only the index finds the older attempt.
+    monkeypatch.setattr("postroom.operate.events.search_history.RECENT", 1)
     broker.publish("orders", [event({"order": stored}), event({"order": stored + "0"})], 0, PATIENCE)
     record(broker, "earlier", "consumed", order=stored)
     record(broker, "later", "consumed", order=stored + "0")

@@ -238,9 +238,8 @@ class RowCache:
         self._stored[key] = state, timer
         if state is None:
             del self._decoded[key]
-        if state == stored_state and (
-            timer == stored_timer or not isinstance(value, Line)
-        ):  # Only lines have timers.
+        # Only lines have timers.
+        if state == stored_state and (timer == stored_timer or not isinstance(value, Line)):
             return None
         return RowChange(key, state, timer, is_new=stored_state is None)
 

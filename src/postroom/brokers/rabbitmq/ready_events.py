@@ -132,9 +132,8 @@ async def _undo_burials(
             count_before = len(waiting)
             waiting = await dead_letters.put_back(connection, reader, name, waiting)
             letters = await _count_ready(connection, dead)
-            if (
-                len(waiting) < count_before
-            ):  # more may follow, and those that came during the sweep are in ``letters``
+            # more may follow, and those that came during the sweep are in ``letters``.
+            if len(waiting) < count_before:
                 letters = 0
                 deadline = time.monotonic() + DEAD_LETTER_DELAY
 

@@ -123,9 +123,8 @@ class Execution:
         self._cancellation: EventCancelled | None = None
         self._latest_deadline = 0.0
         self._chunks_written = 0
-        self._transactions_at_start = (
-            self._open_transactions()
-        )  # those of a TestCase do not count as atomic() around a step
+        # those of a TestCase do not count as atomic() around a step.
+        self._transactions_at_start = self._open_transactions()
 
     # Guarding the operations
 

@@ -91,9 +91,8 @@ class FCM:
             raise Refused(f"Google does not accept the service account in PUSH_FCM_ACCOUNT: it answered {answer}")
         granted = answer.json
         self._token = granted["access_token"]
-        self._expires = (
-            now + granted["expires_in"] - 300
-        )  # renewed five minutes early, so that none expires in transit
+        # renewed five minutes early, so that none expires in transit.
+        self._expires = now + granted["expires_in"] - 300
 
 
 def build_message(address: str, push: DevicePush, lifetime: int) -> dict[str, Any]:

@@ -138,9 +138,8 @@ def test_a_consumer_stays_healthy_while_the_broker_hangs(
             await asyncio.sleep(1)
 
     monkeypatch.setattr(SimulatedSession, "owed", owed)
-    monkeypatch.setattr(
-        "postroom.core.consumer.reporting.systemd.SystemdNotifier.beat", probe
-    )  # /healthz has the same check
+    # /healthz has the same check.
+    monkeypatch.setattr("postroom.core.consumer.reporting.systemd.SystemdNotifier.beat", probe)
     consumer = simulated.consumer("--queue", "plain")
     time.sleep(190)
     assert len(requests) == 1

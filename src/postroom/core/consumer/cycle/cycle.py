@@ -51,9 +51,8 @@ class Cycle:
         self._settlement = settlement
         self._missed_ticks = missed_ticks
         self._holds = holds
-        self._queues_to_feed: dict[
-            str, QueueState
-        ] = {}  # the queues that admitted events in this iteration of the loop
+        # The queues that admitted events in this iteration of the loop.
+        self._queues_to_feed: dict[str, QueueState] = {}
 
     # 1. Receive
 

@@ -48,12 +48,10 @@ class Holds:
         self._executors = executors
         self._unsubscribe = unsubscribe
         self._subscribe = subscribe
-        self._local_holds: dict[
-            QueueState, Timers
-        ] = {}  # the ends of the holds that only this consumer keeps, by line
-        self._broker_hold_ends: dict[
-            QueueState, float
-        ] = {}  # the loop's time at which the broker's hold of a queue ends
+        # The ends of the holds that only this consumer keeps, by line.
+        self._local_holds: dict[QueueState, Timers] = {}
+        # The loop's time at which the broker's hold of a queue ends.
+        self._broker_hold_ends: dict[QueueState, float] = {}
         self._recalled_events: set[InFlightEvent] = set()  # executors will give these back
 
     def begin(self, queue: QueueState, events: Sequence[InFlightEvent], outcome: Done | Failed) -> None:

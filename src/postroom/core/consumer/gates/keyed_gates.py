@@ -196,9 +196,8 @@ class KeyedGate(Gate):
             return KeyDemand(rules, queue.capacity.slots, queue.declaration.prefetch, is_strict=True)
         followers = prefetch.follower_count(queue.timing.mean)
         announced_followers = 0 if self.demand is None else self.demand.followers
-        if (
-            announced_followers // 2 < followers < 2 * announced_followers
-        ):  # A small change is not worth a request to the broker.
+        # A small change is not worth a request to the broker.
+        if announced_followers // 2 < followers < 2 * announced_followers:
             followers = announced_followers
         return KeyDemand(rules, slots, followers)
 

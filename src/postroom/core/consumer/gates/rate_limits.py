@@ -173,9 +173,8 @@ class RateLimits:
             return []
         self._forget_returned(now)
         waiting_counts = Counter(map(self._key, waiting))
-        share = max(
-            1, min(MAX_SHARE, CROWDED_BACKLOG // (len(waiting_counts) + 1))
-        )  # so that a further key always finds room
+        # So that a further key always finds room.
+        share = max(1, min(MAX_SHARE, CROWDED_BACKLOG // (len(waiting_counts) + 1)))
         earlier_counts: Counter[str] = Counter()
         postponements = []
         for event in waiting:

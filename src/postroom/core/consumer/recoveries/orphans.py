@@ -188,9 +188,8 @@ class Orphans:
         self._queues = queues
         self._tasks = BackgroundTasks()
         self._watch_task: asyncio.Task[None] | None = None
-        self._running_digests: set[str] = (
-            set()
-        )  # the digests of events that were reported as running since the last check
+        # The digests of events that were reported as running since the last check.
+        self._running_digests: set[str] = set()
         self._verdicts: OrderedDict[str, Verdict] = OrderedDict()
         self._orphan_digests: OrderedDict[str, None] = OrderedDict()
 

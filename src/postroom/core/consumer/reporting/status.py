@@ -80,13 +80,11 @@ class StatusReporter:
         self._log = log
         self._name = f"{name} on {socket.gethostname()}"
         self._queues_with_room: set[str] = set()
-        self._idle_queues: set[str] = (
-            set()
-        )  # the queues that were empty at each check since they left the active ones
+        # The queues that were empty at each check since they left the active ones.
+        self._idle_queues: set[str] = set()
         self._checked_at = 0.0
-        self._occupants_cache: dict[
-            tuple[frozenset[int], bool], list[Occupant]
-        ] = {}  # during one call of ``reports``
+        # during one call of ``reports``.
+        self._occupants_cache: dict[tuple[frozenset[int], bool], list[Occupant]] = {}
 
     async def run(self) -> None:
         """Monitors the queues, the disks and the executors' memory for the reports, until it is cancelled."""
