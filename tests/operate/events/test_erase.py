@@ -161,7 +161,7 @@ def test_a_consumer_that_is_behind_and_falls_silent_is_reported(simulated, monke
     simulated.until(lambda: simulated.broker.figures("orders").consumers == 1)
     (report,) = simulated.broker.reports({"orders": 1}, 1)
     answers = [[structs.replace(report, history=HistoryProgress(400, 0))]]
-    monkeypatch.setattr(simulated.broker, "reports", lambda *_: answers.pop() if answers else [])
+    monkeypatch.setattr(simulated.broker, "reports", lambda *_, **__: answers.pop() if answers else [])
     (left,) = erase_value(simulated.broker, Value("ada-4711"), delete=True).left
     assert "could not write" in left
     assert simulated.stop(consumer) == 0

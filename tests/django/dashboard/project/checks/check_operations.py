@@ -149,7 +149,7 @@ def test_consumers_show_their_memory_release_and_events(
         )
 
     reports = [report("orders", 40, "in order\x1b"), report("email", 50, "in send"), report("parcels", 5, "")]
-    monkeypatch.setattr(type(broker()), "reports", lambda *_: reports)
+    monkeypatch.setattr(type(broker()), "reports", lambda *_, **__: reports)
     page = get_html(root, "/queues/consumers/")
     for shown in ("web-1", ">v7<", "<summary>120 MB", "+3 MB a minute", "in order\\x1b", "1 of 4: ada@example.com"):
         assert shown in page
@@ -197,7 +197,7 @@ def test_a_queue_that_the_broker_cannot_list_has_a_page(staff: Client, monkeypat
 
 
 def test_consumers_that_cannot_be_asked_are_not_called_absent(staff: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> None:
+    def refuse(*_: object, **__: object) -> None:
         raise BrokerError("no permission")
 
     monkeypatch.setattr(type(broker()), "reports", refuse)

@@ -280,7 +280,7 @@ def test_waiting_events_are_shown_and_delayed_ones_cancelled(root: Client, staff
 @pytest.mark.parametrize(("answer", "known"), [("CANCELLED", True), ("MARKED", True), ("TOO_LATE", False)])
 def test_a_cancellation_that_the_broker_only_notes_is_recorded(root, postroom, monkeypatch, caplog, answer, known):
     event = queue_json_publish("orders", "for bob")
-    monkeypatch.setattr(broker(), "cancel", lambda *_: CancelOutcome[answer])
+    monkeypatch.setattr(broker(), "cancel", lambda *_, **__: CancelOutcome[answer])
     monkeypatch.setattr(broker(), "deletes_events", False)
     root.post("/queues/queue/orders/waiting/", {"cancel": event})
     assert (f"has cancelled {event}" in caplog.text) == known
