@@ -3,11 +3,13 @@
 import asyncio
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from asgiref.sync import sync_to_async
 
 from postroom import TimeLimitReached
+from postroom.base.system.interruption import raise_in_thread
 from postroom.processors.tasks.coroutines import call_cancellably
 
 
@@ -39,3 +41,23 @@ def test_an_interrupted_wait_cancels_the_coroutine_and_serves_its_cleanup() -> N
     finally:
         signal.signal(signal.SIGUSR1, previous)
     assert cleanup_threads == [handler_thread]
+
+
+def test_an_interruption_of_another_thread_than_the_main_one_cancels_the_coroutine() -> None:
+    steps = []
+
+    async def wait(handler_thread: int) -> None:
+        await sync_to_async(threading.get_ident)()
+        await asyncio.sleep(0.1)  # The handler's thread goes back to its wait, which cannot be observed.
+        raise_in_thread(handler_thread, TimeLimitReached)
+        steps.append("interrupted")
+        await asyncio.sleep(5)
+        steps.append("ran on")
+
+    def handle() -> None:
+        handler_thread = threading.get_ident()
+        call_cancellably(lambda: wait(handler_thread))
+
+    with ThreadPoolExecutor(1) as pool, pytest.raises(TimeLimitReached):
+        pool.submit(handle).result()
+    assert steps == ["interrupted"]
