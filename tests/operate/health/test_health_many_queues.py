@@ -50,7 +50,8 @@ def test_idle_queues_cost_no_statements(operation, tmp_path, monkeypatch):
 
     monkeypatch.setattr(sqlite3, "connect", connect_with_trace)
     with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as broker:
-        monkeypatch.setattr(type(broker), "reports", lambda *_, **__: [])  # No worker runs, so nobody need be awaited.
+        # No worker runs, so nobody need be awaited.
+        monkeypatch.setattr(type(broker), "reports", lambda *_, **__: [])
         broker.publish("job0", [Message(new_id(), b"{}", {}, 0.0)], 3600, PATIENCE)
         few = cost(range(10))
         assert 0 < cost(range(10, 100)) <= 1.5 * few

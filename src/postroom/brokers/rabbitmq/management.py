@@ -125,7 +125,7 @@ class Management:
                 response = connection.getresponse()
                 body = response.read(MAX_RESPONSE_SIZE + 1)
             except (OSError, http.client.HTTPException) as error:
-                raise self._error(f"does not answer ({error or type(error).__name__})") from error
+                raise self._error(f"does not answer ({str(error) or type(error).__name__})") from error
             finally:
                 connection.close()
             if response.status != 401:

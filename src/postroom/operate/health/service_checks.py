@@ -85,7 +85,7 @@ def check_live_servers(addresses: list[tuple[str, int]]) -> CheckResult:
             response = connection.getresponse()
             client_count = int(json.loads(response.read())["clients"])
         except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
-            description = f"it does not answer like a live server ({error or type(error).__name__})"
+            description = f"it does not answer like a live server ({str(error) or type(error).__name__})"
             result.statuses.append(
                 Problem(
                     level=Level.CRITICAL,
