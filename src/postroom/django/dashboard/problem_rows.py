@@ -84,7 +84,7 @@ def find_worst_problems(problems: Sequence[Problem], groups: Iterable[QueueGroup
 def _build_problem_row(problem: Problem, snapshot: Snapshot, user: Any) -> dict[str, Any]:
     """Returns a problem's row. Its private details and the messages of its errors need the permission to see
     payloads, because a message may quote a payload in words that are not masked."""
-    errors = problem.errors
+    errors = list(problem.errors)
     if not errors and problem.error:
         errors = [problem.error]
     queues = problem.queues or [problem.queue]

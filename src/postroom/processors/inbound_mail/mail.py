@@ -134,7 +134,7 @@ class _PartReader:
         texts = [(lines, is_html) for lines, is_html in map(self.lines, parts) if any(line.text for line in lines)]
         if part.type == "multipart/alternative" and texts:
             # HTML is preferred, because it shows where lines really end and what is quoted.
-            html_texts = [(lines, is_html) for lines, is_html in texts if is_html]
+            html_texts: list[tuple[list[TextLine], bool]] = [(lines, is_html) for lines, is_html in texts if is_html]
             texts = html_texts[:1] or texts[:1]
         return [line for lines, _ in texts for line in lines], any(is_html for _, is_html in texts)
 
