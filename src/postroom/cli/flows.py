@@ -9,8 +9,8 @@ from typing import Any
 from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, format_count, format_duration, format_time
+from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
-from postroom.base.text.state_words import word
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 from postroom.operate.events.flow_details import FlowStep, inspect_flow

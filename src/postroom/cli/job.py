@@ -10,8 +10,8 @@ from typing import Any
 from msgspec import structs
 
 from postroom.base.formatting import first_line, format_duration, format_payload, format_time, payload_fields
+from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
-from postroom.base.text.state_words import word
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message

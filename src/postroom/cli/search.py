@@ -21,8 +21,8 @@ from postroom.base.formatting import (
     with_name,
 )
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
+from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, show
-from postroom.base.text.state_words import word
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError

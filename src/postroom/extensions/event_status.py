@@ -5,8 +5,8 @@ from typing import Any, Literal, cast
 from msgspec import structs
 
 from postroom.base.policy.report import BlockedBy
+from postroom.base.state_words import phase_for_state
 from postroom.base.system.threads import refuse_on_a_loop
-from postroom.base.text.state_words import phase_for_state
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.encryption import masked_json
 from postroom.base.wire.event import Progress

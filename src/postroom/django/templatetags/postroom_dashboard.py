@@ -7,8 +7,8 @@ from django import template
 from django.utils.html import format_html
 
 from postroom.base import formatting
+from postroom.base.state_words import word
 from postroom.base.text.printable import safe
-from postroom.base.text.state_words import word
 from postroom.django.scripts import on_this_site
 from postroom.extend import owning_queue
 

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from fnmatch import fnmatchcase
 from typing import Final
 
+from postroom.base.state_words import phase_for_state
 from postroom.base.text.matching import Value
-from postroom.base.text.state_words import phase_for_state
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.base.wire.message import Message

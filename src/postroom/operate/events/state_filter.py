@@ -7,7 +7,7 @@ filter accepts both. ``ready``, ``running`` and ``dead`` are both, and select th
 from collections.abc import Collection
 from typing import Final
 
-from postroom.base.text.state_words import word
+from postroom.base.state_words import word
 from postroom.base.wire.states import EventState, Phase
 
 HISTORY: Final = "finished"

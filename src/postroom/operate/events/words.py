@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from postroom.base.formatting import format_duration
 from postroom.base.policy.report import Closure
-from postroom.base.text.state_words import phase_for_state
+from postroom.base.state_words import phase_for_state
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.retries import delayed_phase
 from postroom.base.wire.states import EventState, Phase
