@@ -3,6 +3,9 @@
 Queue arguments are constants and never come from settings. RabbitMQ refuses a declaration that differs from the
 first, so a changed setting would stop half the processes of a rolling deployment. For accounts that may not declare,
 see ``declaring.declare_all``.
+
+An *adopted* queue is one that another program has declared. Its *form* is its type, classic or quorum: see
+``adoption``. The exchange ``delays.KNOWN`` catches delayed events whose queue was deleted: see ``delays``.
 """
 
 import asyncio
@@ -23,7 +26,7 @@ from . import adoption, delays
 from .amqp.connection import AMQPConnection, ChannelClosed, NotFound, NotPermitted
 from .amqp.names import SEPARATOR
 from .declaring import QUORUM, Declaration, DeclarationConflict, declare_all, exchange, probably_exists
-from .declaring import queue as declared
+from .declaring import queue as queue_declaration
 
 EXCHANGE: Final = "postroom"
 CONTROL: Final = "postroom.control"
@@ -33,7 +36,7 @@ MAX_NAME_SIZE: Final = 150  # bytes; a routing key has 255, and a delayed event'
 SHARDS: Final = 16
 """The number of shards of a queue with keys. It is part of their names, so another number would mean other queues."""
 
-# Constants, as for queues. RabbitMQ deletes whole segments only, so these are small.
+# The arguments of a stream. RabbitMQ deletes only whole segments, so the segments are small.
 STREAM: Final[dict[str, Any]] = {
     "x-queue-type": "stream",
     "x-max-age": f"{STREAM_RETENTION / 86400:.0f}D",
@@ -45,6 +48,7 @@ STREAM: Final[dict[str, Any]] = {
 RECENT: Final = {**STREAM, "x-max-length-bytes": 400_000_000}
 
 URGENT: Final = "postroom.urgent."
+"""The prefix of an urgent queue's name."""
 
 CREATION_TIMEOUT: Final = 0.25
 """Seconds in which a quorum queue starts after it has become visible. It usually takes about ten milliseconds."""
@@ -52,9 +56,11 @@ CREATION_POLL_INTERVAL: Final = 0.05
 
 RESTART_TIMEOUT: Final = 5.0
 """Seconds that a node needs after its start to find its streams. Until then it reports them as not found."""
+RESTART_POLL_INTERVAL: Final = 0.1
 
 
 def dead(queue: str) -> str:
+    """Returns the name of the dead-letter queue of ``queue``."""
     return queue + DEAD_SUFFIX
 
 
@@ -85,7 +91,8 @@ def queue_of(name: str) -> str:
 
 
 def is_internal(name: str) -> bool:
-    """Returns whether Postroom uses such a name for a part of a queue, for itself, or in another namespace."""
+    """Returns whether the name is reserved: for a shard, an urgent, members or dead-letter queue, a stream, one of
+    Postroom's shared queues, or a queue in another namespace."""
     is_part = queue_of(name) != name or name.endswith((DEAD_SUFFIX, members("")))
     return is_part or is_stream(name) or name.startswith(f"{EXCHANGE}.") or SEPARATOR in name
 
@@ -108,11 +115,11 @@ def lock_queue(queue: str) -> str:
 def main_queue(queue: str, *extra: tuple[str, str]) -> Declaration:
     """Returns the declaration of a main queue. ``extra`` bindings come before the one for delayed events."""
     bindings = [(EXCHANGE, queue), *extra, (delays.DUE, delays.due_binding(queue))]
-    return declared(queue, _main_arguments(queue), bindings)
+    return queue_declaration(queue, _main_arguments(queue), bindings)
 
 
 def dead_queue(queue: str) -> Declaration:
-    return declared(dead(queue), QUORUM, [(EXCHANGE, dead(queue))])
+    return queue_declaration(dead(queue), QUORUM, [(EXCHANGE, dead(queue))])
 
 
 def _main_arguments(queue: str) -> dict[str, Any]:
@@ -143,12 +150,12 @@ async def declare_stream(connection: AMQPConnection, stream: str) -> None:
     deadline = connection.loop.time() + RESTART_TIMEOUT
     while True:
         try:
-            await declare_all(connection, [declared(stream, arguments, [(EXCHANGE, stream)])])
+            await declare_all(connection, [queue_declaration(stream, arguments, [(EXCHANGE, stream)])])
             return
         except NotFound:
             if connection.loop.time() > deadline:
                 raise
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(RESTART_POLL_INTERVAL)
 
 
 async def declare_queue(connection: AMQPConnection, queue: str) -> str | None:
@@ -167,20 +174,24 @@ async def declare_queue(connection: AMQPConnection, queue: str) -> str | None:
     key = delays.due_binding(queue)
     main = main_queue(queue, (delays.KNOWN, key))
     form = connection.adopted.get(queue)
-    expected = main if form is None else declared(queue, adoption.arguments(form), main.bindings)
+    expected = main if form is None else queue_declaration(queue, adoption.arguments(form), main.bindings)
     try:
-        await _make_known(connection, key, [expected, dead_queue(queue)])
+        await _declare_with_delay_route(connection, key, [expected, dead_queue(queue)])
     except DeclarationConflict as conflict:
         if conflict.name != queue:
             raise
-        form = connection.adopted[queue] = await check_queue(connection, queue)
-        await _make_known(connection, key, [structs.replace(main, options={"passive": True}), dead_queue(queue)])
+        # The queue exists with other arguments. Adopt it, and add only the bindings and the dead-letter queue.
+        form = await check_queue(connection, queue)
+        connection.adopted[queue] = form
+        existing_main = structs.replace(main, options={"passive": True})
+        await _declare_with_delay_route(connection, key, [existing_main, dead_queue(queue)])
     return form
 
 
 async def check_queue(connection: AMQPConnection, queue: str) -> str | None:
-    """Verifies the arguments of a main queue that exists, and returns its form if it is known to be adopted. Raises
-    DeclarationConflict if it is neither that nor Postroom's own, and BrokerError."""
+    """Verifies the arguments of an existing main queue. Returns its form if it is known to be adopted, or else None.
+
+    Raises DeclarationConflict if the queue is neither Postroom's own nor adoptable. Raises BrokerError."""
     try:
         await main_queue(queue).check(connection)
     except DeclarationConflict as conflict:
@@ -193,17 +204,17 @@ async def declare_shards(connection: AMQPConnection, queue: str) -> bool:
     False if another account declares them, perhaps with release 0.1. Raises BrokerError."""
     arguments = {**_main_arguments(queue), "x-single-active-consumer": True}
     declarations = [
-        declared(name, arguments, [(EXCHANGE, name), (delays.KNOWN, delays.due_binding(name))])
+        queue_declaration(name, arguments, [(EXCHANGE, name), (delays.KNOWN, delays.due_binding(name))])
         for name in shards(queue)
     ]
-    declarations.append(declared(members(queue), QUORUM))
+    declarations.append(queue_declaration(members(queue), QUORUM))
     all_shards = delays.due_binding(queue) + f".{SHARDS}.*"
-    return await _make_known(connection, all_shards, declarations)
+    return await _declare_with_delay_route(connection, all_shards, declarations)
 
 
 async def ensure_shards(connection: AMQPConnection, queue: str) -> None:
     """Declares a queue's shards if they are missing, and then notifies its consumers. Raises BrokerError."""
-    if not await probably_exists(declared(members(queue), QUORUM), connection):
+    if not await probably_exists(queue_declaration(members(queue), QUORUM), connection):
         await declare_shards(connection, queue)
         await notify(connection, queue)
 
@@ -212,10 +223,12 @@ async def declare_probes(connection: AMQPConnection) -> None:
     """Declares the queue ``delays.PROBES``. The exchanges must exist. Raises BrokerError."""
     key = delays.due_binding(delays.PROBES)
     bindings = [(delays.KNOWN, key), (delays.DUE, key)]
-    await _make_known(connection, key, [declared(delays.PROBES, {**QUORUM, "x-message-ttl": 0}, bindings)])
+    await _declare_with_delay_route(
+        connection, key, [queue_declaration(delays.PROBES, {**QUORUM, "x-message-ttl": 0}, bindings)]
+    )
 
 
-async def _make_known(connection: AMQPConnection, key: str, declarations: list[Declaration]) -> bool:
+async def _declare_with_delay_route(connection: AMQPConnection, key: str, declarations: list[Declaration]) -> bool:
     """Declares queues that are bound to ``delays.KNOWN``, and routes the events with this key to that exchange. If
     the exchange is missing (release 0.1 lacks it) and this account may not create it, the queues are not bound to
     it. Returns whether this account could declare everything. Raises BrokerError."""
@@ -240,16 +253,17 @@ async def declare_urgent(connection: AMQPConnection, target: str) -> bool:
     """Declares the urgent queue of a main queue or shard, and notifies the consumers if it is new. Returns False if
     this account may not create it: urgent events then wait with the others. Raises BrokerError."""
     queue = queue_of(target)
+    is_shard = target != queue
     name = urgent(target)
     arguments = _main_arguments(queue)
-    if target != queue:
+    if is_shard:
         arguments["x-single-active-consumer"] = True
         await declare_urgent(connection, queue)  # so that checking one queue shows whether any urgent queue exists
     due_key = delays.due_binding(name)
-    declaration = declared(name, arguments, [(EXCHANGE, name), (delays.KNOWN, due_key)])
+    declaration = queue_declaration(name, arguments, [(EXCHANGE, name), (delays.KNOWN, due_key)])
     is_new = not await probably_exists(declaration, connection)
     try:
-        if target != queue:  # Consumers find this urgent queue only through its shard.
+        if is_shard:  # Consumers find this urgent queue only through its shard.
             await ensure_shards(connection, queue)
         await declare_all(connection, [delays.known(due_key), declaration], needed=[declaration])
     except BrokerError as error:
