@@ -51,8 +51,11 @@ _REASONS_BY_CLOSURE: Final = {
 
 
 class ResultWait:
-    """One call of ``result`` or ``aresult``, whose exceptions it raises. ``lookups`` is held while it uses any
-    connection but that of the table ``results``."""
+    """Polls for the result of one event, on behalf of ``result`` or ``aresult``.
+
+    ``lookups`` is a context manager that surrounds each lookup in the broker or the history. A poll that only reads
+    the table ``results`` does not enter it.
+    """
 
     def __init__(
         self,
@@ -90,27 +93,27 @@ class ResultWait:
 
     def wait(self) -> Any:
         while (row := self._poll()) is None:
-            time.sleep(self._pause())
-        return self._value(row)
+            time.sleep(self._next_poll_interval())
+        return self._decode_result(row)
 
     async def wait_async(self) -> Any:
         import asyncio
 
         while (row := await current().workers.call_in_thread(self._poll)) is None:
-            await asyncio.sleep(self._pause())
-        return self._value(row)
+            await asyncio.sleep(self._next_poll_interval())
+        return self._decode_result(row)
 
     def has_succeeded(self) -> bool:
         """Polls once. Raises JobFailed if the event has ended in another way."""
         return self._poll() is not None
 
     def check_exists(self, has_run: bool) -> None:
-        """Raises ResultTimeout if the event is nowhere to be found. RabbitMQ cannot show the retry of an event that
-        ``has_run``."""
+        """Raises ResultTimeout if the event is nowhere to be found. If it ``has_run`` and has no outcome, it may
+        be waiting for a retry, so this does not raise on a broker that cannot show waiting events."""
         facts = self._locate()
         may_wait_unseen = has_run and facts.outcome is None and not broker().shows_events
         if facts.state is EventState.UNKNOWN and not may_wait_unseen:
-            raise ResultTimeout(f"{self._subject} has no output: {_whereabouts(facts)}")
+            raise ResultTimeout(f"{self._subject} has no output: {_describe_location(facts)}")
 
     def _poll(self) -> StoredOutcome | None:
         """Returns the row of an event that is done, or None to keep waiting, also if the broker is unavailable.
@@ -119,23 +122,26 @@ class ResultWait:
         is_last = time.monotonic() - self._began >= self._timeout
         results(self._queue)  # raises Unsupported if there is no table, which waiting would not change
         try:
-            if (row := self._look(is_last=False)) is not None:
+            if (row := self._find_result(is_last=False)) is not None:
                 return row
             if not is_last:
                 self._refuse_own_queue()
+            # In a test, this runs the waiting jobs, after which further polls would change nothing.
             self._have_jobs_run = current().workers.catch_up()
             if is_last or self._have_jobs_run:
-                return self._look(is_last=True)
+                return self._find_result(is_last=True)
         except BrokerError as error:
             if error.permanent or is_last:
                 raise
         return None
 
-    def _pause(self) -> float:
+    def _next_poll_interval(self) -> float:
         waited = time.monotonic() - self._began
-        return max(0.0, min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), MAX_POLL_INTERVAL, self._timeout - waited))
+        interval = min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), MAX_POLL_INTERVAL)
+        remaining = self._timeout - waited
+        return max(0.0, min(interval, remaining))
 
-    def _look(self, is_last: bool) -> StoredOutcome | None:
+    def _find_result(self, *, is_last: bool) -> StoredOutcome | None:
         """Returns the row of an event that is done. Raises JobFailed if it has ended otherwise. If it has not ended,
         this returns None, or with ``is_last`` raises ResultTimeout."""
         if not is_last and not self._may_have_ended():
@@ -148,7 +154,7 @@ class ResultWait:
                 f"{self._subject} has no result: {facts.error or facts.outcome}", facts.error, str(facts.outcome)
             )
         if is_last:
-            raise self._timed_out(facts)
+            raise self._build_timeout_error(facts)
         return None
 
     def _locate(self) -> EventFacts:
@@ -166,30 +172,26 @@ class ResultWait:
             recorded = in_history(broker(), self._queue, self.event_id)
         return recorded is not None and recorded.outcome is not Outcome.SUCCEEDED
 
-    def _timed_out(self, facts: EventFacts) -> ResultTimeout:
+    def _build_timeout_error(self, facts: EventFacts) -> ResultTimeout:
         """Returns the ResultTimeout to raise, which says where the event is, or that its id seems to be another
         job's. Such an id cannot be refused earlier, because the caller may have chosen it as the ``event_id`` for
         this job."""
-        other = job_in_id(self._given_id)
+        other_job = job_in_id(self._given_id)
         assignment = find_assignment(self._queue)
-        if (
-            (facts.state is EventState.UNKNOWN or facts.is_guess)
-            and self._job
-            and other != self._job
-            and assignment is not None
-            and other in assignment.jobs
-        ):
+        is_unseen = facts.state is EventState.UNKNOWN or facts.is_guess
+        may_be_other_job = is_unseen and self._job and other_job != self._job
+        if may_be_other_job and assignment is not None and other_job in assignment.jobs:
             return ResultTimeout(
-                f"job {self._job!r} has no result for {self._given_id} {self._when()}: the id may be wrong, because "
-                f"it ends in {other!r}, another job of the queue {self._queue!r}. If that job has returned the id, "
-                "ask it for the result"
+                f"job {self._job!r} has no result for {self._given_id} {self._describe_wait()}: "
+                f"the id may be wrong, because it ends in {other_job!r}, another job of the queue {self._queue!r}. "
+                "If that job has returned the id, ask it for the result"
             )
         with self._lookups:
             closure = find_closure(broker(), self._queue, self.event_id, facts)
-        reason = _whereabouts(facts) if closure is None else _REASONS_BY_CLOSURE[closure.kind]
-        return ResultTimeout(f"{self._subject} has no result {self._when()}: {reason}")
+        reason = _describe_location(facts) if closure is None else _REASONS_BY_CLOSURE[closure.kind]
+        return ResultTimeout(f"{self._subject} has no result {self._describe_wait()}: {reason}")
 
-    def _when(self) -> str:
+    def _describe_wait(self) -> str:
         return "after the test's jobs have run" if self._have_jobs_run else f"after {self._timeout:g} s"
 
     def _refuse_own_queue(self) -> None:
@@ -199,7 +201,7 @@ class ResultWait:
                 "call the function directly, give the job another queue, or use the steps of a flow"
             )
 
-    def _value(self, stored: StoredOutcome) -> Any:
+    def _decode_result(self, stored: StoredOutcome) -> Any:
         if stored.error:
             if FINGERPRINT in stored.error:
                 with suppress(NameError, DeclarationError, BadBody):
@@ -210,9 +212,8 @@ class ResultWait:
             value_type = result_type(self._function)
         except (NameError, DeclarationError) as error:
             raise PostroomError(
-                f"{self._subject} is done, but its return annotation cannot be used: {error}. Its "
-                "status has the result "
-                "as JSON"
+                f"{self._subject} is done, but its return annotation cannot be used: {error}. "
+                "Its status has the result as JSON"
             ) from error
         try:
             return value_type.decode(stored.row.body, read_note(stored.row.source, stored.row.body).shape)
@@ -224,15 +225,17 @@ class ResultWait:
             ) from error
 
 
-def _whereabouts(facts: EventFacts) -> str:
+def _describe_location(facts: EventFacts) -> str:
     """Returns the part of a timeout's message that says where an event without a result is, or may be."""
     if facts.state in _REASONS_BY_STATE and not facts.is_guess:
-        return _REASONS_BY_STATE[facts.state] + (
-            f" (the last attempt failed with {facts.error})" if facts.error else ""
-        )
+        reason = _REASONS_BY_STATE[facts.state]
+        if facts.error:
+            reason += f" (the last attempt failed with {facts.error})"
+        return reason
     if facts.outcome is Outcome.SUCCEEDED:
         return "it has succeeded, but its result has expired or was deleted"
-    unseen = (
-        "it is not in its queue" if broker().shows_events else "it may wait in its queue, which RabbitMQ cannot show"
-    )
-    return f"{unseen}. It may be in an open transaction or the outbox, may have ended long ago, or the id is wrong"
+    if broker().shows_events:
+        reason = "it is not in its queue"
+    else:
+        reason = "it may wait in its queue, which RabbitMQ cannot show"
+    return f"{reason}. It may be in an open transaction or the outbox, may have ended long ago, or the id is wrong"

@@ -1,7 +1,10 @@
-"""``write_output``, which buffers a chunk. A background thread stores the buffer, and so does the job before its
-result, and a flow before each checkpoint.
+"""Buffers and stores the chunks that jobs and flows pass to ``write_output``.
 
-The output of a job or a step is that of the attempt which has stored its result. So an attempt *claims* its part with
+A background thread stores the buffer. A job also stores it before its result, and a flow before each checkpoint.
+
+A *part* is the output of one job, one step, or one turn of a flow's function.
+
+Only the output of the attempt that stores the result counts. So an attempt *claims* its part with
 its first chunk, *confirms* the claim before its result, and *withdraws* it if it fails. It can neither claim nor
 confirm a part that has its result. The next attempt or replay voids the chunks of a killed attempt.
 """
@@ -37,7 +40,7 @@ MAX_OUTPUT_BYTES: Final = 10_000_000
 """The JSON that one attempt of a job or a step may write."""
 FLUSH_INTERVAL: Final = 0.02  # seconds
 FLUSH_THREADS: Final = 8
-"""Their writes share a commit."""
+"""The number of threads that store buffers. Their concurrent writes share a commit."""
 
 TRUNCATED: Final = b'{"postroom-truncated":true}'
 """The last chunk of a part that has reached ``MAX_OUTPUT_BYTES``."""
@@ -59,7 +62,8 @@ class Destination(Struct, frozen=True):
 destination_in_flow: ContextVar[Callable[[bool], Destination | None] | None] = ContextVar(
     "postroom_output", default=None
 )
-"""In a flow, returns the destination of the next chunk, or if given True of a restart. None discards it."""
+"""The function that a running flow sets to choose the next chunk's destination. Its argument says whether the chunk
+is a restart. If it returns None, the chunk is discarded."""
 
 _RESTART: Final = b""
 """Stands for ``restart_output`` among the buffered chunks."""
@@ -106,13 +110,13 @@ def _append(chunk: bytes) -> None:
         return
     if attempt.has_failed:  # A thread has outlived its attempt.
         return
-    in_flow = destination_in_flow.get()
+    choose_destination = destination_in_flow.get()
     if attempt.output is None:
         with _creating:
-            attempt.output = attempt.output or _writer_for(attempt, is_flow=in_flow is not None)
+            attempt.output = attempt.output or _writer_for(attempt, is_flow=choose_destination is not None)
     writer = attempt.output
     assert isinstance(writer, OutputWriter)
-    destination = writer.own_destination if in_flow is None else in_flow(chunk == _RESTART)
+    destination = writer.own_destination if choose_destination is None else choose_destination(chunk == _RESTART)
     if destination is not None:
         writer.write(destination, chunk)
 
@@ -150,6 +154,7 @@ def _writer_for(attempt: Attempt, is_flow: bool) -> "OutputWriter":
 
 
 def _awaits_item(key: StepKey, stored: Results) -> bool:
+    """Returns whether the flow still waits for the result of this item of a parallel step."""
     if not key.seed:  # Release 0.2 has published it.
         return True
     step = stored.one(key.flow, key.step)
@@ -165,7 +170,9 @@ def _awaits_result(event_id: str, started: float, stored: Results) -> bool:
 
 
 class _PartState(Struct):
-    """``stored`` counts the chunks of earlier replays, and is None until the part is claimed."""
+    """What one attempt has written to a part.
+
+    ``stored`` counts the chunks of earlier replays, and is None until the part is claimed."""
 
     destination: Destination
     token: str = field(default_factory=new_id)
@@ -281,8 +288,10 @@ class OutputWriter:
             state.stored = None
 
     def _store_buffer(self) -> None:
+        """Stores the chunks that are buffered now. Consecutive chunks form one batch if they belong to the same part
+        and follow the same operation of a flow. A restart ends a batch. The caller holds ``_flushing``."""
         self._store_pending()
-        remaining = len(self._buffer)
+        remaining = len(self._buffer)  # Other threads may append more meanwhile.
         while remaining:
             first = self._buffer[0][0]
             part = first.part
@@ -300,6 +309,7 @@ class OutputWriter:
                     break
                 destination, chunk = self._buffer.popleft()
                 remaining -= 1
+                # Skip a numbered chunk that an earlier replay has stored.
                 if not 0 < destination.number <= state.stored:
                     chunks.append(chunk)
             if chunks and not state.is_closed:
@@ -308,7 +318,9 @@ class OutputWriter:
                 self._store_pending()
 
     def _claim(self, state: _PartState) -> int:
-        """Returns the number of the part's chunks that earlier replays have stored."""
+        """Claims the part of a job or a step, or closes a part that takes no more output.
+
+        Returns the number of the part's chunks that earlier replays have stored."""
         part = state.destination.part
         if not state.destination.is_open(self._rows.results):
             state.is_closed = True
@@ -321,13 +333,14 @@ class OutputWriter:
         return 0
 
     def _store_pending(self) -> None:
-        taken = 0
+        """Stores the pending batch. If another entry has its item number, tries again with a higher one."""
+        tried_item = 0
         while (batch := self._pending) is not None:
-            if batch.item <= taken:
-                batch.item = max(taken + 1, self._rows.next_item())
+            if batch.item <= tried_item:
+                batch.item = max(tried_item + 1, self._rows.next_item())
             if self._rows.add(batch.item, batch.part, batch.token, batch.chunks):
                 self._pending = None
-            taken = batch.item
+            tried_item = batch.item
 
 
 def _flush_all(writers: list[OutputWriter]) -> None:
