@@ -6,8 +6,8 @@ its statements in the transaction. A guest's first statement sets a savepoint, w
 its rollback returns. If a rollback would also undo what another guest has written, the whole transaction fails
 instead.
 
-Which guest has written is asked only when guests take turns or one is left open, so a handler with one session pays
-nothing for it.
+A *turn* is a series of statements by one guest. Postroom asks the database whether a guest has written only when
+another guest takes a turn, or when one is left open. So a handler with one session pays nothing for this check.
 
 The attempt also fails if a session is left open with uncommitted writes, if the handler changes the isolation level,
 or if it writes with a session that was in use before it began, or with the blocking engine in async code. A thread
@@ -161,6 +161,7 @@ class SharedTransaction:
         return f"postroom_{next(self._savepoints)}"
 
     def before_statement(self, guest: "GuestConnection") -> None:
+        """Begins the guest's turn if necessary, and sets its savepoint if it has none."""
         if guest is not self._latest or guest not in self._open:
             self._end_turn()
             self._latest = guest
@@ -179,21 +180,24 @@ class SharedTransaction:
         return guest in self._open and guest.is_writer
 
     def commit(self, guest: "GuestConnection") -> None:
+        """Keeps the guest's writes, and releases its savepoint unless other guests still need theirs."""
         if guest not in self._open:
             return
         if len(self._open) > 1 or guest.is_followed:
             self._end_turn()
+        # If this guest has written, a rollback to an earlier savepoint would now undo committed writes.
         for earlier in self._open[: self._open.index(guest)]:
             earlier.is_entangled |= guest.is_writer
-        if self._withdraw(guest) and not self.is_ending:
+        if self._remove_open_guest(guest) and not self.is_ending:
             self._execute(f"RELEASE SAVEPOINT {guest.savepoint}")
 
     def roll_back(self, guest: "GuestConnection") -> None:
+        """Undoes the guest's writes. If that would also undo another guest's, sets ``failure`` instead."""
         if guest not in self._open:
             return
         if guest.is_followed:
             self._end_turn()
-        if not self._withdraw(guest):
+        if not self._remove_open_guest(guest):
             if guest.is_writer:
                 self.failure = (
                     "one of the job's sessions was rolled back or closed with uncommitted writes, and another "
@@ -218,7 +222,7 @@ class SharedTransaction:
             for later in self._open[self._open.index(guest) + 1 :]:
                 later.is_entangled = True
 
-    def _withdraw(self, guest: "GuestConnection") -> bool:
+    def _remove_open_guest(self, guest: "GuestConnection") -> bool:
         """Removes a guest from the open ones, and returns whether its savepoint can be ended, which also ends all
         later ones. It can if no other guest has run a statement since, or if only this one has written. Other guests
         may have set savepoints of their own."""
@@ -228,7 +232,7 @@ class SharedTransaction:
         end = None if can_end else index + 1  # Ending a savepoint also removes the guests with later ones.
         del self._open[index:end]
         if can_end:
-            self._latest = guest  # so that no other is taken for what ending its savepoint changes
+            self._latest = guest  # Ending a savepoint may look like a write, which must not count for another.
         return can_end
 
     def _execute(self, statement: str) -> None:
