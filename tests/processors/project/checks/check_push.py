@@ -86,10 +86,10 @@ def test_each_kind_of_device_gets_its_own_format(ada: str, services: PushService
     register_fcm("bob", "bobs-installation-id")
     push(ada, Notification("Grüße", "Lunch?", url="/lunch/", tag="channel:3"))
     assert postroom.drain().done == 6
-    push_by_address = {each.address: each for each in services.received}
+    push_by_address = {delivery.address: delivery for delivery in services.received}
     assert push_by_address.keys() == {IPHONE, TEST_IPHONE, ANDROID, OLD_ANDROID, BROWSER}
     assert len(services.received) == 5
-    assert len({each.id for each in services.received}) == 1
+    assert len({delivery.id for delivery in services.received}) == 1
     apple = {"aps": {"alert": {"title": "Grüße", "body": "Lunch?"}, "sound": "default"}, "url": "/lunch/"}
     assert push_by_address[IPHONE].content == apple
     android = push_by_address[ANDROID].content
@@ -113,14 +113,14 @@ def test_many_devices_take_few_connections(services: PushServices, postroom: Any
         register_apns(user, f"{user.pk:064x}")
     push(users, Notification("Hello"))
     postroom.drain()
-    assert len({each.address for each in services.received}) == len(services.received) == 120
+    assert len({delivery.address for delivery in services.received}) == len(services.received) == 120
     assert services.connections[APNS] <= 20
     assert len(services.apple_tokens) == 1
-    assert len({each.id for each in services.received}) == 1
+    assert len({delivery.id for delivery in services.received}) == 1
 
 
 @pytest.mark.medium
-def test_a_failing_device_does_not_concern_the_others(ada: str, services: PushServices, postroom: Any) -> None:
+def test_only_failing_devices_are_retried(ada: str, services: PushServices, postroom: Any) -> None:
     """The first answers are errors of all kinds. Everybody gets it in the end, and only once."""
     wrong = {
         IPHONE: [Reply(429, {"reason": "TooManyRequests"}, {"retry-after": "120"}), Reply(503)],
@@ -141,14 +141,14 @@ def test_a_failing_device_does_not_concern_the_others(ada: str, services: PushSe
     drained = postroom.drain(raises=False)
     assert (drained.done, drained.retried, drained.failed) == (6, 1, 4)
     assert asked == {IPHONE: 3, ANDROID: 2, BROWSER: 3, TEST_IPHONE: 1, OLD_ANDROID: 1}
-    assert sorted(each.address for each in services.received) == sorted(asked)
+    assert sorted(delivery.address for delivery in services.received) == sorted(asked)
 
 
 @pytest.mark.slow
-def test_a_service_that_wants_a_pause_gets_it(
+def test_retry_after_pauses_requests_to_the_service(
     services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A batch has 100 devices. The others do not even ask."""
+    """Only the first batch of 100 devices may cause requests."""
     monkeypatch.setattr(device_pushes, "max_attempts", 2)
     asked = []
 
@@ -176,20 +176,20 @@ def advance(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("reply", "evidence"),
+    ("reply", "failures_to_pause"),
     [
         (Reply(500, {"reason": "InternalServerError"}), 5),
         (Reply(429, {"reason": "TooManyProviderTokenUpdates"}), 1),
         (Reply(503, {"reason": "ServiceUnavailable"}, {"retry-after": "2000"}), 5),
     ],
 )
-def test_all_workers_leave_a_busy_service_alone(reply, evidence, services, postroom, monkeypatch, advance):
+def test_all_workers_leave_a_busy_service_alone(reply, failures_to_pause, services, postroom, monkeypatch, advance):
     monkeypatch.setattr(device_pushes, "max_attempts", 1)
     monkeypatch.setattr(breaker, "PROBE_INTERVAL", 60.0)
     services.fault = lambda request: reply
     for number in range(6):
         register_apns(number, f"{number:064x}")
-    push(range(evidence), Notification("Hello"))
+    push(range(failures_to_pause), Notification("Hello"))
     postroom.drain(raises=False)
     services.fault = lambda request: None
     push(5, Notification("During the pause"))  # another worker, as each drain has its own
@@ -197,7 +197,7 @@ def test_all_workers_leave_a_busy_service_alone(reply, evidence, services, postr
     advance(60)
     push(5, Notification("After it"))
     postroom.drain()
-    assert [each.title for each in services.received] == ["After it"]
+    assert [delivery.title for delivery in services.received] == ["After it"]
 
 
 @pytest.mark.medium
@@ -205,26 +205,32 @@ def test_a_paused_service_is_probed(services, monkeypatch, advance):
     monkeypatch.setattr(breaker, "PROBE_INTERVAL", 60.0)
     for number in range(20):
         register_apns(number, f"{number:064x}")
-    todo = [(each, DevicePush(each.pk, each.user, "id", 0, Notification("Hi")), 60) for each in Device.objects.all()]
-    broken, healthy = todo[:5], todo[5:]
+    pushes = [
+        (device, DevicePush(device.pk, device.user, "id", 0, Notification("Hi")), 60)
+        for device in Device.objects.all()
+    ]
+    broken, healthy = pushes[:5], pushes[5:]
     errors = [Reply(500)] * 100
     sender = Services()
     with asyncio.Runner() as loop:
 
-        def requests(batch, is_failing):
+        def count_requests(batch, *, is_failing):
+            """Sends the batch. Each request is either received or uses up one of the errors."""
             before = len(services.received) - len(errors)
             services.fault = lambda request: errors.pop() if is_failing else None
             loop.run(sender.send_all(batch))
             return len(services.received) - len(errors) - before
 
-        assert requests(broken, True) == 5
-        assert requests(healthy, True) == 0
+        assert count_requests(broken, is_failing=True) == 5
+        assert count_requests(healthy, is_failing=True) == 0
         advance(60)
-        assert requests(healthy, True) == 1
+        assert count_requests(healthy, is_failing=True) == 1
         advance(60)
-        assert requests(healthy, False) == 15
-        assert requests(broken, True) == 5
-        assert requests(healthy, False) == 15, "devices that keep failing do not pause the service again"
+        assert count_requests(healthy, is_failing=False) == 15
+        assert count_requests(broken, is_failing=True) == 5
+        assert count_requests(healthy, is_failing=False) == 15, (
+            "devices that keep failing do not pause the service again"
+        )
         loop.run(sender.client.close())
 
 
@@ -244,10 +250,10 @@ def test_each_device_ends_with_the_newest_whatever_another_answers(seed, service
 
     def assert_newest(user):
         for device in Device.objects.filter(user=user):
-            pushes = [each for each in services.received if each.address == device.address]
-            assert sorted({each.id: each.title for each in pushes}.values()) == sorted(newest.values())
+            pushes = [delivery for delivery in services.received if delivery.address == device.address]
+            assert sorted({delivery.id: delivery.title for delivery in pushes}.values()) == sorted(newest.values())
             if device.kind == "browser":
-                badges = [each.content["badge"] for each in pushes if "badge" in each.content]
+                badges = [delivery.content["badge"] for delivery in pushes if "badge" in delivery.content]
                 assert badges[-1] == max(map(int, newest.values()))
 
     for number in range(10):
@@ -288,10 +294,10 @@ def test_events_of_earlier_releases_are_sent(ada, services, postroom):
         "push_devices", {"device": key, "user": ada, "id": "b", "sent": time.time(), "notification": shown}
     )
     postroom.drain()
-    assert Counter(each.id for each in services.received) == {"a": 5, "b": 1}
+    assert Counter(delivery.id for delivery in services.received) == {"a": 5, "b": 1}
 
 
-def test_a_service_that_wants_no_pause_gets_none(services: PushServices, postroom: Any) -> None:
+def test_retry_after_zero_does_not_pause_the_service(services: PushServices, postroom: Any) -> None:
     wrong = [Reply(503, headers={"retry-after": "0"})]
     services.fault = lambda request: wrong.pop() if wrong else None
     register_apns("ada", IPHONE)
@@ -342,7 +348,7 @@ def _firebase(status: int, code: str, message: str = "no") -> Reply:
         (BROWSER, Reply(400, {"errno": 110})),
     ],
 )
-def test_a_final_refusal_ends_at_once(
+def test_a_permanent_refusal_is_buried_without_a_retry(
     address: str, reply: Reply, ada: str, services: PushServices, postroom: Any
 ) -> None:
     asked: Counter[str] = Counter()
@@ -371,9 +377,10 @@ def test_a_silent_service_does_not_stop_the_others(
     services.fault = lambda request: silent.pop() if request.host == MOZILLA and silent else None
     push(ada, Notification("Hello"))
     drained = postroom.drain(raises=False)
-    assert (drained.done, drained.failed >= 3) == (6, True)
+    assert drained.done == 6
+    assert drained.failed >= 3
     # On a busy machine another service may exceed this short timeout too, and then gets its notification again.
-    assert len({each.address for each in services.received}) == 5
+    assert len({delivery.address for delivery in services.received}) == 5
 
 
 @pytest.mark.medium
@@ -390,19 +397,19 @@ def test_a_lost_answer_is_repeated_with_the_same_id(ada: str, services: PushServ
     push(ada, Notification("Hello"))
     postroom.drain()
     assert len(services.received) >= 8
-    assert len({each.id for each in services.received}) == 1
-    assert len({each.address for each in services.received}) == 5
+    assert len({delivery.id for delivery in services.received}) == 1
+    assert len({delivery.address for delivery in services.received}) == 5
 
 
 @pytest.mark.slow
-def test_lost_connections_do_not_add_up(services: PushServices, postroom: Any) -> None:
+def test_lost_connections_do_not_exhaust_the_pool(services: PushServices, postroom: Any) -> None:
     """A worker may have 20 connections. The service closes 60, and then the notification arrives."""
     left = [Reply(cut=True)] * 60
     services.fault = lambda request: left.pop() if left else None
     register_apns("ada", IPHONE)
     push("ada", Notification("Hello"))
     assert postroom.drain(raises=False).failed == 30
-    assert len({each.id for each in services.received}) == 1
+    assert len({delivery.id for delivery in services.received}) == 1
 
 
 @pytest.mark.medium
@@ -411,9 +418,9 @@ def test_crashes_and_duplicates_keep_a_notifications_id(ada: str, services: Push
         push(ada, Notification(f"number {number}"))
     with faults(twice=0.3, out_of_order=0.3, crash_after_effect=0.3):
         postroom.drain()
-    ids = {(each.title, each.id) for each in services.received}
+    ids = {(delivery.title, delivery.id) for delivery in services.received}
     assert len(ids) == 5
-    assert {(each.address, each.id) for each in services.received} == {
+    assert {(delivery.address, delivery.id) for delivery in services.received} == {
         (address, identity) for address in (IPHONE, TEST_IPHONE, ANDROID, OLD_ANDROID, BROWSER) for _, identity in ids
     }
 
@@ -484,7 +491,7 @@ def test_long_texts_are_cut(ada: str, services: PushServices, postroom: Any) -> 
     url = "/" + "x" * 999
     push(ada, Notification("💌" * 1000, "\x01é\n" + "💌" * 5000, url=url, tag="💌" * 100))
     assert postroom.drain().done == 6
-    contents = {each.address: each.content for each in services.received}
+    contents = {delivery.address: delivery.content for delivery in services.received}
     assert len(contents) == 5
     assert contents[BROWSER]["title"] == "💌" * 99 + "…"
     assert contents[BROWSER]["body"] == " é\n" + "💌" * 496 + "…"
@@ -498,7 +505,7 @@ def test_badge_and_data_fit_every_service(badge, ada, services, postroom):
     data = {"thread": "é" * 993}
     push(ada, Notification("💌" * 100, '💌"' * 250, url="/" * 1000, tag="💌" * 100, badge=badge, data=data))
     assert postroom.drain().done == 6
-    contents = {each.address: each.content for each in services.received}
+    contents = {delivery.address: delivery.content for delivery in services.received}
     apple, android, browser = contents[IPHONE], contents[ANDROID], contents[BROWSER]
     assert (
         apple["aps"]["badge"] == android["android"]["notification"]["notification_count"] == browser["badge"] == badge
@@ -521,7 +528,7 @@ def test_notifications_with_one_tag_share_an_id(ada: str, services: PushServices
     for tag in ("channel:3", "channel:3", "", ""):
         push(ada, Notification("Hello", tag=tag))
         postroom.drain()
-    ids = [each.id for each in services.received if each.address == IPHONE]
+    ids = [delivery.id for delivery in services.received if delivery.address == IPHONE]
     assert len(ids) == 4
     assert len(set(ids)) == 3
 
@@ -532,8 +539,8 @@ def test_withdraw_sends_a_withdrawal_to_the_devices(ada: str, services: PushServ
     assert postroom.drain().done == 6
     withdraw(ada, "channel:3")
     assert postroom.drain().done == 5
-    shown = {each.id for each in services.received if each.title}
-    contents = {each.address: each.content for each in services.received if not each.title}
+    shown = {delivery.id for delivery in services.received if delivery.title}
+    contents = {delivery.address: delivery.content for delivery in services.received if not delivery.title}
     assert contents.keys() == {IPHONE, TEST_IPHONE, ANDROID, OLD_ANDROID}
     assert {contents[IPHONE]["withdraw"]} == {contents[ANDROID]["data"]["withdraw"]} == shown
     assert contents[ANDROID]["android"]["priority"] == "normal"
@@ -541,23 +548,25 @@ def test_withdraw_sends_a_withdrawal_to_the_devices(ada: str, services: PushServ
 
 
 @pytest.mark.medium
-def test_what_was_read_is_not_sent_any_more(ada: str, services: PushServices, postroom: Any) -> None:
-    """For example after a push service was away."""
+def test_a_withdrawn_notification_is_not_sent(ada: str, services: PushServices, postroom: Any) -> None:
+    """A notification may still wait when it is withdrawn, as after an outage of a push service."""
     push([ada, "bob"], Notification("Old", tag="channel:3"))
     withdraw(ada, "channel:3")
     postroom.drain()
     push(ada, Notification("New", tag="channel:3"))
     postroom.drain()
-    assert Counter(each.title for each in services.received) == {"New": 5, "": 4}
+    assert Counter(delivery.title for delivery in services.received) == {"New": 5, "": 4}
 
 
-def test_content_can_stay_here(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
+def test_hidden_content_reaches_neither_the_queue_nor_the_service(
+    ada: str, services: PushServices, postroom: Any, settings: Any
+) -> None:
     settings.PUSH_HIDE_CONTENT = "New message"
     push(ada, Notification("Your diagnosis", "It is serious"))
     (event,) = postroom.published("push")
     assert "diagnosis" not in str(event)
     postroom.drain()
-    assert {each.title for each in services.received} == {"New message"}
+    assert {delivery.title for delivery in services.received} == {"New message"}
     assert "serious" not in str(services.received)
 
 
@@ -694,7 +703,7 @@ def test_unlisted_push_services_are_refused(services: PushServices, postroom: An
 def test_a_subscription_for_another_key_is_not_used(
     ada: str, services: PushServices, postroom: Any, settings: Any
 ) -> None:
-    """Then a subscription is worth nothing. The browser subscribes again on its next visit."""
+    """A new key invalidates the subscription. The browser subscribes again on its next visit."""
     settings.SECRET_KEY = "another"
     push(ada, Notification("Hello"))
     assert postroom.drain().done == 6
@@ -715,7 +724,7 @@ def test_wrong_settings_are_reported(ada: str, services: PushServices, postroom:
     push(ada, Notification("Hello"))
     drained = postroom.drain(raises=False)
     assert (drained.done, drained.buried) == (2, 4)
-    assert [each.address for each in services.received] == [BROWSER]
+    assert [delivery.address for delivery in services.received] == [BROWSER]
     push(ada, Notification("Hello"))
     with pytest.raises(Exception, match=r"InvalidProviderToken|PUSH_FCM_ACCOUNT is not set"):
         postroom.drain()
@@ -753,19 +762,21 @@ def test_a_browser_registers_and_unregisters_through_the_view(services: PushServ
     browser = Client(enforce_csrf_checks=True)
     assert browser.get("/push/").status_code == 403
     browser.force_login(user)
-    known = browser.get("/push/").json()
-    assert (known["user"], known["renew"], len(decode(known["key"]))) == (str(user.pk), True, 65)
+    registration = browser.get("/push/").json()
+    assert (registration["user"], registration["renew"], len(decode(registration["key"]))) == (str(user.pk), True, 65)
     subscription = services.subscription("ada")
     options: dict[str, Any] = {"content_type": "application/json"}
     assert browser.post("/push/", subscription, **options).status_code == 403, "a request of another site"
-    options["headers"] = {"X-CSRFToken": known["token"]}
+    options["headers"] = {"X-CSRFToken": registration["token"]}
     assert browser.post("/push/", subscription, **options).status_code == 204
-    known = browser.get("/push/").json()
-    assert (known["renew"], known["registered"]) == (False, True)
+    registration = browser.get("/push/").json()
+    assert (registration["renew"], registration["registered"]) == (False, True)
     push(user, Notification("Hello"))
     postroom.drain()
-    assert [each.title for each in services.received] == ["Hello"]
-    wrong = [json.dumps(each) for each in (None, {}, {"endpoint": "https://localhost/", "keys": {}}, {"endpoint": 1})]
+    assert [delivery.title for delivery in services.received] == ["Hello"]
+    wrong = [
+        json.dumps(value) for value in (None, {}, {"endpoint": "https://localhost/", "keys": {}}, {"endpoint": 1})
+    ]
     for body in [*wrong, "[" * 100_000]:
         assert browser.post("/push/", body, **options).status_code == 400
     assert browser.delete("/push/", json.dumps(subscription), **options).status_code == 204
@@ -864,9 +875,9 @@ def test_a_subscription_survives_new_keys(subscribed, services, postroom, settin
     assert _is_notified(user, services, postroom)
     settings.PUSH_VAPID_KEY = encode(b"v" * 32)
     assert _is_notified(user, services, postroom)
-    known = browser.get("/push/").json()
-    assert known["renew"] is True
-    key = known["key"]
+    registration = browser.get("/push/").json()
+    assert registration["renew"] is True
+    key = registration["key"]
     browser.post("/push/", services.subscription("ada"), content_type="application/json")
     settings.SECRET_KEY_FALLBACKS = []
     assert _is_notified(user, services, postroom)
