@@ -6,11 +6,12 @@ from typing import get_args
 
 import pytest
 
-from postroom import JobStatus, Run, find_jobs, flow, list_flows
+from postroom import Drop, JobStatus, Run, find_jobs, flow, list_flows
 from postroom.base.wire.states import Phase
 from postroom.cli.main import main
 from postroom.core.runtime.runtime import broker, override
 from postroom.errors import PostroomError
+from postroom.operate.events.cancel import cancel_waiting_event
 from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from postroom.operate.events.state_filter import STATE_CHOICES
@@ -100,3 +101,35 @@ def test_a_flow_that_is_done_is_found_as_succeeded(own_registry, postroom):
     assert [(listed.id, listed.state) for listed in list_flows(phases, "succeeded")] == [(flow_id, "done")]
     assert [hit.id for hit in search("succeeded")] == [flow_id]
     assert [hit.id for hit in search("succeeded", text=flow_id)] == [flow_id]
+
+
+def test_a_cancelled_flow_is_not_listed_as_dropped(own_registry, postroom, capsys):
+    @flow
+    def phases(run: Run, order: int) -> None:
+        run.sleep(1)
+        if not order:
+            raise Drop("there is no order")
+        run.wait_for("approval")
+
+    dropped_id = phases.enqueue(0)
+    cancelled_id = phases.enqueue(7)
+    postroom.drain()
+    cancel_waiting_event(broker(), QUEUE, cancelled_id)
+    postroom.drain()
+    assert printed_ids(capsys, "--state", "cancelled") == [cancelled_id]
+    assert printed_ids(capsys, "--outcome", "cancelled") == [cancelled_id]
+    assert printed_ids(capsys, "--state", "dropped") == [dropped_id]
+    assert set(printed_ids(capsys, "--outcome", "dropped")) == {cancelled_id, dropped_id}
+
+
+def test_the_timer_of_a_waiting_flow_is_not_sleeping(own_registry, postroom):
+    @flow
+    def phases(run: Run, order: int) -> None:
+        run.wait_for("approval", timeout=3600)
+
+    flow_id = phases.enqueue(7)
+    postroom.drain(timeouts=False)
+    timer = (flow_id, "waiting")
+    for state, expected_timers in {"sleeping": [], "waiting": [timer], "delayed": [timer]}.items():
+        hits = search_events(broker(), SearchQuery(states=(state,)), 100, PATIENCE).hits
+        assert [(hit.timer_of, hit_phase(hit)) for hit in hits if hit.timer_of] == expected_timers

@@ -200,7 +200,8 @@ class _JobFinder:
             return (EventState.DELAYED, EventState.READY, EventState.RUNNING, EventState.DEAD, FLOWS)
         places: set[str] = set()
         for state in self._states:
-            places.update(places_for_state(state))
+            if state != Phase.WAITING:  # Only flows and their timers wait.
+                places.update(places_for_state(state))
         places.discard(FLOWS)
         places_of_held_jobs = {EventState.READY, EventState.RUNNING}
         if places & places_of_held_jobs:

@@ -122,7 +122,7 @@ def finished_hit(attempt: RecordedAttempt) -> SearchHit:
         host=attempt.host,
         step=attempt.step,
         ending=attempt.ending,
-        is_cancelled=attempt.final == Outcome.CANCELLED,
+        is_cancelled=attempt.final_outcome is Outcome.CANCELLED,
     )
 
 

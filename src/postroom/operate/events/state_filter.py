@@ -26,7 +26,7 @@ _PLACES_BY_PHASE: Final[dict[str, tuple[str, ...]]] = {
     Phase.RUNNING: (EventState.RUNNING,),
     Phase.RETRYING: (EventState.DELAYED,),
     Phase.SLEEPING: (EventState.DELAYED, FLOWS),
-    Phase.WAITING: (FLOWS,),
+    Phase.WAITING: (EventState.DELAYED, FLOWS),
     Phase.SUCCEEDED: (HISTORY, FLOWS),
     Phase.DEAD: (EventState.DEAD,),
     Phase.CANCELLED: (HISTORY, FLOWS),

@@ -30,8 +30,8 @@ def hit_phase(hit: "SearchHit") -> Phase:
         return Phase.CANCELLED
     if hit.state == EventState.DELAYED:
         phase = delayed_phase(hit.headers, hit.body or b"")
-        if phase is Phase.SCHEDULED and hit.timer_of:
-            return Phase.SLEEPING
+        if hit.timer_of and phase is not Phase.RETRYING:
+            return Phase.WAITING
         return phase
     phase = phase_for_state(hit.detail or hit.state)
     if phase in (Phase.SUCCEEDED, Phase.FAILED) and hit.ending:  # A flow may end by catching the failure of a step.
