@@ -77,12 +77,18 @@ class MemoryBroker(Broker):
         self.results = self._results = InMemory()
         self.controls = MemoryControls(
             self.lock,
-            get_line_rows=lambda queue: self.queue(queue).lines.rows,
+            get_line_rows=lambda queue: self._queue_or_empty(queue).lines.rows,
             wake=self.wake,
             clock=lambda: self.clock(),
-            closed_until=lambda queue: self.queue(queue).closed_until(self.clock()),
+            closed_until=lambda queue: self._queue_or_empty(queue).closed_until(self.clock()),
         )
         self.__dict__ = _state_by_url.setdefault(url, self.__dict__)  # Another thread may have been faster.
+
+    def _queue_or_empty(self, name: str) -> MemoryQueue:
+        """Returns the queue for reading, without creating it. The caller holds the lock."""
+        if name not in self._queues:
+            return MemoryQueue()
+        return self.queue(name)
 
     def queue(self, name: str) -> MemoryQueue:
         """Returns the queue, new if necessary, after making its due events ready. The caller holds the lock."""
