@@ -16,6 +16,7 @@ from postroom.operate.events.flows import (
     flows_by_state,
     summarize_flow,
 )
+from postroom.operate.events.state_filter import STATE_CHOICES
 from postroom.operate.queue_names import require_queue
 
 from .calls import describe_call
@@ -55,7 +56,9 @@ def _build_list_context(request: HttpRequest, queues: list[str]) -> dict[str, An
     counts_by_queue = count_flows(broker, queues) if queues else {}
     selected_state = request.GET.get("state", "")
     listed_states = [state for state in UNFINISHED_FLOW_STATES if state == selected_state]
+    ignored_state = ""
     if not listed_states:
+        ignored_state = selected_state
         selected_state = ""
         listed_states = list(UNFINISHED_FLOW_STATES)
 
@@ -73,6 +76,8 @@ def _build_list_context(request: HttpRequest, queues: list[str]) -> dict[str, An
     return {
         "live": True,
         "state": selected_state,
+        "ignored_state": ignored_state,
+        "is_search_state": ignored_state in STATE_CHOICES,
         "totals": list(totals.items()),
         "total": sum(totals.values()),
         "match_count": sum(totals[state] for state in listed_states),

@@ -14,7 +14,14 @@ from postroom.extend import current, owning_queue
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
 from postroom.operate.events.query import SearchQuery, SearchResult
 from postroom.operate.events.search import search_events
-from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES, SEARCH_STATES, STATE_CHOICES, history_states
+from postroom.operate.events.state_filter import (
+    ATTEMPT_OUTCOMES,
+    HISTORY,
+    SEARCH_STATES,
+    STATE_CHOICES,
+    history_states,
+    places_for_state,
+)
 from postroom.operate.events.words import hit_phase
 from postroom.operate.queue_names import known_queues
 
@@ -143,6 +150,7 @@ def _render_results(request: HttpRequest, filters: dict[str, str], *, by_prefix:
         "tabs": _build_tabs(filters, state, result),
         "rows": rows,
         "total": _format_hit_count(result),
+        "counts_attempts": places_for_state(state) == (HISTORY,),
         "is_cut": bool(result.more) or result.counts.total() > len(result.hits),
         "gaps": result.gaps,
         "long_search_url": long_search_url,

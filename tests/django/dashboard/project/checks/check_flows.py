@@ -117,3 +117,21 @@ def test_a_timer_is_shown_with_its_flow(root: Client, offered: str) -> None:
     assert f'href="{offered}"><b>offers: timeout</b>' in page
     assert "due <time" in page
     assert "Run now" not in page
+
+
+def test_the_list_says_that_it_ignores_a_state(root: Client, offered: str) -> None:
+    html = get_html(root, "/queues/flows/?state=retrying")
+    assert "cannot filter by “retrying”" in html
+    assert 'href="/queues/search/?state=retrying"' in html
+    assert "cannot filter" not in get_html(root, "/queues/flows/?state=waiting")
+
+
+def test_attempts_are_not_counted_as_jobs(root: Client, offered: str) -> None:
+    assert re.search(r"<h2>\d+ attempts?</h2>", get_html(root, "/queues/search/?state=suspended"))
+    assert re.search(r"<h2>\d+ jobs?</h2>", get_html(root, "/queues/search/?state=waiting"))
+
+
+def test_browsing_creates_no_queue_for_steps(root: Client, offered: str) -> None:
+    for queue in ("offers", "offers.steps", "offers.signals"):
+        get_html(root, f"/queues/queue/{queue}/")
+    assert not {"offers.steps.steps", "offers.signals.steps"}.intersection(broker().queues())
