@@ -188,7 +188,6 @@ def _is_origin(value: object) -> bool:
 
 
 def _parse_alerts(value: object, source: str) -> str:
-    # A webhook's query may contain other URLs, but none of a mail server.
     """Returns the URL of a webhook or a mail server. It is a secret, so no error quotes it."""
     # A webhook's query may contain other URLs, but none of a mail server.
     if re.search(r"://(?:[^?]*[,;\s]['\"]?https?|.*[,;\s]['\"]?smtps?)://", str(value)):

@@ -248,10 +248,11 @@ def judge_consumers(observation: QueueObservation, thresholds: CheckThresholds) 
         observation.reports, thresholds
     ):
         return Judgement(Level.CRITICAL, CheckState.STUCK, stalled_seconds)
-    mean = pooled_capacity(observation.reports).mean
     event = longest_running([*observation.reports, *observation.stopping])
-    if event is not None and event.seconds > long_running_threshold(event.limit, mean):
-        return Judgement(Level.WARNING, CheckState.LONG_RUNNING, event.seconds)
+    if event is not None:
+        mean = pooled_capacity(observation.reports).mean
+        if event.seconds > long_running_threshold(event.limit, mean):
+            return Judgement(Level.WARNING, CheckState.LONG_RUNNING, event.seconds)
     if any(find_other_project(observation.reports, report.project) for report in observation.reports):
         return Judgement(Level.WARNING, CheckState.OTHER_PROJECT)
     return _judge_healthy(observation)

@@ -383,12 +383,12 @@ class ExecutorPool:
     def running_suspects(self, queue: QueueState) -> list[InFlightEvent]:
         return self._quarantine.running(queue)
 
-    def room_beside_suspects(self, queue: QueueState, most: int) -> int:
-        """Returns how many of ``most`` further events of the queue may start without taking the slots of
+    def room_beside_suspects(self, queue: QueueState, max_events: int) -> int:
+        """Returns how many of ``max_events`` further events of the queue may start without taking the slots of
         suspects."""
         if not self._quarantine.executors:
-            return most
-        return self._quarantine.count_slots().room_for_new_events(queue, most)
+            return max_events
+        return self._quarantine.count_slots().room_for_new_events(queue, max_events)
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
         """Starts the waiting events of each of these queues that has moved to another pool. The events that have just

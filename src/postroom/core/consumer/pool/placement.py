@@ -144,7 +144,7 @@ class Placement:
             self._main_thread_queues.add(queue.name)
 
     def _take_over(self, new_pools: list[ExecutorPool], template: Template) -> None:
-        """Makes the ``new_pools`` pools serve their queues, and ``template`` the one to fork from. The old executors
+        """Makes the ``new_pools`` serve their queues, and ``template`` the one to fork from. The old executors
         finish their running events and exit."""
         old_pools = self._serving_pools
         self._serving_pools = new_pools
