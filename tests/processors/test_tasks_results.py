@@ -64,6 +64,19 @@ def end_other_sessions():
     other.close()
     return ended
 """
+ASYNC_TASKS = """
+import asyncio, threading
+from shop import task  # This is the decorator of django.tasks.
+
+@task
+async def count_threads(number):
+    await asyncio.sleep(0.1)
+    return [number, sum(thread.name.startswith("postroom-django") for thread in threading.enumerate())]
+"""
+OWN_QUEUES = """
+INSTALLED_APPS += ["crawler"]
+TASKS["default"]["OPTIONS"] = {"queue_per_task": True}
+"""
 REFUSALS = """
 import pytest
 from django.db import DatabaseError
@@ -152,3 +165,16 @@ def test_a_refused_enqueue_leaves_the_transaction_usable_and_no_row(site):
     result_ids = site.column("SELECT id FROM postroom_task_result ORDER BY id")
     assert len(result_ids) == 2
     assert site.column("SELECT id FROM postroom.events ORDER BY id") == result_ids
+
+
+@on_postgres
+def test_async_tasks_store_their_results_without_threads(site):
+    (site.folder / "crawler").mkdir()
+    (site.folder / "crawler/__init__.py").touch()
+    (site.folder / "crawler/tasks.py").write_text(ASYNC_TASKS)
+    with (site.folder / "shop_settings.py").open("a") as settings:
+        settings.write(OWN_QUEUES)
+    site.migrate_and_run("from crawler.tasks import *\nfor number in range(40): count_threads.enqueue(number)")
+    results = site.work()
+    assert [result["return_value"] for result in results] == [[*result["args"], 0] for result in results]
+    assert len(results) == 40

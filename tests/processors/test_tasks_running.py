@@ -81,6 +81,19 @@ def select_tenant(task_result, **kwargs):
 signals.task_started.connect(select_tenant)
 """
 
+DATABASE_LOG = """
+import logging
+from shop.tasks import StoredResult, note
+
+class DatabaseHandler(logging.Handler):
+    def emit(self, record):
+        note("logged", StoredResult.objects.get().status)
+
+for name in ("django.tasks", "django_tasks"):
+    logging.getLogger(name).setLevel(logging.INFO)
+    logging.getLogger(name).addHandler(DatabaseHandler(logging.INFO))
+"""
+
 MONITORING = """
 import sentry_sdk
 from opentelemetry import trace
@@ -251,3 +264,11 @@ def test_the_doctor_warns_of_a_receiver_that_only_the_urlconf_imports(shop: Shop
     output = forked.run(["-m", "postroom", "doctor", "--app", "django"], shop.folder, shop.env).stdout
     assert "shop.views has a receiver of post_save" in output
     assert output.count("has a receiver") == 1
+
+
+def test_a_log_handler_may_use_the_orm_for_the_start_of_an_async_task(shop: Shop) -> None:
+    shop.create(DATABASE_LOG, queue_per_task=True)
+    shop.run("tasks.wait.enqueue()")
+    shop.start()
+    shop.notes("step")
+    assert shop.notes("logged", at_least=0) == ["RUNNING"]

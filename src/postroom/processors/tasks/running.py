@@ -49,7 +49,7 @@ from .results import (
     try_save_on_loop,
     with_options,
 )
-from .signals import has_custom_receivers
+from .signals import needs_thread
 
 log = logging.getLogger("postroom.processors.tasks.workers")
 
@@ -89,7 +89,7 @@ async def run_async_task(event: TaskCall) -> None:
     running_task.set(result.task)
     try:
         with _raising_interruption():
-            if has_custom_receivers(task_started):
+            if needs_thread(task_started):
                 # A receiver may prepare the thread for the task's queries, as by selecting a tenant.
                 await sync_to_async(_send_started)(result, task_queue)
             else:
@@ -119,8 +119,8 @@ async def _start_async_attempt(event: TaskCall, meta: Event, task_queue: TaskQue
 async def _record_async_success(result: "TaskResult[Any, Any]", task_queue: TaskQueue) -> None:
     from postroom.django.connections import has_event_thread  # The system checks do not need it.
 
-    needs_thread = has_event_thread() or has_custom_receivers(task_finished)
-    if not needs_thread and await try_save_on_loop(result, task_queue.backend.keep):
+    uses_thread = has_event_thread() or needs_thread(task_finished)
+    if not uses_thread and await try_save_on_loop(result, task_queue.backend.keep):
         _send_finished(result, task_queue)
     else:
         await _write(partial(_record_success, result, task_queue))

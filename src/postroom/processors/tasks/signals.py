@@ -1,5 +1,6 @@
 """Django 6 and the backport ``django_tasks`` have separate signals, and a project may listen to either."""
 
+import logging
 import sys
 from typing import Any, Final
 
@@ -7,10 +8,11 @@ from django.dispatch import Signal
 
 from postroom.django.receivers import receivers_of
 
-from .api import task_enqueued, task_finished, task_started
+from .api import Task, task_enqueued, task_finished, task_started
 
 _NAMES: Final = {task_enqueued: "task_enqueued", task_started: "task_started", task_finished: "task_finished"}
 _BUILT_IN_MODULES: Final = ("django.tasks.signals", "django_tasks.signals", __name__)
+_TASKS_LOGGER: Final = logging.getLogger(Task.__module__.removesuffix(".base"))
 
 
 def forward_to_backport(backend_class: type) -> None:
@@ -19,9 +21,21 @@ def forward_to_backport(backend_class: type) -> None:
         signal.connect(_forward, sender=backend_class)
 
 
-def has_custom_receivers(signal: Signal) -> bool:
-    """Returns whether the signal, or the backport's, has other receivers than those with which Django logs it."""
-    return _is_observed(signal) or _observed_backport(signal) is not None
+def needs_thread(signal: Signal) -> bool:
+    """Returns whether sending the signal runs the project's code, which may block or use the ORM: a receiver of it or
+    of the backport's signal, or a handler of the line with which Django logs it."""
+    return _is_observed(signal) or _observed_backport(signal) is not None or _has_custom_log_handler()
+
+
+def _has_custom_log_handler() -> bool:
+    """Returns whether Django's lines about tasks go anywhere else than to a stream or a file."""
+    logger: logging.Logger | None = _TASKS_LOGGER
+    while logger is not None:
+        for handler in logger.handlers:
+            if handler.level <= logging.INFO and not isinstance(handler, logging.StreamHandler):
+                return True
+        logger = logger.parent
+    return False
 
 
 def _forward(signal: Signal, sender: type, **arguments: Any) -> None:
