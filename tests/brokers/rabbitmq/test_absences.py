@@ -149,3 +149,10 @@ def test_an_adopted_queue_that_gets_other_arguments_fails_the_checks(
 
     replace_queue(url, {})
     beside_a_worker(url, test)
+
+
+def test_a_worker_hears_of_each_queue_that_is_announced() -> None:
+    names = [topology.members("mail"), topology.urgent("mail")]
+    heard_names = []
+    Absences(heard_names.append).receive(msgspec.json.encode(InUse(names)))
+    assert heard_names == names

@@ -74,7 +74,7 @@ def test_every_option_reaches_the_consumer(
 
 
 def test_a_worker_does_not_replace_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(os, "execv")
+    monkeypatch.setattr(os, "execv", lambda *_: pytest.fail("a worker would have replaced the test"))
     with pytest.raises(CommandError, match=r"drain\(\)"):
         call_command("postroom", "worker", "--until-empty")
 
