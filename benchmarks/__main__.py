@@ -8,6 +8,8 @@ from testbed.cases import BROKERS, CaseParser
 from . import page
 
 BENCHES = {
+    "regression": "compares this source with the last release, and fails on a loss beyond the noise"
+    " (rows: enqueue, start, flow, sqlite, rabbitmq, postgresql)",
     "defaults": "compares postroom worker with Celery, Dramatiq and Taskiq, without options and tuned"
     " (rows: waits, brief, awaits, computes, mixed, idle)",
     "everyday": "measures how long jobs wait under mixed traffic, beside Dramatiq (rows: plain, small, large)",

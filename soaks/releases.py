@@ -32,11 +32,11 @@ from xml.etree import ElementTree
 
 import postroom
 from soaks.releases_values import compare_values
+from testbed.releases import RELEASES
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, kill, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
-RELEASES = ("9828227", "ad953c2", "92c4fb24", "26e77323", "08484d04", "16a93ed2", "d96bc4e4")
 WITHOUT_LINES = "26e77323"
 RECENT_RELEASES = RELEASES[RELEASES.index("16a93ed2") :]
 """0.6 and later, with which the rows ``formats`` and ``values`` compare."""

@@ -72,13 +72,15 @@ class Scene:
         """``python ARGUMENTS``; its stderr goes to a file of the folder, whose name ends in ``log``."""
         return self.start_program(sys.executable, *arguments, log=log, **environment)
 
-    def start_program(self, *command: str, log: str = "", **environment: str) -> subprocess.Popen[bytes]:
+    def start_program(
+        self, *command: str, log: str = "", cwd: Path = ROOT, **environment: str
+    ) -> subprocess.Popen[bytes]:
         """The same for any program."""
         number = len(self._processes)
         with (self.folder / f"stderr-{number}-{log}".rstrip("-")).open("wb") as stderr:
             process = subprocess.Popen(
                 command,
-                cwd=ROOT,
+                cwd=cwd,
                 env=self.environment(**environment),
                 stdin=subprocess.DEVNULL,
                 stdout=stderr,
