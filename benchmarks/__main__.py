@@ -4,6 +4,7 @@ import importlib
 import sys
 
 from testbed.cases import BROKERS, CaseParser
+from testbed.result import progress
 
 from . import page
 
@@ -62,6 +63,8 @@ def main() -> int:
     held = True
     for options in parser.runs(args, module, brokers):
         result = module.run(**options)
+        for miss in result.describe_misses():
+            progress(miss)
         print(result.line(), flush=True)
         if args.write:
             page.write(args.case, result.figures)

@@ -47,7 +47,7 @@ def run(broker: str, short: bool = False) -> Result:
             if left:
                 progress(f"left behind: {left}")
         result.note(**{name: part.figures})
-        result.goals += [replace(goal, figure=f"{name}/{goal.figure}") for goal in part.goals]
+        result.claims += [replace(claim, figure=f"{name}/{claim.figure}") for claim in part.claims]
     return result
 
 

@@ -246,7 +246,7 @@ def _check_turns(result: Result, row: str, here: Scene, watched: Watched) -> Non
 
 def _report_misses(result: Result, row: str, here: Scene) -> None:
     """Names the goals that the row has missed, and keeps the logs of its processes."""
-    missed = [goal for goal in result.goals if goal.figure.startswith(f"{row}_") and not goal.held]
+    missed = [claim for claim in result.claims if claim.figure.startswith(f"{row}_") and not claim.held]
     if not missed:
         return
     for goal in missed:

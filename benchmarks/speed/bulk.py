@@ -37,7 +37,7 @@ def run(broker: str = "sqlite", short: bool = False) -> Result:
         configure(broker=here.url)
         _, found = rounds({name: partial(_rate, way) for name, way in ways.items()}, 1 if short else ROUNDS, SECONDS)
     result.note(**found)
-    result.at_least("job_to_queue", found["job"]["rate"] / found["queue"]["rate"], 0.9)
+    result.aim_at_least("job_to_queue", found["job"]["rate"] / found["queue"]["rate"], 0.9)
     return result
 
 

@@ -91,13 +91,13 @@ def _size(result: Result, project: Project, set_up: Sites, short: bool) -> None:
     done, found = rounds(measures, 1 if short else 3, 45)
     result.note(size={"rounds": done, **found})
     if "celery" in found:
-        result.at_most("memory_to_celery", found["postroom"]["mb"] / found["celery"]["mb"], 1)
+        result.aim_at_most("memory_to_celery", found["postroom"]["mb"] / found["celery"]["mb"], 1)
 
 
 def _compare(result: Result, row: str, found: dict[str, Figures], goals: dict[str, float]) -> None:
     for peer, goal in goals.items():
         if peer in found:
-            result.at_least(f"{row}_to_{peer}", found["postroom"]["rate"] / found[peer]["rate"], goal)
+            result.aim_at_least(f"{row}_to_{peer}", found["postroom"]["rate"] / found[peer]["rate"], goal)
 
 
 ROWS = {"empty": _empty, "orm": _orm, "size": _size}

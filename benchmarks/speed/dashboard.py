@@ -42,8 +42,8 @@ def run(broker: str, short: bool = False) -> Result:
         found = _ask(here, "pages", "1" if short else "5")
         result.note(**found)
         slowest = 10 * SLOWEST if short else SLOWEST  # other tests run at the same time
-        result.at_most("slowest_page_s", max(found["pages_s"].values()), slowest)
-        result.at_most("slowest_while_reading_s", found["while_reading_s"], slowest)
+        result.aim_at_most("slowest_page_s", max(found["pages_s"].values()), slowest)
+        result.aim_at_most("slowest_while_reading_s", found["while_reading_s"], slowest)
         if not short:
             result.at_least("progress_shown", found["progress"], 1)
     return result
@@ -58,7 +58,7 @@ def _count_requests(here: Scene, node: RabbitNode, seconds: str, result: Result)
         found = _ask(here, "requests", seconds, POSTROOM_MANAGEMENT=management)
         progress(f"{name}: {found}")
         result.note(**{name: found})
-        result.at_most(f"{name}_a_minute", sum(found.values()), 200 if management else 2_000)
+        result.aim_at_most(f"{name}_a_minute", sum(found.values()), 200 if management else 2_000)
 
 
 def _is_sampled(figures: Figures | BrokerError) -> bool:

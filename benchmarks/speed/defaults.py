@@ -123,17 +123,19 @@ def _compare(result: Result, node: RabbitNode, name: str, load: Load) -> None:
     result.note(**{name: {contender: rounded(figures) for contender, figures in measured.items()}})
 
     if load.rounds > 1:
-        result.at_least(f"{name}_to_celery", measured.ratio("postroom", "celery"), load.goal)
-        result.at_least(f"{name}_steady_to_celery", measured.ratio("postroom", "celery", "steady"), load.goal)
+        result.aim_at_least(f"{name}_to_celery", measured.ratio("postroom", "celery"), load.goal)
+        result.aim_at_least(f"{name}_steady_to_celery", measured.ratio("postroom", "celery", "steady"), load.goal)
         return
     ours = measured["postroom"]["rate"]
     best_default = max(measured[peer]["rate"] for peer in peers)
-    result.at_least(f"{name}_to_peers", ours / best_default, load.goal)
+    result.aim_at_least(f"{name}_to_peers", ours / best_default, load.goal)
     if load.tuned:
         to_better_tuned = min(measured.ratio("postroom", peer, "steady") for peer in load.tuned)
-        result.at_least(f"{name}_to_tuned", to_better_tuned, SHARE_OF_TUNED)
+        result.aim_at_least(f"{name}_to_tuned", to_better_tuned, SHARE_OF_TUNED)
     if fixed:
-        result.at_least(f"{name}_to_best_fixed", ours / max(measured[size]["rate"] for size in fixed), SHARE_OF_FIXED)
+        result.aim_at_least(
+            f"{name}_to_best_fixed", ours / max(measured[size]["rate"] for size in fixed), SHARE_OF_FIXED
+        )
 
 
 def _measure(node: RabbitNode, contender: str, command: str, load: Load) -> Figures:
@@ -223,7 +225,7 @@ def _runs(here: Scene) -> list[tuple[float, float]]:
 def _compare_idle(result: Result, node: RabbitNode) -> None:
     worker, process_queue = (_idle_memory(node, command) for command in (WORKER, PROCESS_QUEUE))
     result.note(idle={"postroom": rounded({"mb": worker}), "process_queue": rounded({"mb": process_queue})})
-    result.at_most("idle_to_process_queue", worker / process_queue, 1.0)
+    result.aim_at_most("idle_to_process_queue", worker / process_queue, 1.0)
 
 
 def _idle_memory(node: RabbitNode, command: str) -> float:

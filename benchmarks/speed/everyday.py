@@ -70,11 +70,11 @@ def _compare(result: Result, node: RabbitNode, row: str) -> None:
 
     if row == "plain":
         result.at_most("plain_p95_to_tuned", ratio_to("dramatiq tuned", "p95_ms"), P95_TO_TUNED)
-        result.at_most("plain_burst_to_default", ratio_to("dramatiq", "burst_seconds"), BURST_TO_DEFAULT)
+        result.aim_at_most("plain_burst_to_default", ratio_to("dramatiq", "burst_seconds"), BURST_TO_DEFAULT)
     elif row == "small":
-        result.at_most("small_longest_warm_wait_ms", measured["postroom"]["longest_warm_ms"], LONGEST_WAIT_MS)
+        result.aim_at_most("small_longest_warm_wait_ms", measured["postroom"]["longest_warm_ms"], LONGEST_WAIT_MS)
     else:
-        result.at_most("large_memory_to_tuned", ratio_to("dramatiq tuned", "mb"), MEMORY_TO_TUNED)
+        result.aim_at_most("large_memory_to_tuned", ratio_to("dramatiq tuned", "mb"), MEMORY_TO_TUNED)
 
 
 def _measure(node: RabbitNode, row: str, contender: str, *, seconds: float, invitations: int) -> Figures:

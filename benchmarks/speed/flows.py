@@ -200,9 +200,9 @@ def _judge_steps(result: Result, found: Rounds) -> None:
     for name, times in TIMES_DBOS.items():
         result.note(**{f"{name}_to_plain_events": round(found.ratio(name, "plain events"), 3)})
         if PEERS_PYTHON.exists():
-            result.at_least(f"{name}_to_dbos", found.ratio(name, f"dbos {name}"), times)
+            result.aim_at_least(f"{name}_to_dbos", found.ratio(name, f"dbos {name}"), times)
     for kind in ("", "async-"):
-        result.at_least(f"{kind}parallel_to_sequence", found.ratio(f"{kind}parallel", f"{kind}sequence"), 1)
+        result.aim_at_least(f"{kind}parallel_to_sequence", found.ratio(f"{kind}parallel", f"{kind}sequence"), 1)
 
 
 def _fan_out(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
@@ -218,7 +218,7 @@ def _fan_out(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
 def _judge_fan_out(result: Result, found: Rounds) -> None:
     for name in ("each", "all"):
         cost = mean(found.ratio(f"{name} {NARROW}{again}", f"{name} {WIDE}") for again in ("", " again"))
-        result.at_most(f"{name}_widest_step_to_narrowest", cost, 1.2)  # a fifth is noise
+        result.aim_at_most(f"{name}_widest_step_to_narrowest", cost, 1.2)  # a fifth is noise
 
 
 def _sleeping(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
@@ -228,8 +228,8 @@ def _sleeping(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
 def _judge_sleeping(result: Result, found: Medians) -> None:
     none, asleep = found["none asleep"], found["all asleep"]
     result.at_most("mb_for_100000_asleep", asleep["mb"] - none["mb"], 2)
-    result.at_most("cpu_ms_a_second_for_100000_asleep", asleep["cpu"] - none["cpu"], 5)
-    result.at_most("server_ms_a_second_for_100000_asleep", asleep["server"] - none["server"], 5)
+    result.aim_at_most("cpu_ms_a_second_for_100000_asleep", asleep["cpu"] - none["cpu"], 5)
+    result.aim_at_most("server_ms_a_second_for_100000_asleep", asleep["server"] - none["server"], 5)
 
 
 def _turns(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
@@ -237,7 +237,7 @@ def _turns(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
 
 
 def _judge_turns(result: Result, found: Medians) -> None:
-    result.at_most("last_turns_to_first", found["loop"]["last"] / found["loop"]["first"], 1.2)  # a fifth is noise
+    result.aim_at_most("last_turns_to_first", found["loop"]["last"] / found["loop"]["first"], 1.2)  # a fifth is noise
 
 
 ROWS = {

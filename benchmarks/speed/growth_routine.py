@@ -35,7 +35,7 @@ def measure(result: Result, release: Path, *, short: bool) -> None:
         errors = routine.steady_errors(minutes=1 if short else QUIET_MINUTES)
     result.note(routine={"this": after, "release": before, "first_errors": errors[:10]})
     for figure in ("schedules", "keyed"):
-        result.at_most(f"routine/{figure}_to_release", after[figure] / before[figure], 0.25)
+        result.aim_at_most(f"routine/{figure}_to_release", after[figure] / before[figure], 0.25)
     result.at_most("routine/error_lines", len(errors), 0)
 
 

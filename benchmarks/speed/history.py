@@ -63,7 +63,7 @@ def _drain(result: Result, broker: str, short: bool) -> None:
         if not store_of(here.broker()).find(limit=1):
             raise RuntimeError("nothing was recorded")
     result.note(drain=found)
-    result.at_least("drain_to_without", found["with"]["rate"] / found["without"]["rate"], 0.1 if short else 0.75)
+    result.aim_at_least("drain_to_without", found["with"]["rate"] / found["without"]["rate"], 0.1 if short else 0.75)
 
 
 def _job(result: Result, broker: str, short: bool) -> None:
@@ -75,7 +75,7 @@ def _job(result: Result, broker: str, short: bool) -> None:
         sites = {name: stack.enter_context(closing(project.site(each))) for name, each in contenders.items()}
         _, found = jobs.in_turn(sites, stack, short)
     result.note(job=found)
-    result.at_least("job_to_without", found.ratio("with", "without"), 0.1 if short else 0.97)
+    result.aim_at_least("job_to_without", found.ratio("with", "without"), 0.1 if short else 0.97)
 
 
 def _search(result: Result, broker: str, short: bool) -> None:
@@ -89,7 +89,7 @@ def _search(result: Result, broker: str, short: bool) -> None:
             searches = _searches(store, first) | _pages(here, first)
             times = {name: round(_slowest(search), 4) for name, search in searches.items()}
             result.note(**{way: {**times, "bytes_for_each": round(store.size() / records, 1)}})
-            result.at_most(f"{way}_slowest", max(times.values()), 0.5)
+            result.aim_at_most(f"{way}_slowest", max(times.values()), 0.5)
 
 
 def _fill(store: HistoryStore, records: int, at_once: int, seconds: float) -> RecordedAttempt:

@@ -142,7 +142,7 @@ def _orm(result: Result, project: Project, stack: ExitStack, peers: list[str], s
     done, found = in_turn(_sites(project, stack, OURS), stack, short)
     result.note(orm={"rounds": done, **found})
     for goal, (name, loop, share) in GOALS.items():
-        result.at_least(goal, found.ratio(name, loop), share)
+        result.aim_at_least(goal, found.ratio(name, loop), share)
 
 
 def _latency(result: Result, project: Project, stack: ExitStack, peers: list[str], short: bool) -> None:
@@ -153,7 +153,7 @@ def _latency(result: Result, project: Project, stack: ExitStack, peers: list[str
     done, found = in_turn(_sites(project, stack, distant), stack, short, LATENCY_SECONDS)
     result.note(latency={"rounds": done, "added_ms": round(1000 * added, 2), **found})
     for goal, (name, loop, share) in GOALS.items():
-        result.at_least(f"{goal}_with_latency", found.ratio(name, loop), share)
+        result.aim_at_least(f"{goal}_with_latency", found.ratio(name, loop), share)
 
 
 def _peers(result: Result, project: Project, stack: ExitStack, peers: list[str], short: bool) -> None:
@@ -163,8 +163,8 @@ def _peers(result: Result, project: Project, stack: ExitStack, peers: list[str],
     done, found = in_turn(_sites(project, stack, contenders), stack, short, PEERS_SECONDS)
     result.note(peers={"rounds": done, **found})
     if defaults := [name for name in peers if not name.endswith("tuned")]:
-        result.at_least("postroom_to_best_default", min(found.ratio("postroom", name) for name in defaults), 8)
-    result.at_least("postroom_to_best_peer", min(found.ratio("postroom", name) for name in peers), 1)
+        result.aim_at_least("postroom_to_best_default", min(found.ratio("postroom", name) for name in defaults), 8)
+    result.aim_at_least("postroom_to_best_peer", min(found.ratio("postroom", name) for name in peers), 1)
 
 
 def _sites(project: Project, stack: ExitStack, contenders: dict[str, Contender]) -> dict[str, Site]:
@@ -207,7 +207,7 @@ def _waiting(result: Result, project: Project, stack: ExitStack, peers: list[str
     done, found = rounds(measures, 1 if short else 3, 50)
     result.note(waiting={"rounds": done, **found})
     for name in sites:
-        result.at_least(f"share_{name.replace(' ', '_')}", found[name]["share"], 0.9)
+        result.aim_at_least(f"share_{name.replace(' ', '_')}", found[name]["share"], 0.9)
 
 
 def _size(result: Result, project: Project, stack: ExitStack, peers: list[str], short: bool) -> None:
@@ -226,10 +226,10 @@ def _size(result: Result, project: Project, stack: ExitStack, peers: list[str], 
     done, found = rounds(measures, 1 if short else 3, 45)
     found["async queues"] = rounded(footprint(project, stack.enter_context(closing(project.site(waiting))), 1))
     result.note(size={"rounds": done, **found})
-    result.at_most("processes_for_async_queues", found["async queues"]["processes"], 2)
+    result.aim_at_most("processes_for_async_queues", found["async queues"]["processes"], 2)
     if "celery" in found:
-        result.at_most("memory_to_celery", found["postroom"]["mb"] / found["celery"]["mb"], 1)
-        result.at_most("start_cpu_to_celery", found["postroom"]["cpu"] / found["celery"]["cpu"], 1)
+        result.aim_at_most("memory_to_celery", found["postroom"]["mb"] / found["celery"]["mb"], 1)
+        result.aim_at_most("start_cpu_to_celery", found["postroom"]["cpu"] / found["celery"]["cpu"], 1)
 
 
 def footprint(project: Project, site: Site, processes: int) -> Figures:

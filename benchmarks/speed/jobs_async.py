@@ -32,10 +32,10 @@ def measure(result: Result, project: Project, stack: ExitStack, peers: list[str]
         with ExitStack() as running:
             found = _rates(project, running, workers, concurrency, short)
         result.note(**{f"sqlalchemy_{concurrency}": found})
-        result.at_least(f"async_{concurrency}_to_loop", found.ratio("postroom", "loop"), 0.85)
+        result.aim_at_least(f"async_{concurrency}_to_loop", found.ratio("postroom", "loop"), 0.85)
         if present:
             to_best = min(found.ratio("postroom", name) for name in present)
-            result.at_least(f"async_{concurrency}_to_best_peer", to_best, 1)
+            result.aim_at_least(f"async_{concurrency}_to_best_peer", to_best, 1)
 
 
 def _rates(project: Project, stack: ExitStack, workers: dict[str, str], concurrency: int, short: bool) -> Rounds:

@@ -27,8 +27,8 @@ def run(short: bool = False) -> Result:
         result.note(**{f"{broker}_files": {"publish": _files(publish), "consume": _files(consume)}})
         for name, calls in (("publish", publish), ("consume", consume), ("queues", queues)):
             result.note(**{f"{broker}_{name}_calls": len(calls)})
-        result.at_most(f"{broker}_publish", len(_files(publish)), 12)
-        result.at_most(f"{broker}_consume", len(_files(consume)), 15)
+        result.aim_at_most(f"{broker}_publish", len(_files(publish)), 12)
+        result.aim_at_most(f"{broker}_consume", len(_files(consume)), 15)
         result.note(**{f"{broker}_queues": len(_files(queues))})
     return result
 

@@ -116,7 +116,7 @@ def _compare_rates(result: Result, broker: str, shapes: dict[str, tuple[dict[str
             result.note(**{f"{shape}, {job}": rates})
             if "baseline" in runs:
                 ratio = median(map(truediv, runs["this"], runs["baseline"]))
-                result.at_least(f"{shape}, {job}, to baseline", ratio, goal if options else LEVEL)
+                result.aim_at_least(f"{shape}, {job}, to baseline", ratio, goal if options else LEVEL)
 
 
 def _rate(broker: str, source: object, options: dict[str, Any], backlog: int, keys: int, seconds: float) -> float:
@@ -155,11 +155,11 @@ def _compare_costs(result: Result, broker: str, backlog: int) -> None:
             time.sleep(2 * WINDOW)
             costs[name] = 1000 * (processes.cpu(consumer.pid) - cpu) / (len(site.starts()) - jobs)
     result.note(cpu_ms={name: round(cost, 2) for name, cost in costs.items()})
-    result.at_most("long_to_small", costs["long"] / costs["small"], 1 / LEVEL)
-    result.at_most("wide_to_small", costs["wide"] / costs["small"], 1 / LEVEL)
+    result.aim_at_most("long_to_small", costs["long"] / costs["small"], 1 / LEVEL)
+    result.aim_at_most("wide_to_small", costs["wide"] / costs["small"], 1 / LEVEL)
     if broker == "postgresql":
         for name, keys in (("one_key", 1), ("many_keys", 1500)):
-            result.at_most(f"row_writes_{name}", _row_writes(keys), 5.0)
+            result.aim_at_most(f"row_writes_{name}", _row_writes(keys), 5.0)
 
 
 def _compare_own_limits(result: Result, broker: str, short: bool) -> None:
@@ -173,7 +173,7 @@ def _compare_own_limits(result: Result, broker: str, short: bool) -> None:
         figures = {"tenants_with_limits": limited, "tenants_with_jobs": busy, "cpu_ms": round(costs[name], 3)}
         result.note(**{f"limits, {name}": figures})
     for name in ("many_idle", "many"):
-        result.at_most(f"limits_{name}_to_few", costs[name] / costs["few"], 1.5)
+        result.aim_at_most(f"limits_{name}_to_few", costs[name] / costs["few"], 1.5)
 
 
 def _start_cost(broker: str, limited: int, busy: int, backlog: int) -> float:

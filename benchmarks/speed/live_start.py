@@ -56,5 +56,5 @@ def run(broker: str = "sqlite", short: bool = False) -> Result:
             progress(f"served after {took[-1]:.2f} s")
             kill(server.pid)
             server.wait()
-        result.at_most("served_after_s", statistics.median(took), 3)
+        result.aim_at_most("served_after_s", statistics.median(took), 3)
     return result

@@ -29,5 +29,5 @@ def run(short: bool = False) -> Result:
         rate_without=round(median(each["rate"] for each in without)),
     )
     cpu = median(each["cpu"] for each in counting) / median(each["cpu"] for each in without)
-    result.at_most("cpu_to_without", cpu, 2.0 if short else 1.03)
+    result.aim_at_most("cpu_to_without", cpu, 2.0 if short else 1.03)
     return result

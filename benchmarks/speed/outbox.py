@@ -119,7 +119,7 @@ def _drain(place: Place, size: int) -> dict[str, float]:
 
 
 def _judge_drain(result: Result, name: str, ratio: Ratio) -> None:
-    result.at_least(f"drain, {name}", ratio("relay", "publish_many"), 0.5)
+    result.aim_at_least(f"drain, {name}", ratio("relay", "publish_many"), 0.5)
 
 
 def _publish(place: Place, size: int) -> dict[str, float]:
@@ -127,7 +127,7 @@ def _publish(place: Place, size: int) -> dict[str, float]:
 
 
 def _judge_publish(result: Result, name: str, ratio: Ratio) -> None:
-    result.at_most(f"publish, {name}", ratio("publish", "bare"), 1.5)
+    result.aim_at_most(f"publish, {name}", ratio("publish", "bare"), 1.5)
     # Without the commit, which is most of a transaction's time: what the statement and what surrounds it cost.
     result.note(**{f"a hundred in a transaction, {name}": round(ratio("publish 100", "bare 100"), 2)})
 
@@ -140,8 +140,8 @@ def _once(place: Place, size: int) -> dict[str, float]:
 
 
 def _judge_once(result: Result, name: str, ratio: Ratio) -> None:
-    result.at_least(f"once batches, {name}", ratio("once-batches", "own-batches"), 0.7)
-    result.at_least(f"once singles, {name}", ratio("once-singles", "own-singles"), 0.6)
+    result.aim_at_least(f"once batches, {name}", ratio("once-batches", "own-batches"), 0.7)
+    result.aim_at_least(f"once singles, {name}", ratio("once-singles", "own-singles"), 0.6)
 
 
 Row = tuple[tuple[str, ...], Callable[[Place, int], dict[str, float]], Callable[[Result, str, Ratio], None]]

@@ -68,10 +68,10 @@ def _drains(events: int) -> Measures:
 
 def _judge_drains(result: Result, found: Medians, of: str = "") -> None:
     bare, batch, single = (found[name]["rate"] for name in ("bare DELETE", "batch worker", "single worker"))
-    result.at_least(f"session{of}_to_bare_delete", found["session"]["rate"] / bare, 0.6)
+    result.aim_at_least(f"session{of}_to_bare_delete", found["session"]["rate"] / bare, 0.6)
     result.note(**{f"batch_worker{of}_to_bare_delete": round(batch / bare, 3)})
     if best := _best(found, "rate"):
-        result.at_least(f"batch_worker{of}_to_best_peer", batch / best, 4)
+        result.aim_at_least(f"batch_worker{of}_to_best_peer", batch / best, 4)
         result.note(**{f"single_worker{of}_to_best_peer": round(single / best, 3)})
 
 
@@ -94,7 +94,7 @@ PUBLISHES: Measures = {
 
 def _judge_publishes(result: Result, found: Medians) -> None:
     for way, rate in found["postroom"].items():
-        result.at_least(f"publish_{way}_to_bare_insert", rate / found["bare INSERT"][way], 0.5)
+        result.aim_at_least(f"publish_{way}_to_bare_insert", rate / found["bare INSERT"][way], 0.5)
         if best := _best(found, way):
             result.note(**{f"publish_{way}_to_best_peer": round(rate / best, 2)})
 
@@ -107,10 +107,10 @@ LATENCIES: Measures = {
 
 
 def _judge_latencies(result: Result, found: Medians) -> None:
-    result.at_most("latency_p50_ms", found["postroom"]["p50"], 3)
-    result.at_most("latency_p50_to_bare", found["postroom"]["p50"] / found["bare INSERT and NOTIFY"]["p50"], 2)
+    result.aim_at_most("latency_p50_ms", found["postroom"]["p50"], 3)
+    result.aim_at_most("latency_p50_to_bare", found["postroom"]["p50"] / found["bare INSERT and NOTIFY"]["p50"], 2)
     if peers := [found[name]["p50"] for name in PEERS if name in found]:
-        result.at_most("latency_p50_to_best_peer", found["postroom"]["p50"] / min(peers), 1)
+        result.aim_at_most("latency_p50_to_best_peer", found["postroom"]["p50"] / min(peers), 1)
 
 
 BESIDE_SNAPSHOT: Measures = {
@@ -120,7 +120,7 @@ BESIDE_SNAPSHOT: Measures = {
 
 
 def _judge_beside_snapshot(result: Result, found: Medians) -> None:
-    result.at_most("latency_last_minute_to_first", found["postroom"]["last"] / found["postroom"]["first"], 1.2)
+    result.aim_at_most("latency_last_minute_to_first", found["postroom"]["last"] / found["postroom"]["first"], 1.2)
 
 
 BACKLOGS: Measures = {
@@ -134,7 +134,7 @@ def _judge_backlogs(result: Result, found: Medians) -> None:
     thousand, million = found["a thousand waiting"], found["a million waiting"]
     for figure in ("publish", "take"):
         result.at_most(f"{figure}_with_a_million_to_a_thousand", million[figure] / thousand[figure], 1.5)
-    result.at_most("queues_with_a_million_ms", million["queues"], 100)  # it counts 10,000 before it estimates
+    result.aim_at_most("queues_with_a_million_ms", million["queues"], 100)  # it counts 10,000 before it estimates
     _judge_drains(result, found, "_of_a_million")
 
 

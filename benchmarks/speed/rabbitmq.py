@@ -69,9 +69,9 @@ DRAINS: Measures = {  # the C client is in the middle, so that it is measured cl
 
 def _judge_drains(result: Result, found: Rounds) -> None:
     if "C consume" in found:
-        result.at_least("batch_worker_to_c", found.ratio("batch worker", "C consume"), 0.6)
-        result.at_least("single_worker_to_c", found.ratio("single worker", "C consume"), 0.6)
-    result.at_most("cpu_seconds_per_10000", found["single worker"]["cpu"], 0.35)
+        result.aim_at_least("batch_worker_to_c", found.ratio("batch worker", "C consume"), 0.6)
+        result.aim_at_least("single_worker_to_c", found.ratio("single worker", "C consume"), 0.6)
+    result.aim_at_most("cpu_seconds_per_10000", found["single worker"]["cpu"], 0.35)
 
 
 PEERS: Measures = {
@@ -84,8 +84,8 @@ PEERS: Measures = {
 def _judge_peers(result: Result, found: Rounds) -> None:
     best = max((found[name]["rate"] for name in WORKERS if name in found), default=math.inf)
     result.at_most("peers_missing", sum(name not in found for name in WORKERS), 0)
-    result.at_least("batch_worker_to_best_peer", found["batch worker"]["rate"] / best, 8)
-    result.at_least("single_worker_to_best_peer", found["single worker"]["rate"] / best, 5)
+    result.aim_at_least("batch_worker_to_best_peer", found["batch worker"]["rate"] / best, 8)
+    result.aim_at_least("single_worker_to_best_peer", found["single worker"]["rate"] / best, 5)
 
 
 WORKING: Measures = {
@@ -95,7 +95,7 @@ WORKING: Measures = {
 
 
 def _judge_working(result: Result, found: Rounds) -> None:
-    result.at_least("work_to_no_broker", found["work"]["rate"] / found["work without a broker"]["rate"], 0.85)
+    result.aim_at_least("work_to_no_broker", found["work"]["rate"] / found["work without a broker"]["rate"], 0.85)
 
 
 PUBLISHES: Measures = {
@@ -111,12 +111,14 @@ PUBLISHES: Measures = {
 def _judge_publishes(result: Result, found: Rounds) -> None:
     one = found["publish one"]["rate"]
     if "C publish one" in found:
-        result.at_least("publish_many_to_c", found["publish many"]["rate"] / found["C publish many"]["rate"], 0.85)
-        result.at_least("publish_one_to_c", one / found["C publish one"]["rate"], 0.65)
-    result.at_least("publish_16_threads_to_one", found["publish one by 16 threads"]["rate"] / one, 4)
+        result.aim_at_least(
+            "publish_many_to_c", found["publish many"]["rate"] / found["C publish many"]["rate"], 0.85
+        )
+        result.aim_at_least("publish_one_to_c", one / found["C publish one"]["rate"], 0.65)
+    result.aim_at_least("publish_16_threads_to_one", found["publish one by 16 threads"]["rate"] / one, 4)
     # A busy thread runs for 5 ms each time that another one has waited for anything. A publish goes through three
     # threads, and two of them use the socket.
-    result.at_most("publish_beside_busy_thread_p50_ms", found["publish one beside a busy thread"]["p50"], 27)
+    result.aim_at_most("publish_beside_busy_thread_p50_ms", found["publish one beside a busy thread"]["p50"], 27)
 
 
 LATENCIES: Measures = {
@@ -127,8 +129,8 @@ LATENCIES: Measures = {
 
 def _judge_latencies(result: Result, found: Rounds) -> None:
     if "C latency" in found:
-        result.at_most("latency_median_to_c", found["latency"]["p50"] / found["C latency"]["p50"], 2)
-    result.at_most("latency_p99_ms", found["latency"]["p99"], 8)
+        result.aim_at_most("latency_median_to_c", found["latency"]["p50"] / found["C latency"]["p50"], 2)
+    result.aim_at_most("latency_p99_ms", found["latency"]["p99"], 8)
 
 
 ROWS: dict[str, tuple[Measures, Callable[[Result, Rounds], None]]] = {

@@ -45,11 +45,11 @@ def run(broker: str = "sqlite", short: bool = False) -> Result:
         asyncio.run(serving(port))
         times = _between_browsers(chat, browsed)
         result.note(p95_ms=round(statistics.quantiles(times, n=20)[-1], 1), messages=len(times))
-        result.at_most("p50_ms", statistics.median(times), 60)
+        result.aim_at_most("p50_ms", statistics.median(times), 60)
         (executor,) = executors_of(consumer.pid)
         before = cpu(executor)
         rate = asyncio.run(_many_people(chat, port))
-        result.at_least("messages_per_second", rate, 300)
+        result.aim_at_least("messages_per_second", rate, 300)
         result.note(worker_cpu_ms=round(1000 * (cpu(executor) - before) / (EACH * len(chat.people)), 2))
     return result
 

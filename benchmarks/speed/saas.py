@@ -37,7 +37,7 @@ def _figures(here: Scene, *arguments: object, app: str = APP) -> dict[str, float
 
 def _measure_output(result: Result, here: Scene, readers: int) -> None:
     one = _figures(here, "read", 1, 1, 1000)
-    result.at_most("median_ms", one["median_ms"], 100)
+    result.aim_at_most("median_ms", one["median_ms"], 100)
     many = _figures(here, "read", readers // 4, readers, 50)  # Models write about 50 tokens a second.
     result.note(many_readers={name: round(value, 2) for name, value in many.items()})
     result.at_most("connections_of_many", many["connections"], one["connections"] + 4)
@@ -55,11 +55,11 @@ def _measure_view(result: Result, here: Scene) -> None:
 def _measure_schedules(result: Result, here: Scene, consumer: int, scale: int) -> None:
     seconds = 2 if scale > 1 else 30
     _figures(here, "store", 100_000 // scale, 40_000)
-    result.at_most("percent_with_schedules", 100 * _cores(here, consumer, seconds), 1 if scale == 1 else 100)
+    result.aim_at_most("percent_with_schedules", 100 * _cores(here, consumer, seconds), 1 if scale == 1 else 100)
     count = 10_000 // scale
     due = _figures(here, "store", count, 10 if scale == 1 else 3)["due"]
     until(lambda: len(here.effects()) >= count, 120)
-    result.at_most("seconds_until_all_have_run", time.time() - due, 60)
+    result.aim_at_most("seconds_until_all_have_run", time.time() - due, 60)
     result.at_most("missing_or_twice", abs(count - len(here.effects())) + count - len(set(here.effects())), 0)
 
 

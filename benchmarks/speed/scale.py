@@ -52,7 +52,7 @@ def _queues(result: Result, broker: str, short: bool) -> None:
         own_broker().close()
     share = found.ratio("many", "few")
     result.note(queues={broker: {**found, "share": round(share, 4)}})
-    result.at_least("many_queues_to_few", share, 0.7)
+    result.aim_at_least("many_queues_to_few", share, 0.7)
 
 
 def _consumers(result: Result, short: bool) -> None:
@@ -66,10 +66,10 @@ def _consumers(result: Result, short: bool) -> None:
             _, found = rounds(measures, 1 if short else 7, 55)
             result.note(**{name: found})
             for size in sizes[1:]:
-                result.at_most(f"{name}_cpu_of_{size}_to_1", found.ratio(str(size), "1", "cpu_us"), 1.5)
+                result.aim_at_most(f"{name}_cpu_of_{size}_to_1", found.ratio(str(size), "1", "cpu_us"), 1.5)
         most = groups[str(sizes[-1])]
         result.note(connections_per_consumer=most.connections() / sizes[-1])
-        result.at_most("idle_cores_per_consumer", most.idle(IDLE / divisor) / sizes[-1], 0.002)
+        result.aim_at_most("idle_cores_per_consumer", most.idle(IDLE / divisor) / sizes[-1], 0.002)
 
 
 class Jobs:

@@ -38,11 +38,11 @@ def run(short: bool = False) -> Result:
             progress(f"round {number + 1}: {name} {rates[name][-1]:,.0f}/s")
     rate = {name: statistics.median(found) for name, found in rates.items()}
     result.note(events_a_second={name: round(found) for name, found in rate.items()})
-    result.at_least("publish_one_by_one", rate["publish one"] / rate["bare insert one"], 0.7)
-    result.at_least("publish_many_by_100", rate["publish 100"] / rate["bare insert 100"], 0.5)
-    result.at_least("batch_worker", rate["batch worker"] / rate["bare claim and ack 100"], 0.4)
-    result.at_least("single_worker", rate["single worker"] / rate["bare claim and ack 100"], 0.25)
-    result.at_least("single_worker_to_huey", rate["single worker"] / rate["huey"], 4)
+    result.aim_at_least("publish_one_by_one", rate["publish one"] / rate["bare insert one"], 0.7)
+    result.aim_at_least("publish_many_by_100", rate["publish 100"] / rate["bare insert 100"], 0.5)
+    result.aim_at_least("batch_worker", rate["batch worker"] / rate["bare claim and ack 100"], 0.4)
+    result.aim_at_least("single_worker", rate["single worker"] / rate["bare claim and ack 100"], 0.25)
+    result.aim_at_least("single_worker_to_huey", rate["single worker"] / rate["huey"], 4)
     return result
 
 

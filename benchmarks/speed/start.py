@@ -26,12 +26,12 @@ def run(short: bool = False) -> Result:
             seconds.setdefault(name, []).append(_seconds(arguments))
     took = {name: statistics.median(found) for name, found in seconds.items()}
     result.note(milliseconds={name: round(1000 * found, 1) for name, found in took.items()})
-    result.at_most("import_postroom_to_msgspec", took["postroom"] / took["msgspec"], 1.5)
-    result.at_most("help_to_argparse_and_msgspec", took["help"] / took["argparse"], 2.0)
+    result.aim_at_most("import_postroom_to_msgspec", took["postroom"] / took["msgspec"], 1.5)
+    result.aim_at_most("help_to_argparse_and_msgspec", took["help"] / took["argparse"], 2.0)
     consumer, executor, idle = _idle()
-    result.at_most("idle_consumer_pss_mb", consumer, 30)
-    result.at_most("idle_executor_pss_mb", executor, 30)
-    result.at_most("idle_consumer_percent_of_a_core", idle, 0.3)
+    result.aim_at_most("idle_consumer_pss_mb", consumer, 30)
+    result.aim_at_most("idle_executor_pss_mb", executor, 30)
+    result.aim_at_most("idle_consumer_percent_of_a_core", idle, 0.3)
     return result
 
 

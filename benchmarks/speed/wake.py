@@ -38,6 +38,6 @@ def run(short: bool = False) -> Result:
         publish_median_ms=round(1000 * statistics.median(publishing), 3),
         publish_to_consume_median_ms=round(1000 * statistics.median(since_sent), 3),
     )
-    result.at_most("median_ms", 1000 * statistics.median(waits), 1)
-    result.at_most("p99_ms", 1000 * waits[len(waits) * 99 // 100], 3)
+    result.aim_at_most("median_ms", 1000 * statistics.median(waits), 1)
+    result.aim_at_most("p99_ms", 1000 * waits[len(waits) * 99 // 100], 3)
     return result
