@@ -37,7 +37,7 @@ def expected() -> dict[str, list[float]]:
         "nesting": of("base.wire.codec", "SAFE_DEPTH"),
         "headers": of("base.wire.message", "MAX_HEADERS_BYTES", "MAX_HEADER_NAME_BYTES", "MAX_HEADER_TEXT_BYTES"),
         "an id": [128, 255],  # see test_limits_without_a_constant_are_enforced
-        "a job's name": of("base.wire.headers", "MAX_NAME_LENGTH"),
+        "`name=` of": of("base.wire.headers", "MAX_NAME_LENGTH"),
         "a key": of("base.wire.message", "MAX_KEY_BYTES"),
         "waiting for another": of("brokers.rabbitmq.readers", "TIMEOUT"),
         "the silence of": of("core.consumer.recoveries.orphans", "LOST_AFTER"),
@@ -61,8 +61,7 @@ def expected() -> dict[str, list[float]]:
         "a wait with an unknown": of("extensions.calls.arguments", "UNKNOWN_ARGUMENT_TIMEOUT", unit=60),
         "concurrent jobs": [*of("base.policy.concurrency", "DEFAULT_CEILING"), THREADS.urgent, TASKS.urgent],
         "former workers": of("django.dashboard.consumers", "MAX_FORMER"),
-        "suspensions of one flow": of("extensions.flows.suspension_log", "MAX_PER_MINUTE"),
-        "a queue's name": [100],  # see test_limits_without_a_constant_are_enforced
+        "the name of a job": [100],  # see test_limits_without_a_constant_are_enforced
         "queues on": of("django.dashboard.overview", "MAX_QUEUES"),
         "prefetched jobs": of("base.policy.prefetch", "MAX_HELD"),
         "suspects of a crash": of("base.policy.blame", "MAX_SUSPECTS_AT_ONCE"),
