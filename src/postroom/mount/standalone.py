@@ -49,12 +49,12 @@ def application() -> tuple[WSGIApplication, str]:
 def server(app: WSGIApplication, host: str, port: int) -> WSGIServer:
     """Returns a server on which to call ``serve_forever``. Raises OSError if it cannot listen at this address."""
 
-    class Server(ThreadingMixIn, WSGIServer):
+    class DashboardServer(ThreadingMixIn, WSGIServer):
         address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         daemon_threads = True
         request_queue_size = 64
 
-    listening = Server((host, port), SilentRequestHandler)
+    listening = DashboardServer((host, port), SilentRequestHandler)
     listening.set_app(app)
     return listening
 

@@ -272,7 +272,7 @@ class ServiceThread(Generic[T]):
         state = self._states.get(os.getpid())
         if state is not None and (state.is_running or not state.queue.empty()):
             exit_gate = gate()
-            state.queue.put(_StopRequest(exit_gate))
+            state.queue.put(_StopMarker(exit_gate))
             if not state.is_running:
                 self._start(state)
             exit_gate.wait(seconds)
@@ -282,7 +282,7 @@ class ServiceThread(Generic[T]):
         try:
             serve(lambda: self._run(state, start_signal), self._name)
         except RuntimeError:
-            state.queue.put(_StopRequest(_ThreadGate()))
+            state.queue.put(_StopMarker(_ThreadGate()))
             self._run(state, start_signal)
         with suppress(Empty):  # until it runs, every further item would start one more thread
             start_signal.get(timeout=_START_TIMEOUT)
@@ -309,7 +309,7 @@ class ServiceThread(Generic[T]):
             self._end()
             item = state.queue.get()
         items: list[T] = []
-        while not isinstance(item, _StopRequest):
+        while not isinstance(item, _StopMarker):
             items.append(item)
             if state.queue.empty():
                 self._work(items)
@@ -326,12 +326,12 @@ class _ProcessState(Generic[T]):
     """The state of a ``ServiceThread`` in one process. Only the holder of ``runner_lock`` writes ``is_running``."""
 
     def __init__(self) -> None:
-        self.queue: SimpleQueue[T | _StopRequest] = SimpleQueue()
+        self.queue: SimpleQueue[T | _StopMarker] = SimpleQueue()
         self.runner_lock = new_lock()
         self.is_running = False
 
 
-class _StopRequest:
+class _StopMarker:
     """The item that stops a ``ServiceThread``, which then opens ``exit_gate``."""
 
     def __init__(self, exit_gate: Gate) -> None:

@@ -193,7 +193,7 @@ class MetricsReader:
 
     def __init__(self, broker: Broker, *, only_today: bool = False) -> None:
         self._lock = new_lock()
-        self._follower = _StreamFollower(broker, self._lock, only_today=only_today)
+        self._follower = _MetricsFollower(broker, self._lock, only_today=only_today)
         # The thread is native, because under gevent all greenlets would see its event loop.
         self._thread_lock = new_lock()
         loop_ready = new_lock()
@@ -519,7 +519,7 @@ class _CaughtUp(Exception):
     """Ends the reading of a stream."""
 
 
-class _StreamFollower:
+class _MetricsFollower:
     """Reads the stream's last day, then follows it. ``summary`` is empty until it has caught up. Meanwhile,
     ``last_hour`` has the last hour, which is read first."""
 

@@ -32,7 +32,7 @@ class _View(NamedTuple):
     viewed_at: float
 
 
-class _Group(NamedTuple):
+class _ViewGroup(NamedTuple):
     """What views must have in common to be counted in one total.
 
     A total keeps only the time of its last view. Grouping by minute preserves when a user was active, even if the
@@ -69,12 +69,12 @@ class _ViewRecorder(BackgroundPublisher[list[Views]]):
 
     def take(self) -> list[list[Views]]:
         """Removes the buffered views, and returns their totals, split into one list for each event."""
-        by_group: dict[_Group, Views] = {}
+        by_group: dict[_ViewGroup, Views] = {}
         # Requests keep appending, so this takes only as many views as there are now.
         for _ in range(len(self._waiting)):
             user, page, client, viewed_at = self._waiting.popleft()
             minute = int(viewed_at // 60)
-            group = _Group(minute, user, page, client)
+            group = _ViewGroup(minute, user, page, client)
             if group not in by_group:
                 by_group[group] = Views(user, page, client, count=0, last=viewed_at)
             total = by_group[group]

@@ -16,7 +16,7 @@ from django.utils.functional import Promise
 from postroom.errors import WrongPayload
 
 
-class _Codec(NamedTuple):
+class _AttributeCodec(NamedTuple):
     """A type that JSON lacks, with the functions that convert its values to JSON data and back."""
 
     value_type: Any
@@ -25,21 +25,23 @@ class _Codec(NamedTuple):
 
 
 # The keys are the type tags. The first matching type is used, so datetime must precede its base class, date.
-_CODECS: Final[dict[str, _Codec]] = {
-    "datetime": _Codec(datetime, datetime.isoformat, datetime.fromisoformat),
-    "date": _Codec(date, date.isoformat, date.fromisoformat),
-    "time": _Codec(time, time.isoformat, time.fromisoformat),
-    "timedelta": _Codec(
+_CODECS: Final[dict[str, _AttributeCodec]] = {
+    "datetime": _AttributeCodec(datetime, datetime.isoformat, datetime.fromisoformat),
+    "date": _AttributeCodec(date, date.isoformat, date.fromisoformat),
+    "time": _AttributeCodec(time, time.isoformat, time.fromisoformat),
+    "timedelta": _AttributeCodec(
         timedelta, lambda delta: [delta.days, delta.seconds, delta.microseconds], lambda parts: timedelta(*parts)
     ),
-    "decimal": _Codec(Decimal, str, Decimal),
-    "uuid": _Codec(UUID, str, UUID),
-    "bytes": _Codec(bytes, lambda data: base64.b64encode(data).decode(), base64.b64decode),
-    "tuple": _Codec(tuple, lambda items: [pack(item) for item in items], lambda items: tuple(map(unpack, items))),
-    "set": _Codec(
+    "decimal": _AttributeCodec(Decimal, str, Decimal),
+    "uuid": _AttributeCodec(UUID, str, UUID),
+    "bytes": _AttributeCodec(bytes, lambda data: base64.b64encode(data).decode(), base64.b64decode),
+    "tuple": _AttributeCodec(
+        tuple, lambda items: [pack(item) for item in items], lambda items: tuple(map(unpack, items))
+    ),
+    "set": _AttributeCodec(
         set | frozenset, lambda items: [pack(item) for item in items], lambda items: set(map(unpack, items))
     ),
-    "dict": _Codec(
+    "dict": _AttributeCodec(
         Mapping,
         lambda mapping: [[pack(key), pack(value)] for key, value in mapping.items()],
         lambda pairs: {unpack(key): unpack(value) for key, value in pairs},

@@ -10,7 +10,7 @@ MIN_SLEEP: Final = 0.001  # seconds; a timer may fire a little before the clock 
 MAX_SLEEP: Final = 30.0  # seconds; then the clock is read again, because it may have been set
 
 
-class _Sleeper(NamedTuple):
+class _SleepingTask(NamedTuple):
     """A task that awaits ``future``. Sleepers with the same time wake in the order of their numbers."""
 
     wake_at: float
@@ -22,14 +22,14 @@ class WallClock:
     """Wakes its sleepers by ``time.time``, also after the clock was set or the machine was suspended."""
 
     def __init__(self) -> None:
-        self._sleepers: list[_Sleeper] = []  # a heap
+        self._sleepers: list[_SleepingTask] = []  # a heap
         self._numbers = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
 
     async def sleep(self, seconds: float) -> None:
         """Returns when the clock shows ``seconds`` more than now."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        heapq.heappush(self._sleepers, _Sleeper(time.time() + seconds, next(self._numbers), future))
+        heapq.heappush(self._sleepers, _SleepingTask(time.time() + seconds, next(self._numbers), future))
         if self._sleepers[0].future is future:
             self._set_timer()
         await future
