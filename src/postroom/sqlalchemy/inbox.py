@@ -87,7 +87,7 @@ class SQLAlchemyInbox(SQLInbox):
 
     def record_at_commit(self, event_id: str) -> bool:
         def write(transaction: Transaction) -> None:
-            self._record_as_done(lambda statement, values, _: transaction.execute(statement, values), event_id)
+            self._record_as_done(lambda statement, values, changes: transaction.execute(statement, values), event_id)
 
         uses = candidates(self._binding)
         if uses:

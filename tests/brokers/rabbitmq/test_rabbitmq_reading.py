@@ -191,7 +191,7 @@ def test_the_management_api_tells_a_read_only_account_whether_it_may_read(host: 
         (delays.rung(9), lambda broker: broker.cancel("mails", "any", running=False)),
         (delays.rung(9), lambda broker: broker.cancel_many("mails", lambda _: True)),
         (delays.rung(9), lambda broker: broker.make_due("mails", lambda _: True)),
-        (delays.rung(9), lambda broker: broker.move_out("mails", lambda *_: None)),
+        (delays.rung(9), lambda broker: broker.move_out("mails", lambda *_, dead: None)),
         ("mails.dead", lambda broker: broker.sweep_dead("mails", lambda _: SweepAction.REQUEUE)),
         ("mails.dead", lambda broker: broker.purge_dead("mails")),
     ],
@@ -256,7 +256,7 @@ def test_dead_letters_outlast_an_interrupted_reader(host: Host, error: type[Base
 
 @pytest.mark.medium
 def test_dead_letters_outlast_a_move_that_fails(host: Host) -> None:
-    def receive(*_: object) -> None:
+    def receive(*_: object, dead: bool) -> None:
         raise BrokerError("the other broker is down")
 
     host.set_policy('{"delivery-limit": 1}')
@@ -332,7 +332,7 @@ def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
         if how == "peek":
             messages += far.peek("mails", 10)
         else:
-            far.move_out("mails", lambda events, *_: messages.extend(events))
+            far.move_out("mails", lambda events, delay, dead: messages.extend(events))
     assert ids(messages) == [large.id]
 
 

@@ -2,17 +2,20 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from typing import Protocol
 
 from postroom.base.wire.message import Message
 from postroom.base.wire.states import CancelOutcome
 
-MoveCallback = Callable[[list[Message], float, bool], None]
-"""Stores the events that ``Broker.move_out`` passes, and returns when they are durable. The arguments are the
-messages, the seconds until they are due, and whether they are dead letters."""
-
 DeletedCallback = Callable[[list[Message]], bool]
 """Receives events that were deleted, and returns whether it wants further ones. The list may be empty. It must not
 block."""
+
+
+class MoveCallback(Protocol):
+    def __call__(self, messages: list[Message], delay: float, *, dead: bool) -> None:
+        """Stores the events that ``Broker.move_out`` passes, and returns when they are durable. They are due in
+        ``delay`` seconds, or are dead letters."""
 
 
 def ignore_deleted(events: list[Message]) -> bool:

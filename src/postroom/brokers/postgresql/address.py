@@ -116,7 +116,8 @@ def server(url: str, secrets: str | None = None, current_url: Callable[[], str] 
     known_options = ["namespace", *(option.keyword.decode() for option in Conninfo.get_defaults())]
     for name in options:
         if name not in known_options:
-            written = next(spelling for spelling, _ in parse_qsl(parts.query, True) if spelling.lower() == name)
+            pairs = parse_qsl(parts.query, keep_blank_values=True)
+            written = next(spelling for spelling, _ in pairs if spelling.lower() == name)
             raise unknown_option(url, written, known_options, _ADVICE.get(name, ""))
     if not secrets and options.get("password", parts.password) == "[YOUR-PASSWORD]":
         raise SettingsError(f"the URL {masked(url)!r} still has the placeholder [YOUR-PASSWORD]: replace it")

@@ -274,7 +274,7 @@ class PostgreSQLThread(SessionThread[PostgreSQLSubscription]):
         self._connection = None
         self._link.close()
         for command, _ in self._postponed:
-            self._answer(command, False)
+            self._answer(command, result=False)
         self._postponed.clear()
 
     def _register(self) -> PostgreSQLConnection:

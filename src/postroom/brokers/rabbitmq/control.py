@@ -209,22 +209,22 @@ async def move_out(
         log.warning("%s: jobs that were cancelled while they waited are moved too, and may run: %s", queue, error)
 
     async def take(
-        due: Callable[[BrowsedEvent], float | None], dead: bool, page: list[BrowsedEvent]
+        due: Callable[[BrowsedEvent], float | None], page: list[BrowsedEvent], *, dead: bool = False
     ) -> list[SweepAction]:
         """Moves a page of events. ``due`` returns an event's remaining delay, or None if the event must stay."""
         events = [(due(event), dead_letters.with_reason(event) if dead else event.message) for event in page]
         for delay, group in groupby(events, lambda delay_and_event: delay_and_event[0]):
             batch = [event for _, event in group if dead or not cancelled.includes(queue, event)]
             if delay is not None and batch:
-                await asyncio.to_thread(receive, batch, delay, dead)
+                await asyncio.to_thread(receive, batch, delay, dead=dead)
         return [SweepAction.KEEP if delay is None else SweepAction.DROP for delay, _ in events]
 
     def remaining(event: BrowsedEvent) -> int:
         return max(0, round((event.early or 0) - time.time()))
 
     for name in await targets(connection, queue):
-        await visit(connection, name, partial(take, remaining, False), has_workers=True)
+        await visit(connection, name, partial(take, remaining), has_workers=True)
     for level in range(delays.RUNGS):  # lowest first, or events could move into the queue unseen
-        await visit(connection, delays.rung(level), partial(take, partial(due_in, queue, level), False))
-    await visit_unroutable(connection, reader, partial(take, partial(due_in, queue, -1), False))
-    await reader.visit(connection, topology.dead(queue), topology.EXCHANGE, partial(take, lambda _: 0, True))
+        await visit(connection, delays.rung(level), partial(take, partial(due_in, queue, level)))
+    await visit_unroutable(connection, reader, partial(take, partial(due_in, queue, -1)))
+    await reader.visit(connection, topology.dead(queue), topology.EXCHANGE, partial(take, lambda _: 0, dead=True))

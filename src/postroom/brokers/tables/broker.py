@@ -409,14 +409,14 @@ class TableBroker(Broker):
         """Passes the current ready events, delayed events and dead letters to ``receive`` in batches, and deletes
         each batch afterwards. Delayed events that are due in the same second share a batch."""
         for ready in self._take_ready(queue):
-            receive(ready, 0, False)
+            receive(ready, 0, dead=False)
         for page in self._delayed_pages(queue):
             for delay, group in groupby(page, lambda row: max(0, math.ceil(row[0]))):
                 events = [stored for _, stored in group]
-                receive([event for _, event in events], delay, False)
+                receive([event for _, event in events], delay, dead=False)
                 self._change(self.statements.delete_delayed, events)
         for letters in self._dead_pages(queue, MOVE_BATCH_SIZE):
-            receive([letter for _, letter in letters], 0, True)
+            receive([letter for _, letter in letters], 0, dead=True)
             self._change(self.statements.delete_dead, letters)
 
     def _ready_pages(self, queue: str) -> Iterator[list[tuple[Any, ...]]]:

@@ -170,7 +170,7 @@ class SessionThread(ABC, Generic[S]):
             if command.generation in (None, self._generation):
                 self._taken.append(command)
             else:
-                self._answer(command, False)  # it is for a delivery that is no longer ours
+                self._answer(command, result=False)  # it is for a delivery that is no longer ours
         return self._taken
 
     def _carried_out(self, results: Sequence[object]) -> None:
@@ -186,7 +186,7 @@ class SessionThread(ABC, Generic[S]):
         self.keyed = {}
         for command in self._taken:
             if command.generation is not None:
-                self._answer(command, False)
+                self._answer(command, result=False)
         self._taken = [command for command in self._taken if command.generation is None]
         self._post(self._session.lost, why, exclusive_until)
 
@@ -247,7 +247,7 @@ class SessionThread(ABC, Generic[S]):
         """Fails the remaining commands, disconnects, and resolves the futures, however the thread has ended."""
         self._generation += 1
         for command in self._take_commands():
-            self._answer(command, False)
+            self._answer(command, result=False)
         self._close()
         self.commands.close()
         self._post(_fail, self._started, failure or BrokerError(f"closed before {self._database} could be used"))

@@ -41,7 +41,7 @@ class ErasedFlows:
         steps would run again."""
         broker = self._broker
         if flow.row.state != FlowState.DEAD:
-            delete_event = partial(broker.cancel, flow.queue, flow.event, False)
+            delete_event = partial(broker.cancel, flow.queue, flow.event, running=False)
             cancel(broker, CancelRequest(flow.queue, flow.event), delete_event)
             return False
         swept = broker.sweep_dead_by_id(flow.queue, [flow.event], lambda _: SweepAction.DROP)

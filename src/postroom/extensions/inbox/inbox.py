@@ -159,24 +159,24 @@ class SQLInbox(ABC):
     def _insert(self, execute: Execute, run: str, rows: list[str], optimistic: bool) -> int:
         vendor = self._dialect.vendor
         if vendor == "postgresql" and len(rows) == 2:  # one event and the mark of its run
-            added = execute(_POSTGRESQL_ONE, (self._queue, rows[0], run, self._queue, rows[1], run), True)
+            added = execute(_POSTGRESQL_ONE, (self._queue, rows[0], run, self._queue, rows[1], run), changes=True)
         elif vendor == "postgresql":
             statement = _POSTGRESQL if optimistic else f"{_POSTGRESQL} ON CONFLICT DO NOTHING"
-            added = execute(statement, (self._queue, run, " ".join(rows)), True)
+            added = execute(statement, (self._queue, run, " ".join(rows)), changes=True)
         elif vendor == "sqlite":
-            added = execute(_SQLITE, (self._queue, run, json.dumps(rows)), True)
+            added = execute(_SQLITE, (self._queue, run, json.dumps(rows)), changes=True)
         else:
             values = [value for row_key in rows for value in (self._queue, row_key, run)]
-            added = execute(_MYSQL + ", ".join([_MYSQL_ROW] * len(rows)), values, True)
+            added = execute(_MYSQL + ", ".join([_MYSQL_ROW] * len(rows)), values, changes=True)
         return int(added)
 
     def _unfinished(self, execute: Execute, run: str, keys: list[str]) -> list[str]:
         """Returns the keys that this run has recorded, and takes over those that an unfinished run has committed."""
-        rows = execute(f"{_UNFINISHED}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), False)
+        rows = execute(f"{_UNFINISHED}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), changes=False)
         # No row changes if a concurrent duplicate was faster.
         taken: list[str] = []
         for event, recording_run in rows:
-            if recording_run != run and execute(_TAKE_OVER, (run, self._queue, event, recording_run), True):
+            if recording_run != run and execute(_TAKE_OVER, (run, self._queue, event, recording_run), changes=True):
                 taken.append(event)
         if taken:
             log.warning(
@@ -192,7 +192,7 @@ class SQLInbox(ABC):
         """Deletes the mark of the run. Returns False if a commit would not store the ids."""
         try:
             self._prepare_commit()
-            return bool(execute(_FINISH, (self._queue, run), True))
+            return bool(execute(_FINISH, (self._queue, run), changes=True))
         except self._dialect.error as error:
             if error_code(error) != _ABORTED:
                 raise

@@ -124,7 +124,7 @@ def _table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
     cells."""
     columns = _count_cells(_line_text(state, start))
     first_allowed_line = state.env.get("no_table_before", 0)
-    if start < first_allowed_line or columns * (end - start) > MAX_CELLS or not table(state, start, end, True):
+    if start < first_allowed_line or columns * (end - start) > MAX_CELLS or not table(state, start, end, silent=True):
         return False
     for line in range(start + 2, end):
         if state.isEmpty(line):
@@ -132,7 +132,7 @@ def _table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
         if _count_cells(_line_text(state, line)) > columns:
             state.env["no_table_before"] = line
             return False
-    return silent or table(state, start, end, False)
+    return silent or table(state, start, end, silent=False)
 
 
 def _count_cells(row: str) -> int:
