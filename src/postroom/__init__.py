@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from postroom.extensions.flow import flow
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
+    from postroom.extensions.flows.step_context import idempotency_key
     from postroom.extensions.jobs.decorator import Job, job
     from postroom.extensions.jobs.running_job import RunningJob, current_job
     from postroom.extensions.output.writer import restart_output, write_output
@@ -54,8 +55,6 @@ if TYPE_CHECKING:
     from postroom.operate.events.find import FoundJob, FoundJobs, afind_jobs, find_jobs
     from postroom.operate.events.flows import Flow, list_flows, rewind_flow
     from postroom.operate.health.figures import QueueFigures, queue_figures
-
-    from .extensions.flows.step_context import idempotency_key
 
 __all__ = [
     "AsyncRun",

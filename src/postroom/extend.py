@@ -197,6 +197,7 @@ if TYPE_CHECKING:
     from postroom.core.outbox.connection import join_transaction
     from postroom.core.outbox.database import OutboxDatabase
     from postroom.core.outbox.rows import Transaction
+    from postroom.core.publish.caller_transaction import in_callers_transaction, joins_at_call
     from postroom.core.publish.cancel import acancel_event, cancel_event
     from postroom.core.publish.messages import (
         PublishOptions,
@@ -260,8 +261,6 @@ if TYPE_CHECKING:
     from postroom.core.runtime.handler_loop import await_on_loop
     from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings
     from postroom.core.runtime.statements import StatementScope, StatementWatch
-
-    from .core.publish.caller_transaction import in_callers_transaction, joins_at_call
 else:
     __getattr__ = lazy_names(
         __name__,

@@ -344,11 +344,11 @@ def test_the_seed_of_a_test_that_fails_is_reported(tmp_path: Path) -> None:
     result = forked.run(words, tmp_path, env)
     assert "2 failed" in result.stdout, result.stdout + result.stderr
     expected_text = (
-        "by postroom.testing.faults: Dealt(seed={0}, twice=1, out_of_order=0, late=0, crashed=0); with seed={0}"
+        "by postroom.testing.faults: FaultCounts(seed={0}, twice=1, out_of_order=0, late=0, crashed=0); with seed={0}"
     )
     assert result.stdout.count(expected_text.format(123)) == 1
     assert result.stdout.count(expected_text.format(456)) == 1
-    assert "AssertionError: Dealt(seed=123, twice=1" in result.stdout
+    assert "AssertionError: FaultCounts(seed=123, twice=1" in result.stdout
 
 
 @pytest.mark.medium

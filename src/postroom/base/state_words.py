@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from .wire.states import Phase
+from postroom.base.wire.states import Phase
 
 _PHASES: Final[dict[str, Phase]] = {
     **{phase.value: phase for phase in Phase},

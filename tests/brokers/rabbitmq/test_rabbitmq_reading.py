@@ -318,8 +318,8 @@ def test_dead_letters_are_managed_at_the_limit_of_queues(host: Host) -> None:
 def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
     host: Host, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    async def subscribe_and_stall(connection: AMQPConnection, queue: str, *options: object) -> QueueBrowser:
-        browser = await subscribe(connection, queue, *options)
+    async def subscribe_and_stall(connection: AMQPConnection, queue: str, *args, **kwargs) -> QueueBrowser:
+        browser = await subscribe(connection, queue, *args, **kwargs)
         proxy.down.held = True
         threading.Timer(IDLE_TIMEOUT + 0.3, setattr, (proxy.down, "held", False)).start()
         return browser

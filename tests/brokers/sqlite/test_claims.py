@@ -130,7 +130,7 @@ def test_a_consumer_on_standby_rarely_polls(
     """Each of its transactions keeps all others from writing."""
     looks = []
     begin = SQLiteLines.begin
-    monkeypatch.setattr(SQLiteLines, "begin", lambda *arguments: looks.append(True) or begin(*arguments))
+    monkeypatch.setattr(SQLiteLines, "begin", lambda *args, **kwargs: looks.append(True) or begin(*args, **kwargs))
     broker.publish("q", messages(20), 0, 30)
     first, second = opened(Consumer(broker)), opened(Consumer(broker))
     first.subscribe_limited("q", 5)
