@@ -132,8 +132,10 @@ def test_a_queue_stays_below_the_size_at_which_a_partner_refuses_it(simulated):
 def test_a_queue_does_not_grow_against_a_partner_that_refuses_even_its_first_size(simulated):
     backlog(simulated, "throttled", 400)
     start(simulated)
-    time.sleep(15)
+    # Refusals are usual from the start, so the worker needs up to 20 s to blame its first step for further ones.
+    time.sleep(28)
     assert bottleneck(simulated, "throttled").startswith("it has 8 slots, because higher concurrency caused failures")
+    assert most_at_once(simulated) <= 16
 
 
 @pytest.mark.medium
