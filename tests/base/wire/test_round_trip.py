@@ -207,6 +207,18 @@ def test_an_object_in_an_untyped_field_of_a_result_is_warned_of(postroom, caplog
     assert "has a Parcel, which arrives as a dict" in caplog.text
 
 
+def test_an_object_in_an_extra_field_of_a_flat_model_is_warned_of(postroom, caplog):
+    class Label(BaseModel, extra="allow"):
+        text: str
+
+    @job(keep_results=60)
+    def print_label() -> Label:
+        return Label(text="fragile", printed=date(2026, 5, 1))
+
+    assert print_label.result(print_label.enqueue()).printed == "2026-05-01"
+    assert "has a date, which arrives as a str" in caplog.text
+
+
 def declare_echo(annotation):
     def echo(value):
         return value

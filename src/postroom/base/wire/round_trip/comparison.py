@@ -19,7 +19,7 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from postroom.base.wire.records import field_values, is_model, is_record, without_parameters
+from postroom.base.wire.records import field_names, field_values, is_model, is_record, without_parameters
 from postroom.base.wire.secret import is_masked, is_only_mask, is_secret_type
 
 from .changes import ChangeKind, Path, ValidatedOwner, ValueChange
@@ -46,6 +46,8 @@ def compare(
         is_validated: Whether even the plain parts of ``sent`` have been through the annotation's validators.
         finds_all_classes: Whether to report every changed class instead of a sample, so that they can be recorded.
     """
+    if _is_same_flat_record(sent, arriving):
+        return []
     if is_builtin(sent) and _are_equal(sent, arriving):
         return []
     owner = None
@@ -341,6 +343,17 @@ def _different_positions(sent: Sequence[Any], arriving: Sequence[Any], start: in
             yield position
     except Exception:  # noqa: BLE001 - An item cannot be compared.
         yield from range(position + 1, len(sent))
+
+
+def _is_same_flat_record(sent: Any, arriving: Any) -> bool:
+    """Returns whether both are records of one class whose fields are the same scalars, as most payloads are."""
+    cls: Any = type(sent)
+    names = field_names(cls)
+    if names is None or type(arriving) is not cls:
+        return False
+    if is_model(arriving) and arriving.model_extra:
+        return False
+    return all(_is_same_scalar(getattr(sent, name, None), getattr(arriving, name, None)) for name in names)
 
 
 def _is_same_scalar(sent: Any, arriving: Any) -> bool:
