@@ -87,7 +87,7 @@ class QueueSearch:
         is_overview = len(run.query.states) > 2 and (run.query.parent or run.is_listing)
         if is_overview and not self._broker.shows_events:
             # Nobody has asked for these, and to read them would hold up the consumers.
-            run.add_gap("RabbitMQ's ready and delayed jobs are only read if you search for them.")
+            run.add_gap("RabbitMQ's delayed jobs are only read if you search for them.")
             return 0
         if count > MAX_DELAYED:
             run.add_gap(f"The {pluralize(count, 'delayed job')} in RabbitMQ are too many to search.")
