@@ -12,7 +12,7 @@ def folder(path: str, suffix: str) -> Path:
     if not place.is_dir():
         mode = _mode(path)
         place.mkdir(exist_ok=True)
-        place.chmod(mode | (mode & 0o444) >> 2)  # Whoever may read the folder may also enter it.
+        place.chmod(mode | (mode & 0o444) >> 2)  # Adds the execute bit wherever the read bit is set.
         _give_to_owner(place, path)
     return place
 

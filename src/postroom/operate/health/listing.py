@@ -190,7 +190,7 @@ def _list_from_broker(
         if queue not in outbox_backlogs:
             require_queue(broker, queue)
     names = queues or sorted({*known_queues(broker), *outbox_backlogs, *unlisted})
-    # Asked first: if the broker is away, this waits for one deadline instead of one per queue.
+    # Asked first: if the broker is down, this waits for one deadline instead of one per queue.
     delayed = broker.delayed(age)
     if not names and not broker.lists_queues:
         raise PostroomError(

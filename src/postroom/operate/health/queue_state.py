@@ -40,7 +40,7 @@ def list_checked_queues(broker: Broker, queues: list[str]) -> QueueListing:
     broker cannot be reached, and UnknownQueue."""
     for queue in queues:
         require_queue(broker, queue)
-    broker.delayed()  # if the broker is away, wait for one deadline instead of one per queue
+    broker.delayed()  # if the broker is down, wait for one deadline instead of one per queue
     assignments = registry.assignments()
     if queues or not assignments:
         names = queues or known_queues(broker)

@@ -57,7 +57,7 @@ from .time_limits import TimeLimits
 log = logging.getLogger("postroom")
 
 Split = Callable[[list[QueueDeclaration], dict[str, Move]], None]
-"""Starts new pools for queues that leave theirs. The dictionary has the reason for each, by its name."""
+"""Starts new pools for queues that leave a pool. The dictionary maps each queue's name to the reason."""
 SizeForMainThread = Callable[[QueueDeclaration], PoolSize]
 """Returns the size of a pool that gives this queue the main thread."""
 CreatePool = Callable[[PoolSize, Split, SizeForMainThread, Template], "ExecutorPool"]

@@ -96,7 +96,7 @@ class Placement:
             return pool
 
         def split(leaving_queues: list[QueueDeclaration], moves: dict[str, Move]) -> None:
-            """Starts new pools for queues that have left theirs."""
+            """Starts new pools for queues that have left a pool."""
             for reason in MoveReason:
                 group = [queue for queue in leaving_queues if moves[queue.name].reason is reason]
                 if reason is MoveReason.NEEDS_MAIN_THREAD:
