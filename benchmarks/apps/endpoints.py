@@ -1,7 +1,7 @@
 """A FastAPI application on PostgreSQL, whose endpoints read or write a row and enqueue a job.
 
 As a program, it reads a path from each line of its input, calls it for a moment without a server, and prints the
-seconds that a request takes.
+number of requests and the seconds that they took.
 """
 
 import asyncio
@@ -72,7 +72,7 @@ async def asynchronous(action: str, session: Annotated[Any, Depends(get_async_se
         await session.commit()
 
 
-async def seconds_per_request(path: str) -> float:
+async def time_requests(path: str) -> tuple[int, float]:
     """Includes what follows the response, such as the end of the dependency."""
 
     async def receive() -> dict[str, Any]:
@@ -85,13 +85,13 @@ async def seconds_per_request(path: str) -> float:
     while (seconds := time.perf_counter() - began) < SECONDS:
         await app({"type": "http", "method": "POST", "path": path, "query_string": b"", "headers": []}, receive, send)
         requests += 1
-    return seconds / requests
+    return requests, seconds
 
 
 async def main() -> None:
     Base.metadata.create_all(engine)
     for line in sys.stdin:
-        print(await seconds_per_request(line.strip()), flush=True)
+        print(*await time_requests(line.strip()), flush=True)
 
 
 if __name__ == "__main__":

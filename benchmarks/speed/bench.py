@@ -14,6 +14,7 @@ import msgspec
 
 from benchmarks.apps.count import Visit, visit
 from benchmarks.apps.wake import wake
+from benchmarks.speed.losses import purge_backlog
 from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
 from postroom.base.system.container import cores
 from postroom.core.runtime.runtime import broker
@@ -119,7 +120,10 @@ class Bench:
     def publish(self, way: str, full: int, option: int) -> Figures:
         """See ``benchmarks.apps.publishing``."""
         self._broker.purge("singles")
-        return self.run("publishing", way, max(option, self.events(full)), option)
+        events = max(option, self.events(full))
+        figures = self.run("publishing", way, events, option)
+        purge_backlog(self.here, ["singles"], expected=events + 1)  # The first event only connects.
+        return figures
 
     def latency(self, full: int, rate: int) -> Figures:
         """Milliseconds from the beginning of the publish in one process to the start of ``consume`` in another."""

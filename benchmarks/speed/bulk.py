@@ -6,6 +6,7 @@ from functools import partial
 from typing import TypedDict
 
 from benchmarks.speed.bench import Figures, rounds
+from benchmarks.speed.losses import purge_backlog
 from postroom import Queue, configure, job, queue_json_publish_many
 from testbed.result import Result
 from testbed.scene import scene
@@ -35,7 +36,10 @@ def run(broker: str = "sqlite", short: bool = False) -> Result:
     }
     with scene(broker) as here:
         configure(broker=here.url)
-        _, found = rounds({name: partial(_rate, way) for name, way in ways.items()}, 1 if short else ROUNDS, SECONDS)
+        done, found = rounds(
+            {name: partial(_rate, way) for name, way in ways.items()}, 1 if short else ROUNDS, SECONDS
+        )
+        purge_backlog(here, ["invites", "send_invite"], expected=done * len(ways) * len(calls))
     result.note(**found)
     result.aim_at_least("job_to_queue", found["job"]["rate"] / found["queue"]["rate"], 0.9)
     return result

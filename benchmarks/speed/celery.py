@@ -2,7 +2,7 @@
 
 Each system has its defaults. Celery's broker is RabbitMQ, and the others use the project's PostgreSQL.
 
-- ``empty``: a backlog of tasks that do nothing, for a worker with two processes.
+- ``empty``: a backlog of tasks that only record their time, for a worker with two processes.
 - ``orm``: the job of the bench ``jobs``, one at a time.
 - ``size``: the memory of a worker with four processes for 14 queues.
 """
@@ -63,14 +63,14 @@ def _empty(result: Result, project: Project, set_up: Sites, short: bool) -> None
     sites, here = set_up(EMPTY_PROCESSES), project.here
 
     def drain(name: str) -> Figures:
-        """The worker starts when all tasks wait. The time is from the first task to the last, which record it."""
+        """The worker starts when all tasks wait. The time is from the first task to the last."""
         tasks = 200 if short else EMPTY_TASKS[name]
         (here.folder / "marks").write_text("")
         sites[name].ask("backlog", tasks)
         with sites[name].at_work():
-            if not until(lambda: len(here.effects("marks")) == 2, LONGEST):
+            if not until(lambda: len(here.effects("marks")) >= tasks, LONGEST, pause=0.25):
                 raise RuntimeError(f"{name} has not run its tasks:\n{here.log()[-3000:]}")
-        first, last = sorted(map(float, here.effects("marks")))
+        first, *_, last = sorted(map(float, here.effects("marks")))
         return {"rate": tasks / (last - first)}
 
     done, found = rounds({name: partial(drain, name) for name in sites}, 1 if short else 3, 150)

@@ -19,12 +19,13 @@ import pika
 from msgspec import Struct
 
 from testbed import processes
-from testbed.rabbit import RabbitNode, kill_group
+from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, scene, serving_executors_of, until
 from testbed.waiting import PATIENCE
 
 from .bench import CORES, PYTHON, Figures, Rounds, python_version, rounded
+from .losses import purge_backlog
 
 APP = "benchmarks.apps.defaults"
 CEILING = 256
@@ -184,8 +185,10 @@ def _play(node: RabbitNode, command: str, load: Load, seconds: float) -> Played:
         while (left := first + seconds - time.monotonic()) > 0:
             time.sleep(min(left, 1))
             memory = max(memory, processes.pss_of_tree(worker.pid))
-        kill_group(worker)
         runs = [(began - first, ended - first) for began, ended in _runs(here)]
+        if system == "postroom":
+            here.stop([worker])
+            purge_backlog(here, set(load.calls), expected=times * len(load.calls) - len(here.effects()))
     drained = len(runs) >= times * len(load.calls)
     if drained and load.times is None:
         raise RuntimeError(f"{command} has run out of jobs: raise `fastest` of this row")

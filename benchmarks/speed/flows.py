@@ -28,7 +28,7 @@ from testbed.processes import cpu, pss
 from testbed.rabbit import kill_group
 from testbed.result import Result
 from testbed.scene import Scene, executors_of, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import PATIENCE, eventually
 
 MOST_SECONDS = 260
 FLOWS = 48
@@ -117,7 +117,7 @@ class FlowBench(Bench):
         if asleep:
             self._fall_asleep(asleep)
         consumer = self._consumer("asleep")
-        until(lambda: self._broker.figures("asleep").consumers > 0, PATIENCE)
+        eventually(lambda: self._broker.figures("asleep").consumers > 0, self.here.log)
         until(lambda: self._used(consumer, 3.0)["cpu"] < STARTED, PATIENCE)
         used = self._used(consumer, IDLE)
         memory = sum(pss(pid) for pid in (consumer.pid, *executors_of(consumer.pid)))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, executors_of, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import PATIENCE, eventually
 
 TRACED = f"{ROOT}/benchmarks/tracing:{ROOT}/src:{ROOT}"
 Calls = list[tuple[str, str]]
@@ -72,7 +72,7 @@ def _consume(here: Scene) -> Calls:
 
     def one_event() -> None:
         here.start("-m", "postroom", "publish", "nothing", "{}", "--app", "testbed.apps.empty").wait(PATIENCE)
-        until(done, PATIENCE)
+        eventually(done, here.log)
         time.sleep(0.1)
 
     calls = [call for call in _traced(here, pids, one_event) if call not in idle]

@@ -13,10 +13,11 @@ from operator import truediv
 from statistics import median
 from typing import Any
 
+from benchmarks.speed.losses import purge_backlog
 from testbed import processes
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import PATIENCE, eventually
 
 APP = "benchmarks.apps.keys"
 TENANTS = {"limit": 8, "limit_by": "key"}
@@ -92,7 +93,7 @@ class Site:
         broker = self.here.broker()
         broker.pause("work")
         consumer = self.consumer()
-        until(lambda: broker.figures("work").consumers > 0, PATIENCE)
+        eventually(lambda: broker.figures("work").consumers > 0, self.here.log)
         used = -1.0
         while (now := processes.cpu(consumer.pid)) > used + 0.05:
             used = now
@@ -124,8 +125,12 @@ def _rate(broker: str, source: object, options: dict[str, Any], backlog: int, ke
     with scene(broker) as here:
         site = Site(here, options, source)
         site.enqueue(backlog, keys, seconds)
-        site.consumer()
-        return site.rate()
+        consumer = site.consumer()
+        rate = site.rate()
+        if source == PRODUCT:
+            here.stop([consumer])
+            purge_backlog(here, ["work"], expected=backlog - len(site.starts()))
+        return rate
 
 
 def _neighbour_wait(broker: str, backlog: int) -> float:
@@ -209,7 +214,7 @@ def _row_writes(keys: int, count: int = 3000) -> float:
         site = Site(here, TENANTS)
         site.enqueue(count, keys, 0.01)
         consumer = site.consumer()
-        until(lambda: len(site.starts()) == count, PATIENCE, 0.25)
+        eventually(lambda: len(site.starts()) == count, here.log)
         here.stop([consumer])
         time.sleep(1)  # the server stores the counts of a connection that has ended
         with psycopg.connect(here.url) as connection:

@@ -6,6 +6,7 @@ Times are from just before the publish until the clients have read the event fro
 
 import json
 import random
+import select
 import statistics
 import subprocess
 import time
@@ -20,7 +21,7 @@ from testbed.processes import pss
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import PATIENCE, STARTING, eventually
 
 SOME, MANY = 2000, 10_000  # clients
 BROADCASTS = 200  # events to all, published together
@@ -90,7 +91,7 @@ class Bench:
             with urlopen(f"http://127.0.0.1:{self._ports[OURS]}/live/health") as answer:
                 return bool(json.load(answer)["clients"] == 0)
 
-        until(alone, PATIENCE)
+        eventually(alone, self._here.log)
 
     def compare(self, what: str, measure: Callable[[str], list[float]]) -> tuple[list[float], list[float]]:
         """The medians of several rounds: of the plain broadcaster and of the live server."""
@@ -142,9 +143,14 @@ class Bench:
         stdin.flush()
 
     def _answer(self, name: str) -> str:
-        stdout = self._crowds[name].stdout
-        assert stdout is not None
-        line = stdout.readline()
-        if not line:
-            raise RuntimeError(self._here.log())
-        return line
+        return read_answer(self._here, self._crowds[name])
+
+
+def read_answer(here: Scene, crowd: "subprocess.Popen[str]") -> str:
+    """Returns the next line of ``testbed.crowd``, which would wait forever for an event that is lost."""
+    assert crowd.stdout is not None
+    readable, _, _ = select.select([crowd.stdout], [], [], STARTING)
+    line = crowd.stdout.readline() if readable else ""
+    if not line:
+        raise RuntimeError(f"the clients have not received what they wait for:\n{here.log()[-3000:]}")
+    return line

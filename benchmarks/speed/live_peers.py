@@ -17,6 +17,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from benchmarks.speed.bench import PEERS_PYTHON
+from benchmarks.speed.live import read_answer
 from postroom import configure
 from postroom.base.wire.message import Message, new_id
 from postroom.live.send import EVENTS, TO
@@ -86,8 +87,7 @@ def _measure(name: str, start: "Callable[[Scene, int], Started | None]", clients
         before = pss(server.pid)
         crowd = here.talk_to("-m", "testbed.crowd", str(port), SECRET, str(clients), path, hello)
         assert crowd.stdin is not None
-        assert crowd.stdout is not None
-        crowd.stdout.readline()
+        read_answer(here, crowd)
         size = 1024 * (pss(server.pid) - before) / clients
         rounds = []
         for _ in range(ROUNDS + 1):
@@ -96,7 +96,7 @@ def _measure(name: str, start: "Callable[[Scene, int], Started | None]", clients
             crowd.stdin.flush()
             begun = time.monotonic()
             publish([f'{{"type":"message","mark":"{mark}"}}' for mark in marks])
-            rounds.append(float(crowd.stdout.readline()) - begun)
+            rounds.append(float(read_answer(here, crowd)) - begun)
         progress(f"{name}: {' '.join(f'{1000 * each:.0f}' for each in rounds)} ms")
         return statistics.median(rounds[1:]), size  # the first is for warming up
 

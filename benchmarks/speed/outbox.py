@@ -15,7 +15,8 @@ from functools import partial
 from msgspec import Struct
 
 from benchmarks.apps.count import Visit, visit
-from benchmarks.apps.till.queues import once_batches, once_singles, own_batches, own_singles
+from benchmarks.apps.till.queues import once_batches, once_singles, own_batches, own_singles, relayed
+from benchmarks.speed.losses import purge_backlog
 from postroom import Queue, configure, queue_json_publish_many
 from testbed.database import Database, sqlite_database
 from testbed.postgres import Postgres
@@ -24,7 +25,7 @@ from testbed.scene import Scene, scene, until
 
 ROUNDS = 5
 PUBLISHES = 200
-DRAIN = 10_000
+DRAIN, DRAINS = 10_000, 3
 SINGLES = 2000
 BATCHES = 60_000
 
@@ -115,7 +116,10 @@ def _ratio(found: dict[str, list[float]], name: str, upper: str, lower: str) -> 
 
 
 def _drain(place: Place, size: int) -> dict[str, float]:
-    return place.measure("drain", str(DRAIN // size))
+    events = DRAIN // size
+    rates = place.measure("drain", str(events), str(DRAINS))
+    purge_backlog(place.here, [relayed.name], expected=DRAINS * events + 1)  # The first event only connects.
+    return rates
 
 
 def _judge_drain(result: Result, name: str, ratio: Ratio) -> None:

@@ -23,8 +23,8 @@ from postroom.brokers.session import Delivery, Session
 from testbed.postgres import Postgres
 from testbed.rabbit import kill_group
 from testbed.result import progress
-from testbed.scene import Scene, until
-from testbed.waiting import PATIENCE
+from testbed.scene import Scene
+from testbed.waiting import PATIENCE, eventually
 
 PAGE = 500
 """Rows that one bare DELETE deletes."""
@@ -220,7 +220,7 @@ class PostgreSQLBench(Bench):
             other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
             other.execute("SELECT count(*) FROM pg_class")
             publishing = publisher()
-            until(lambda: bool(waits.read()), PATIENCE)
+            eventually(waits.read, self.here.log)
             start = time.monotonic()
             while len(medians) < periods and (not medians or medians[-1] < OVERRUN * medians[0]):
                 time.sleep(max(0.0, start + (len(medians) + 1) * seconds - time.monotonic()))

@@ -9,6 +9,7 @@ import subprocess
 from functools import partial
 
 from benchmarks.speed.bench import Figures, rounds
+from benchmarks.speed.losses import purge_backlog
 from testbed.result import Result
 from testbed.scene import PRODUCT, ROOT, scene
 from testbed.waiting import PATIENCE
@@ -23,14 +24,17 @@ def run(short: bool = False) -> Result:
     checkouts = {"this": PRODUCT} | ({"baseline": os.environ["BASELINE"]} if "BASELINE" in os.environ else {})
     with scene("postgresql") as here:
         apps = {}
+        enqueued = 0
         for name, source in checkouts.items():
             apps[name] = here.talk_to("-m", "benchmarks.apps.endpoints", PYTHONPATH=f"{source}:{ROOT}")
             for path in PATHS:
-                _measure(apps[name], path)  # creates the tables, and warms up
+                enqueued += _measure(apps[name], path)["requests"]  # creates the tables, and warms up
         measures = {f"{name} {path}": partial(_measure, app, path) for path in PATHS for name, app in apps.items()}
         done, found = rounds(measures, 1 if short else ROUNDS, SECONDS)
         for app in apps.values():
             app.communicate(timeout=PATIENCE)
+        enqueued += sum(figures["requests"] for each in found.each.values() for figures in each)
+        purge_backlog(here, ["send_receipt"], expected=enqueued)
     result.note(rounds=done, **found)
     result.at_least("rounds", done, 1)
     for path in PATHS if "baseline" in apps else ():
@@ -41,4 +45,5 @@ def run(short: bool = False) -> Result:
 
 def _measure(app: "subprocess.Popen[str]", path: str) -> Figures:
     print(f"/{path}", file=app.stdin, flush=True)
-    return {"microseconds": float(app.stdout.readline()) * 1e6}
+    requests, seconds = app.stdout.readline().split()
+    return {"requests": int(requests), "microseconds": 1e6 * float(seconds) / int(requests)}

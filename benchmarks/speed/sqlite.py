@@ -15,6 +15,7 @@ import msgspec
 
 from benchmarks.apps import drain
 from benchmarks.apps.count import visit
+from benchmarks.speed.losses import purge_backlog
 from postroom import configure, queue_json_publish, queue_json_publish_many
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
@@ -98,7 +99,9 @@ def _publish_one(here: Scene, size: int) -> float:
     start = time.monotonic()
     for event in visits:
         queue_json_publish(drain.singles, event)
-    return events / (time.monotonic() - start)
+    rate = events / (time.monotonic() - start)
+    purge_backlog(here, ["singles"], expected=events + 1)
+    return rate
 
 
 def _publish_many(here: Scene, size: int) -> float:
@@ -109,7 +112,9 @@ def _publish_many(here: Scene, size: int) -> float:
     start = time.monotonic()
     for first in range(0, events, 100):
         queue_json_publish_many(drain.singles, visits[first : first + 100])
-    return events / (time.monotonic() - start)
+    rate = events / (time.monotonic() - start)
+    purge_backlog(here, ["singles"], expected=events + 1)
+    return rate
 
 
 def _worker(here: Scene, size: int, queue: str) -> float:

@@ -10,7 +10,8 @@ import time
 from benchmarks.apps.wake import wake
 from postroom import configure, queue_json_publish
 from testbed.result import Result
-from testbed.scene import executors_of, scene, until
+from testbed.scene import executors_of, scene
+from testbed.waiting import eventually
 
 
 def run(short: bool = False) -> Result:
@@ -20,16 +21,16 @@ def run(short: bool = False) -> Result:
     with scene("sqlite") as here:
         configure(broker=here.url)
         consumer = here.consumer("benchmarks.apps.wake")
-        until(lambda: bool(executors_of(consumer.pid)), 20)
+        eventually(lambda: bool(executors_of(consumer.pid)), here.log)
         queue_json_publish(wake, {"sent": time.monotonic()})
-        until(lambda: len(here.effects("waits")) == 1, 20)
+        eventually(lambda: len(here.effects("waits")) == 1, here.log)
         publishing = []
         for _ in range(events):
             sent = time.monotonic()
             queue_json_publish(wake, {"sent": sent})
             publishing.append(time.monotonic() - sent)
             time.sleep(0.01)  # the rate
-        until(lambda: len(here.effects("waits")) == events + 1, 20)
+        eventually(lambda: len(here.effects("waits")) == events + 1, here.log)
         consumer.terminate()
         since_sent = [float(line) for line in here.effects("waits")[1:]]
     # First in, first out: the n-th line is of the n-th event.

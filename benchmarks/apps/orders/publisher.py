@@ -58,10 +58,10 @@ def publish(numbers: list[int], queues: list[str]) -> None:
 
 
 def backlog(tasks: int) -> None:
-    """Publishes empty tasks, of which the first and the last record their time."""
+    """Publishes tasks that only record their time."""
     with transaction.atomic():
-        for number in range(tasks + 1):
-            empty.delay(number in (0, tasks))
+        for _ in range(tasks):
+            empty.delay()
 
 
 def in_threads(jobs: int, concurrency: int) -> None:

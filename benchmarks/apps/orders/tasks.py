@@ -13,9 +13,8 @@ def job(pk: int) -> None:
     models.work(pk)
 
 
-def empty(marks: bool) -> None:
-    if marks:
-        record(str(time.monotonic()), "marks")
+def empty() -> None:
+    record(str(time.monotonic()), "marks")
 
 
 if settings.SYSTEM == "postroom":

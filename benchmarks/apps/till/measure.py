@@ -2,7 +2,7 @@
 
 ``python -m benchmarks.apps.till.measure publish N``: milliseconds of a transaction with one publish, and with one
 bare insert of the same bytes; of a hundred of either in one transaction
-``… drain EVENTS``: events a second by the relay's drain, and by ``queue_json_publish_many`` of the same
+``… drain EVENTS TIMES``: events a second by the relay's drain, and by ``queue_json_publish_many`` of the same
 """
 
 import json
@@ -25,7 +25,6 @@ from postroom.core.relay.drain import drain as drain_window  # noqa: E402
 from postroom.core.relay.sources import sources  # noqa: E402
 
 REST = 0.02
-DRAINS = 3
 BARE = "INSERT INTO till_bare (queue, published, meta, body) VALUES (%s, %s, %s, %s)"
 
 
@@ -60,14 +59,14 @@ def _insert(number: int) -> None:
         cursor.execute(BARE, ["published", time.time(), META, BODY])
 
 
-def drain(events: int) -> dict[str, float]:
+def drain(events: int, times: int) -> dict[str, float]:
     """In turn. The connections are there, and the queues are declared, before the time is taken."""
     visits = [visit(number) for number in range(events)]
-    queue_json_publish_many(published, visits[:10])
-    queue_json_publish_many(relayed, visits[:10])
+    queue_json_publish_many(published, visits[:1])
+    queue_json_publish_many(relayed, visits[:1])
     outbox = sources()[0].open()
     took: dict[str, list[float]] = {"relay": [], "publish_many": []}
-    for _ in range(DRAINS):
+    for _ in range(times):
         with transaction.atomic():  # handed over, so that nobody but the relay publishes it
             queue_json_publish_many(relayed, visits, connection=connection.connection)
         start = time.perf_counter()
@@ -81,7 +80,7 @@ def drain(events: int) -> dict[str, float]:
     return {name: events / statistics.median(found) for name, found in took.items()}
 
 
-WAYS: dict[str, Callable[[int], dict[str, float]]] = {"publish": publish, "drain": drain}
+WAYS: dict[str, Callable[..., dict[str, float]]] = {"publish": publish, "drain": drain}
 
 if __name__ == "__main__":
-    print(json.dumps(WAYS[sys.argv[1]](int(sys.argv[2]))))
+    print(json.dumps(WAYS[sys.argv[1]](*map(int, sys.argv[2:]))))
