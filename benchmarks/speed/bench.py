@@ -26,6 +26,9 @@ PEERS_PYTHON = ROOT / ".venv-peers" / "bin" / "python"  # `make bench` makes it 
 PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
 CORES = cores()
 
+TIMING_MARGIN = 2.5
+"""A time breaks a claim only if it is so many times what the manual says, because a machine's speed varies."""
+
 MOST_DRAINED = 200_000
 """Of a larger backlog, only so many events are taken."""
 

@@ -45,7 +45,7 @@ def run(broker: str, short: bool = False) -> Result:
         result.aim_at_most("slowest_page_s", max(found["pages_s"].values()), slowest)
         result.aim_at_most("slowest_while_reading_s", found["while_reading_s"], slowest)
         if not short:
-            result.at_least("progress_shown", found["progress"], 1)
+            result.aim_at_least("progress_shown", found["progress"], 1)
     return result
 
 

@@ -39,6 +39,10 @@ SECONDS, INVITATIONS = 60.0, 300
 SHORT_SECONDS, SHORT_INVITATIONS = 2.0, 10
 SAMPLE_INTERVAL = 1.0
 
+MEDIAN_WAIT_MS = 20
+P95_TO_DEFAULT = 0.1
+"""The README says that most jobs start within milliseconds, and shows far longer waits with Dramatiq's defaults."""
+
 P95_TO_TUNED = 1.5
 BURST_TO_DEFAULT = 1 / 3
 LONGEST_WAIT_MS = 5000
@@ -69,7 +73,9 @@ def _compare(result: Result, node: RabbitNode, row: str) -> None:
         return measured["postroom"][figure] / measured[peer][figure]
 
     if row == "plain":
-        result.at_most("plain_p95_to_tuned", ratio_to("dramatiq tuned", "p95_ms"), P95_TO_TUNED)
+        result.at_most("plain_p50_ms", measured["postroom"]["p50_ms"], MEDIAN_WAIT_MS)
+        result.at_most("plain_p95_to_default", ratio_to("dramatiq", "p95_ms"), P95_TO_DEFAULT)
+        result.aim_at_most("plain_p95_to_tuned", ratio_to("dramatiq tuned", "p95_ms"), P95_TO_TUNED)
         result.aim_at_most("plain_burst_to_default", ratio_to("dramatiq", "burst_seconds"), BURST_TO_DEFAULT)
     elif row == "small":
         result.aim_at_most("small_longest_warm_wait_ms", measured["postroom"]["longest_warm_ms"], LONGEST_WAIT_MS)

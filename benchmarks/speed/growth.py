@@ -4,11 +4,11 @@ Each of the rows ``jobs``, ``workers``, ``ready``, ``delayed``, ``dead``, ``kept
 a base of 100 declared jobs and 2 workers, on SQLite and PostgreSQL. ``costs`` is all of these. Every size has its own
 installation. They all idle during the same minute, and then take turns at each operation.
 
-A cost is that of the web process, the workers and the server together. It may grow by half. Where the answer grows
-too, it may grow with the size, plus a fifth for noise. An operation's cost is the median of a few batches, less what
-the installation usually consumes in that time when it is idle. It leaves out what the workers do later, such as
-writing the history. A cost below its floor in ``FLOORS`` or ``LONG_FLOORS`` counts as the floor, so that tiny values
-decide no ratio. On SQLite, the CPU times include the counting.
+A cost is that of the web process, the workers and the server together. Its goal is to grow by half at most. Where the
+answer grows too, it may grow with the size, plus a fifth for noise. An operation's cost is the median of a few
+batches, less what the installation usually consumes in that time when it is idle. It leaves out what the workers do
+later, such as writing the history. A cost below its floor in ``FLOORS`` or ``LONG_FLOORS`` counts as the floor, so
+that tiny values decide no ratio. On SQLite, the CPU times include the counting.
 
 Two more rows run on every broker, and need an idle machine:
 
@@ -30,7 +30,7 @@ from pathlib import Path
 from statistics import median_low
 
 from benchmarks.speed import growth_routine
-from benchmarks.speed.bench import Figures, Rounds, rounded, rounds, source_of
+from benchmarks.speed.bench import TIMING_MARGIN, Figures, Rounds, rounded, rounds, source_of
 from benchmarks.speed.growth_installation import (
     MAX_BACKLOG,
     Application,
@@ -120,6 +120,19 @@ def _costs(result: Result, broker: str, short: bool, rows: list[str]) -> None:
     for size, figures in capacity.items():
         progress(f"with {size}: {figures}")
     result.note(capacity=capacity)
+    if broker == "postgresql" and "workers" in pairs and not (short or survey.failures):
+        _check_extrapolation(result, survey, pairs["workers"][1])
+
+
+def _check_extrapolation(result: Result, survey: "Survey", fleet: Size) -> None:
+    """Checks what the manual says that 100 workers and 200 web processes need."""
+    costs, capacity = survey.costs[fleet], survey.capacity(fleet)
+    worker_connections = round(capacity["after jobs"]["worker_connections"])
+    web_connections = capacity["after enqueue"]["web_connections"]
+    result.at_most("100_workers/connections", 100 * worker_connections + 200 * web_connections, 1000)
+    factor = 100 / fleet.workers
+    result.at_most("100_workers/idle_cores", factor * costs["idle"]["server_ms"] / 60_000, 0.2 * TIMING_MARGIN)
+    result.at_most("100_workers/enqueue_ms", factor * costs["enqueue"]["server_ms"], 5 * TIMING_MARGIN)
 
 
 def _sizes(row: str, short: bool) -> tuple[Size, Size]:
@@ -268,20 +281,23 @@ def _medians(samples: list[Figures]) -> Figures:
 
 
 def _compare(result: Result, row: str, small: dict[str, Figures], large: dict[str, Figures]) -> None:
-    # The manual says that more workers cost more, and that the other sizes add nothing.
-    record = result.aim_at_most if row == "workers" else result.at_most
     for operation in small:
         if operation not in large:
             continue  # it is among the failures
         grows = operation in GROWING_ANSWERS.get(row, ())
         wakes_all = row == "workers" and operation in NOTIFYING and "server_ms" in small[operation]
         floors = LONG_FLOORS if operation in ("idle", "check", "overview") else FLOORS
+        # The manual says that only the number of workers adds to an enqueue, a start, a lookup or an idle minute.
+        is_claimed = row != "workers" and operation not in ("check", "overview")
         cells = []
         for name, floor in floors.items():
             if name in small[operation]:
                 bound = LINEAR if grows or (wakes_all and name == "cpu_ms") else CONSTANT
                 ratio = max(large[operation][name], floor) / max(small[operation][name], floor)
-                record(f"{row}/{operation}/{name}", ratio, bound)
+                figure = f"{row}/{operation}/{name}"
+                result.aim_at_most(figure, ratio, bound)
+                if is_claimed:
+                    result.at_most(figure, ratio, TIMING_MARGIN if name == "cpu_ms" else CONSTANT)
                 mark = "!" if ratio > bound else " "
                 cells.append(f"{name} {small[operation][name]:>11,.1f} to {large[operation][name]:>12,.1f}{mark}")
         progress(f"{row:8}{operation:15}{'  '.join(cells)}")

@@ -41,6 +41,8 @@ DRAIN, DRAIN_ROUNDS = 100_000, 7
 RECORDS, QUEUES, CUSTOMERS = 10_000_000, 8, 100_000
 WEEK = 7 * 86400 - 7200  # so that nothing expires during the bench
 BOUND = 10_000_000
+MAX_ATTEMPT_SIZE = 150
+"""The manual's 120 bytes, and a margin for the space that the database has not reused yet."""
 
 
 def run(broker: str = "sqlite", short: bool = False, row: str | None = None) -> Result:
@@ -90,6 +92,8 @@ def _search(result: Result, broker: str, short: bool) -> None:
             times = {name: round(_slowest(search), 4) for name, search in searches.items()}
             result.note(**{way: {**times, "bytes_for_each": round(store.size() / records, 1)}})
             result.aim_at_most(f"{way}_slowest", max(times.values()), 0.5)
+            if not short:
+                result.at_most(f"{way}_bytes_for_each", store.size() / records, MAX_ATTEMPT_SIZE)
 
 
 def _fill(store: HistoryStore, records: int, at_once: int, seconds: float) -> RecordedAttempt:

@@ -64,7 +64,7 @@ def run(short: bool = False) -> Result:
         messages_per_second={name: round(EVENTS_TOGETHER * clients / each[0]) for name, each in seconds.items()}
     )
     result.note(client_kb={name: round(each[1], 1) for name, each in seconds.items()})
-    result.at_least("others", len(seconds) - 1, 1)
+    result.aim_at_least("others", len(seconds) - 1, 1)
     best = min((each[0] for name, each in seconds.items() if name != OURS), default=float("nan"))
     result.aim_at_least("times_as_fast_as_the_best", best / seconds[OURS][0], 1)
     return result

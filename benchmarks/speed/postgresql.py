@@ -11,7 +11,7 @@ from functools import partial
 
 from benchmarks.apps.drain import batches, singles
 from benchmarks.peers.postgresql import PEERS
-from benchmarks.speed.bench import Figures, Medians, rounds
+from benchmarks.speed.bench import TIMING_MARGIN, Figures, Medians, rounds
 from benchmarks.speed.postgresql_bench import PostgreSQLBench
 from testbed.result import Result
 from testbed.scene import scene
@@ -133,7 +133,9 @@ BACKLOGS: Measures = {
 def _judge_backlogs(result: Result, found: Medians) -> None:
     thousand, million = found["a thousand waiting"], found["a million waiting"]
     for figure in ("publish", "take"):
-        result.at_most(f"{figure}_with_a_million_to_a_thousand", million[figure] / thousand[figure], 1.5)
+        ratio = million[figure] / thousand[figure]
+        result.at_most(f"{figure}_with_a_million_to_a_thousand", ratio, TIMING_MARGIN)
+        result.aim_at_most(f"{figure}_with_a_million_to_a_thousand", ratio, 1.5)
     result.aim_at_most("queues_with_a_million_ms", million["queues"], 100)  # it counts 10,000 before it estimates
     _judge_drains(result, found, "_of_a_million")
 

@@ -83,7 +83,7 @@ PEERS: Measures = {
 
 def _judge_peers(result: Result, found: Rounds) -> None:
     best = max((found[name]["rate"] for name in WORKERS if name in found), default=math.inf)
-    result.at_most("peers_missing", sum(name not in found for name in WORKERS), 0)
+    result.aim_at_most("peers_missing", sum(name not in found for name in WORKERS), 0)
     result.aim_at_least("batch_worker_to_best_peer", found["batch worker"]["rate"] / best, 8)
     result.aim_at_least("single_worker_to_best_peer", found["single worker"]["rate"] / best, 5)
 

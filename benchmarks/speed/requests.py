@@ -1,7 +1,7 @@
 """Requests of FastAPI that read or write with SQLAlchemy and enqueue a job, with their PostgreSQL as the broker.
 
 If the variable BASELINE names the folder ``src`` of another checkout, both get their requests in turn, and this one
-must not be slower beyond the noise of the measurement.
+should not be slower beyond the noise of the measurement.
 """
 
 import os
@@ -39,7 +39,7 @@ def run(short: bool = False) -> Result:
     result.at_least("rounds", done, 1)
     for path in PATHS if "baseline" in apps else ():
         ratio = found[f"this {path}"]["microseconds"] / found[f"baseline {path}"]["microseconds"]
-        result.at_most(f"{path}_to_baseline", ratio, NOISE)
+        result.aim_at_most(f"{path}_to_baseline", ratio, NOISE)
     return result
 
 

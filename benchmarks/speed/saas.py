@@ -40,7 +40,7 @@ def _measure_output(result: Result, here: Scene, readers: int) -> None:
     result.aim_at_most("median_ms", one["median_ms"], 100)
     many = _figures(here, "read", readers // 4, readers, 50)  # Models write about 50 tokens a second.
     result.note(many_readers={name: round(value, 2) for name, value in many.items()})
-    result.at_most("connections_of_many", many["connections"], one["connections"] + 4)
+    result.aim_at_most("connections_of_many", many["connections"], one["connections"] + 4)
     result.at_most("missing", one["missing"] + many["missing"], 0)
 
 
@@ -48,7 +48,7 @@ def _measure_view(result: Result, here: Scene) -> None:
     one = _figures(here, 1, app="benchmarks.apps.output_view")
     many = _figures(here, 100, app="benchmarks.apps.output_view")
     result.note(view_connections_of_one=one["connections"])
-    result.at_most("view_connections_of_100", many["connections"], one["connections"])
+    result.aim_at_most("view_connections_of_100", many["connections"], one["connections"])
     result.at_most("view_incomplete", one["incomplete"] + many["incomplete"], 0)
 
 

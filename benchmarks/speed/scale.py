@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.apps.scale import marks
-from benchmarks.speed.bench import Figures, rounds
+from benchmarks.speed.bench import TIMING_MARGIN, Figures, rounds
 from postroom import configure
 from postroom.core.runtime.runtime import broker as own_broker
 from testbed.postgres import Postgres
@@ -70,6 +70,12 @@ def _consumers(result: Result, short: bool) -> None:
         most = groups[str(sizes[-1])]
         result.note(connections_per_consumer=most.connections() / sizes[-1])
         result.aim_at_most("idle_cores_per_consumer", most.idle(IDLE / divisor) / sizes[-1], 0.002)
+    if not short:
+        # The manual allows about 1 ms and 1 KB for each job, and says that a burst is cheaper.
+        single, burst = result.figures["trickle"]["1"], result.figures["backlog"]["1"]
+        result.at_most("job_cpu_us", single["cpu_us"], 1000 * TIMING_MARGIN)
+        result.at_most("job_wal_bytes", single["wal"], 1500)
+        result.at_most("backlog_cpu_to_trickle", burst["cpu_us"] / single["cpu_us"], 1)
 
 
 class Jobs:
