@@ -18,7 +18,7 @@ BENCHES = {
     "tasks": "compares backends for Django's tasks, with their defaults and tuned"
     " (rows: enqueue, empty, waits, awaits, behind, check)",
     "keys": "measures jobs with keys under a backlog, also against the checkout in BASELINE"
-    " (rows: rates, neighbour, cost)",
+    " (rows: rates, neighbour, cost, limits)",
     "saas": "measures 100,000 run-time schedules, and the output of jobs (rows: schedules, output, view)",
     "bulk": "compares enqueue_many of a job with queue_json_publish_many",
     "requests": "times requests that enqueue a job beside a session, also against the checkout in BASELINE",
@@ -46,8 +46,22 @@ BENCHES = {
     "dashboard": "times the dashboard's pages with 1,000 queues and 100,000 dead letters, and counts its requests",
 }
 ON_EACH_BROKER = ("bulk", "live", "live-start", "roundtrip", "dashboard", "history", "growth")
-ON_SERVERS = ("scale",)  # these run on each broker that has a server
-ON_TABLES = ("keys", "saas")
+SQL_BROKERS = ("sqlite", "postgresql")
+BROKERS_OF_CASES = {
+    **dict.fromkeys(ON_EACH_BROKER, BROKERS),
+    "scale": ("rabbitmq", "postgresql"),
+    "keys": SQL_BROKERS,
+    "saas": SQL_BROKERS,
+}
+BROKERS_OF_ROWS = {
+    ("growth", "routine"): ("rabbitmq",),
+    ("history", "job"): ("postgresql",),
+    ("history", "search"): SQL_BROKERS,
+    ("history", "bound"): SQL_BROKERS,
+    ("saas", "view"): ("postgresql",),
+    ("scale", "consumers"): ("postgresql",),
+}
+"""The rows that run on fewer brokers than their case."""
 
 
 def main() -> int:
@@ -55,11 +69,9 @@ def main() -> int:
     parser.add_argument("--write", action="store_true", help="also write the figures into docs/performance.md")
     args = parser.parse_case()
     module = importlib.import_module(f"benchmarks.speed.{args.case.replace('-', '_')}")
-    brokers = BROKERS if args.case in ON_EACH_BROKER else BROKERS[1:] if args.case in ON_SERVERS else ()
-    if args.case in ON_TABLES:
-        brokers = ("sqlite", "postgresql")
-    if args.case == "growth" and args.row not in (None, "spread", "rates"):
-        brokers = ("rabbitmq",) if args.row == "routine" else ("sqlite", "postgresql")
+    brokers = BROKERS_OF_ROWS.get((args.case, args.row), BROKERS_OF_CASES.get(args.case, ()))
+    if args.case == "growth" and args.row in ("costs", *module.SIZE_ROWS):
+        brokers = SQL_BROKERS
     held = True
     for options in parser.runs(args, module, brokers):
         result = module.run(**options)

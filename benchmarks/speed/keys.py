@@ -115,6 +115,7 @@ def _compare_rates(result: Result, broker: str, shapes: dict[str, tuple[dict[str
             rates = {name: round(median(measured)) for name, measured in runs.items()}
             progress(f"{shape}, {job}: {rates}")
             result.note(**{f"{shape}, {job}": rates})
+            result.at_least(f"{shape}, {job}, rate", rates["this"], 1)
             if "baseline" in runs:
                 ratio = median(map(truediv, runs["this"], runs["baseline"]))
                 result.aim_at_least(f"{shape}, {job}, to baseline", ratio, goal if options else LEVEL)
