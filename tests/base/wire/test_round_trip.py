@@ -213,10 +213,10 @@ def test_an_object_in_an_extra_field_of_a_flat_model_is_warned_of(postroom, capl
 
     @job(keep_results=60)
     def print_label() -> Label:
-        return Label(text="fragile", printed=date(2026, 5, 1))
+        return Label(text="fragile", payment=Payment(1))
 
-    assert print_label.result(print_label.enqueue()).printed == "2026-05-01"
-    assert "has a date, which arrives as a str" in caplog.text
+    assert isinstance(print_label.result(print_label.enqueue()).payment, dict)
+    assert "has a Payment, which arrives as a dict" in caplog.text
 
 
 def declare_echo(annotation):
