@@ -207,6 +207,8 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
     result.at_least("old_consumer_has_started", until(lambda: any(installed.glob(LAST_IMPORT)), PATIENCE), 1)
     shutil.rmtree(installed / "postroom")
     shutil.copytree(Path(postroom.__file__).parent, installed / "postroom")
+    with (installed / "postroom/core/executor/protocol.py").open("a") as protocol_file:
+        protocol_file.write("PROTOCOL += 1\n")  # Soon after a release, this source still has the same protocol.
     publish(EVENTS + 1, 2 * EVENTS)
     result.at_least("old_consumer_goes_on", consumed(2 * EVENTS) and old.poll() is None, 1)
     if alerts is not None:
