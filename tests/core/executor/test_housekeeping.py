@@ -102,11 +102,14 @@ def fork_and_interrupt(housekeeping, step):
 
 def cleans_up(housekeeping):
     """Asks for a cleanup again and again, as a consumer does. Returns whether one has ended."""
-    done = threading.Event()
+    finishing_threads = []
     deadline = time.monotonic() + PATIENCE / 4
-    while not done.wait(0.01) and time.monotonic() < deadline:
-        housekeeping.clean_up(done.set)
-    return done.is_set()
+    while not finishing_threads and time.monotonic() < deadline:
+        housekeeping.clean_up(lambda: finishing_threads.append(threading.current_thread()))
+        time.sleep(0.01)
+    for thread in finishing_threads:
+        thread.join()  # While it lives, a fork has further steps, which would shift the numbers of the last ones.
+    return bool(finishing_threads)
 
 
 def test_a_time_limit_during_a_fork_stops_neither_later_forks_nor_the_cleanup(tmp_path):
