@@ -26,6 +26,7 @@ from testbed.waiting import PATIENCE
 
 from .bench import CORES, PYTHON, Figures, Rounds, python_version, rounded
 from .losses import purge_backlog
+from .settling import wait_for_searches
 
 APP = "benchmarks.apps.defaults"
 CEILING = 256
@@ -236,5 +237,5 @@ def _idle_memory(node: RabbitNode, command: str) -> float:
         consumer = here.start("-m", *command.split(), SYSTEM="postroom")
         if not until(lambda: bool(serving_executors_of(consumer.pid)), PATIENCE):
             raise RuntimeError(f"{command} does not start:\n{here.log()[-3000:]}")
-        time.sleep(3)
+        wait_for_searches()
         return processes.pss_of_tree(consumer.pid)
