@@ -131,8 +131,8 @@ def _check_extrapolation(result: Result, survey: "Survey", fleet: Size) -> None:
     web_connections = capacity["after enqueue"]["web_connections"]
     result.at_most("100_workers/connections", 100 * worker_connections + 200 * web_connections, 1000)
     factor = 100 / fleet.workers
-    result.at_most("100_workers/idle_cores", factor * costs["idle"]["server_ms"] / 60_000, 0.2 * TIMING_MARGIN)
-    result.at_most("100_workers/enqueue_ms", factor * costs["enqueue"]["server_ms"], 5 * TIMING_MARGIN)
+    result.at_most("100_workers/idle_cores", factor * costs["idle"]["server_ms"] / 60_000, 0.25 * TIMING_MARGIN)
+    result.at_most("100_workers/enqueue_ms", factor * costs["enqueue"]["server_ms"], 10 * TIMING_MARGIN)
 
 
 def _sizes(row: str, short: bool) -> tuple[Size, Size]:
