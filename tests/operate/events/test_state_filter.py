@@ -120,6 +120,10 @@ def test_a_cancelled_flow_is_not_listed_as_dropped(own_registry, postroom, capsy
     assert printed_ids(capsys, "--outcome", "cancelled") == [cancelled_id]
     assert printed_ids(capsys, "--state", "dropped") == [dropped_id]
     assert set(printed_ids(capsys, "--outcome", "dropped")) == {cancelled_id, dropped_id}
+    for flow_id, phase in ((cancelled_id, "cancelled"), (dropped_id, "dropped")):
+        assert [hit_phase(hit) for hit in search(*STATE_CHOICES, text=flow_id)] == [phase]
+        assert printed_ids(capsys, flow_id, "--state", phase) == [flow_id]
+    assert printed_ids(capsys, dropped_id, "--state", "cancelled") == []
 
 
 def test_the_timer_of_a_waiting_flow_is_not_sleeping(own_registry, postroom):

@@ -2,8 +2,10 @@
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.base.wire.states import Outcome
 from postroom.errors import PostroomError
 from postroom.extensions.flows.searching import in_kept, starting_event
+from postroom.extensions.locate import in_history
 from postroom.extensions.results.results import find_results
 from postroom.extensions.results.searched_rows import SearchedRow, scan_rows
 from postroom.extensions.results.states import FlowState
@@ -33,7 +35,7 @@ def _collect_from_queue(run: SearchRun, queue: str, deadline: float) -> None:
     if flow_id:  # An id is found at once, however many flows there are.
         row = results.one(flow_id)
         if row is not None:
-            run.matching_flows[queue, flow_id] = SearchedRow(queue, flow_id, row)
+            _collect(run, SearchedRow(queue, flow_id, row))
     if run.query.event:
         return
     is_readable = run.query.readable(queue)
@@ -44,10 +46,20 @@ def _collect_from_queue(run: SearchRun, queue: str, deadline: float) -> None:
         if flow is None or flow.event != entry.event:
             continue
         if _matches(run, flow, entry, is_readable=is_readable):
-            run.matching_flows[queue, flow.event] = flow
+            _collect(run, flow)
         if index >= MIN_READ and run.has_reached(deadline):
             run.add_timeout_gap(f"Only some of the flows of {queue} were searched.", FLOWS)
             return
+
+
+def _collect(run: SearchRun, flow: SearchedRow) -> None:
+    key = flow.queue, flow.event
+    is_new = key not in run.matching_flows
+    run.matching_flows[key] = flow
+    if is_new and flow.row.state == FlowState.CANCELLED:  # Its row is the same if it has raised Drop.
+        recorded = in_history(run.broker, flow.queue, flow.event)
+        if recorded is not None and recorded.outcome is Outcome.DROPPED:
+            run.dropped_flows.add(key)
 
 
 def _matches(run: SearchRun, flow: SearchedRow, entry: SearchedRow, *, is_readable: bool) -> bool:
@@ -61,7 +73,7 @@ def _matches(run: SearchRun, flow: SearchedRow, entry: SearchedRow, *, is_readab
 
 def add_flows_without_event(run: SearchRun) -> None:
     """Adds a hit for each collected flow whose event was not found in its queue."""
-    for flow in run.matching_flows.values():
+    for key, flow in run.matching_flows.items():
         event = starting_event(flow) or Message(flow.event, b"", {}, 0.0)
         name = h.name_of(event.headers)
         if not run.accepts_name(name):
@@ -76,4 +88,6 @@ def add_flows_without_event(run: SearchRun) -> None:
             detail=flows.STATES[FlowState(flow.row.state)],
             mark=flow_fingerprint(flow),
         )
+        if key in run.dropped_flows:
+            hit.detail = Outcome.DROPPED
         run.add_hit(hit)

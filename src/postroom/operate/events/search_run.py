@@ -42,6 +42,7 @@ class SearchRun:
         flow_queues: Those of them whose handler is a flow.
         is_listing: Whether every event matches, so that a scan can stop when it has read enough.
         matching_flows: The flows that match, and for which no event has been found yet.
+        dropped_flows: Those of them that have raised ``Drop``.
         unfinished_keys: The hits that do not come from the history.
     """
 
@@ -60,6 +61,7 @@ class SearchRun:
         self.value = Value.for_search(query.text)
         self.is_listing = not (query.text or query.name or query.event or query.parent or keep or self.filter.phases)
         self.matching_flows: dict[EventKey, SearchedRow] = {}
+        self.dropped_flows: set[EventKey] = set()
         self.unfinished_keys: set[EventKey] = set()
         self._keep = keep
         self._id_prefixes = {text for text in (query.text.strip(), self.value.text) if len(text) >= MIN_PREFIX_LENGTH}

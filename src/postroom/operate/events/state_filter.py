@@ -30,7 +30,7 @@ _PLACES_BY_PHASE: Final[dict[str, tuple[str, ...]]] = {
     Phase.SUCCEEDED: (HISTORY, FLOWS),
     Phase.DEAD: (EventState.DEAD,),
     Phase.CANCELLED: (HISTORY, FLOWS),
-    Phase.DROPPED: (HISTORY,),
+    Phase.DROPPED: (HISTORY, FLOWS),
     Phase.FAILED: (HISTORY,),
     Phase.RETRIED: (HISTORY,),
     Phase.INTERRUPTED: (HISTORY,),
