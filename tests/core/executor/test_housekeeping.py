@@ -5,7 +5,6 @@ import signal
 import sqlite3
 import sys
 import threading
-import time
 import traceback
 from contextlib import closing
 from types import SimpleNamespace
@@ -21,6 +20,7 @@ from postroom.core.relay.sources import OutboxSource
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import ResultState
 from postroom.extensions.retention import Retention
+from testbed.scene import until
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.fork import in_fork
 from tests.core.consumer.conftest import stage
@@ -103,10 +103,14 @@ def fork_and_interrupt(housekeeping, step):
 def cleans_up(housekeeping):
     """Asks for a cleanup again and again, as a consumer does. Returns whether one has ended."""
     finishing_threads = []
-    deadline = time.monotonic() + PATIENCE / 4
-    while not finishing_threads and time.monotonic() < deadline:
+
+    def has_finished():
+        if finishing_threads:
+            return True
         housekeeping.clean_up(lambda: finishing_threads.append(threading.current_thread()))
-        time.sleep(0.01)
+        return False
+
+    until(has_finished, PATIENCE / 4, pause=0.01)
     for thread in finishing_threads:
         thread.join()  # While it lives, a fork has further steps, which would shift the numbers of the last ones.
     return bool(finishing_threads)
