@@ -1,7 +1,8 @@
 """Holds this source against the released commits, which it reads from the repository's history.
 
 - ``upgrade``: Postroom's files are replaced under a running consumer of the latest release. It must go on consuming
-  and alerting, exit cleanly when it needs a new executor, and lose nothing.
+  and alerting, and lose nothing. When it needs a new executor, it must exit cleanly if ``PROTOCOL`` has changed, and
+  otherwise work with that executor.
 - ``keys``: consumers of 0.4 and of this source take over from each other, and back, under a backlog. Every event runs
   once, in its order and within its limit.
 - ``formats``: this source finishes what 0.6 and 0.7 have stored: a waiting flow, a schedule, a result with its
@@ -31,6 +32,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import postroom
+from postroom.core.executor.protocol import PROTOCOL
 from soaks.releases_values import compare_values
 from testbed.releases import RELEASES
 from testbed.result import Result, progress
@@ -205,10 +207,9 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
     publish(1, EVENTS)
     consumed(EVENTS)
     result.at_least("old_consumer_has_started", until(lambda: any(installed.glob(LAST_IMPORT)), PATIENCE), 1)
+    has_same_protocol = f"\nPROTOCOL = {PROTOCOL}\n" in (installed / "postroom/core/executor/protocol.py").read_text()
     shutil.rmtree(installed / "postroom")
     shutil.copytree(Path(postroom.__file__).parent, installed / "postroom")
-    with (installed / "postroom/core/executor/protocol.py").open("a") as protocol_file:
-        protocol_file.write("PROTOCOL += 1\n")  # Soon after a release, this source still has the same protocol.
     publish(EVENTS + 1, 2 * EVENTS)
     result.at_least("old_consumer_goes_on", consumed(2 * EVENTS) and old.poll() is None, 1)
     if alerts is not None:
@@ -217,11 +218,15 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
     for executor in serving_executors_of(old.pid):
         kill(executor)
     publish(2 * EVENTS + 1, 3 * EVENTS)
-    has_exited = until(lambda: old.poll() is not None, PATIENCE)
-    result.at_least("old_consumer_says_why_it_exits", has_exited and "has been updated" in here.log(), 1)
-    new = here.consumer("soaks.apps.upgraded", **environment)
+    if has_same_protocol:
+        consumer = old
+    else:
+        has_exited = until(lambda: old.poll() is not None, PATIENCE)
+        result.at_least("old_consumer_says_why_it_exits", has_exited and "has been updated" in here.log(), 1)
+        consumer = here.consumer("soaks.apps.upgraded", **environment)
     consumed(3 * EVENTS)
-    here.stop([new])
+    (exit_status,) = here.stop([consumer])
+    result.at_least("last_consumer_stops_cleanly", exit_status == 0, 1)
     result.at_most("lost", 3 * EVENTS - len(set(here.effects())), 0)
     result.at_most("import_errors", len(re.findall("ImportError|No module named", here.log())), 0)
     if not result.held:
