@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.speed.bench import Figures
+from benchmarks.speed.standalone import copy_application
 from testbed.postgres import Postgres
 from testbed.processes import connections, cpu_of_ended_children, exact_cpu, pss, tree
 from testbed.scene import PRODUCT, ROOT, Scene, scene
@@ -56,13 +57,14 @@ class Application:
             "GROWTH_JOBS": str(jobs),
             "POSTROOM_APP": "benchmarks.apps.growth",
             "POSTROOM_PUBLISH_TIMEOUT": "60",
-            "PYTHONPATH": f"{path}:{ROOT}",
+            "PYTHONPATH": f"{path}:{here.folder}:{ROOT}",
         }
+        copy_application(here, "growth")
         (here.folder / "times").write_bytes(bytes(8 * MAX_BACKLOG))
         self.client = here.talk_to("-m", "benchmarks.apps.growth_client", **self._environment)
 
     def start_worker(self) -> "subprocess.Popen[bytes]":
-        return self.here.start("-m", "postroom", "worker", **self._environment)
+        return self.here.start("-m", "postroom", "worker", "--app", "growth", **self._environment)
 
     def ask(self, method: str, *arguments: object, limit: float = STARTING) -> Any:
         """Calls a method of the web process's ``Client``. Raises OperationFailed."""

@@ -9,7 +9,6 @@ It has 100 plain jobs, 30 schedules, 5 jobs with keys and 5 on a shared queue. E
 """
 
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -17,6 +16,7 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.speed.bench import Figures, rounded
+from benchmarks.speed.standalone import copy_application
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, scene
 from testbed.waiting import PATIENCE, STARTING, eventually
@@ -44,8 +44,7 @@ class Routine:
 
     def __init__(self, here: Scene, product: Path, *, short: bool) -> None:
         jobs = 20 if short else 100
-        # Within this repository, each start would search dozens of other applications for unimported jobs.
-        shutil.copy(ROOT / "benchmarks/apps/routine.py", here.folder)
+        copy_application(here, APP)
         self._here = here
         self._schedules = jobs * 3 // 10
         self._keyed = jobs // 20

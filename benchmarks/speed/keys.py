@@ -14,12 +14,13 @@ from statistics import median
 from typing import Any
 
 from benchmarks.speed.losses import purge_backlog
+from benchmarks.speed.standalone import copy_application
 from testbed import processes
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, scene, until
 from testbed.waiting import PATIENCE, eventually
 
-APP = "benchmarks.apps.keys"
+APP = "keys"
 TENANTS = {"limit": 8, "limit_by": "key"}
 SHAPES: dict[str, tuple[dict[str, Any], int]] = {
     "plain": ({}, 1),
@@ -60,7 +61,8 @@ class Site:
 
     def __init__(self, here: Scene, options: dict[str, Any], source: object = PRODUCT) -> None:
         self.here = here
-        self._variables = {"OPTIONS": json.dumps(options), "PYTHONPATH": f"{source}:{ROOT}"}
+        self._variables = {"OPTIONS": json.dumps(options), "PYTHONPATH": f"{source}:{here.folder}:{ROOT}"}
+        copy_application(here, APP)
 
     def enqueue(self, count: int, keys: int, seconds: float, prefix: str = "") -> float:
         """Returns the time at which the last call was enqueued."""
@@ -70,7 +72,7 @@ class Site:
 
     def set_limits(self, tenants: int) -> None:
         """Gives so many tenants a limit of their own."""
-        command = [sys.executable, "-m", APP + "_limits", str(tenants)]
+        command = [sys.executable, "-m", "benchmarks.apps.keys_limits", str(tenants)]
         subprocess.run(command, cwd=ROOT, env=self.here.environment(**self._variables), check=True)
 
     def consumer(self) -> "subprocess.Popen[bytes]":
