@@ -208,8 +208,10 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
     consumed(EVENTS)
     result.at_least("old_consumer_has_started", until(lambda: any(installed.glob(LAST_IMPORT)), PATIENCE), 1)
     has_same_protocol = f"\nPROTOCOL = {PROTOCOL}\n" in (installed / "postroom/core/executor/protocol.py").read_text()
-    shutil.rmtree(installed / "postroom")
-    shutil.copytree(Path(postroom.__file__).parent, installed / "postroom")
+    # The folders are swapped, because the consumer's search for unimported jobs may be writing bytecode there.
+    shutil.copytree(Path(postroom.__file__).parent, here.folder / "new")
+    (installed / "postroom").rename(here.folder / "old")
+    (here.folder / "new").rename(installed / "postroom")
     publish(EVENTS + 1, 2 * EVENTS)
     result.at_least("old_consumer_goes_on", consumed(2 * EVENTS) and old.poll() is None, 1)
     if alerts is not None:
