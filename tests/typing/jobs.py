@@ -34,7 +34,7 @@ async def calls() -> None:
     send_invite.enqueue(7, langauge="de")  # refused
     send_invite.with_options(delay="soon")  # refused
     send_invite.with_options(delay=60).enqueue(user_id="7")  # refused
-    await export.aenqueue(1, full=True)  # refused
+    await export.aenqueue(1, True)  # refused
     await export.with_options(urgent=True).aenqueue(team="1")  # refused
 
 
