@@ -9,7 +9,7 @@ from typing import Final, Generic, NoReturn, TypeVar
 import msgspec
 from msgspec import Struct
 
-from postroom.base.system.threads import patched_by_gevent
+from postroom.base.system.threads import to_daemon_thread
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.stream import Entry
 
@@ -88,18 +88,8 @@ class TypedStream(Generic[T]):
     ) -> NoReturn:
         """Passes the records of the last ``age`` seconds to ``take``, calls ``on_caught_up``, and then passes each
         new record. Raises BrokerError also if the stream was replaced."""
-        import asyncio
-        from concurrent.futures import ThreadPoolExecutor
-
-        # The thread must not outlive these calls. Under gevent it is a greenlet of this loop's thread, and
-        # Python 3.13 crashes at its exit, when the main thread joins it.
-        thread = ThreadPoolExecutor(1)
-        try:
-            loop = asyncio.get_running_loop()
-            newest = await loop.run_in_executor(thread, self.broker.newest, self.name)
-            reader = await loop.run_in_executor(thread, self.broker.reader, self.name, None, float(age))
-        finally:
-            thread.shutdown(wait=patched_by_gevent())
+        newest = await to_daemon_thread(lambda: self.broker.newest(self.name), "postroom-stream")
+        reader = await to_daemon_thread(lambda: self.broker.reader(self.name, None, float(age)), "postroom-stream")
         self._seen.clear()
         try:
             offset = newest.offset if _is_older(newest, age) else -1

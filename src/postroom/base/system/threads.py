@@ -202,6 +202,19 @@ def in_background(work: Callable[[], T], name: str = "postroom-background") -> "
     return future
 
 
+async def to_daemon_thread(work: Callable[[], T], name: str) -> T:
+    """Does what ``asyncio.to_thread`` does, on a thread that Python does not join at its exit. Under gevent, a pool's
+    thread is a greenlet of the loop's thread, and Python 3.13 fails when the main thread joins it."""
+    import asyncio
+    from concurrent.futures import Future
+
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()  # It must accept the result even if the caller has been cancelled.
+    awaitable = asyncio.wrap_future(future)
+    start(lambda: call_into_future(future, work), name)
+    return await awaitable
+
+
 def on_new_loop(work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
     """Runs ``work``, which must have a deadline of its own, on a new event loop and returns its result. Uses another
     thread if this one already runs a loop, and under gevent, where all greenlets would see the loop."""
