@@ -26,7 +26,7 @@ from typing import (
 
 from postroom.base.policy.controls import parse_rate
 from postroom.base.policy.key_rules import UNLIMITED, Keep, StartLimits, Throttle, Uniqueness
-from postroom.base.system.annotations import mark_coroutine_function
+from postroom.base.system.annotations import mark_coroutine_function, signature
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, Codec, parse
 from postroom.base.wire.message import Message
@@ -265,13 +265,13 @@ class Route(Generic[P]):
 
 def _show_options(constructor: F) -> F:
     """Lets ``help`` and ``inspect.signature`` show each option of ``Queue`` in the place of ``**options``."""
-    signature = inspect.signature(constructor)
-    *parameters, _ = signature.parameters.values()
+    declared = signature(constructor)
+    *parameters, _ = declared.parameters.values()
     for name, annotation in QueueOptions.__annotations__.items():
         parameters.append(
             inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=DEFAULTS[name], annotation=annotation)
         )
-    vars(constructor)["__signature__"] = signature.replace(parameters=parameters)
+    vars(constructor)["__signature__"] = declared.replace(parameters=parameters)
     return constructor
 
 
