@@ -9,7 +9,7 @@ from typing import Final, Generic, NoReturn, TypeVar
 import msgspec
 from msgspec import Struct
 
-from postroom.base.system.threads import to_daemon_thread
+from postroom.base.system.threads import in_background
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.stream import Entry
 
@@ -88,8 +88,11 @@ class TypedStream(Generic[T]):
     ) -> NoReturn:
         """Passes the records of the last ``age`` seconds to ``take``, calls ``on_caught_up``, and then passes each
         new record. Raises BrokerError also if the stream was replaced."""
-        newest = await to_daemon_thread(lambda: self.broker.newest(self.name), "postroom-stream")
-        reader = await to_daemon_thread(lambda: self.broker.reader(self.name, None, float(age)), "postroom-stream")
+        import asyncio
+
+        # Under gevent, Python 3.13 would fail at its exit when it joins a thread of asyncio.to_thread.
+        newest = await asyncio.wrap_future(in_background(lambda: self.broker.newest(self.name)))
+        reader = await asyncio.wrap_future(in_background(lambda: self.broker.reader(self.name, None, float(age))))
         self._seen.clear()
         try:
             offset = newest.offset if _is_older(newest, age) else -1

@@ -41,7 +41,7 @@ async def beat(broker: Broker, port: int | None) -> None:
     failed = False
     while True:
         try:
-            await asyncio.shield(asyncio.wrap_future(in_background(append)))  # a shutdown does not wait for it
+            await asyncio.wrap_future(in_background(append))  # a shutdown does not wait for it
         except PostroomError as error:
             if not failed:
                 log.warning("cannot record that this live server runs, so it may be reported as down: %s", error)

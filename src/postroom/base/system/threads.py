@@ -194,25 +194,16 @@ def off_the_loop(work: Callable[[], T], seconds: float = 30.0) -> T:
 
 
 def in_background(work: Callable[[], T], name: str = "postroom-background") -> "Future[T]":
-    """Calls ``work`` on a new daemon thread, and returns a future of its result."""
+    """Calls ``work`` on a new daemon thread, and returns a future of its result, which cannot be cancelled.
+
+    Python does not join this thread at its exit, as it does those of ``asyncio.to_thread``.
+    """
     from concurrent.futures import Future  # a process that only publishes does not need it
 
     future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
     threading.Thread(target=call_into_future, args=(future, work), name=name, daemon=True).start()
     return future
-
-
-async def to_daemon_thread(work: Callable[[], T], name: str) -> T:
-    """Does what ``asyncio.to_thread`` does, on a thread that Python does not join at its exit. Under gevent, a pool's
-    thread is a greenlet of the loop's thread, and Python 3.13 fails when the main thread joins it."""
-    import asyncio
-    from concurrent.futures import Future
-
-    future: Future[T] = Future()
-    future.set_running_or_notify_cancel()  # It must accept the result even if the caller has been cancelled.
-    awaitable = asyncio.wrap_future(future)
-    start(lambda: call_into_future(future, work), name)
-    return await awaitable
 
 
 def on_new_loop(work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:

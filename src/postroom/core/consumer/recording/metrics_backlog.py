@@ -36,8 +36,8 @@ async def measure_backlog(
     if queues_to_count:
         with suppress(BrokerError):
             # The thread is a daemon, so the event loop does not wait for it at shutdown.
-            request = asyncio.wrap_future(in_background(lambda: broker.all_figures(queues_to_count, MAX_AGE)))
-            figures_by_queue = await asyncio.shield(request)
+            request = in_background(lambda: broker.all_figures(queues_to_count, MAX_AGE))
+            figures_by_queue = await asyncio.wrap_future(request)
             for queue, figures in figures_by_queue.items():
                 if isinstance(figures, Figures):
                     ready_counts[queue] = figures.ready
