@@ -126,6 +126,15 @@ def in_history(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     return EventFacts(EventState.UNKNOWN, attempt.final_outcome, attempt.attempt, attempt.error)
 
 
+def recorded_drop(broker: Broker, queue: str, flow_id: str) -> EventFacts | None:
+    """Returns the last attempt of a flow that has raised ``Drop``. Only the history tells such a flow from a
+    cancelled one, because their rows are the same."""
+    recorded = in_history(broker, queue, flow_id)
+    if recorded is not None and recorded.outcome is Outcome.DROPPED:
+        return recorded
+    return None
+
+
 def _in_stores(broker: Broker, queue: str, event_id: str) -> EventFacts | None:
     stored = stored_outcome(broker, queue, event_id)
     # A flow ignores further events with its id. A job's dead letter may have been requeued, or its id reused.
@@ -179,10 +188,10 @@ def _from_row(broker: Broker, queue: str, event_id: str, stored: StoredOutcome) 
         return None
     if row.state == FlowState.DEAD:
         return EventFacts(EventState.DEAD, Outcome.FAILED, error=stored_in(row).record.reason, stored=stored)
-    if stored.is_flow and stored.outcome is Outcome.CANCELLED:  # Its row is the same if it has raised Drop.
-        recorded = in_history(broker, queue, event_id)
-        if recorded is not None and recorded.outcome is Outcome.DROPPED:
-            return EventFacts(EventState.UNKNOWN, Outcome.DROPPED, error=recorded.error, stored=stored)
+    if stored.is_flow and stored.outcome is Outcome.CANCELLED:
+        drop = recorded_drop(broker, queue, event_id)
+        if drop is not None:
+            return EventFacts(EventState.UNKNOWN, Outcome.DROPPED, error=drop.error, stored=stored)
     if stored.outcome is not None:
         states = {Outcome.SUCCEEDED: EventState.DONE, Outcome.FAILED: EventState.DEAD}
         return EventFacts(

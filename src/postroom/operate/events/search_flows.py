@@ -2,10 +2,10 @@
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.base.wire.states import Outcome
+from postroom.base.wire.states import Outcome, Phase
 from postroom.errors import PostroomError
 from postroom.extensions.flows.searching import in_kept, starting_event
-from postroom.extensions.locate import in_history
+from postroom.extensions.locate import recorded_drop
 from postroom.extensions.results.results import find_results
 from postroom.extensions.results.searched_rows import SearchedRow, scan_rows
 from postroom.extensions.results.states import FlowState
@@ -56,10 +56,11 @@ def _collect(run: SearchRun, flow: SearchedRow) -> None:
     key = flow.queue, flow.event
     is_new = key not in run.matching_flows
     run.matching_flows[key] = flow
-    if is_new and flow.row.state == FlowState.CANCELLED:  # Its row is the same if it has raised Drop.
-        recorded = in_history(run.broker, flow.queue, flow.event)
-        if recorded is not None and recorded.outcome is Outcome.DROPPED:
-            run.dropped_flows.add(key)
+    if not is_new or flow.row.state != FlowState.CANCELLED:
+        return
+    may_be_listed = any(run.filter.accepts(FLOWS, phase) for phase in (Phase.CANCELLED, Phase.DROPPED))
+    if may_be_listed and recorded_drop(run.broker, flow.queue, flow.event) is not None:
+        run.dropped_flows.add(key)
 
 
 def _matches(run: SearchRun, flow: SearchedRow, entry: SearchedRow, *, is_readable: bool) -> bool:
