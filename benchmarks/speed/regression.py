@@ -22,13 +22,14 @@ from statistics import fmean, median, stdev
 from typing import Any, NamedTuple
 
 from benchmarks.speed.bench import Figures, rounded, source_of
+from benchmarks.speed.standalone import copy_application
 from testbed.cases import BROKERS
 from testbed.postgres import Postgres
 from testbed.processes import pss_of_tree
 from testbed.rabbit import RabbitNode
 from testbed.releases import RELEASES
 from testbed.result import Result, progress
-from testbed.scene import PRODUCT, ROOT, Scene, Server, scene, until
+from testbed.scene import PRODUCT, Scene, Server, scene, until
 from testbed.waiting import PATIENCE
 
 ROWS = ("enqueue", "start", "flow", *BROKERS)
@@ -168,10 +169,10 @@ class Application:
     def __init__(self, here: Scene, source: Path) -> None:
         self._here = here
         self._python_path = f"{source}:{here.folder}"
-        shutil.copy(ROOT / "benchmarks/apps/regression.py", here.folder / "jobs.py")
+        copy_application(here, "regression")
 
     def call(self, function: str, *arguments: int) -> Any:
-        command = [sys.executable, "-c", "import jobs; jobs.main()", function, *map(str, arguments)]
+        command = [sys.executable, "-c", "import regression; regression.main()", function, *map(str, arguments)]
         environment = self._here.environment(PYTHONPATH=self._python_path)
         process = subprocess.run(
             command, cwd=self._here.folder, env=environment, capture_output=True, text=True, timeout=PATIENCE
@@ -181,7 +182,7 @@ class Application:
         return json.loads(process.stdout)
 
     def start_worker(self, *flags: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-m", "postroom", "worker", "--app", "jobs", *flags]
+        command = [sys.executable, "-m", "postroom", "worker", "--app", "regression", *flags]
         return self._here.start_program(*command, cwd=self._here.folder, PYTHONPATH=self._python_path)
 
     def wait_for_runs(self, count: int) -> list[float]:
