@@ -26,7 +26,7 @@ from testbed.waiting import PATIENCE, eventually
 __all__ = ["dashboard_site", "offered", "root", "staff"]
 
 
-@flow("naps")
+@flow("naps", max_attempts=1)  # A retry has a random delay, so it could become ready at any moment of a test.
 def nap(run: Run, seconds: int) -> None:
     if not seconds:
         raise ValueError("no time")
@@ -105,6 +105,7 @@ def test_the_command_and_the_dashboard_show_the_same_numbers(staff, postroom, ca
     for column in ("Ready", "Running", "Retrying", "Scheduled", "Dead", "Workers"):
         assert printed_row[column.upper()] == dashboard_row[column].replace(" ", ""), column
     assert printed_row["READY"] == "4"
+    assert printed_row["RETRYING"].removeprefix("≥") == "2"
     assert printed_row["SCHEDULED"] == expected
 
 
