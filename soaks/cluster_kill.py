@@ -7,10 +7,13 @@ each consumer consumes again.
 
 import time
 
+from postroom.core.consumer.recording.metrics_records import METRICS
+from postroom.core.history.stream import STREAM as HISTORY
 from soaks.fleet import Fleet
 from testbed.rabbit import RabbitCluster
 from testbed.result import Result, progress
 from testbed.scene import scene
+from testbed.waiting import eventually
 
 
 def run(short: bool = False) -> Result:
@@ -19,6 +22,8 @@ def run(short: bool = False) -> Result:
     result = Result("cluster-kill")
     with RabbitCluster() as cluster, scene(cluster.url) as here:
         fleet = Fleet(here)
+        # RabbitMQ 3.10 cannot start a node again that was killed while it created a stream.
+        eventually(lambda: cluster.has_leader(HISTORY) and cluster.has_leader(METRICS))
         outages, back = [], []
         for number in range(1 if short else 6):
             node = cluster.nodes[number % 3]

@@ -424,6 +424,14 @@ class RabbitCluster:
             self.destroy()
             raise
 
+    def has_leader(self, stream: str) -> bool:
+        """Returns whether a stream exists and has been given a leader, which completes its creation."""
+        answer = self.nodes[0].evaluate(
+            f'case rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, <<"{stream}">>)) of'
+            " {ok, Q} -> is_pid(amqqueue:get_pid(Q)); _ -> false end"
+        )
+        return answer == "true"
+
     def destroy(self) -> None:
         """Kills all nodes and removes their folders."""
         for node in self.nodes:
