@@ -61,7 +61,8 @@ def test_a_queue_keeps_details_and_its_events_name_what_they_publish(stage, flag
     assert "recorded.py" in last.traceback
     assert last.payload == stage.dead("orders")[0].body
     (parent,) = store.find(id=good)
-    assert [line.text for line in parent.log[99:]] == ["line 99 of attempt 1", "[further lines are not kept]"]
+    latest = [f"line {number} of attempt 1" for number in range(400, 500)]
+    assert [line.text for line in parent.log] == ["[earlier lines are not kept]", *latest]
     (child,) = store.find(parent=good)
     assert (child.queue, child.parent_queue, child.fields) == ("mails", "orders", {".": ["2"]})
 

@@ -1,21 +1,21 @@
-"""Collects the log lines of the attempts of queues with ``keep_details``, for the history."""
+"""Collects the log lines of attempts, for the history and the page of a running job."""
 
 import logging
 import traceback
+from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
 
 from postroom.core.history.attempt import LogLine, storable
-from postroom.core.runtime.attempt import running
+from postroom.core.history.log_tail import MAX_LINES
+from postroom.core.runtime.attempt import Attempt, running
 
-MAX_LINES: Final = 100  # of one attempt
-MAX_CHARACTERS: Final = 16_000  # of one attempt
 MAX_LINE_LENGTH: Final = 4000
 MAX_EVENTS: Final = 100  # of a batch that get its lines
 
-Listener = Callable[[str, LogLine], None]
-"""Receives an event's id and a line. It must not block."""
+Listener = Callable[[Attempt], None]
+"""Receives an attempt that has logged a line. It must not block."""
 
 _listeners: dict[str, Listener] = {}
 _accepted: ContextVar[list[logging.LogRecord] | None] = ContextVar("postroom_accepted", default=None)
@@ -23,11 +23,18 @@ _accepted: ContextVar[list[logging.LogRecord] | None] = ContextVar("postroom_acc
 
 
 def listen(queue: str, listener: Listener) -> None:
-    """Passes each line that the queue's handler logs to ``listener``, as the filters of its logger and logging
-    handlers have left it, because they may redact it."""
+    """Keeps each line that the queue's handler logs, and tells ``listener``. A line is kept as the filters of its
+    logger and logging handlers have left it, because they may redact it."""
     if not _listeners:
         _wrap_logging()
     _listeners[queue] = listener
+
+
+def take_lines(attempt: Attempt) -> tuple[list[str], list[LogLine]]:
+    """Removes an attempt's unsent lines, and returns them after the ids of its events. Its handler may go on logging
+    meanwhile."""
+    unsent = attempt.unsent_log or deque()
+    return [event.id for event in attempt.events[:MAX_EVENTS]], [unsent.popleft() for _ in range(len(unsent))]
 
 
 def _wrap_logging() -> None:
@@ -60,17 +67,12 @@ def _wrap_logging() -> None:
 
 def _keep(record: logging.LogRecord) -> None:
     attempt = running.get()
-    if attempt is None or attempt.queue not in _listeners or attempt.log_lines > MAX_LINES or record.levelno is None:
+    if attempt is None or attempt.queue not in _listeners or record.levelno is None:
         return
-    attempt.log_lines += 1
-    if attempt.log_lines > MAX_LINES or attempt.log_characters >= MAX_CHARACTERS:
-        attempt.log_lines = MAX_LINES + 1
-        line = LogLine(record.created, "WARNING", "[further lines are not kept]")
-    else:
-        line = LogLine(record.created, record.levelname, storable(_text(record)[:MAX_LINE_LENGTH]))
-        attempt.log_characters += len(line.text)
-    for event in attempt.events[:MAX_EVENTS]:
-        _listeners[attempt.queue](event.id, line)
+    if attempt.unsent_log is None:
+        attempt.unsent_log = deque(maxlen=MAX_LINES + 1)  # The extra line shows the consumer that some are missing.
+    attempt.unsent_log.append(LogLine(record.created, record.levelname, storable(_text(record)[:MAX_LINE_LENGTH])))
+    _listeners[attempt.queue](attempt)
 
 
 def _text(record: logging.LogRecord) -> str:

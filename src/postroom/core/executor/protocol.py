@@ -47,7 +47,7 @@ the GIL, which can crash a process whose threads are running. So the consumer se
 answer."""
 
 
-PROTOCOL = 31
+PROTOCOL = 32
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -393,10 +393,10 @@ class Progressed(Struct, tag=18, array_like=True):
 
 
 class Logged(Struct, tag=22, array_like=True):
-    """Up: log lines for the history, each with its event's id. They arrive before the event's outcome."""
+    """Up: for each attempt, the ids of its events and its new log lines. They arrive before its outcome."""
 
     queue: str
-    lines: list[tuple[str, LogLine]]
+    lines: list[tuple[list[str], list[LogLine]]]
 
 
 class DrainOutboxes(Struct, tag=23, array_like=True):

@@ -4,7 +4,6 @@ import math
 import resource
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from queue import SimpleQueue
@@ -13,9 +12,8 @@ from typing import Final
 from postroom.base.databases import sqlite_locks
 from postroom.base.policy import prefetch
 from postroom.base.wire.steps import StepReport
-from postroom.core.history.attempt import LogLine
 from postroom.core.runtime import statements
-from postroom.core.runtime.attempt import running
+from postroom.core.runtime.attempt import Attempt, running
 
 from . import kept_log
 from .failure import Recalled
@@ -65,10 +63,10 @@ class OutcomeReport:
         self.scoreboard = scoreboard
         self._send_now = send
         self._send = send
-        self._lines: deque[tuple[str, LogLine]] = deque()
+        self._attempts_with_lines: dict[Attempt, None] = {}
         self._sending_lines = threading.Lock()
         if runner.queue.keep_details:
-            kept_log.listen(runner.name, self._keep_line)
+            kept_log.listen(runner.name, self._note_line)
             self._send = self._send_after_lines
         self._watches_database = runner.has_database  # It stops once the handler has used the database.
         self._records_starts = runner.policy.records_starts
@@ -179,19 +177,22 @@ class OutcomeReport:
             if self._due <= now:
                 self._flush()
             due = self._due
-        if self._lines:
+        if self._attempts_with_lines:
             self._send_after_lines()
         return due
 
-    def _keep_line(self, event_id: str, line: LogLine) -> None:
-        """Buffers a log line. It takes no lock, because a time limit may raise here."""
-        self._lines.append((event_id, line))
+    def _note_line(self, attempt: Attempt) -> None:
+        """Has the attempt's log lines sent soon. It takes no lock, because a time limit may raise here."""
+        self._attempts_with_lines[attempt] = None
         if self.waiting.empty():
             self.waiting.put(None)
 
     def _send_after_lines(self, *messages: Up) -> None:
         with self._sending_lines:
-            lines = [self._lines.popleft() for _ in range(len(self._lines))]
+            lines = []
+            for attempt in self._attempts_with_lines.copy():
+                del self._attempts_with_lines[attempt]
+                lines.append(kept_log.take_lines(attempt))
             if lines:
                 self._send_now(Logged(self.runner.name, lines), *messages)
             else:

@@ -25,6 +25,7 @@ from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
 
 from .attempt import LogLine, RecordedAttempt, storable, values_of
+from .log_tail import latest_lines
 from .store import PENDING_SECONDS, HistoryStore
 
 log = logging.getLogger("postroom")
@@ -157,12 +158,16 @@ class HistoryRecorder:
         """Adds a flow's report to the attempt of this event, which must be the next that is recorded."""
         self._annotation = event, report
 
-    def logged(self, queue: str, event_id: str, line: LogLine) -> None:
-        """Keeps a log line of a running event until its attempt is recorded. Beyond ``MAX_LOGGING`` events, the lines
-        of the oldest are dropped."""
-        self._lines.setdefault((queue, event_id), []).append(line)
+    def logged(self, queue: str, event_id: str, lines: list[LogLine]) -> None:
+        """Keeps the latest log lines of a running event until its attempt is recorded. Beyond ``MAX_LOGGING`` events,
+        the one that has been silent for longest loses its lines."""
+        earlier_lines = self._lines.pop((queue, event_id), [])
+        self._lines[queue, event_id] = latest_lines(earlier_lines + lines)
         if len(self._lines) > MAX_LOGGING:
             del self._lines[next(iter(self._lines))]
+
+    def lines_of(self, queue: str, event_id: str) -> list[LogLine]:
+        return self._lines.get((queue, event_id), [])
 
     def progress(self) -> HistoryProgress:
         return HistoryProgress(self._added_bytes, self._written_bytes)

@@ -2,6 +2,7 @@
 
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from types import CodeType, FrameType
@@ -56,8 +57,7 @@ class Attempt(Struct, eq=False):
     checkpointed: bool = False
     result_deferred: bool = False
     max_attempts: int | None = None
-    log_lines: int = 0  # that the history keeps so far
-    log_characters: int = 0
+    unsent_log: deque[Any] | None = None  # the latest of its ``LogLine``s that the consumer does not have yet
     steps: StepReport | None = None
     output: BufferedOutput | None = None
     started: float = field(default_factory=time.time)

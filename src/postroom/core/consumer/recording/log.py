@@ -26,6 +26,7 @@ from postroom.base.wire.steps import StepReport
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
 from postroom.core.executor.protocol import Declared, LogFailure, Logged, QueueDeclaration
+from postroom.core.history.attempt import LogLine
 from postroom.core.history.recorder import HistoryRecorder, RecordOptions
 from postroom.core.history.store import HistoryStore
 
@@ -246,8 +247,13 @@ class ConsumerLog:
     def logged(self, logged: Logged) -> None:
         """Keeps the log lines of running events for the history."""
         if self._history is not None:
-            for event_id, line in logged.lines:
-                self._history.logged(logged.queue, event_id, line)
+            for event_ids, lines in logged.lines:
+                for event_id in event_ids:
+                    self._history.logged(logged.queue, event_id, lines)
+
+    def lines_of(self, queue: str, event_id: str) -> list[LogLine]:
+        """Returns the latest log lines of a running event, oldest first. It has none unless its details are kept."""
+        return [] if self._history is None else self._history.lines_of(queue, event_id)
 
     def answered(self, delivery: Delivery, error: str) -> None:
         """Logs that a request was answered with an error. ``error`` is the name of the exception."""
