@@ -1,9 +1,10 @@
 """What a queue's failures have in common."""
 
+import random
+
 import pytest
 
-from postroom.base.policy.backlog import Minute
-from postroom.base.policy.culprits import find_common_traits
+from postroom.base.policy.culprits import ReleaseMinute, find_common_traits
 from postroom.base.policy.failures import FailureReport, FailureTracker, Origin
 
 
@@ -37,10 +38,27 @@ def test_a_step_is_named_only_if_it_has_most_failures() -> None:
 
 
 def test_a_release_is_named_only_if_the_failures_began_with_it() -> None:
-    failing, healthy = [report(20, 20)], Minute(0, 50, release="v0")
+    failing, healthy = [report(20, 20)], ReleaseMinute("v0", 50)
     assert find_common_traits(failing, [healthy]) == {"release": "v1"}
-    assert find_common_traits(failing, [Minute(0, 50, release="v0", failed=50)]) == {}
-    assert find_common_traits(failing, [healthy, Minute(60, 50, release="v1"), Minute(120, 50, release="v1")]) == {}
+    assert find_common_traits(failing, [ReleaseMinute("v0", 50, failed=50)]) == {}
+    assert find_common_traits(failing, [healthy, ReleaseMinute("v1", 50), ReleaseMinute("v1", 50)]) == {}
+
+
+def test_a_few_successes_are_no_evidence_against_the_next_release():
+    minutes = [ReleaseMinute("older", 500), ReleaseMinute("v0", 3)]
+    assert find_common_traits([report(20, 20)], minutes) == {}
+
+
+@pytest.mark.parametrize(("earlier_rate", "common"), [(0.5, {}), (0.0, {"release": "v1"})])
+def test_the_blame_follows_the_failure_rate_of_the_previous_release(earlier_rate, common):
+    generator = random.Random(1)
+    reports = [report(20, 20)]
+    for _ in range(200):
+        minutes = []
+        for _ in range(generator.randint(20, 40)):
+            failures = [generator.random() < earlier_rate for _ in range(generator.randint(1, 3))]
+            minutes.append(ReleaseMinute("v0", failures.count(False), failures.count(True)))
+        assert find_common_traits(reports, minutes) == common
 
 
 @pytest.mark.parametrize("host", ["a", "b"])

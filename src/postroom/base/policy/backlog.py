@@ -32,7 +32,6 @@ class Minute(Struct):
     seconds: float = 0.0
     consumers: set[tuple[str, int]] = set()
     release: str = ""
-    failed: int = 0
 
     @property
     def mean(self) -> float:

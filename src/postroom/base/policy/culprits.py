@@ -4,7 +4,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from .backlog import Minute
+from msgspec import Struct
+
+from .backlog import BASELINE_MINUTES
 from .failures import (
     HIGH_FAILURE_SHARE,
     MIN_EVENTS,
@@ -29,6 +31,14 @@ PlaceGetter = Callable[[FailureReport], str]
 """Returns the *place* of a report's attempts, which is their release, their host or their consumer."""
 
 
+class ReleaseMinute(Struct):
+    """How a queue's attempts ended under one release, in one minute."""
+
+    release: str
+    consumed: int = 0
+    failed: int = 0
+
+
 class FailingStep(NamedTuple):
     """A step that has failed in ``failed_flows`` of the latest ``ended_flows``."""
 
@@ -37,7 +47,7 @@ class FailingStep(NamedTuple):
     ended_flows: int
 
 
-def find_common_traits(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> dict[str, str]:
+def find_common_traits(reports: Sequence[FailureReport], minutes: Sequence[ReleaseMinute]) -> dict[str, str]:
     """Returns the ``name``, ``step``, ``release``, ``host`` or ``consumer`` that most recent failures share. The last
     three are named only if attempts succeed elsewhere, or did under the previous release in ``minutes``."""
     release = _find_worst_place(reports, lambda report: report.release)
@@ -147,10 +157,15 @@ def _find_worst_place(reports: Sequence[FailureReport], get_place: PlaceGetter) 
         return ""
     other_attempts = attempts.total() - attempts[place]
     other_failures = failures.total() - failures[place]
-    failures_at_same_rate = other_attempts * failures[place] / attempts[place]
-    if failures_at_same_rate < max(MIN_EVENTS, CONTRAST * other_failures):
+    if not _fails_less_often(other_failures, other_attempts, than=failures[place] / attempts[place]):
         return ""
     return place
+
+
+def _fails_less_often(failures: int, attempts: int, *, than: float) -> bool:
+    """Returns whether there are enough ``attempts`` to show that they fail far less often than at the given rate."""
+    failures_at_same_rate = attempts * than
+    return failures_at_same_rate >= max(MIN_EVENTS, CONTRAST * failures)
 
 
 def _find_faulty_place(reports: Sequence[FailureReport], get_place: PlaceGetter) -> str:
@@ -169,21 +184,36 @@ def _find_faulty_place(reports: Sequence[FailureReport], get_place: PlaceGetter)
     return place
 
 
-def _find_breaking_release(reports: Sequence[FailureReport], minutes: Sequence[Minute]) -> str:
-    """Returns the release of all failures, if the queue was healthy before it and has not been since."""
+def _find_breaking_release(reports: Sequence[FailureReport], minutes: Sequence[ReleaseMinute]) -> str:
+    """Returns the release of all failures, if the queue failed far less often up to the end of the previous release,
+    and has not been healthy since. ``minutes`` begin with the oldest."""
     releases = {report.release for report in reports if report.recent.failed or report.latest}
     if len(releases) != 1:
         return ""
     (release,) = releases
     earlier_minutes = [minute for minute in minutes if minute.release != release]
-    # The minute of the deploy also has the successes of the previous release.
-    release_minutes = [minute for minute in minutes if minute.release == release][1:]
     if not earlier_minutes or not _is_healthy(earlier_minutes[-1]):
         return ""
+    # After a reload, the first minute also has successes of the previous release.
+    release_minutes = [minute for minute in minutes if minute.release == release][1:]
     if any(_is_healthy(minute) for minute in release_minutes):
+        return ""
+    previous_release = earlier_minutes[-1].release
+    baseline = [minute for minute in earlier_minutes if minute.release == previous_release][-BASELINE_MINUTES:]
+    baseline_failures = sum(minute.failed for minute in baseline)
+    baseline_attempts = baseline_failures + sum(minute.consumed for minute in baseline)
+    failure_rate = _failure_rate([report for report in reports if report.release == release])
+    if not _fails_less_often(baseline_failures, baseline_attempts, than=failure_rate):
         return ""
     return release
 
 
-def _is_healthy(minute: Minute) -> bool:
+def _failure_rate(reports: Sequence[FailureReport]) -> float:
+    """Returns the share of the recent attempts that have failed. The reports must have a failure."""
+    attempts = sum_recent_attempts(reports)
+    failures = max(1, attempts.failed)  # Those of a quiet queue may be too old to count as recent.
+    return failures / (failures + attempts.consumed)
+
+
+def _is_healthy(minute: ReleaseMinute) -> bool:
     return CONTRAST * minute.failed < HIGH_FAILURE_SHARE * (minute.consumed + minute.failed)

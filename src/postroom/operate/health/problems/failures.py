@@ -8,9 +8,9 @@ from typing import Final
 from msgspec import structs
 
 from postroom.base.formatting import format_duration, pluralize
-from postroom.base.policy.backlog import Minute
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.culprits import (
+    ReleaseMinute,
     dominant_key,
     find_common_traits,
     find_failing_key,
@@ -198,7 +198,7 @@ def find_caught_step_failures(
     )
 
 
-def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
+def with_culprits(problem: Problem, state: ListedQueue, minutes: Sequence[ReleaseMinute]) -> Problem:
     """Returns a problem of failing attempts with what they have in common."""
     common_traits = find_common_traits(state.failures, minutes)
     find_key = find_failing_key if problem.state is CheckState.FAILING else find_often_failing_key

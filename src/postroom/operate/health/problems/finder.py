@@ -260,7 +260,7 @@ class ProblemFinder:
     def _with_culprits(self, problem: Problem, state: ListedQueue | None) -> Problem:
         if state is None or problem.state not in failures.FAILURE_STATES:
             return problem
-        return failures.with_culprits(problem, state, self._recent_metrics.minutes(state.queue))
+        return failures.with_culprits(problem, state, self._recent_metrics.release_minutes(state.queue))
 
     def _find_in_queue(
         self,

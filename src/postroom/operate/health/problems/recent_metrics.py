@@ -4,12 +4,14 @@ import time
 from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from itertools import takewhile
 from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct
 
 from postroom.base.policy.backlog import RECENT_SECONDS, Minute
+from postroom.base.policy.culprits import ReleaseMinute
 from postroom.base.policy.cut_offs import CutOff
 from postroom.base.policy.failures import (
     MIN_FAILURES,
@@ -63,6 +65,7 @@ class RecentMetrics:
     def __init__(self, broker: Broker) -> None:
         self._stream = TypedStream(broker, METRICS, _StoredMetrics)
         self._minutes: defaultdict[str, list[Minute]] = defaultdict(list)  # oldest first
+        self._release_minutes: defaultdict[str, dict[tuple[float, str], ReleaseMinute]] = defaultdict(dict)
         self._cut_offs: set[CutOff] = set()
         self._failures: defaultdict[str, dict[Origin, _RecordedFailures]] = defaultdict(dict)
         self._last_success_at: defaultdict[str, float] = defaultdict(float)
@@ -81,6 +84,10 @@ class RecentMetrics:
     def minutes(self, queue: str) -> Sequence[Minute]:
         """Returns the minutes in which the queue has consumed events, oldest first."""
         return self._minutes.get(queue, ())
+
+    def release_minutes(self, queue: str) -> list[ReleaseMinute]:
+        """Returns the outcomes of the queue's attempts by minute and release, in the order of their recording."""
+        return list(self._release_minutes.get(queue, {}).values())
 
     def backlog_age(self, queue: str, now: float) -> float:
         """Returns the seconds for which all records of the queue have had ready events, or 0 if none is recent."""
@@ -132,6 +139,7 @@ class RecentMetrics:
         self._offset = self._stream.read_since(self._add, PERIOD, self._offset)
         if self._offset is None:  # The stream was replaced.
             self._minutes.clear()
+            self._release_minutes.clear()
             self._offset = self._stream.read_since(self._add, PERIOD)
         period_start = time.time() - PERIOD
         self._last_record_at = {
@@ -144,6 +152,9 @@ class RecentMetrics:
             }
         for minutes in self._minutes.values():
             del minutes[: bisect_left(minutes, period_start, key=_MINUTE_START)]
+        for release_minutes in self._release_minutes.values():
+            for expired_key in list(takewhile(lambda key: key[0] < period_start, release_minutes)):
+                del release_minutes[expired_key]
 
     def _add(self, entry: DecodedEntry[_StoredMetrics]) -> None:
         record = entry.value
@@ -172,10 +183,15 @@ class RecentMetrics:
         minute_start = record.at // 60 * 60
         consumer = record.host, record.pid
         for queue, outcomes in record.queues.items():
+            failure_count = outcomes.failed + outcomes.buried
+            if outcomes.consumed or failure_count:
+                key = minute_start, record.release
+                release_minute = self._release_minutes[queue].setdefault(key, ReleaseMinute(record.release))
+                release_minute.consumed += outcomes.consumed
+                release_minute.failed += failure_count
             if outcomes.consumed:
                 minute = _get_or_insert_minute(self._minutes[queue], minute_start)
                 minute.consumed += outcomes.consumed
-                minute.failed += outcomes.failed + outcomes.buried
                 minute.seconds += outcomes.seconds
                 minute.consumers.add(consumer)
                 minute.release = record.release
