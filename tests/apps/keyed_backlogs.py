@@ -35,3 +35,18 @@ def per_tenant(key: int) -> None:
 
 @job(limit=2, limit_by="key", total_rate="6/h")
 def shared_quota(key: int) -> None: ...
+
+
+@job(limit=2, limit_by="key", concurrency=4)
+def uneven_limited(key: int, seconds: float) -> None:
+    time.sleep(seconds)
+
+
+@job(order_by="key", concurrency=4)
+def uneven_ordered(key: int, seconds: float) -> None:
+    time.sleep(seconds)
+
+
+@job(fair_by="key", concurrency=4)
+def uneven_fair(key: int, seconds: float) -> None:
+    time.sleep(seconds)

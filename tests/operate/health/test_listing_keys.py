@@ -34,6 +34,18 @@ def test_one_ordered_key_clears_one_event_at_a_time(simulated):
     assert state.time_to_clear == pytest.approx(585, rel=0.05)
 
 
+@pytest.mark.parametrize(("name", "at_once"), [("uneven_limited", 2), ("uneven_ordered", 1), ("uneven_fair", 4)])
+def test_the_time_to_clear_follows_the_jobs_of_the_key_with_the_backlog(simulated, name, at_once):
+    job = getattr(importlib.import_module(APP), name)
+    job.enqueue_many([(0, 2.0)] * 200)
+    simulated.consumer("--queue", name, app=APP)
+    for key in range(1, 60):
+        job.enqueue(key, 0.05)
+        time.sleep(0.125)
+    (state,) = list_queues(broker(), [name], []).queues
+    assert state.time_to_clear == pytest.approx(190 * 2.0 / at_once, rel=0.1)
+
+
 def test_the_time_to_clear_is_unknown_behind_a_retry(simulated):
     queues = listing(simulated, "ordered", [429] * 30).queues
     assert queues[0].time_to_clear is None

@@ -89,13 +89,15 @@ class LimitReport(Struct, frozen=True):
     interval: float  # seconds from one start to the next
     put_off: int  # events that the consumer has postponed because of the limits
     most: int | None  # the largest known backlog of a single key; None if the limits are not by key
+    key: str = ""  # the key with that backlog
 
-    def least_time(self, events: int, mean: float) -> float:
-        """Returns the seconds that a backlog needs under these limits, if an event runs for ``mean`` seconds."""
+    def least_time(self, events: int, mean: float, key_means: Mapping[str, float]) -> float:
+        """Returns the seconds that a backlog needs under these limits. An event runs for ``mean`` seconds, unless
+        ``key_means`` has the run time of its key."""
         limited_events = events if self.most is None else self.most
         seconds_per_event = self.interval
         if self.at_once:
-            seconds_per_event = max(seconds_per_event, mean / self.at_once)
+            seconds_per_event = max(seconds_per_event, key_means.get(self.key, mean) / self.at_once)
         return limited_events * seconds_per_event
 
 
@@ -246,6 +248,7 @@ class ConsumerReport(Struct, frozen=True):
     reloading: bool = False  # it is loading new code
     draining: bool = False  # it starts no event until its running ones have ended, because a reload changed the queue
     traits: QueueTraits | None = None  # while there is a ``bottleneck``; None from release 0.8 or earlier
+    key_means: dict[str, float] = {}  # the recent run time of an event of each busy key
 
     @property
     def started(self) -> int:
@@ -320,20 +323,51 @@ def time_to_clear(ready: int, reports: Sequence[ConsumerReport]) -> float | None
     mean, slots = pooled_capacity([report for report in reports if not report.stopping])
     if mean is None:
         return None
-    seconds = events * mean / slots
+    key_means = _pool_key_means(reports)
+    waiting_mean = _mean_of_waiting_events(events, mean, reports)
+    seconds = events * waiting_mean / slots
     if events > slots and any(report.busiest and not report.limited for report in reports):
         # The events of an ordering key run one at a time, so a few keys leave most slots idle.
         running_count = sum(len(report.running) for report in reports)
         rate = sum(report.rate for report in reports)
         busy_slots = max(1, running_count, mean * rate)
-        seconds = max(seconds, events * mean / busy_slots)
+        seconds = max(seconds, events * waiting_mean / busy_slots)
     for key in busy_keys(reports):
         if key.reason == KeyWait.ORDER:
-            seconds = max(seconds, key.waiting * mean)
+            seconds = max(seconds, key.waiting * key_means.get(key.key, mean))
     for report in reports:
         if report.limited is not None:
-            seconds = max(seconds, report.limited.least_time(events, mean))
+            seconds = max(seconds, report.limited.least_time(events, waiting_mean, key_means))
     return seconds
+
+
+def _pool_key_means(reports: Sequence[ConsumerReport]) -> dict[str, float]:
+    """Returns the run time of an event of each busy key, as the mean of the consumers that have measured it."""
+    samples: dict[str, list[float]] = {}
+    for report in reports:
+        for key, mean in report.key_means.items():
+            samples.setdefault(key, []).append(mean)
+    return {key: sum(means) / len(means) for key, means in samples.items()}
+
+
+def _mean_of_waiting_events(events: int, mean: float, reports: Sequence[ConsumerReport]) -> float:
+    """Returns the expected run time of one of the waiting ``events``. It differs from the ``mean`` of the finished
+    ones if the keys with a backlog are slower or faster than the others."""
+    waiting_counts: dict[str, int] = {}
+    for report in reports:
+        waiting_counts |= count_busy_keys(report.keys, report.busiest)
+    key_means = _pool_key_means(reports)
+    extra_seconds = sum(count * (key_means.get(key, mean) - mean) for key, count in waiting_counts.items())
+    return mean + extra_seconds / max(events, sum(waiting_counts.values()), 1)
+
+
+def count_busy_keys(lines: KeyBacklog | None, busiest: KeyShare | None) -> dict[str, int]:
+    """Returns how many events wait under each of the busiest keys. Without lines, only one such key is known."""
+    if lines is not None:
+        return {key.key: key.waiting for key in lines.open_keys}
+    if busiest is not None:
+        return {busiest.key: busiest.events}
+    return {}
 
 
 def busy_keys(reports: Sequence[ConsumerReport]) -> list[BusyKey]:
@@ -348,8 +382,9 @@ def binding_limit(ready: int, reports: Sequence[ConsumerReport]) -> LimitReport 
     if limits is None or mean is None:
         return None
     events = backlog(ready, reports)
-    time_without_limits = events * (mean / slots)
-    if limits.least_time(events, mean) < time_without_limits:
+    waiting_mean = _mean_of_waiting_events(events, mean, reports)
+    time_without_limits = events * (waiting_mean / slots)
+    if limits.least_time(events, waiting_mean, _pool_key_means(reports)) < time_without_limits:
         return None
     return limits
 

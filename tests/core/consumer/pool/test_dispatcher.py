@@ -79,8 +79,7 @@ class Pool:
         self.running[slot_key] -= 1
         self.used[name] += seconds
         self.start(slot_key)
-        executor.workload.take([place])
-        queue.timing.add(seconds, 1)
+        queue.timing.add(seconds, executor.workload.take([place]))
         self.dispatcher.add_run_time(queue, seconds)
         self.dispatcher.feed()
 

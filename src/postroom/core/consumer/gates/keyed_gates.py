@@ -298,13 +298,18 @@ class BrokerLines(KeyedGate):
         for key in backlog.open_keys:
             # The keys of order_by and unique_by run one event at a time, which is not reported as a limit.
             if key.limits is not None and (is_by_key or rules.key_level == TENANT or key.limits.interval):
-                candidates.append(LimitReport(key.limits.at_once, key.limits.interval, put_off=0, most=key.waiting))
+                candidates.append(
+                    LimitReport(key.limits.at_once, key.limits.interval, put_off=0, most=key.waiting, key=key.key)
+                )
         if declared_limits is not None and is_by_key and not backlog.open_keys:
             candidates.append(declared_limits)
         event_count = max(0, backlog.waiting - backlog.blocked)
         mean_seconds = self._queue.timing.mean or 0.0
+        key_means = self._queue.timing.key_means
         candidates = [limits for limits in candidates if limits.at_once or limits.interval]
-        return max(candidates, key=lambda limits: limits.least_time(event_count, mean_seconds), default=None)
+        return max(
+            candidates, key=lambda limits: limits.least_time(event_count, mean_seconds, key_means), default=None
+        )
 
     def must_announce(self, demand: KeyDemand) -> bool:
         return demand != self.demand

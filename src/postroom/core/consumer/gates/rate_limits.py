@@ -211,10 +211,11 @@ class RateLimits:
     def report_limits(self, waiting: Iterable[InFlightEvent]) -> LimitReport:
         """Returns the state of the limits for the consumer's status report."""
         postponed_count = self.postponed_count
-        largest_backlog = None
-        if self.throttle.by_key:
-            largest_backlog = max(self.count_by_key(waiting).values(), default=0)
-        return LimitReport(self.throttle.at_once, self.throttle.interval, postponed_count, largest_backlog)
+        if not self.throttle.by_key:
+            return LimitReport(self.throttle.at_once, self.throttle.interval, postponed_count, most=None)
+        counts = self.count_by_key(waiting)
+        key = max(counts, key=counts.__getitem__, default="")
+        return LimitReport(self.throttle.at_once, self.throttle.interval, postponed_count, most=counts[key], key=key)
 
     def count_by_key(self, waiting: Iterable[InFlightEvent]) -> Counter[str]:
         """Counts the waiting and the postponed events of each key."""

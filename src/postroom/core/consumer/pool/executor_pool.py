@@ -276,8 +276,9 @@ class ExecutorPool:
         """Settles the events of an outcome, and updates everything that depends on their run time and memory."""
         queue = self._queues[outcome.queue]
         executor.workload.memory = max(executor.workload.memory, outcome.memory)
-        self._cycle.settle(queue, executor.workload.take(outcome.places), outcome)
-        queue.timing.add(outcome.seconds, len(outcome.places))
+        events = executor.workload.take(outcome.places)
+        self._cycle.settle(queue, events, outcome)
+        queue.timing.add(outcome.seconds, events)
         executor.workload.finished_counts[outcome.queue] += len(outcome.places)
         self._dispatcher.add_run_time(queue, outcome.seconds)
         self._size.record_outcome(queue, outcome)

@@ -18,6 +18,7 @@ from postroom.base.policy.report import (
     KeyShare,
     Occupant,
     RunningEventReport,
+    count_busy_keys,
     most_frequent_key,
 )
 from postroom.base.system import disks
@@ -112,6 +113,8 @@ class StatusReporter:
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
             self._find_empty_queues()
+            for queue in self._active.all():
+                self._measure_busy_keys(queue)
             for executor in self._executors.all:
                 if executor.accepts_events and any(self._runs_long(slot) for slot in executor.workload.busy()):
                     executor.send(GetStacks())
@@ -138,6 +141,15 @@ class StatusReporter:
                     self._idle_queues.add(queue.name)
         self._queues_with_room = queues_with_room
         self._checked_at = now
+
+    def _measure_busy_keys(self, queue: QueueState) -> None:
+        """Has the queue time the keys with the largest backlogs, whose events may take far longer than the rest."""
+        rules = queue.declaration.keys
+        if rules is None or rules.key_level is None:
+            return
+        backlog = self._key_backlog(queue.name)
+        busy_keys = count_busy_keys(backlog, queue.gate.find_busiest_key(backlog))
+        queue.timing.measure_keys(rules.key_headers[rules.key_level], busy_keys)
 
     def is_healthy(self) -> bool:
         """Returns whether the watchdog is active and no queue is starved, so False only if a restart could help. An
@@ -272,6 +284,7 @@ class StatusReporter:
             declared_by=queue.declaration.declared_by if bottleneck else "",
             traits=queue.declaration.traits if bottleneck else None,
             keys=backlog,
+            key_means=queue.timing.key_means,
             held_for=self._holds.seconds_left(queue),
             old_code=self._reload_state.report(now),
             former_releases=self._releases.former(now),

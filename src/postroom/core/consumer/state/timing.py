@@ -1,8 +1,11 @@
 """How long the events of one queue take in a consumer, and how long they wait there."""
 
 import time
+from collections.abc import Iterable, Sequence
 
 from postroom.base.policy import prefetch
+
+from .in_flight import InFlightEvent
 
 
 class Timing:
@@ -22,8 +25,28 @@ class Timing:
         self.stall_timeout = prefetch.HELD_SECONDS
         self.served_at = since
         self.had_long_limit = False
+        self._key_header = ""
+        self._key_tallies: dict[str, prefetch.ThroughputTally] = {}
 
-    def add(self, seconds: float, events: int) -> None:
-        """Counts a number of ``events`` that took ``seconds`` in total."""
-        self.mean = prefetch.update_mean(self.mean, seconds, events)
-        self.tally.add(time.monotonic(), seconds, events)
+    def add(self, seconds: float, events: Sequence[InFlightEvent]) -> None:
+        """Counts ``events`` that took ``seconds`` in total."""
+        now = time.monotonic()
+        self.mean = prefetch.update_mean(self.mean, seconds, len(events))
+        self.tally.add(now, seconds, len(events))
+        if not self._key_tallies:
+            return
+        for event in events:
+            key = str(event.delivery.message.headers.get(self._key_header))
+            if key in self._key_tallies:
+                self._key_tallies[key].add(now, seconds / len(events), 1)
+
+    def measure_keys(self, header: str, keys: Iterable[str]) -> None:
+        """Measures the events with these values of ``header`` separately from now on, and forgets all other keys."""
+        now = time.monotonic()
+        self._key_header = header
+        self._key_tallies = {key: self._key_tallies.get(key) or prefetch.ThroughputTally(now) for key in keys}
+
+    @property
+    def key_means(self) -> dict[str, float]:
+        """The recent run time of an event of each measured key, once one has ended."""
+        return {key: tally.mean for key, tally in self._key_tallies.items() if tally.mean is not None}
