@@ -74,12 +74,18 @@ class Occupant(Struct, frozen=True):
 
 class HeldEventReport(Struct, frozen=True):
     """A consumer's answer about an event that it holds. ``running`` is true once the handler has started. ``attempt``
-    counts from 1. ``error`` is the error of the previous attempt, if any."""
+    counts from 1. ``error`` is the error of the previous attempt, if any. Only the answer to a ``DetailsQuestion``
+    has the fields after ``progress``."""
 
     running: bool
     attempt: int
     error: str
     progress: Progress | None
+    consumer: str = ""
+    name: str = ""
+    payload: str = ""  # its beginning, with secrets masked
+    execution: RunningEventReport | None = None  # of the event or its batch, if an executor runs it
+    log: list[tuple[float, str, str]] = []  # the time, level and text of its latest lines
 
 
 class LimitReport(Struct, frozen=True):
