@@ -21,6 +21,7 @@ from postroom.operate.queue_names import require_queue
 
 from .chart import ChartPeriod, build_charts, get_period
 from .consumers import build_consumers_context, build_failure_rows, build_running_context
+from .enqueue import build_enqueue_url
 from .groups import QueueGroup, group_queues, read_group_activity
 from .keys import build_key_rows
 from .limits import build_limits_context, change_limits
@@ -85,6 +86,7 @@ def _render_queue(request: HttpRequest, queue: str, refusal: str = "") -> HttpRe
         "report_error": snapshot.listing.report_error,
         **build_consumers_context(group.parts, metrics, group.queues),
         **build_running_context(group.parts, request.user, MAX_RUNNING),
+        "enqueue_url": build_enqueue_url(request.user, queue),
         "has_flow": has_flows(queue, states),
         "flow_queue": flow_queue if flow_queue in states else "",
         "time_of_day": snapshot.time_of_day,

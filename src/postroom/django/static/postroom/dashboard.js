@@ -61,6 +61,13 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
+// A double click must not enqueue two jobs.
+for (const form of document.querySelectorAll("[data-submit-once]")) {
+  const button = form.querySelector("button");
+  form.addEventListener("submit", () => (button.disabled = true));
+  addEventListener("pageshow", () => (button.disabled = false));
+}
+
 // On a phone the menus scroll sideways, and the current entry must be in view.
 for (const entry of document.querySelectorAll(".dashboard :is(.bar, .tabs) [aria-current]")) {
   const menu = entry.parentElement;
