@@ -18,11 +18,11 @@ class Noted(Transport):
     def capture_envelope(self, envelope: "Envelope") -> None:
         event = envelope.get_event()
         if event is not None and "message" in event:
-            note("reported", tags=event["tags"], message=event["message"])
+            note("reported", tags=event["tags"], message=event["message"], name=event["transaction"])
         elif event is not None:
             raised = event["exception"]["values"][-1]
             functions = [frame["function"] for frame in raised["stacktrace"]["frames"]]
-            note("reported", tags=event["tags"], error=raised["type"], functions=functions)
+            note("reported", tags=event["tags"], error=raised["type"], functions=functions, name=event["transaction"])
 
 
 # Its integrations would import every framework that is installed here.

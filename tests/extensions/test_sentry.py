@@ -20,6 +20,7 @@ def test_the_last_attempt_is_reported_once(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
     reports = {report["tags"]["event"]: report for report in stage.effects("reported")}
     assert len(stage.effects("reported")) == len(reports) == 3 * len(QUEUES)
+    assert all(report["name"] == report["tags"]["queue"] for report in reports.values())
     for queue in QUEUES:
         report = reports[bad[queue]]
         assert report["tags"] == {"queue": queue, "event": bad[queue], "attempt": "3"}
@@ -38,3 +39,4 @@ def test_an_event_that_killed_its_process_is_reported(stage: Stage) -> None:
     (report,) = stage.effects("reported")
     assert report["tags"] == {"queue": "plain", "event": event, "attempt": "2"}
     assert report["message"].startswith("plain: it killed 2 executors; the last was killed by signal SIGKILL")
+    assert report["name"] == "plain"

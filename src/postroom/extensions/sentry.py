@@ -1,12 +1,15 @@
-"""Reports events that have failed for good to Sentry, if the application has initialised its SDK."""
+"""Reports events that have failed for good to Sentry, if the application has initialised its SDK.
+
+An event carries the trace of its publisher, and its handler continues that trace. ``postroom.sentry`` adds spans.
+"""
 
 import logging
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Final
 
 from postroom.base.policy.verdict import (
     AckVerdict,
@@ -19,17 +22,45 @@ from postroom.base.policy.verdict import (
 )
 from postroom.base.system.libraries import imported
 from postroom.base.wire import headers as h
+from postroom.base.wire.event import Event
 from postroom.base.wire.message import Message
-from postroom.extend import Ending, Extension, Interest, find_assignment, find_queue, running
+from postroom.base.wire.reserved_names import CELERY_PREFIX, SCHEDULES
+from postroom.base.wire.stream import is_stream
+from postroom.extend import ConsumeMiddleware, Ending, Interest, current_attempt, find_assignment, find_queue, running
 
 log = logging.getLogger("postroom")
+
+INTEGRATION: Final = "postroom"
+"""The name under which the SDK keeps ``PostroomIntegration``."""
+MAX_BAGGAGE_LENGTH: Final = 1000
+"""A request's client can choose the baggage. A longer one is left out, so that it cannot fail a publish."""
 
 _captured: ContextVar[Iterable[BaseException]] = ContextVar("postroom_sentry_captured", default=())
 """The latest exceptions that the SDK has captured during this delivery."""
 
 
-class Sentry(Extension):
+class Sentry(ConsumeMiddleware):
     """Sends the reports. If one cannot be sent, that is logged and no exception is raised."""
+
+    may_block_publish = False
+
+    def __init__(self) -> None:
+        super().__init__(_consuming)
+
+    @contextmanager
+    def around_publish(self, queue: str, messages: list[Message]) -> Iterator[None]:
+        """Gives the current trace to the messages that have none."""
+        sdk = _initialised_sdk()
+        if sdk is None or not _is_traced(queue):
+            yield
+            return
+        integration = sdk.get_client().get_integration(INTEGRATION)
+        with nullcontext() if integration is None else integration.publish_span(queue, messages):
+            trace_headers = _current_trace_headers(sdk)
+            for message in messages:
+                if h.SENTRY_TRACE not in message.headers:
+                    message.headers.update(trace_headers)
+            yield
 
     @contextmanager
     def around_serving(self, queues: Sequence[str], index: int) -> Iterator[None]:
@@ -87,11 +118,8 @@ class Sentry(Extension):
             if isinstance(verdict, BuryVerdict) or (
                 isinstance(verdict, AckVerdict) and failed.kind is FailureKind.FAILED
             ):
-                with sdk.new_scope() as scope:
-                    scope.set_tag("event", message.id)
+                with _report_scope(sdk, queue, message) as scope:
                     scope.set_tag("attempt", str(h.number(message.headers, h.ATTEMPTS) + 1))
-                    if name := h.name_of(message.headers):
-                        scope.set_tag("job", name)
                     sdk.capture_exception(error)
         except Exception:
             log.warning("the failure of %s %s was not reported to Sentry", queue, message.id, exc_info=True)
@@ -107,20 +135,76 @@ class Sentry(Extension):
         if sdk is None:
             return
         try:
-            with sdk.new_scope() as scope:
+            with _report_scope(sdk, queue, message) as scope:
                 scope.set_tag("queue", queue)
-                scope.set_tag("event", message.id)
                 scope.set_tag("attempt", str(h.number(message.headers, h.ATTEMPTS)))
                 fingerprint = ["postroom", "crash", queue]
                 subject = queue
                 if name := h.name_of(message.headers):
-                    scope.set_tag("job", name)
                     fingerprint.append(name)
                     subject = f"{queue} ({name})"
                 scope.fingerprint = fingerprint
                 sdk.capture_message(f"{subject}: {ending.reason}", "error")
         except Exception:
             log.warning("the crash of %s %s was not reported to Sentry", queue, message.id, exc_info=True)
+
+
+def _is_traced(queue: str) -> bool:
+    """Returns whether the queue's events belong to the trace of their publisher. Sentry has its own integration for
+    Celery, and the runs of a schedule have nothing to do with the request that has once created it."""
+    return not (queue.startswith(CELERY_PREFIX) or queue == SCHEDULES or is_stream(queue))
+
+
+def _current_trace_headers(sdk: Any) -> dict[str, str]:
+    headers = {}
+    if trace := sdk.get_traceparent():
+        headers[h.SENTRY_TRACE] = trace
+    baggage = sdk.get_baggage()
+    if baggage and len(baggage) <= MAX_BAGGAGE_LENGTH:
+        headers[h.SENTRY_BAGGAGE] = baggage
+    return headers
+
+
+def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
+    """Runs a handler in the trace of its event, and in a span if the application has asked for spans."""
+    sdk = _initialised_sdk()
+    if sdk is None:
+        yield
+        return
+    attempt = current_attempt()
+    transaction = _continue_trace(sdk, queue, attempt.messages)
+    integration = sdk.get_client().get_integration(INTEGRATION)
+    if integration is None or not _is_traced(queue):
+        yield
+        return
+    with integration.process_span(attempt, transaction):
+        yield
+
+
+def _continue_trace(sdk: Any, queue: str, messages: Sequence[Message]) -> Any:
+    """Names the scope after the job, and puts it into the trace of its publisher. A batch, and an event without a
+    trace, begin a new one. Returns an unstarted transaction in version 2 of the SDK, and None in later ones."""
+    headers = messages[0].headers if len(messages) == 1 else {}
+    sdk.get_isolation_scope().set_transaction_name(h.name_of(headers) or queue, source="task")
+    return sdk.continue_trace(
+        {"sentry-trace": h.text(headers, h.SENTRY_TRACE), "baggage": h.text(headers, h.SENTRY_BAGGAGE)}
+    )
+
+
+@contextmanager
+def _report_scope(sdk: Any, queue: str, message: Message) -> Iterator[Any]:
+    """Opens the scope for a report about one event. If its handler has just run, the scope keeps the name and the
+    trace that it has left, because a handler may choose its own."""
+    attempt = running.get()
+    has_run_alone = attempt is not None and len(attempt.messages) == 1 and attempt.messages[0] is message
+    with sdk.isolation_scope():
+        if not has_run_alone:
+            _continue_trace(sdk, queue, [message])
+        scope = sdk.get_current_scope()
+        scope.set_tag("event", message.id)
+        if name := h.name_of(message.headers):
+            scope.set_tag("job", name)
+        yield scope
 
 
 def _tag_with_job(report: Any, hint: Any) -> Any:

@@ -164,7 +164,8 @@ class SQLAlchemyDatabase:
         ):
             uses = [use for use in uses if use not in optional_uses]
         publish = partial(self._publish, uses, operation)
-        if uses and not current().extensions.select(Extension.around_publish):
+        extensions = current().extensions.select(Extension.around_publish)
+        if uses and not any(extension.may_block_publish for extension in extensions):
             publish()  # to hold an event does not block, but middleware may
         else:
             await asyncio.to_thread(sessions.for_thread(publish, uses))

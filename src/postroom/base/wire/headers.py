@@ -99,6 +99,10 @@ STEP_OPTIONS: Final = "postroom-step-options"
 """JSON with the options with which a flow calls this job as a step."""
 RUNNER: Final = "postroom-runner"
 """The token of an event that Postroom has published to resume a flow."""
+SENTRY_TRACE: Final = "postroom-sentry-trace"
+"""The publisher's trace in Sentry, as in the HTTP header ``sentry-trace``."""
+SENTRY_BAGGAGE: Final = "postroom-sentry-baggage"
+"""What Sentry samples that trace by, as in the HTTP header ``baggage``."""
 
 # These headers are for requests, replies and expiry.
 REPLY_TO: Final = "postroom-reply-to"

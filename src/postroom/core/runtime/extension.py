@@ -143,6 +143,9 @@ class Extension:
 
     # In a process that publishes
 
+    may_block_publish = True
+    """Whether ``around_publish`` may wait for something, so that async code must call it on a thread."""
+
     def on_connect(self, settings: Settings, broker: "Broker") -> None:
         """Inspects the broker before this process first uses it. Raise SettingsError to refuse it."""
 
