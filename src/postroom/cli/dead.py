@@ -5,8 +5,8 @@ texts are usually one group, but codes such as ``status 503`` are usually kept a
 those of a queue, and ``dead show Q ID`` shows one with its payload and traceback.
 
 ``dead requeue Q`` sends dead letters back to their queue and resets their attempt counts, and ``dead drop Q`` deletes
-them. Select them by id (a unique prefix is enough) or with a flag. With ``--error``, ``--payload`` or ``--name`` you
-can omit Q to search all queues.
+them. Select them by id (a unique prefix is enough) or with a flag. With ``--error``, ``--payload``, ``--name``,
+``--since`` or ``--until`` you can omit Q to search all queues.
 
 If ``requeue`` is interrupted on RabbitMQ, nothing is lost, but up to 500 jobs may be both in their queue and among
 the dead letters.
@@ -44,12 +44,14 @@ from postroom.operate.events.dead import (
     queues_with_dead_letters,
     requeue_dead_letters,
 )
+from postroom.operate.events.time_range import TimeRange
 
 from .app_and_broker import broker_for, broker_with_queue
 from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import confirmed, positive
 from .output import ProgressCounter, table
+from .time_options import add_time_range, announce_time_range
 
 
 def add_arguments(parser: Any) -> None:
@@ -76,6 +78,7 @@ def add_arguments(parser: Any) -> None:
         help="dead letters with this name, such as a Celery task's; * stands for any text. It combines with --error "
         "or --payload",
     )
+    add_time_range(parser, "jobs that died")
     parser.add_argument("--all", action="store_true", help="all dead letters of the queue (requeue, drop)")
     parser.add_argument(
         "-n",
@@ -91,23 +94,29 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     _check_arguments(args)
+    time_range = announce_time_range(args)
     broker = broker_for(args) if args.name is None else broker_with_queue(args)
     if args.action == "list":
-        return _list(broker, args)
+        return _list(broker, args, time_range)
     if args.action == "show":
         return _show(broker, args)
-    return _requeue_or_drop(broker, args)
+    return _requeue_or_drop(broker, args, time_range)
 
 
 def _check_arguments(args: Any) -> None:
     text_filters = [text for text in (args.error, args.payload) if text is not None]
-    has_filter = bool(text_filters) or args.event_name is not None
+    has_time_range = args.since is not None or args.until is not None
+    if has_time_range and args.ids:
+        raise UsageError("--since and --until do not combine with ids: leave out one or the other")
+    has_filter = bool(text_filters) or args.event_name is not None or has_time_range
     needs_queue = args.action == "show" or args.all or not has_filter
     if args.name is None and args.action != "list" and needs_queue:
         raise UsageError(f"which queue? postroom dead {args.action} Q …; postroom dead list shows all queues")
     selector_count = bool(args.ids) + bool(args.all) + len(text_filters)
     if args.event_name is not None and not text_filters:  # With a text, --name only narrows the selection.
         selector_count += 1
+    if has_time_range and not selector_count:
+        selector_count = 1
     if args.action == "list" and (args.ids or args.all):
         raise UsageError("dead list takes no ids: use --error TEXT, --payload TEXT and -n N to list fewer")
     if args.action == "list" and len(text_filters) > 1:
@@ -117,24 +126,27 @@ def _check_arguments(args: Any) -> None:
     if args.action in ("requeue", "drop") and selector_count != 1:
         raise UsageError(
             f"which letters? dead {args.action} takes ids, --error TEXT, --payload TEXT or --all, one of the four; "
-            "--name NAME goes alone or with a TEXT"
+            "--name NAME goes alone or with a TEXT, and --since and --until go alone or with any flag"
         )
 
 
-def _chooser(args: Any) -> LetterChooser:
-    """Returns the filter for ``--error``, ``--payload``, ``--name`` or ``--all``. Ids are handled separately."""
+def _chooser(args: Any, time_range: TimeRange) -> LetterChooser:
+    """Returns the filter that the options describe. Ids are handled separately."""
     whole = args.action == "drop"
-    return choose_dead_letters(name=args.event_name, error=args.error, payload=args.payload, whole=whole)
+    return choose_dead_letters(
+        name=args.event_name, error=args.error, payload=args.payload, whole=whole, time_range=time_range
+    )
 
 
 def _describe_filters(args: Any) -> str:
     text = args.payload if args.error is None else args.error
     name = "" if args.event_name is None else f" named {args.event_name!r}"
-    return name if text is None else f"{name} with {text!r}"
+    period = " in this period" if args.since or args.until else ""
+    return f"{name}{period}" if text is None else f"{name} with {text!r}{period}"
 
 
-def _list(broker: Broker, args: Any) -> int:
-    chooser = _chooser(args)
+def _list(broker: Broker, args: Any, time_range: TimeRange) -> int:
+    chooser = _chooser(args, time_range)
     if args.name is None:
         return _list_groups(broker, args, chooser)
     with ProgressCounter("dead letters") as progress:
@@ -231,13 +243,13 @@ def _format_letter(message: Message) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _requeue_or_drop(broker: Broker, args: Any) -> int:
+def _requeue_or_drop(broker: Broker, args: Any, time_range: TimeRange) -> int:
     drops = args.action == "drop"
     move = drop_dead_letters if drops else requeue_dead_letters
     verb = "dropped" if drops else "requeued"
     scope = args.name or "all queues"
     queues = queues_with_dead_letters(broker) if args.name is None else [args.name]
-    choose = _chooser(args)
+    choose = _chooser(args, time_range)
     if args.ids:
         with ProgressCounter("dead letters") as progress:
             ids = find_dead_letters(broker, args.name, args.ids, progress)
@@ -245,13 +257,14 @@ def _requeue_or_drop(broker: Broker, args: Any) -> int:
     elif drops and not args.yes:
         with ProgressCounter("dead letters") as progress:
             choose, number = pin_dead_letters(broker, queues, choose, progress)
-        selection = pluralize(number, "dead letter") + (", all of them," if args.all else _describe_filters(args))
+        selection = pluralize(number, "dead letter") + (_describe_filters(args) or ", all of them,")
         if number and not confirmed(f"{scope}: {selection} will be gone for good. Drop?", yes=False):
             show("nothing was dropped", file=sys.stderr)
             return 1
     with ProgressCounter("dead letters") as progress:
         moved = move(broker, queues, choose, progress)
-    record(broker, args, args.action, args.name or "", f"{verb} {pluralize(moved, 'dead letter')} of {scope}")
+    description = time_range.describe(f"{verb} {pluralize(moved, 'dead letter')} of {scope}")
+    record(broker, args, args.action, args.name or "", description)
     show(f"{pluralize(moved, 'dead letter')} of {scope} {verb}")
     if not moved and drops and args.payload is not None:
         show(f"{args.payload!r} must be a whole value of the payload, not a part of one", file=sys.stderr)

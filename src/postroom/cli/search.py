@@ -39,6 +39,7 @@ from .audit_entries import add_reason, record
 from .errors import UsageError
 from .input import add_seconds, confirmed, positive
 from .output import table
+from .time_options import add_time_range, announce_time_range
 
 MAX_SELECTED = 1_000_000  # jobs that one command retries, cancels or drops
 MAX_PAYLOAD_LENGTH = 300  # characters
@@ -68,6 +69,7 @@ def add_arguments(parser: Any) -> None:
         help="only finished attempts with this outcome; failed includes dead",
     )
     parser.add_argument("--release", metavar="NAME", default="", help="only finished attempts of this release")
+    add_time_range(parser, "jobs that ended, died, started, first failed or were enqueued (by their state)")
     parser.add_argument(
         "-n", metavar="N", type=positive, default=20, help="hits shown per state; %(default)s by default"
     )
@@ -87,10 +89,11 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> int:
     """Prints the matching events, or previews and applies ``--retry``, ``--cancel`` or ``--drop``. Returns exit
     status 1 if the user does not confirm the action."""
-    if args.action and not (args.text.strip() or args.queue or args.name):
-        raise UsageError(f"which jobs? --{args.action} needs a TEXT, --queue Q or --name NAME")
+    if args.action and not (args.text.strip() or args.queue or args.name or args.since or args.until):
+        raise UsageError(f"which jobs? --{args.action} needs a TEXT, --queue Q, --name NAME, --since or --until")
     if (args.outcome or args.release) and args.state and not history_states(args.state):
         raise UsageError("--outcome and --release find only finished attempts: leave them out, or leave out --state")
+    time_range = announce_time_range(args)
     broker = broker_for(args)
     if args.queue:
         require_queue(broker, args.queue)
@@ -98,7 +101,9 @@ def run(args: Any) -> int:
     if args.outcome or args.release:
         states = history_states(states)
     outcome = args.outcome or ""
-    query = SearchQuery(args.text.strip(), args.queue, states, args.name, outcome, release=args.release)
+    query = SearchQuery(
+        args.text.strip(), args.queue, states, args.name, outcome, release=args.release, time_range=time_range
+    )
     if args.action:
         return _preview_and_apply(broker, query, args)
     result = search_events(broker, query, args.n, args.timeout)
@@ -166,12 +171,13 @@ def _preview_and_apply(broker: Broker, query: SearchQuery, args: Any) -> int:
         show(f"nothing was {verb}", file=sys.stderr)
         return 1
     for queue, marks in selection.marks.items():
+        scope = query.time_range.describe(queue)
         try:
             number = apply_action(broker, args.action, queue, marks)
         except (PostroomError, KeyboardInterrupt):  # some events may have been changed
-            record(broker, args, args.action, queue, f"{verb} jobs of {queue}, but not all")
+            record(broker, args, args.action, queue, f"{verb} jobs of {scope}, but not all")
             raise
-        record(broker, args, args.action, queue, f"{verb} {pluralize(number, 'job')} of {queue}")
+        record(broker, args, args.action, queue, f"{verb} {pluralize(number, 'job')} of {scope}")
         skipped_note = f"; {len(marks) - number:,} had started or changed meanwhile" if number < len(marks) else ""
         show(
             f"{pluralize(number, 'job')} of {queue} {verb}{skipped_note}",

@@ -1,5 +1,6 @@
 """Finds, erases, merges and trims the recorded attempts, wherever they are stored."""
 
+import copy
 import hashlib
 import math
 import re
@@ -26,7 +27,7 @@ from postroom.errors import BrokerError
 
 from . import packing
 from .attempt import Gap, RecordedAttempt, deciding, storable
-from .stream import StreamSegments
+from .stream import StreamSegments, find_entry_after
 
 UNRECORDED: Final = "finished" + RECENT_SUFFIX
 """The stream to which consumers append while they work without recording attempts, as those of release 0.2 and
@@ -62,7 +63,21 @@ class HistoryStore:
         self._tables = _tables_of(broker, options.url)
         self.where = self._tables.where
         self.keeps_details = not isinstance(self._tables, StreamSegments)
+        self.skips_late_writes = False
         self._unrecorded = (0.0, 0.0)  # the end of that gap, and until when that need not be looked up again
+
+    def during(self, since: float, until: float) -> "HistoryStore":
+        """Returns a store that finds the attempts and gaps of this period without reading all newer ones. Tables do
+        that anyway. A stream is read only up to shortly after ``until``, and then ``skips_late_writes`` is true."""
+        if self.keeps_details or self.options.url == HISTORY_OFF:
+            return self
+        last_entry = find_entry_after(self._broker, until)
+        if last_entry is None:
+            return self
+        store = copy.copy(self)
+        store._tables = StreamSegments(self._broker, since, last_entry)
+        store.skips_late_writes = True
+        return store
 
     def find(
         self,
@@ -80,7 +95,7 @@ class HistoryStore:
         limit: int = 100,
     ) -> list[RecordedAttempt]:
         """Returns the latest attempts that match all given filters, newest first. ``value`` is the whole value of
-        ``field``, or of any field in ``search_by``, in any case. ``parent`` is the id of the event that published
+        any field whose path ends in ``field``, in any case. ``parent`` is the id of the event that published
         them. ``before`` is the ``cursor`` of the previous page's last attempt. See ``gaps`` before you conclude that
         there are no others."""
         if self.options.url == HISTORY_OFF or limit < 1:
@@ -312,12 +327,15 @@ def _tables_of(broker: Broker, url: str | None) -> SegmentTables:
 def _has_value(attempt: RecordedAttempt, field: str | None, value: str) -> bool:
     if not attempt.fields:
         return False
-    lists = attempt.fields.values() if field is None else [attempt.fields.get(field, [])]
+    suffix = "" if field is None else f".{field.casefold()}"
+    lists = [values for path, values in attempt.fields.items() if f".{path.casefold()}".endswith(suffix)]
     return any(value.casefold() in map(str.casefold, values) for values in lists)
 
 
 def _without_details(attempt: RecordedAttempt, error: str) -> RecordedAttempt:
-    return structs.replace(attempt, error=error, fields={}, payload=None, log=[], traceback="", step="", timeline=())
+    return structs.replace(
+        attempt, error=error, fields={}, payload=None, headers=None, log=[], traceback="", step="", timeline=()
+    )
 
 
 def _conceal_attempt(attempt: RecordedAttempt) -> RecordedAttempt:

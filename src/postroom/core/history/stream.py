@@ -27,6 +27,7 @@ FRESH_SECONDS: Final = 0.2  # for which a reader does not look for new entries, 
 FIRST_PAGE: Final = 100  # entries. Each older page is twice as large, up to PAGE
 PAGE: Final = 5000
 TIMEOUT: Final = 5.0
+MAX_WRITE_DELAY: Final = 600.0  # seconds after the end of a period, up to which its attempts are looked for
 _ENTRY_BYTES: Final = 200  # about what a loaded entry takes in memory, besides its segments
 _UNREADABLE_SECONDS: Final = 60  # of attempts that an entry is assumed to have held if it cannot be decoded
 
@@ -38,12 +39,31 @@ class HistoryEntry(Struct, array_like=True):
     gaps: Sequence[GapRow]
 
 
-class StreamSegments:
-    """Implements ``SegmentTables``, except that nothing can be replaced. The broker trims the stream."""
+def find_entry_after(broker: Broker, until: float) -> Entry | None:
+    """Returns an entry by which the attempts that ended before ``until`` were written, or None if that is close to
+    the end of the stream. Raises BrokerError."""
+    written_by = max(0.0, until) + MAX_WRITE_DELAY
+    if written_by >= time.time():
+        return None
+    newest = broker.newest(STREAM)
+    # A read beyond the end would wait in vain, and the broker's clock may be behind the writer's.
+    if newest.message.published < written_by + MAX_WRITE_DELAY:
+        return None
+    entries: list[Entry] = []
+    broker.read_range(STREAM, None, time.time() - written_by, 0, entries.extend)
+    return entries[0] if newest.offset - entries[0].offset > FIRST_PAGE else None
 
-    def __init__(self, broker: Broker) -> None:
+
+class StreamSegments:
+    """Implements ``SegmentTables``, except that nothing can be replaced. The broker trims the stream.
+
+    With ``since`` and ``last_entry``, it loads only the part of the stream between them."""
+
+    def __init__(self, broker: Broker, since: float = 0.0, last_entry: Entry | None = None) -> None:
         self.where = f"the stream {STREAM}"
         self._broker = broker
+        self._since = since
+        self._last_entry = last_entry
         self._lock = new_lock()
         self._forget()
 
@@ -115,7 +135,7 @@ class StreamSegments:
             if is_stale:
                 self._load_new()
                 self._load_until = time.monotonic() + LOAD_SECONDS
-            while self._began > since and self._may_load_older():
+            while self._began > max(since, self._since) and self._may_load_older():
                 self._load_older()
         except BrokerError:
             self._forget()
@@ -124,7 +144,7 @@ class StreamSegments:
             self._fresh_until = time.monotonic() + FRESH_SECONDS
 
     def _load_new(self) -> None:
-        newest = self._broker.newest(STREAM)
+        newest = self._last_entry or self._broker.newest(STREAM)
         last_loaded = self._newest
         entries: list[Entry] = []
         if last_loaded is not None and self._bytes < MAX_LOADED and last_loaded.offset > newest.offset - PAGE:

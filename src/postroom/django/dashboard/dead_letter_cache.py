@@ -5,7 +5,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from concurrent.futures import wait
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 from msgspec import Struct
@@ -14,11 +14,14 @@ from postroom.base.system.threads import in_background
 from postroom.errors import PostroomError
 from postroom.extend import Broker
 from postroom.operate.events.dead import LetterGroup, choose_dead_letters, group_dead_letters
+from postroom.operate.events.time_range import ALL_TIME, TimeRange
 
 PAGE_TIMEOUT: Final = 0.2
 """Seconds that a page waits until the dead letters are read."""
 COOLDOWN_FACTOR: Final = 10
 """A queue's dead letters are not read again for this multiple of the time that reading them took."""
+MAX_TIME_RANGES: Final = 8
+"""For how many ranges of time the groups are cached."""
 
 ProgressCallback = Callable[[int], None]
 """Is called with the number of dead letters that are read so far."""
@@ -74,11 +77,17 @@ class _CachedGroups(Struct, frozen=True):
 class DeadLetterCache:
     """Caches the dead letters of each queue, grouped by their errors."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, time_range: TimeRange = ALL_TIME) -> None:
         self.latest_scan: DeadLetterScan | None = None
         self._broker = broker
         self._lock = threading.Lock()
         self._entries: defaultdict[str, _CachedGroups] = defaultdict(_CachedGroups)
+        self._chooser = choose_dead_letters(time_range=time_range)
+        self._get_range_cache = lru_cache(MAX_TIME_RANGES)(partial(DeadLetterCache, broker))
+
+    def within(self, time_range: TimeRange) -> "DeadLetterCache":
+        """Returns the cache of the letters that have died in a range of time."""
+        return self._get_range_cache(time_range) if time_range.is_bounded else self
 
     def get_groups(self, letter_counts: Mapping[str, int]) -> list[LetterGroup]:
         """Returns the groups of dead letters in some queues, the latest first.
@@ -107,6 +116,7 @@ class DeadLetterCache:
         """Drops the cached groups of a queue whose dead letters have changed."""
         with self._lock:
             self._entries.pop(queue, None)
+        self._get_range_cache.cache_clear()
 
     def _needs_scan(self, queue: str, letter_count: int) -> bool:
         entry = self._entries[queue]
@@ -121,7 +131,7 @@ class DeadLetterCache:
         for queue, letter_count in letter_counts.items():
             started_at = time.monotonic()
             old_entry = self._entries[queue]
-            groups = group_dead_letters(self._broker, [queue], choose_dead_letters(), report_total_progress)
+            groups = group_dead_letters(self._broker, [queue], self._chooser, report_total_progress)
             ended_at = time.monotonic()
             cooldown = COOLDOWN_FACTOR * (ended_at - started_at)
             with self._lock:

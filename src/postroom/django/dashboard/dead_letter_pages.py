@@ -2,6 +2,7 @@
 
 import logging
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
@@ -21,12 +22,14 @@ from postroom.operate.events.dead import (
     replace_dead_letter,
     requeue_dead_letters,
 )
+from postroom.operate.events.time_range import TimeRange
 
 from .calls import describe_call
 from .event_display import build_letter_context, format_error
 from .monitor import get_monitor
-from .page import format_reason, may_see_payloads, page, record_action, render_page
+from .page import format_reason, may_change, may_see_payloads, page, record_action, render_page
 from .search import add_wildcards, search_url
+from .time_filter import get_bounds, with_time_range
 
 log = logging.getLogger("postroom")
 
@@ -38,24 +41,38 @@ MAX_COUNT_DIGITS: Final = 9
 
 
 @page()
-def error_list(request: HttpRequest) -> HttpResponse:
+@with_time_range
+def error_list(request: HttpRequest, time_range: TimeRange) -> HttpResponse:
     """Lists the dead letters of all queues or of ``?queue``, grouped by queue, name and error. ``?find`` redirects to
     the search."""
     if search_text := request.GET.get("find", "").strip():
-        return redirect(search_url(q=add_wildcards(search_text), state="dead"))
+        return redirect(search_url(q=add_wildcards(search_text), state="dead", **time_range.parameters()))
     queue = request.GET.get("queue", "")
-    cache = get_monitor().dead_letters
+    bounds = get_bounds(request)
+    if any(bounds[name] != text for name, text in time_range.parameters().items()):
+        # With an age such as 2h, each update of the page would read all letters for another range.
+        return _redirect_to_list(time_range, queue=queue)
+    cache = get_monitor().dead_letters.within(time_range)
     groups = cache.get_groups(_count_dead_letters(queue))
     context = {
         "live": True,
         "rows": [_build_group_row(group, request.user) for group in groups[:MAX_ERRORS]],
         "selected_queue": queue,
+        "bounds": bounds,
+        "time_range": time_range,
+        "time_query": urlencode(time_range.parameters()),
+        "may_change_any": any(may_change(request.user, name) for name in {group.queue for group in groups}),
         "error_count": len(groups),
         "scan_progress": cache.latest_scan.progress if cache.latest_scan else "",
         "scan_error": cache.latest_scan.error if cache.latest_scan else "",
         "notice": _describe_last_action(request),
     }
     return render_page(request, "dead", "Dead letters", context)
+
+
+def _redirect_to_list(time_range: TimeRange, **parameters: str) -> HttpResponse:
+    query_string = urlencode({name: text for name, text in parameters.items() if text} | time_range.parameters())
+    return redirect(f"{reverse('postroom:dead')}?{query_string}".removesuffix("?"))
 
 
 def _build_group_row(group: LetterGroup, user: Any) -> dict[str, Any]:
@@ -92,36 +109,43 @@ def _count_dead_letters(queue: str) -> dict[str, int]:
 
 
 @page("POST")
-def error_detail(request: HttpRequest, queue: str, error: str) -> HttpResponse:
+@with_time_range
+def error_detail(request: HttpRequest, queue: str, error: str, time_range: TimeRange) -> HttpResponse:
     """Lists a queue's dead letters of one group, whose id is ``error``, and shows ``?letter`` or the latest in
     full. A POST requeues or drops them, or requeues one with an edited payload."""
     if request.method != "POST":
-        return _render_group(request, queue, error)
+        return _render_group(request, queue, error, time_range)
     if "edit" not in request.POST:
-        return _requeue_or_drop(request, queue, error)
+        return _requeue_or_drop(request, queue, error, time_range)
     payload = request.POST.get("payload", "")
     try:
         _replace_payload(request, queue, request.POST["edit"], payload)
     except PostroomError as refusal:
-        return _render_group(request, queue, error, edited_payload=payload, problem=str(refusal))
-    return redirect(f"{reverse('postroom:dead')}?requeued=1")
+        return _render_group(request, queue, error, time_range, edited_payload=payload, problem=str(refusal))
+    return _redirect_to_list(time_range, requeued="1")
 
 
 def _render_group(
-    request: HttpRequest, queue: str, group_id: str, *, edited_payload: str | None = None, problem: str = ""
+    request: HttpRequest,
+    queue: str,
+    group_id: str,
+    time_range: TimeRange,
+    *,
+    edited_payload: str | None = None,
+    problem: str = "",
 ) -> HttpResponse:
     """Renders the page of a group of dead letters. ``problem`` says why ``edited_payload`` was refused."""
     monitor = get_monitor()
-    groups = monitor.dead_letters.get_groups(_count_dead_letters(queue))
+    groups = monitor.dead_letters.within(time_range).get_groups(_count_dead_letters(queue))
     groups_by_id = {group.error: group for group in groups if group.queue == queue}
     group = groups_by_id.get(group_id)
     if group is None:
-        return redirect("postroom:dead")
+        return _redirect_to_list(time_range)
     letter_id = request.POST.get("edit") or request.GET.get("letter") or group.latest.id
     letter = monitor.broker.dead_letter(queue, letter_id)
     if letter is None:
         monitor.forget(queue)
-        return redirect(f"{reverse('postroom:dead')}?gone=1")
+        return _redirect_to_list(time_range, gone="1")
     with_payload = may_see_payloads(request.user, queue)
     call = describe_call(queue, group.latest.name, letter.body, with_payload=with_payload)
     rows: list[dict[str, Any]] = []
@@ -134,6 +158,8 @@ def _render_group(
         "letters": rows,
         "until": repr(max(row["died_at"] or 0.0 for row in rows)),
         "count": group.count,
+        "time_range": time_range,
+        "time_query": urlencode(time_range.parameters()),
         **build_letter_context(queue, letter, with_payload=with_payload),
         "edited_payload": edited_payload,
         "problem": problem,
@@ -157,7 +183,7 @@ def _replace_payload(request: HttpRequest, queue: str, event: str, payload: str)
     )
 
 
-def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str) -> HttpResponse:
+def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str, time_range: TimeRange) -> HttpResponse:
     """Requeues or drops the selected letters, or all with this error that the page has counted, and redirects to the
     list. After ``MOVE_TIMEOUT`` it redirects anyway, and the work continues in the background."""
     if "drop" in request.POST:
@@ -173,9 +199,9 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str) -> HttpRes
     except ValueError:
         raise PostroomError("the form is damaged, so nothing was changed: open the page again") from None
     if request.POST.get(action) == "all":
-        chooser = choose_dead_letters(group=group_id, until=until)
+        chooser = choose_dead_letters(group=group_id, until=until, time_range=time_range)
     else:
-        chooser = choose_dead_letters(group=group_id, ids=request.POST.getlist("id"))
+        chooser = choose_dead_letters(group=group_id, ids=request.POST.getlist("id"), time_range=time_range)
     monitor = get_monitor()
 
     def move_and_record() -> int:
@@ -186,14 +212,15 @@ def _requeue_or_drop(request: HttpRequest, queue: str, group_id: str) -> HttpRes
             raise
         finally:
             monitor.forget(queue)
-        record_action(request, action, queue, f"{past_tense} {pluralize(moved_count, 'dead letter')} of {queue}")
+        scope = time_range.describe(queue)
+        record_action(request, action, queue, f"{past_tense} {pluralize(moved_count, 'dead letter')} of {scope}")
         return moved_count
 
     try:
         moved_count = in_background(move_and_record).result(MOVE_TIMEOUT)
     except TimeoutError:
-        return redirect(f"{reverse('postroom:dead')}?continues=1")
-    return redirect(f"{reverse('postroom:dead')}?{past_tense}={moved_count}")
+        return _redirect_to_list(time_range, continues="1")
+    return _redirect_to_list(time_range, **{past_tense: str(moved_count)})
 
 
 def _describe_last_action(request: HttpRequest) -> str:

@@ -22,6 +22,7 @@ from postroom.operate.events.state_filter import (
     history_states,
     places_for_state,
 )
+from postroom.operate.events.time_range import TimeRange
 from postroom.operate.events.words import hit_phase
 from postroom.operate.queue_names import known_queues
 
@@ -29,6 +30,7 @@ from .calls import describe_call
 from .event_display import build_hit_rows
 from .monitor import get_monitor
 from .page import may_change, may_see_payloads, page, render_page
+from .time_filter import get_bounds, with_time_range
 
 TIMEOUT: Final = 0.35
 """Seconds for which a search reads large queues."""
@@ -57,20 +59,22 @@ TABS: Final = {
 
 
 @page()
-def search_results(request: HttpRequest) -> HttpResponse:
+@with_time_range
+def search_results(request: HttpRequest, time_range: TimeRange) -> HttpResponse:
     """Lists the events that match the filters in the query string."""
-    return _render_results(request, get_filters(request))
+    return _render_results(request, get_filters(request, time_range), time_range)
 
 
 @page()
-def attempt_list(request: HttpRequest) -> HttpResponse:
+@with_time_range
+def attempt_list(request: HttpRequest, time_range: TimeRange) -> HttpResponse:
     """Lists finished attempts. ``?id`` is an event's id, or its beginning."""
-    filters = get_filters(request)
+    filters = get_filters(request, time_range)
     filters["state"] = "finished"
     id_prefix = filters.pop("id", "")
     if id_prefix:
         filters["q"] = id_prefix
-    return _render_results(request, filters, by_prefix=bool(id_prefix))
+    return _render_results(request, filters, time_range, by_prefix=bool(id_prefix))
 
 
 def search_url(**parameters: str) -> str:
@@ -87,8 +91,9 @@ def add_wildcards(text: str) -> str:
     return f"*{text}*"
 
 
-def get_filters(request: HttpRequest) -> dict[str, str]:
-    """Returns the request's cleaned search parameters, without the empty ones."""
+def get_filters(request: HttpRequest, time_range: TimeRange) -> dict[str, str]:
+    """Returns the request's cleaned search parameters, without the empty ones. An age such as ``2h`` becomes a
+    fixed time, so that further pages and actions cover the same range."""
     filters = {}
     for name in PARAMETERS:
         text = request.GET.get(name, "").replace("\0", "").strip()
@@ -96,10 +101,12 @@ def get_filters(request: HttpRequest) -> dict[str, str]:
     needs_history = bool(filters["outcome"] or filters["release"])
     if needs_history and not history_states([filters["state"]]):
         filters["state"] = "finished"
-    return {name: text for name, text in filters.items() if text}
+    return {name: text for name, text in filters.items() if text} | time_range.parameters()
 
 
-def build_query(request: HttpRequest, filters: Mapping[str, str], *, by_prefix: bool = False) -> SearchQuery:
+def build_query(
+    request: HttpRequest, filters: Mapping[str, str], time_range: TimeRange, *, by_prefix: bool = False
+) -> SearchQuery:
     """Returns the query for these filters. It searches only the payloads that the user may see."""
     state = filters.get("state", "")
     return SearchQuery(
@@ -113,12 +120,15 @@ def build_query(request: HttpRequest, filters: Mapping[str, str], *, by_prefix: 
         before=request.GET.get("before", ""),
         readable=cache(partial(may_see_payloads, request.user)),
         any_prefix=by_prefix,
+        time_range=time_range,
     )
 
 
-def _render_results(request: HttpRequest, filters: dict[str, str], *, by_prefix: bool = False) -> HttpResponse:
+def _render_results(
+    request: HttpRequest, filters: dict[str, str], time_range: TimeRange, *, by_prefix: bool = False
+) -> HttpResponse:
     broker = get_monitor().broker
-    query = build_query(request, filters, by_prefix=by_prefix)
+    query = build_query(request, filters, time_range, by_prefix=by_prefix)
     if len(query.states) == 1:
         state = filters["state"]
         limit = MAX_HITS
@@ -142,10 +152,12 @@ def _render_results(request: HttpRequest, filters: dict[str, str], *, by_prefix:
     context = {
         "filters": dict.fromkeys(PARAMETERS, "") | filters,
         "state": state,
+        "bounds": get_bounds(request),
+        "time_range": time_range,
         "queues": sorted(queues),
         "names": _suggest_names(query, result),
         "fields": _suggest_fields(query, result),
-        "is_narrowed": bool(query.text or query.queue or query.name or state),
+        "is_narrowed": bool(query.text or query.queue or query.name or state or time_range.is_bounded),
         "outcomes": ATTEMPT_OUTCOMES,
         "tabs": _build_tabs(filters, state, result),
         "rows": rows,

@@ -4,6 +4,7 @@ import base64
 import binascii
 from collections import Counter
 from typing import Final
+from urllib.parse import urlencode
 
 from django.core.exceptions import PermissionDenied
 from django.db import connections
@@ -18,36 +19,39 @@ from postroom.operate.events.actions import SEARCH_ACTIONS, apply_action, select
 from postroom.operate.events.contents import FINGERPRINT_SIZE
 from postroom.operate.events.hits import SearchHit
 from postroom.operate.events.state_filter import STATE_CHOICES
+from postroom.operate.events.time_range import TimeRange
 from postroom.operate.queue_names import known_queues, require_queue
 
 from .event_display import build_hit_rows
 from .monitor import get_monitor
 from .page import may_change, page, record_action, render_page
 from .search import LONG_TIMEOUT, MAX_HITS_PER_STATE, build_query, get_filters, search_url
+from .time_filter import with_time_range
 
 MAX_SELECTED: Final = 25_000
 """How many events an action takes. Their fingerprints must fit into a form."""
 
 
 @page("POST")
-def bulk_action(request: HttpRequest, name: str) -> HttpResponse:
+@with_time_range
+def bulk_action(request: HttpRequest, name: str, time_range: TimeRange) -> HttpResponse:
     """Previews which of a search's events the action ``name`` would change. The form has their fingerprints, and a
     POST applies the action to exactly those events. Both cover only queues that the user may change. A POST with
     ``selected`` is a preview too, of the events whose checkboxes are in ``pick``."""
     if name not in SEARCH_ACTIONS:
         raise Http404(f"there is no action {name!r}")
-    filters = get_filters(request)
+    filters = get_filters(request, time_range)
     state = filters.get("state", "")
     if state not in ("", *STATE_CHOICES):
         raise Http404(f"there is no state {state!r}")
     if request.method == "POST" and "selected" not in request.POST:
-        return _apply(request, name, filters)
-    return _preview(request, name, filters)
+        return _apply(request, name, filters, time_range)
+    return _preview(request, name, filters, time_range)
 
 
-def _preview(request: HttpRequest, name: str, filters: dict[str, str]) -> HttpResponse:
+def _preview(request: HttpRequest, name: str, filters: dict[str, str], time_range: TimeRange) -> HttpResponse:
     broker = get_monitor().broker
-    query = build_query(request, filters)
+    query = build_query(request, filters, time_range)
     changeable_queues = {queue for queue in known_queues(broker) if may_change(request.user, queue)}
     if not changeable_queues:
         raise PermissionDenied
@@ -72,12 +76,14 @@ def _preview(request: HttpRequest, name: str, filters: dict[str, str]) -> HttpRe
         "marks": " ".join(f"{queue}:{_encode_marks(marks)}" for queue, marks in selection.marks.items()),
         "rows": build_hit_rows(selection.result.hits, query.readable),
         "gaps": selection.result.gaps,
+        "time_range": time_range,
+        "query_string": urlencode(filters),
         "back": search_url(**filters),
     }
     return render_page(request, "action", f"{name.capitalize()} {pluralize(selection.total, 'job')}?", context)
 
 
-def _apply(request: HttpRequest, name: str, filters: dict[str, str]) -> HttpResponse:
+def _apply(request: HttpRequest, name: str, filters: dict[str, str], time_range: TimeRange) -> HttpResponse:
     """Applies an action to the events whose fingerprints were posted, and redirects to the search. After
     ``LONG_TIMEOUT`` it redirects anyway, and the work continues in the background."""
     monitor = get_monitor()
@@ -94,15 +100,16 @@ def _apply(request: HttpRequest, name: str, filters: dict[str, str]) -> HttpResp
     def apply() -> int:
         total = 0
         for queue, marks in marks_by_queue.items():
+            scope = time_range.describe(queue)
             try:
                 changed_count = apply_action(monitor.broker, name, queue, marks)
             except PostroomError as error:  # perhaps nobody waits for the answer any more
-                record_action(request, name, queue, f"{past_tense} jobs of {queue}, but not all: {error}")
+                record_action(request, name, queue, f"{past_tense} jobs of {scope}, but not all: {error}")
                 raise
             finally:
                 monitor.forget(queue)
                 connections.close_all()  # This thread may have opened one to change flows.
-            record_action(request, name, queue, f"{past_tense} {pluralize(changed_count, 'job')} of {queue}")
+            record_action(request, name, queue, f"{past_tense} {pluralize(changed_count, 'job')} of {scope}")
             total += changed_count
         return total
 

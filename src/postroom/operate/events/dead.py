@@ -32,6 +32,7 @@ from postroom.operate.queue_names import known_queues
 
 from .abbreviations import abbreviates, names_another_event
 from .contents import event_fingerprint
+from .time_range import ALL_TIME, TimeRange
 
 LetterChooser = Callable[[Message], bool]
 Progress = Callable[[int], None]
@@ -64,12 +65,16 @@ def choose_dead_letters(
     whole: bool = False,
     group: str | None = None,
     until: float | None = None,
+    time_range: TimeRange = ALL_TIME,
 ) -> LetterChooser:
     """Returns a chooser of the letters that meet all given conditions, and of all letters if there is none.
 
     ``name`` may contain ``*``. ``error`` and ``payload`` are texts that they contain; with ``whole``, the latter must
-    be a whole value. ``group`` is an ``error_group_id``, and ``until`` the latest time at which they have died."""
+    be a whole value. ``group`` is an ``error_group_id``. ``time_range`` is when they have died. ``until`` only leaves
+    out those that are known to have died later, such as after a page was loaded."""
     choosers: list[LetterChooser] = []
+    if time_range.is_bounded:
+        choosers.append(lambda message: time_range.includes(h.moment(message.headers, h.DIED)))
     if until is not None:
         choosers.append(lambda message: (h.moment(message.headers, h.DIED) or 0.0) <= until)
     if name is not None:

@@ -7,6 +7,7 @@ from msgspec import Struct, field
 
 from .hits import SearchHit
 from .state_filter import SEARCH_STATES
+from .time_range import ALL_TIME, TimeRange
 
 
 class SearchQuery(Struct, frozen=True):
@@ -37,6 +38,7 @@ class SearchQuery(Struct, frozen=True):
     readable: Callable[[str], bool] = lambda queue: True
     any_prefix: bool = False
     """Whether a text of any length counts as the beginning of an id."""
+    time_range: TimeRange = ALL_TIME
 
 
 class SearchResult(Struct):

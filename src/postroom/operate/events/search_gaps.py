@@ -29,12 +29,16 @@ def outbox_gaps(queue: str = "") -> list[str]:
 def history_gaps(
     broker: Broker, queues: list[str] | None, since: float | None, *, knows_start: bool = False
 ) -> list[str]:
-    """Returns sentences about the periods after ``since`` that the history lacks for these queues, or for any: the
-    first period, the latest ``MAX_GAPS``, and the number of the others. ``knows_start`` leaves out the time before
-    the history begins."""
-    gaps = sorted(store_of(broker).gaps(queues, since or 0.0), key=lambda gap: gap.since)
+    """Returns sentences about the periods after ``since`` that the history lacks for these queues, or for any.
+    ``knows_start`` leaves out the time before the history begins."""
+    gaps = store_of(broker).gaps(queues, since or 0.0)
     if knows_start:
         gaps = [gap for gap in gaps if gap.kind != "before"]
+    return describe_gaps(gaps)
+
+
+def describe_gaps(gaps: list[Gap]) -> list[str]:
+    """Returns sentences about the first of these gaps, the last ``MAX_GAPS``, and the number of the others."""
     omitted_count = len(gaps) - MAX_GAPS - 1
     if omitted_count > 0:
         gaps = [gaps[0], *gaps[-MAX_GAPS:]]

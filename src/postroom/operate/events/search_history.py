@@ -1,20 +1,25 @@
 """The part of a search that reads the recorded attempts."""
 
-from collections.abc import Iterable, Sequence
-from itertools import product
+import math
+from collections.abc import Iterable
+from functools import cached_property
 from typing import Any, Final
 
-from postroom.base.formatting import format_time
+from postroom.base.formatting import format_duration, format_time
+from postroom.base.settings import DetailLevel
 from postroom.base.wire.message import time_in_id
 from postroom.core.history.attempt import RecordedAttempt
-from postroom.core.history.store import store_of
+from postroom.core.history.store import HistoryStore, store_of
+from postroom.core.history.stream import MAX_WRITE_DELAY
 from postroom.core.queues import registry
+from postroom.core.queues.detail_rules import detail_rules_of
 from postroom.core.queues.roles import role_of
+from postroom.core.runtime.runtime import settings
 from postroom.errors import PostroomError
 
 from .contents import in_attempt
 from .hits import finished_hit
-from .search_gaps import abbreviate_queues, history_gaps
+from .search_gaps import abbreviate_queues, describe_gaps
 from .search_run import EventKey, SearchRun
 from .state_filter import HISTORY
 from .words import hit_phase
@@ -33,11 +38,9 @@ class HistorySearch:
 
     def search(self) -> None:
         run = self._run
-        query = self._query
         try:
             candidates = self._find_candidates()
-            since = time_in_id(query.event or query.parent or query.text)
-            run.result.gaps += history_gaps(run.broker, self._queues, since)
+            self._report_gaps()
         except PostroomError as error:
             run.add_gap(f"The history was not searched: {error}")
             return
@@ -47,6 +50,20 @@ class HistorySearch:
             run.result.more.add(HISTORY)
             run.result.cursor = attempts[run.limit - 1].cursor
         self._add_hits(attempts[: run.limit])
+
+    @cached_property
+    def _store(self) -> HistoryStore:
+        time_range = self._query.time_range
+        return store_of(self._run.broker).during(time_range.since, time_range.until)
+
+    def _report_gaps(self) -> None:
+        query = self._query
+        published_at = time_in_id(query.event or query.parent or query.text) or 0.0
+        gaps = self._store.gaps(self._queues, max(published_at, query.time_range.since))
+        self._run.result.gaps += describe_gaps([gap for gap in gaps if gap.since < query.time_range.until])
+        if self._store.skips_late_writes:
+            delay = format_duration(MAX_WRITE_DELAY)
+            self._run.add_gap(f"Attempts that were recorded over {delay} late, as after an outage, may be missing.")
 
     def _add_hits(self, attempts: list[RecordedAttempt]) -> None:
         """Adds every attempt if only the history is searched. Otherwise an event has one hit, which shows its
@@ -91,21 +108,10 @@ class HistorySearch:
         if len(readable_queues) < len(self._run.queues):
             filters["queues"] = readable_queues
         attempts = []
-        for path, text in product(self._field_paths(), self._run.value.spellings):
+        path = ".".join(self._run.value.path) or None
+        for text in self._run.value.spellings:
             attempts += self._look_up(value=text, field=path, **filters)
         return [attempt for attempt in attempts if self._query.readable(attempt.queue)]
-
-    def _field_paths(self) -> Sequence[str | None]:
-        """Returns the indexed fields that the search text may name. None stands for any field."""
-        value = self._run.value
-        if not value.path:
-            return [None]
-        declared_paths: set[str] = set()
-        for queue in registry.queues():
-            declared_paths.update(queue.search_by)
-        paths = [path for path in declared_paths if value.in_field(path, value.plain)]
-        typed_path, _, _ = value.text.partition("=")
-        return paths or [typed_path.strip()]
 
     def _look_up(self, **filters: Any) -> list[RecordedAttempt]:
         """Returns enough attempts from the index to fill the result, and to know whether there are more."""
@@ -140,13 +146,15 @@ class HistorySearch:
             "queues": self._queues,
             "parent": query.parent or None,
             "before": query.before or None,
+            "since": query.time_range.since,
+            "until": math.nextafter(query.time_range.until, -math.inf),  # The store includes this bound.
         }
         if query.name and "*" not in query.name:
             filters["name"] = query.name
         filters.update(overrides)
         attempts = []
         for outcome in self._run.filter.stored_outcomes():
-            attempts += store_of(self._run.broker).find(outcome=outcome, limit=limit, **filters)
+            attempts += self._store.find(outcome=outcome, limit=limit, **filters)
         return _sort_newest_first(attempts)[:limit]
 
     def _is_wanted(self, attempt: RecordedAttempt) -> bool:
@@ -164,14 +172,20 @@ class HistorySearch:
         if time_in_id(self._run.value.text) is not None:  # The text is an id, which the index always finds.
             return
         keys = "their whole id" if has_older else "their id, name and error"
-        gap = f"In the history, jobs are found only by {keys}, and by the fields that their queue names in search_by."
+        gap = (
+            f"In the history, jobs are found only by {keys}, by the fields that their queue names in search_by, and "
+            "by what the setting keep_details has kept."
+        )
         if has_older:
             gap += f" The latest {RECENT:,} attempts were searched in full."
         indexed_queues = {queue.name for queue in registry.queues() if queue.search_by}
+        indexed_queues |= {name for name, assignment in registry.assignments().items() if detail_rules_of(assignment)}
         main_queues = [queue for queue in self._run.queues if not role_of(queue).accompanies_flow]
         unindexed_queues = [queue for queue in main_queues if queue not in indexed_queues]
         if registry.queues() and unindexed_queues:
             gap += f" No field is named for {abbreviate_queues(unindexed_queues)}."
+        if settings().keep_details is DetailLevel.NOTHING:
+            gap += ' Workers with keep_details="ids" or "failures" make integer and UUID arguments searchable.'
         self._run.add_gap(gap)
 
 

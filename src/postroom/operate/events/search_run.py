@@ -11,7 +11,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_message
-from postroom.base.wire.states import Phase
+from postroom.base.wire.states import EventState, Phase
 from postroom.brokers.base import Broker
 from postroom.core.queues.roles import has_flows
 from postroom.extensions.results.searched_rows import SearchedRow
@@ -59,7 +59,8 @@ class SearchRun:
         self.queues = _select_queues(query, all_queues)
         self.flow_queues = [queue for queue in self.queues if has_flows(queue, all_queues)]
         self.value = Value.for_search(query.text)
-        self.is_listing = not (query.text or query.name or query.event or query.parent or keep or self.filter.phases)
+        is_narrowed = query.text or query.name or query.event or query.parent or query.time_range.is_bounded
+        self.is_listing = not (is_narrowed or keep or self.filter.phases)
         self.matching_flows: dict[EventKey, SearchedRow] = {}
         self.dropped_flows: set[EventKey] = set()
         self.unfinished_keys: set[EventKey] = set()
@@ -115,6 +116,8 @@ class SearchRun:
             del self.matching_flows[key]
         if not self.filter.accepts(hit.state, hit_phase(hit)):
             return
+        if not self._is_in_time_range(hit):
+            return
         if self._keep is not None and not self._keep(hit):
             return
         self.result.counts[hit.state] += 1
@@ -122,6 +125,18 @@ class SearchRun:
             self.result.hits.append(hit)
             if hit.state != HISTORY:
                 self.unfinished_keys.add(key)
+
+    def _is_in_time_range(self, hit: SearchHit) -> bool:
+        """Compares the hit's own time, except for a delayed event. Its due time is in the future, so that every
+        ``since`` would select it. It counts from its first failure instead, or else from when it was published."""
+        timestamp = hit.at
+        if hit.state == EventState.DELAYED:
+            timestamp = h.moment(hit.headers, h.FIRST_FAILED) or hit.published
+        if self.query.time_range.includes(timestamp):
+            return True
+        if timestamp is None:
+            self.add_gap(f"Some {hit.state} jobs of {hit.queue} were left out, because their time is not known.")
+        return False
 
     def _is_represented_by_flow(self, hit: SearchHit, flow_state: FlowState) -> bool:
         """Returns whether a hit, such as a wake-up, is left out because its flow sleeps or waits."""
@@ -133,7 +148,8 @@ class SearchRun:
         return hit.state not in self.query.states and hit_phase(hit) is Phase.SLEEPING
 
     def add_gap(self, sentence: str) -> None:
-        self.result.gaps.append(sentence)
+        if sentence not in self.result.gaps:
+            self.result.gaps.append(sentence)
 
     def add_timeout_gap(self, sentence: str, state: str) -> None:
         """Records that the time ran out before all events in a state were read."""

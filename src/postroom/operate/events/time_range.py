@@ -1,0 +1,105 @@
+"""The range of time by which people select jobs, as they type it and as they read it."""
+
+import math
+import re
+import time
+from datetime import UTC, datetime
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.formatting import format_time
+from postroom.base.system.durations import UNIT_SECONDS
+from postroom.errors import PostroomError
+
+_AGE: Final = re.compile(r"(?P<number>\d+(\.\d+)?) ?(?P<unit>s|m|min|h|d)( ago)?")
+# ``fromisoformat`` accepts any character after the date, so it would misread "2027-01-02+01:00" or a long number.
+_DATE: Final = re.compile(r"(?P<iso>\d{4}-?(\d\d-?\d\d|W\d\d-?\d)([T ]\d.*?)?)( (?P<zone>[A-Z]{3,5}))?")
+_ADVICE: Final = "give an age such as 30m, 2h or 7d, a time such as 2027-01-02 22:00, or ISO 8601"
+
+
+class InvalidTimeRange(PostroomError):
+    """A time cannot be understood, or a range does not end after it begins."""
+
+
+class TimeRange(Struct, frozen=True):
+    """The Unix times from ``since`` up to, but not including, ``until``."""
+
+    since: float = -math.inf
+    until: float = math.inf
+
+    @property
+    def is_bounded(self) -> bool:
+        return self != ALL_TIME
+
+    def includes(self, timestamp: float | None) -> bool:
+        """Returns whether a time is in the range. An unknown time is only in ``ALL_TIME``."""
+        if timestamp is None:
+            return not self.is_bounded
+        return self.since <= timestamp < self.until
+
+    def describe(self, subject: str = "") -> str:
+        """Returns the subject followed by the bounds in local time: ``3 jobs since 2027-01-02 22:00:00 CET``."""
+        bounds = [f"{name} {format_time(timestamp, zone=True)}" for name, timestamp in self._bounds().items()]
+        return " ".join([subject, *bounds]).strip()
+
+    def parameters(self) -> dict[str, str]:
+        """Returns arguments for ``parse_time_range`` that mean this range at any time and in any time zone."""
+        return {name: str(_local_datetime(timestamp)) for name, timestamp in self._bounds().items()}
+
+    def _bounds(self) -> dict[str, float]:
+        bounds = {"since": self.since, "until": self.until}
+        return {name: timestamp for name, timestamp in bounds.items() if math.isfinite(timestamp)}
+
+
+ALL_TIME: Final = TimeRange()
+
+
+def parse_time_range(since: str | None = None, until: str | None = None) -> TimeRange:
+    """Returns the range between two ages or times. A time without an offset is local, like those of ``format_time``.
+    Raises InvalidTimeRange, also for an empty text, so that an unset variable in a script selects nothing."""
+    now = int(time.time())
+    time_range = TimeRange(
+        since=-math.inf if since is None else _parse_bound("since", since, now),
+        until=math.inf if until is None else _parse_bound("until", until, now),
+    )
+    if time_range.since >= time_range.until:
+        raise InvalidTimeRange(f"the range {time_range.describe()} is empty: since must be earlier than until")
+    return time_range
+
+
+def _parse_bound(name: str, text: str, now: float) -> float:
+    subject = f"{name} {text!r}"
+    try:
+        if age := _AGE.fullmatch(text.strip()):
+            timestamp = now - float(age["number"]) * UNIT_SECONDS[age["unit"][0]]
+        else:
+            timestamp = _parse_date(subject, text.strip().upper())
+        return _local_datetime(timestamp).timestamp()  # This refuses a time beyond the calendar.
+    except (ValueError, OverflowError, OSError):
+        raise InvalidTimeRange(f"{subject} is not a valid time: {_ADVICE}") from None
+
+
+def _parse_date(subject: str, text: str) -> float:
+    """Parses ISO 8601, which may be followed by ``UTC`` or the local zone's name. Raises ValueError if the text has
+    another form, and InvalidTimeRange if it is not clear which time it means."""
+    date = _DATE.fullmatch(text)
+    if date is None:
+        raise ValueError(text)
+    moment = datetime.fromisoformat(date["iso"])
+    zone = date["zone"]
+    if moment.tzinfo is not None:
+        readings = [moment]
+    elif zone == "UTC":
+        readings = [moment.replace(tzinfo=UTC)]
+    else:  # These differ in an hour that a change of the clocks repeats or skips.
+        readings = [_local_datetime(moment.replace(fold=fold).timestamp()) for fold in (0, 1)]
+    timestamps = {reading.timestamp() for reading in readings if zone in (None, reading.tzname())}
+    if len(timestamps) != 1:
+        problem = "is ambiguous, because the clocks change then" if timestamps else "is not in the local time zone"
+        raise InvalidTimeRange(f"{subject} {problem}: give an offset, as in 2027-01-02 22:00+01:00")
+    return timestamps.pop()
+
+
+def _local_datetime(timestamp: float) -> datetime:
+    return datetime.fromtimestamp(timestamp, UTC).astimezone()
