@@ -34,6 +34,7 @@ OPEN_TO_TASKS = (
     "postroom.django.connections",
     "postroom.django.receivers",
     "postroom.django.schedules",
+    "postroom.django.task_finders",
 )
 """The private modules that the backend for Django's tasks may import."""
 NAMES_ANY_MODULE = {

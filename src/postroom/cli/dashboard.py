@@ -1,6 +1,7 @@
 """Serves the web dashboard, where you can inspect queues and workers and retry failed jobs, until SIGTERM.
 
-It needs the extra ``postroom[dashboard]``. A Django project serves the dashboard itself.
+It needs the extra ``postroom[dashboard]``. A Django project serves the dashboard itself. With ``--app``, it can also
+enqueue jobs.
 
 The command prints a URL with a token that is new at each start. Anyone who has the token may do everything except
 read emails. So keep the dashboard on 127.0.0.1, and open it through SSH: ``ssh -L 8010:127.0.0.1:8010 HOST``.

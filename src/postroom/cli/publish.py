@@ -2,6 +2,9 @@
 
 ``postroom publish receipts '{"number": 1}'`` prints the job's id. With standard input, the command stops at the first
 invalid line.
+
+``postroom publish receipts --again ID`` runs a finished job or flow again, with a new id and the same arguments and
+headers. That needs the application, and the history must have kept the arguments: see the setting ``keep_details``.
 """
 
 import os
@@ -21,12 +24,13 @@ from postroom.core.queues.queue import Queue, Route
 from postroom.errors import PostroomError, PublishError, WrongPayload
 from postroom.operate.queue_names import require_queue
 
-from .app_and_broker import broker_for
+from .app_and_broker import application_for, broker_for
 from .audit_entries import add_reason, record
 from .errors import UsageError
 
 MAX_LINE_LENGTH = 16 * 1024 * 1024  # bytes
 READ_SIZE = 256 * 1024  # bytes
+SEARCH_TIMEOUT = 10.0  # seconds
 EACH_LINE = "each line is one job (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each value of a list)"
 UNENCRYPTED = "warning: without --app, no argument is known to be a secret, so none is encrypted"
 
@@ -42,6 +46,7 @@ def add_arguments(parser: Any) -> None:
         nargs="?",
         help="the payload; if it is - or omitted, each line of standard input is one",
     )
+    parser.add_argument("--again", metavar="ID", help="run this finished job again; give its id, or the beginning")
     parser.add_argument("--delay", metavar="SECONDS", type=float, default=0.0, help="the job is due after this time")
     parser.add_argument("--urgent", action="store_true", help="the job overtakes waiting jobs that are not urgent")
     parser.add_argument(
@@ -56,6 +61,9 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> None:
     """Publishes ``args.json`` and prints the event's id, or publishes each line of stdin and prints their number, and
     records that in the audit log. Raises PostroomError at a bad line, after publishing the earlier ones."""
+    if args.again is not None:
+        _run_again(args)
+        return
     broker = broker_for(args)
     if registry.queues():
         route = registry.find_route(args.name)
@@ -91,6 +99,28 @@ def run(args: Any) -> None:
         if published:
             record(broker, args, "publish", route.name, f"enqueued {pluralize(published, 'job')} in {route.name}")
     show(f"{pluralize(published, 'job')} enqueued in {route.name}")
+
+
+def _run_again(args: Any) -> None:
+    from postroom.operate.events import enqueue  # A plain publish does without the search.
+    from postroom.operate.events.story import find_event_story
+
+    if args.json is not None:
+        raise UsageError("--again repeats the arguments of the finished job: leave out the JSON")
+    if not args.again.strip():
+        raise UsageError("which job? --again takes the id of a finished one")
+    application_for(args)
+    broker = broker_for(args)
+    named_route = registry.find_route(args.name)
+    original = enqueue.kept_call(find_event_story(broker, named_route.name, args.again, SEARCH_TIMEOUT))
+    route = original.route
+    if named_route.job not in ("", route.job):
+        raise PostroomError(f"{original.id} is a call of {route.job}, and not of {named_route.job}: check the id")
+    options = PublishOptions(delay=args.delay, urgent=args.urgent, event_id=args.job_id)
+    message = enqueue.typed_message(route, original.payload, options, original)
+    enqueue.publish_typed(route, message, options, original)
+    show(message.id)
+    record(broker, args, "publish", route.name, enqueue.describe_enqueue(route.name, message.id, original))
 
 
 def _read_batches(read: Callable[[], bytes]) -> Iterator[Lines]:

@@ -26,7 +26,7 @@ GROUPS = {
         "audit": "show who has changed what, when and why",
     },
     "Change jobs": {
-        "publish": "enqueue one job, or a job for each line of standard input",
+        "publish": "enqueue one job or one for each line of standard input, or run a job again",
         "retry": "run retrying or scheduled jobs now",
         "cancel": "cancel jobs that have not started",
         "stop": "stop a running job, and keep it as a dead letter",

@@ -29,8 +29,9 @@ def mount_dashboard(
     visible_to: Callable[[Any], object] | None = None,
     payloads_visible_to: Callable[[Any, str], object] | None = None,
     changed_by: Callable[[Any, str], object] | None = None,
+    enqueued_by: Callable[[Any, str], object] | None = None,
 ) -> App:
-    """Serves the dashboard in a web application. Under ASGI, the four functions that it takes may be async.
+    """Serves the dashboard in a web application. Under ASGI, the functions that it takes may be async.
 
     Args:
         app: An application of FastAPI, Starlette or Flask, or any other WSGI or ASGI application.
@@ -43,6 +44,8 @@ def mount_dashboard(
         payloads_visible_to: ``payloads_visible_to(user, queue)`` says who sees payloads and errors; by default a user
             with ``is_superuser``.
         changed_by: ``changed_by(user, queue)`` says who can make changes; by default a user with ``is_superuser``.
+        enqueued_by: ``enqueued_by(user, queue)`` says who can enqueue jobs and run finished ones again; by default a
+            user with ``is_superuser`` who can also make changes.
 
     Returns:
         The changed application of FastAPI, Starlette or Flask. For any other, a new application to serve instead.
@@ -52,7 +55,7 @@ def mount_dashboard(
     """
     if find_spec("django") is None:
         raise PostroomError("the dashboard renders its pages with Django: pip install 'postroom[dashboard]'")
-    dashboard = Dashboard(visible_to, payloads_visible_to, changed_by)
+    dashboard = Dashboard(visible_to, payloads_visible_to, changed_by, enqueued_by)
     return cast(App, _mount(app, [HttpRoute(_validate_prefix(prefix), None, dashboard.answer, user)]))
 
 

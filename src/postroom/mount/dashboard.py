@@ -34,10 +34,12 @@ class Dashboard:
         visible_to: Callable[[Any], object] | None,
         payloads_visible_to: Callable[[Any, str], object] | None,
         changed_by: Callable[[Any, str], object] | None,
+        enqueued_by: Callable[[Any, str], object] | None,
     ) -> None:
         self._visible_to = visible_to or (lambda user: flag(user, "is_staff") or flag(user, "is_superuser"))
         self._payloads_visible_to = payloads_visible_to
         self._changed_by = changed_by
+        self._enqueued_by = enqueued_by
 
     def answer(self, request: Request) -> Future[Response]:
         """Returns a future for the dashboard's response, which is computed on a new thread and in an empty context.
@@ -77,6 +79,7 @@ class Dashboard:
             is_superuser=request.call(flag, request.user, "is_superuser"),
             sees_payloads=rule(self._payloads_visible_to),
             changes=rule(self._changed_by),
+            enqueues=rule(self._enqueued_by),
             csrf_token=_token(secret, secrets.token_hex(8)),
         )
         page = without_project.respond(

@@ -280,7 +280,7 @@ def publish_json(route: Route[Any], data: Any, options: PublishOptions, original
 def send(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> None:
     """Sends the messages with the delay and in the transaction that the options name. Raises as
     ``queue_json_publish`` does."""
-    delay = _delay_in_broker(route, messages, options)
+    delay = delay_in_broker(route, messages, options)
     send_messages(
         route.name, messages, delay, outbox=options.outbox, using=options.using, connection=options.connection
     )
@@ -288,11 +288,11 @@ def send(route: Route[Any], messages: Sequence[Message], options: PublishOptions
 
 async def asend(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> None:
     """Does what ``send`` does, without blocking the event loop."""
-    delay = _delay_in_broker(route, messages, options)
+    delay = delay_in_broker(route, messages, options)
     await asend_messages(route.name, messages, delay, outbox=options.outbox, connection=options.connection)
 
 
-def _delay_in_broker(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> float:
+def delay_in_broker(route: Route[Any], messages: Sequence[Message], options: PublishOptions) -> float:
     """Returns the seconds for which the broker delays the messages. With ``keep="first"``, a delayed event owns its
     key from now on. So it is stored as ready, and gets a header that makes it wait in its line."""
     delay = delay_in_seconds(route, options.delay, options.at)

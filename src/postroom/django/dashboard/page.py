@@ -31,6 +31,8 @@ EMAIL_QUEUES: Final = ("email", "email_bulk", "inbound_mail", "inbound_mail_pars
 SECTIONS: Final = {
     "queue": "overview",
     "waiting": "overview",
+    "enqueue": "overview",
+    "enqueue_choice": "overview",
     "flow": "flows",
     "event": "search",
     "finished": "search",
@@ -42,15 +44,21 @@ DEFAULT_CONTEXT: Final = {"section": "", "queue": "", "live": False, "refresh_in
 """The variables that every page has. A ``live`` page updates a part of itself every ``refresh_interval`` seconds."""
 
 
-def page(*methods: str) -> Callable[[View], View]:
+def page(*methods: str, permission: Callable[[Any, str], bool] | None = None) -> Callable[[View], View]:
     """Returns a view decorator that checks permissions and CSRF tokens, disables caching, and turns a PostroomError
     into an error page with status 503. ``methods`` are allowed besides GET and HEAD. A POST needs the permission to
-    change the queue in its path; if the path names no queue, the view must check that itself."""
+    change the queue in its path; if the path names no queue, the view must check that itself. If a
+    ``permission`` is given, every request needs that instead."""
 
     def decorate(view: View) -> View:
         @wraps(view)
         def run_view(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
-            if request.method == "POST" and "queue" in arguments and not may_change(request.user, arguments["queue"]):
+            if permission is not None:
+                if not permission(request.user, arguments["queue"]):
+                    raise PermissionDenied
+            elif (
+                request.method == "POST" and "queue" in arguments and not may_change(request.user, arguments["queue"])
+            ):
                 raise PermissionDenied
             try:
                 return view(request, **arguments)
@@ -119,6 +127,15 @@ def may_change(user: Any, queue: str) -> bool:
     if isinstance(user, Visitor):
         return bool(user.changes(queue)) if user.changes else user.is_superuser
     return allowed("DASHBOARD_CHANGED_BY", getattr(user, "is_superuser", False), user, queue)
+
+
+def may_enqueue(user: Any, queue: str) -> bool:
+    """Returns whether the user may enqueue jobs in this queue. By default superusers may, if they may change it, so
+    that a rule which makes the dashboard read-only holds here too."""
+    default = getattr(user, "is_superuser", False) and may_change(user, queue)
+    if isinstance(user, Visitor):
+        return bool(user.enqueues(queue)) if user.enqueues else default
+    return allowed("DASHBOARD_ENQUEUED_BY", default, user, queue)
 
 
 def format_reason(reason: str, *, with_payload: bool) -> str:

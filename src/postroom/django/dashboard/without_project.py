@@ -38,6 +38,7 @@ class Visitor(Struct, frozen=True):
         is_superuser: Whether the user has a superuser's default permissions.
         sees_payloads: Says whether the user may see the payloads of the named queue. None selects the default.
         changes: Says whether the user may change the named queue. None selects the default.
+        enqueues: Says whether the user may enqueue jobs in the named queue. None selects the default.
         csrf_token: The token for the user's forms.
     """
 
@@ -45,6 +46,7 @@ class Visitor(Struct, frozen=True):
     is_superuser: bool
     sees_payloads: Callable[[str], object] | None
     changes: Callable[[str], object] | None
+    enqueues: Callable[[str], object] | None
     csrf_token: str
 
     def get_username(self) -> str:

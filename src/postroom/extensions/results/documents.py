@@ -1,4 +1,4 @@
-"""Stores values that belong to no event in the table ``results``: the audit log, pauses, and samples of waits."""
+"""Stores values that belong to no event in the table ``results``, such as the audit log and pauses."""
 
 import math
 from typing import Final, Generic, TypeVar
@@ -37,6 +37,10 @@ class Documents(Generic[T]):
     def set(self, key: str, value: T, tag: str = "", retention: float = MAX_RETENTION) -> None:
         """Stores a value for ``retention`` seconds. ``latest`` can select by its ``tag``."""
         self._rows.set_own(key, ResultState.DONE, tag, msgspec.json.encode(value), retention)
+
+    def add(self, key: str, value: T, retention: float) -> bool:
+        """Stores a value for ``retention`` seconds unless the key has one, and returns whether it was stored."""
+        return self._rows.add(key, "", 0, ResultState.DONE, "", msgspec.json.encode(value), retention)
 
     def replace(self, key: str, before: T, after: T) -> None:
         """Changes a value if it is still ``before``. Its time and its expiry stay."""

@@ -2,13 +2,15 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from importlib import import_module
 from typing import Any
 
 from postroom.extend import Route, find_route
 
 from .api import InvalidTask
 from .calls import TaskCall, own_queue_name, queue_for
-from .options import PostroomTask
+from .discovery import task_modules
+from .options import PostroomTask, defined_task
 from .queues import own_queue, task_queues
 from .results import import_task
 
@@ -53,6 +55,14 @@ def queue_of_schedule(queue: str, payload: Any) -> str | None:
     if queue == own.shared_name or task.own_queue_options:
         return own.queue.name
     return None
+
+
+def tasks_of_queue(queue: str) -> list[PostroomTask]:
+    """Returns the tasks of the installed apps that are enqueued in this queue. It imports their modules."""
+    if queue not in task_queues:
+        return []
+    paths = [f"{module}.{name}" for module in task_modules() for name in list(vars(import_module(module)))]
+    return [task for task in map(defined_task, paths) if task and queue_of_call(task, task.backend) == queue]
 
 
 @dataclass(frozen=True)

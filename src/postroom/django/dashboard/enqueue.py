@@ -1,0 +1,190 @@
+"""The form that enqueues a job by hand, or runs a finished one again."""
+
+import hashlib
+import secrets
+from typing import Any, Final
+
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.urls import reverse
+from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
+
+from postroom.base.formatting import truncate
+from postroom.base.text.printable import safe
+from postroom.errors import BrokerError, PostroomError, PublishUnknown, WrongPayload
+from postroom.operate.events.enqueue import (
+    KeptCall,
+    Submissions,
+    describe_enqueue,
+    kept_call,
+    publish_typed,
+    rerun_obstacle,
+    typed_message,
+)
+from postroom.operate.events.story import EventStory, event_story
+
+from .monitor import get_monitor
+from .page import log, may_enqueue, may_see_payloads, page, record_action, render_page
+from .signatures import ArgumentField, Signature, find_signatures
+
+TIMEOUT: Final = 0.35
+"""Seconds for which the page reads large queues, when it looks for the job to run again."""
+MAX_DEFAULT_LENGTH: Final = 60
+
+
+def build_enqueue_url(user: Any, queue: str) -> str:
+    """Returns the address of the queue's form, or an empty string if the user cannot enqueue anything there."""
+    if not _find_offered(user, queue):
+        return ""
+    return reverse("postroom:enqueue", args=[queue])
+
+
+def build_rerun_url(user: Any, story: EventStory) -> str:
+    """Returns the address of the form that runs this job again, or an empty string if the user cannot do that."""
+    if story.outcome is None or not _find_offered(user, story.queue) or rerun_obstacle(story):
+        return ""
+    return reverse("postroom:enqueue", args=[story.queue], query={"again": story.id})
+
+
+def _find_offered(user: Any, queue: str) -> dict[str, Signature]:
+    if not may_enqueue(user, queue):
+        return {}
+    try:
+        return find_signatures(queue)
+    except Exception as error:  # noqa: BLE001 - An import may raise anything, and the other pages are needed most then.
+        log.warning("dashboard: the jobs of %s cannot be imported: %r", safe(queue), error)
+        return {}
+
+
+@sensitive_post_parameters()
+@sensitive_variables()
+@page("POST", permission=may_enqueue)
+def enqueue_form(request: HttpRequest, queue: str) -> HttpResponse:
+    """Shows the form for the queue's job ``?name``, or for running the job with the id ``?again`` again. A POST
+    enqueues a new job, and redirects to its page."""
+    signatures = find_signatures(queue)
+    if not signatures:
+        raise Http404(f"no job is declared for queue {queue!r}")
+    if "again" in request.GET:
+        story = event_story(get_monitor().broker, queue, request.GET["again"], TIMEOUT)
+        try:
+            form = _build_rerun_form(request, signatures, kept_call(story))
+        except PostroomError as error:
+            context = {"error": safe(str(error))}
+            return _with_status(render_page(request, "no_answer", "Run again", context, queue), 409)
+    elif "name" not in request.GET and len(signatures) > 1:
+        return render_page(request, "enqueue_choice", "Enqueue a job", {"names": list(signatures)}, queue)
+    else:
+        name = request.GET.get("name", next(iter(signatures)))
+        if name not in signatures:
+            raise Http404(f"queue {queue!r} has no job {name!r}")
+        form = EnqueueForm(request, signatures[name])
+    return form.submit() if request.method == "POST" else form.render()
+
+
+def _build_rerun_form(request: HttpRequest, signatures: dict[str, Signature], original: KeptCall) -> "EnqueueForm":
+    signature = signatures.get(original.route.label) or signatures.get(original.name)
+    if signature is None:
+        raise PostroomError(
+            f"{original.name} is not declared for this queue, so it has no form: "
+            f"type manage.py postroom publish {original.route.name} --again {original.id}"
+        )
+    return EnqueueForm(request, signature, original)
+
+
+def _with_status(response: HttpResponse, status: int) -> HttpResponse:
+    response.status_code = status
+    return response
+
+
+class EnqueueForm:
+    """The form for one job. A user who may not see the arguments of the ``original`` can only repeat them."""
+
+    def __init__(self, request: HttpRequest, signature: Signature, original: KeptCall | None = None) -> None:
+        self._request = request
+        self._signature = signature
+        self._original = original
+        self._queue = signature.route.name
+        self._sees_payloads = may_see_payloads(request.user, self._queue)
+        self._is_editable = original is None or self._sees_payloads
+        self._fields = signature.build_fields() if self._is_editable else []
+        self._kept_arguments = {}
+        if original is not None and self._is_editable:
+            self._kept_arguments = signature.to_arguments(original.payload)
+
+    def submit(self) -> HttpResponse:
+        try:
+            job_id = self._enqueue()
+        except BrokerError as error:
+            return _with_status(self.render(str(error)), 503)
+        except PostroomError as error:
+            problem = str(error) if self._is_editable else "the kept arguments no longer fit the job"
+            return _with_status(self.render(problem), 400)
+        return redirect(reverse("postroom:event", args=[self._queue], query={"id": job_id}))
+
+    def _enqueue(self) -> str:
+        """Enqueues the job and returns its id. A repeated submission only returns the id that the first has got."""
+        route = self._signature.route
+        options = self._signature.options
+        message = typed_message(route, self._read_payload(), options, self._original)
+        submissions = Submissions(get_monitor().broker)
+        # The form's random token makes the key unique, and keeps anybody from guessing the arguments from it.
+        key = hashlib.sha256(self._request.POST.urlencode().encode()).hexdigest()
+        first_id = submissions.claim(key, message.id)
+        if first_id != message.id:
+            return first_id
+        description = safe(describe_enqueue(self._queue, message.id, self._original))
+        try:
+            publish_typed(route, message, options, self._original)
+        except PublishUnknown:
+            record_action(self._request, "publish", self._queue, f"perhaps {description}")
+            raise
+        except Exception:
+            submissions.release(key)
+            raise
+        record_action(self._request, "publish", self._queue, description)
+        get_monitor().forget(self._queue)
+        return message.id
+
+    def _read_payload(self) -> Any:
+        if self._original is not None and not self._is_editable:
+            return self._original.payload
+        arguments = {}
+        for field in self._fields:
+            text = self._get_text(field)
+            if text.strip():
+                arguments[field.name] = field.parse(text)
+            elif field.is_required:
+                raise WrongPayload(f'the argument {field.name} is missing. For an empty text, type ""')
+        return self._signature.to_payload(arguments)
+
+    def _get_text(self, field: ArgumentField) -> str:
+        if self._request.method == "POST":
+            return self._request.POST.get(f"argument-{field.name}", "")
+        if field.name in self._kept_arguments and not field.is_secret:
+            return field.format(self._kept_arguments[field.name])
+        return ""
+
+    def render(self, problem: str = "") -> HttpResponse:
+        original = self._original
+        name = self._signature.name
+        context = {
+            "kind": self._signature.kind,
+            "original_id": original.id if original else "",
+            "headers": sorted(original.context.items()) if original and self._sees_payloads else [],
+            "is_editable": self._is_editable,
+            "rows": [(field, self._get_text(field), self._describe_default(field)) for field in self._fields],
+            "removed": sorted(self._kept_arguments.keys() - {field.name for field in self._fields}),
+            "problem": safe(problem),
+            "reason": self._request.POST.get("reason", ""),
+            "submission": secrets.token_urlsafe(),
+        }
+        heading = f"Run {name} again" if original else f"Enqueue {name}"
+        return render_page(self._request, "enqueue", heading, context, self._queue)
+
+    def _describe_default(self, field: ArgumentField) -> str:
+        if field.is_required:
+            return ""
+        if not field.has_default or field.is_secret or not self._sees_payloads:
+            return "optional"
+        return f"by default {truncate(safe(repr(field.parameter.default)), MAX_DEFAULT_LENGTH)}"

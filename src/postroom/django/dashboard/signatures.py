@@ -1,0 +1,163 @@
+"""The parameters of a job, a flow or a task as the fields of a form, and its payload as their values."""
+
+import inspect
+import re
+from contextlib import suppress
+from types import NoneType, UnionType
+from typing import Any, Literal, Union, get_args, get_origin
+
+import msgspec
+
+from postroom.base.system.annotations import signature, type_hint
+from postroom.base.text.printable import json_escaped
+from postroom.base.wire.codec import BadBody, parse_exactly
+from postroom.base.wire.secret import is_secret_type
+from postroom.django.task_finders import task_finders
+from postroom.errors import WrongPayload
+from postroom.extend import PublishOptions, find_route
+from postroom.extensions.calls.arguments import SingleArgument
+from postroom.extensions.calls.definition import JobDefinition
+from postroom.operate.events.enqueue import declared_jobs
+
+
+class ArgumentField:
+    """The field for one parameter. People type a text as it is, and any other value as JSON."""
+
+    def __init__(self, function: Any, parameter: inspect.Parameter) -> None:
+        self.parameter = parameter
+        self.name = parameter.name
+        self.has_default = parameter.default is not parameter.empty
+        self._container = {parameter.VAR_POSITIONAL: list, parameter.VAR_KEYWORD: dict}.get(parameter.kind)
+        self.is_required = not self.has_default and self._container is None
+        annotation: Any = Any
+        with suppress(NameError):  # A task's annotation may name what only type checkers import.
+            annotation = self._container or type_hint(function, self.name)
+        self.type_name = "" if annotation is Any else _format_type(annotation)
+        members = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+        self.is_secret = any(map(is_secret_type, members))
+        self._takes_none = NoneType in members
+        self._takes_only_text = all(_is_text(member) for member in members if member is not NoneType)
+
+    def parse(self, text: str) -> Any:
+        """Returns the JSON data for what was typed. Raises WrongPayload."""
+        text = text.replace("\r\n", "\n")  # Browsers send both characters.
+        if self.is_secret and self._takes_only_text:
+            return text
+        try:
+            value = parse_exactly(text.encode())
+        except BadBody as error:
+            if not self._takes_only_text and text.lstrip().startswith(("[", "{", '"')):
+                raise WrongPayload(f"the argument {self.name} is not JSON: {error}") from error
+            value = text  # This may be a date, a UUID or the value of an enum.
+        if self._container is not None and not isinstance(value, self._container):
+            raise WrongPayload(f"the argument {self.name} must be a {self.type_name}, written as JSON")
+        if value is None and self._takes_none:
+            return None
+        if self._takes_only_text and not isinstance(value, str):
+            return text
+        return value
+
+    def format(self, value: Any) -> str:
+        """Returns the text for which ``parse`` returns this JSON data."""
+        if isinstance(value, str) and value.strip() and value.isprintable():
+            with suppress(WrongPayload):
+                if self.parse(value) == value:
+                    return value
+        text = msgspec.json.format(msgspec.json.encode(value), indent=0).decode()
+        return "".join(character if character.isprintable() else json_escaped(character) for character in text)
+
+
+def _format_type(annotation: Any) -> str:
+    """Returns an annotation without the names of modules. What a ``Literal`` quotes stays as it is."""
+    return re.sub(r"('[^']*')|[A-Za-z_<][\w>]*\.", r"\1", inspect.formatannotation(annotation))
+
+
+def _is_text(annotation: Any) -> bool:
+    annotation = getattr(annotation, "__supertype__", annotation)
+    if get_origin(annotation) is Literal:
+        return all(isinstance(choice, str) for choice in get_args(annotation))
+    if is_secret_type(annotation):
+        return all(map(_is_text, get_args(annotation)))
+    return isinstance(annotation, type) and issubclass(annotation, str)
+
+
+class JobSignature:
+    """The parameters of a job or a flow."""
+
+    options = PublishOptions()
+
+    def __init__(self, definition: JobDefinition) -> None:
+        self._definition = definition
+        self.route = definition.route
+        self.name = definition.route.label
+        self.kind = "flow" if definition.is_flow else "job"
+
+    def build_fields(self) -> list[ArgumentField]:
+        return [ArgumentField(self._definition.function, parameter) for parameter in self._definition.parameters]
+
+    def to_payload(self, arguments: dict[str, Any]) -> Any:
+        """Returns the JSON data for the values of the fields. Raises WrongPayload."""
+        if isinstance(self._definition.arguments, SingleArgument):
+            return self._definition.arguments.payload((), arguments)
+        named = dict(arguments)
+        keywords = named.pop(self._find_keywords_name(), {})
+        return {**keywords, **named}
+
+    def to_arguments(self, payload: Any) -> dict[str, Any]:
+        """Returns the values of the fields for JSON data, and those of removed parameters. Raises WrongPayload."""
+        arguments = self._definition.arguments.named(payload)
+        if not isinstance(arguments, dict):
+            raise WrongPayload(f"the kept payload is not a call of {self.name}: enqueue a new job instead")
+        keywords_name = self._find_keywords_name()
+        if not keywords_name:
+            return arguments
+        names = {parameter.name for parameter in self._definition.parameters} - {keywords_name}
+        keywords = dict(arguments)
+        named = {name: keywords.pop(name) for name in arguments if name in names}
+        return {**named, keywords_name: keywords}
+
+    def _find_keywords_name(self) -> str:
+        """Returns the name of the parameter ``**kwargs``, or an empty string."""
+        parameters = self._definition.parameters
+        return next((parameter.name for parameter in parameters if parameter.kind is parameter.VAR_KEYWORD), "")
+
+
+class TaskSignature:
+    """The parameters of one of Django's tasks. Its methods correspond to those of ``JobSignature``."""
+
+    kind = "task"
+
+    def __init__(self, queue: str, task: Any) -> None:
+        self._task = task
+        self.route = find_route(queue)
+        self.name = str(task.module_path)
+        self.options = PublishOptions(name=self.name, timeout=task.timeout, expires=task.expires)
+        parameters = list(signature(task.func).parameters.values())
+        self._signature = inspect.Signature(parameters[1:] if task.takes_context else parameters)
+
+    def build_fields(self) -> list[ArgumentField]:
+        return [ArgumentField(self._task.func, parameter) for parameter in self._signature.parameters.values()]
+
+    def to_payload(self, arguments: dict[str, Any]) -> Any:
+        call = self._signature.bind_partial()
+        call.arguments.update(arguments)
+        payload = {"task": self.name, "args": call.args, "kwargs": call.kwargs, "priority": self._task.priority}
+        self.to_arguments(payload)  # This refuses a positional argument that follows an omitted one.
+        return payload
+
+    def to_arguments(self, payload: Any) -> dict[str, Any]:
+        try:
+            return dict(self._signature.bind(*payload.get("args", ()), **payload.get("kwargs", {})).arguments)
+        except TypeError as error:
+            raise WrongPayload(f"the task {self.name} does not take these arguments: {error}") from error
+
+
+Signature = JobSignature | TaskSignature
+
+
+def find_signatures(queue: str) -> dict[str, Signature]:
+    """Returns the jobs, the flow or the tasks of a queue, sorted by their names."""
+    signatures: list[Signature] = [JobSignature(definition) for definition in declared_jobs(queue)]
+    for find_tasks in task_finders:
+        signatures += [TaskSignature(queue, task) for task in find_tasks(queue)]
+    return {found.name: found for found in sorted(signatures, key=lambda found: found.name)}
