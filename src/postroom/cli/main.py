@@ -53,7 +53,7 @@ def _dispatch(words: list[str], provided: dict[str, object]) -> int:
     if words[:1] == ["help"] and len(words) > 1:
         return _explain(words[1])
     if not words or words[0] in ("-h", "--help", "help"):
-        show(_help())
+        show(command_list())
         return 0 if words else 2
     if words[0] in ("-V", "--version", "version"):
         from postroom import __version__
@@ -149,20 +149,21 @@ def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
     return json_escaped(error.object[error.start : error.end]), error.end
 
 
-def _help() -> str:
+def command_list(program: str = "postroom", options: str = "[--app MODULE] [--broker URL]") -> str:
+    """Returns the text of ``--help``."""
     sections = []
     for heading, group in GROUPS.items():
         lines = [f"  {name:15}{summary}" for name, summary in group.items()]
         sections.append("\n".join([f"{heading}:", *lines]))
     verbs = "\n\n".join(sections)
-    return f"""usage: postroom SUBCOMMAND [--app MODULE] [--broker URL] …
+    return f"""usage: {program} SUBCOMMAND {options} …
 
 Runs background jobs and durable workflows.
 
 {verbs}
 
-postroom SUBCOMMAND --help explains a subcommand.
-postroom help STATE explains a state that a check reports, such as stuck."""
+{program} SUBCOMMAND --help explains a subcommand.
+{program} help STATE explains a state that a check reports, such as stuck."""
 
 
 def _explain(topic: str) -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError, ManagementUtility, call_command
 
 from postroom import queue_json_publish
 from postroom.base.system.child_processes import PYTHONPATH_BEFORE, restore_python_path
@@ -139,6 +139,15 @@ def test_a_users_mistake_is_one_sentence(postroom: Room) -> None:
         call_command("purge_queue", "greeting", "--yes")
     with pytest.raises(CommandError, match="did you mean 'queues'"):
         call_command("postroom", "quues")
+
+
+@pytest.mark.parametrize("words", ["postroom --help", "postroom -h", "postroom help", "help postroom"])
+def test_the_help_lists_the_subcommands(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    ManagementUtility(["manage.py", *words.split()]).execute()
+    text = capsys.readouterr().out
+    assert text.startswith("usage: manage.py postroom SUBCOMMAND")
+    assert "Inspect jobs:\n  queues " in text
+    assert "--force-color" not in text
 
 
 def test_the_postroom_command_runs_a_verb_and_reports_its_errors(

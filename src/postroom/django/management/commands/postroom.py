@@ -8,7 +8,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from postroom.base.settings import DJANGO
 from postroom.base.system.standard_output import stdout_to_stderr
 from postroom.base.text.guesses import command_hint, wrong_flag_message
-from postroom.cli.main import main
+from postroom.cli.main import command_list, main
 from postroom.cli.verbs import VERBS, by_manage
 from postroom.django.management.commands import process_queue
 from postroom.django.management.in_process import in_process_verb
@@ -21,16 +21,19 @@ PROJECT_OPTIONS = ("settings", "pythonpath", "configuration")  # django-configur
 class Command(BaseCommand):
     """Runs a verb with this project as its application."""
 
-    help = (
-        "postroom's commands: "
-        + ", ".join(VERBS)
-        + ". SUBCOMMAND --help explains each, and help STATE a state that a check reports."
-    )
+    help = command_list("manage.py postroom", "[--broker URL] [--settings MODULE]")
     requires_system_checks = ()
+
+    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
+        return super().create_parser(prog_name, subcommand, add_help=False, **kwargs)
+
+    def print_help(self, prog_name: str, subcommand: str) -> None:
+        self.stdout.write(self.help)
 
     def add_arguments(self, parser: CommandParser) -> None:
         add_skip_checks(parser)
-        parser.add_argument("verb", metavar="SUBCOMMAND")
+        parser.add_argument("-h", "--help", action="store_true")
+        parser.add_argument("verb", metavar="SUBCOMMAND", nargs="?", default="")
         parser.add_argument("words", nargs=argparse.REMAINDER, metavar="…", help="the subcommand's own arguments")
 
     def run_from_argv(self, argv: list[str]) -> None:
@@ -45,6 +48,11 @@ class Command(BaseCommand):
         process. Raises CommandError for an unknown verb, and SystemExit if the verb's status is not 0."""
         name = options["verb"].replace("-", "_")
         late_options, words = _split_options_of_django(options["words"])
+        if options["help"] or (name == "help" and not words):
+            self.stdout.write(self.help)
+            return
+        if not name:
+            raise CommandError("which command? manage.py postroom --help lists them", returncode=2)
         if name not in (*VERBS, "help"):
             raise CommandError(f"there is no command {name!r}{by_manage(command_hint(name, VERBS))}", returncode=2)
         if name == "process_queue":
