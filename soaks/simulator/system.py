@@ -103,6 +103,7 @@ def install(kernel: Kernel, seed: int) -> None:
             process_usage: {
                 "resident": kernel.resident,
                 "peak_resident": kernel.resident,
+                "process_times": _nothing,
                 "thread_times": lambda _, ident: _thread_times(kernel, ident),
             },
             process_tree: {"is_visible": lambda: False},  # so no real process or socket is touched

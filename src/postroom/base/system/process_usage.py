@@ -26,6 +26,8 @@ _FLAGS: Final = 6
 _MINOR_FAULTS: Final = 7
 _USER_TIME: Final = 11
 _SYSTEM_TIME: Final = 12
+_CHILD_USER_TIME: Final = 13
+_CHILD_SYSTEM_TIME: Final = 14
 
 # Indexes of the fields in a ``statm`` file.
 _TOTAL_PAGES: Final = 0
@@ -62,6 +64,23 @@ def peak_resident(pid: int) -> int | None:
     if not fields:
         return None
     return int(fields[0]) * _KIB
+
+
+class ProcessTimes(NamedTuple):
+    """The CPU seconds of all threads of a process, and of the children that it has waited for."""
+
+    own: float
+    children: float
+
+
+def process_times(pid: int) -> ProcessTimes | None:
+    fields = _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
+    if not fields:
+        return None
+    own_ticks = int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])
+    child_ticks = int(fields[_CHILD_USER_TIME]) + int(fields[_CHILD_SYSTEM_TIME])
+    ticks_per_second = os.sysconf("SC_CLK_TCK")
+    return ProcessTimes(own_ticks / ticks_per_second, child_ticks / ticks_per_second)
 
 
 class ThreadTimes(NamedTuple):

@@ -17,7 +17,7 @@ from postroom.core.runtime.statements import StatementScope
 from .consume import ItemOrBatch, Opened, begin_part, end_part, items_of, marking_done
 from .protocol import Item
 from .report import OutcomeReport
-from .scoreboard import RUNNING, Scoreboard
+from .scoreboard import EVENT_LOOP, RUNNING, Scoreboard
 from .slot import Slot
 from .stack import of_task
 
@@ -46,6 +46,8 @@ class Slots:
         slot = Slot(self._scoreboard)
         self.all.append(slot)
         slot.claim()
+        if len(self.all) == 1:  # The first slot stands for the loop's thread.
+            slot.switch_account(EVENT_LOOP)
         return slot
 
     def _enforce_later(self) -> None:

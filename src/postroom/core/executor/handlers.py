@@ -68,6 +68,7 @@ class Handlers:
         self._started = started
         self._reports_database_use = serve.reports_database_use
         self._main = OwnThread(None) if serve.threads == 1 or serve.offers_main_thread else None
+        scoreboard.open_accounts(serve.queues)
         self._pool = ThreadPool(scoreboard, serve.threads, self._main, on_refusal=self._wake_reporter)
         self._movable = {runner.name for runner, _ in started if serve.is_shared and not runner.policy.stays_in_pool}
         self._directory = thread_safety.WorkingDirectory(self._movable, self._claim_process, self._warn)
@@ -85,7 +86,7 @@ class Handlers:
         self._send = send
         self.debugger = DebuggerSupport(self._slots, send)
         self._failure_log = FailureLog()
-        self._housekeeping = Housekeeping()
+        self._housekeeping = Housekeeping(scoreboard.run_as_housekeeping)
         self._is_shutdown = False  # the consumer stops too
         self._progress: dict[tuple[str, str], event.Progress] = {}  # the latest of each event, by its queue and id
         self.running = self._pool.running

@@ -5,6 +5,7 @@ which exist only while it has work. So an event never waits for more than one ba
 """
 
 import logging
+import operator
 import threading
 import time
 from collections.abc import Callable
@@ -41,9 +42,11 @@ class _Paused(BaseException):
 
 class Housekeeping:
     """The housekeeping of one process. Its methods return at once, and ignore a request that is still being served.
-    A pause ends the chores after their current batch, and the consumer's next request continues them."""
+    A pause ends the chores after their current batch, and the consumer's next request continues them. Each thread
+    passes its work to ``run``."""
 
-    def __init__(self) -> None:
+    def __init__(self, run: Callable[[Callable[[], None]], None] = operator.call) -> None:
+        self._run = run
         self._threads: dict[str, threading.Thread] = {}
         self._forking_threads: set[int] = set()
         self._has_stopped = False
@@ -103,7 +106,9 @@ class Housekeeping:
     def _start(self, name: str, work: Callable[[], None]) -> None:
         if self._is_paused() or (name in self._threads and self._threads[name].is_alive()):
             return
-        thread = threading.Thread(target=self._try, args=(name, work), name=f"postroom-{name}", daemon=True)
+        thread = threading.Thread(
+            target=self._try, args=(name, partial(self._run, work)), name=f"postroom-{name}", daemon=True
+        )
         self._threads[name] = thread
         try:
             thread.start()

@@ -4,13 +4,21 @@ import mmap
 import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 PLACES = 1 << 15
 """How many events have a place on the scoreboard. Place 0 stands for no event."""
 
 SLOTS = 1 << 16
 """More than an executor can use: it adds a slot only for a thread, or for an async event that finds none free."""
+
+ACCOUNTS = 1 << 16
+"""How many accounts of CPU time there are. Account 0 stands for none."""
+EVENT_LOOP = "(event loop)"
+"""The name of the account that all async handlers share. A synchronous one's has the name of its queue."""
+HOUSEKEEPING = "(housekeeping)"
+"""The name of the account for which no queue is charged."""
 
 CANCELLED = -1.0
 """On the scoreboard, in the place of a time limit: the event is interrupted because it was cancelled."""
@@ -32,13 +40,22 @@ _INTERRUPTION = 4  # why the consumer interrupts an event
 _INTERRUPTION_FOR = 5  # the start time of that event
 _MARGIN = 6  # the seconds from the executor's limit to the hard one, or negative for the usual margin
 _THREAD = 7  # the system's id of the slot's thread
-_FIELDS = 8
+_ACCOUNT = 8  # the account to which that thread's CPU time goes
+_JOINED_AT = 9  # the thread's CPU time when that began
+_FIELDS = 10
 _FIELD_BYTES = 8
 
-# These fields follow the last slot, and are counted from the end.
+# The settled seconds of each account follow the last slot. These fields come last, and are counted from the end.
 _LOOP_DUE = -2
 _SLOT_COUNT = -1
 _TRAILING_FIELDS = 2
+
+
+class CpuAccount(NamedTuple):
+    """The CPU time of the threads that have left an account, and that which each present one had when it joined."""
+
+    settled_seconds: float
+    threads: dict[int, float]
 
 
 class Scoreboard:
@@ -56,7 +73,10 @@ class Scoreboard:
 
     def __init__(self, fd: int, slots: int = SLOTS) -> None:
         self.fd = fd
-        states = _FIELD_BYTES * (_FIELDS * slots + _TRAILING_FIELDS)
+        self._accounts: dict[str, int] = {}
+        self._housekeeping_slots: list[int] = []  # the free ones
+        self._accounts_start = _FIELDS * slots
+        states = _FIELD_BYTES * (self._accounts_start + ACCOUNTS + _TRAILING_FIELDS)
         size = states + 3 * PLACES
         if os.fstat(fd).st_size < size:
             os.ftruncate(fd, size)
@@ -102,6 +122,45 @@ class Scoreboard:
     def thread(self, slot: int) -> int:
         """Returns the system's id of the thread that runs the slot's events."""
         return self._integers[_FIELDS * slot + _THREAD]
+
+    def open_accounts(self, queues: Iterable[str]) -> None:
+        """Numbers the accounts of CPU time. Consumer and executor must pass the same queues in the same order."""
+        self._accounts = dict(zip([EVENT_LOOP, HOUSEKEEPING, *queues], range(1, ACCOUNTS), strict=False))
+
+    def switch_account(self, slot: int, name: str) -> None:
+        """Charges the calling thread's CPU time to this account from now on, or to none if the name is empty."""
+        cpu_time = time.thread_time()
+        start = _FIELDS * slot
+        previous_account = self._integers[start + _ACCOUNT]
+        # In this order, the consumer may miss some seconds until its next reading, but never counts them twice.
+        self._integers[start + _ACCOUNT] = 0
+        with self._lock:
+            self._times[self._accounts_start + previous_account] += cpu_time - self._times[start + _JOINED_AT]
+        self._times[start + _JOINED_AT] = cpu_time
+        self._integers[start + _ACCOUNT] = self._accounts.get(name, 0)
+
+    def run_as_housekeeping(self, work: Callable[[], None]) -> None:
+        """Calls ``work``, and charges its CPU time to ``HOUSEKEEPING``."""
+        try:
+            slot = self._housekeeping_slots.pop()
+        except IndexError:
+            slot = self.add_slot()
+        self.set_thread(slot, threading.get_native_id())
+        self.switch_account(slot, HOUSEKEEPING)
+        try:
+            work()
+        finally:
+            self.switch_account(slot, "")
+            self._housekeeping_slots.append(slot)
+
+    def read_accounts(self, names: Iterable[str]) -> dict[str, CpuAccount]:
+        numbers = {name: self._accounts[name] for name in names if name in self._accounts}
+        accounts = {number: CpuAccount(self._times[self._accounts_start + number], {}) for number in numbers.values()}
+        for slot in range(self.slots):
+            account = accounts.get(self._integers[_FIELDS * slot + _ACCOUNT])
+            if account is not None:
+                account.threads[self.thread(slot)] = self._times[_FIELDS * slot + _JOINED_AT]
+        return {name: accounts[number] for name, number in numbers.items()}
 
     def take_dump(self) -> str:
         """Returns the stacks that the executor has appended to the file since the last call: see ``STACKS``."""

@@ -53,6 +53,10 @@ class Slot:
         self._native_id = threading.get_native_id()
         self._scoreboard.set_thread(self._slot, self._native_id)
 
+    def switch_account(self, name: str) -> None:
+        """Charges the calling thread's CPU time to this account of the scoreboard from now on."""
+        self._scoreboard.switch_account(self._slot, name)
+
     def begin(self) -> None:
         """Creates the statement scope of the next event or batch in the current context, so that an interruption can
         cancel its database statements. An application without a database need not call it."""

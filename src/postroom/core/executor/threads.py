@@ -136,6 +136,8 @@ class ThreadPool:
         return self._limit is None and queue.is_serial
 
     def _remove(self, thread: HandlerThread) -> None:
+        """Removes the calling thread, which is about to end."""
+        thread.slot.switch_account("")
         self.threads = [other for other in self.threads if other is not thread]
         self._free_slots.append(thread.slot)
         self._started -= 1
@@ -251,7 +253,9 @@ class QueueThreads:
         waiting = self._waiting
         report = self._report
         slot = thread.slot
-        thread.queue = report.runner.name
+        if thread.queue != report.runner.name:
+            thread.queue = report.runner.name
+            slot.switch_account(thread.queue)
         while True:
             try:
                 work = waiting.popleft()

@@ -15,6 +15,7 @@ from postroom.core.consumer.processes.blocked_loop import CHECK_INTERVAL
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors, Template
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recording.costs import CostMeter
 from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.recording.log import describe_event as event_name
 from postroom.core.consumer.session.subscriptions import Subscriptions
@@ -103,6 +104,7 @@ class ExecutorPool:
         self._holds = holds
         self._subscriptions = subscriptions
         self._log = log
+        self._costs = CostMeter(log.metrics.track_costs())
         self._time_limits = TimeLimits(executors.kill_after, log)
         self._members = PoolMembers(
             self, executors, template, on_message=self._handle_message, on_exit=self._handle_exit
@@ -205,6 +207,8 @@ class ExecutorPool:
         self.serving = False
         self.stopping = True
         self._size.stop()
+        for executor in self._all_executors():
+            self._costs.measure(executor)
         return self._all_executors()
 
     def _all_executors(self) -> list[ExecutorProcess]:
@@ -213,6 +217,8 @@ class ExecutorPool:
     # Messages from its executors
 
     def _handle_message(self, executor: ExecutorProcess, message: Any) -> None:
+        if isinstance(message, Failed):
+            self._costs.note_failure(message.queue, message.seconds)
         match message:
             case Failed() if executor.may_lack_main_thread(message) and not self.must_keep(message.queue):
                 self._move_to_main_thread(executor, message)
@@ -285,6 +291,8 @@ class ExecutorPool:
         self._subscriptions.update_prefetch(queue)
         self._feed_elsewhere([queue])
         self._members.recycle_if_due(executor, queue)
+        if executor.stopping and not executor.workload.events:  # Its counters will be gone before the next check.
+            self._costs.measure(executor)
 
     def _handle_overdue_failure(self, executor: ExecutorProcess, failure: Failed) -> None:
         """Treats an event that was stopped after its hard limit as if its executor had been killed for it,
@@ -301,6 +309,7 @@ class ExecutorPool:
     def _handle_ready(self, executor: ExecutorProcess) -> None:
         was_accepting_events = self._members.accepts_events
         executor.ready = True
+        self._costs.note_ready(executor)
         self._members.note_successful_start()
         self._log.executor_started(self.names)
         self._executors.forward_unlogged()
@@ -408,6 +417,7 @@ class ExecutorPool:
         schedules the checks of time limits, and recycles the executor if that is due."""
         gets_main_thread = self._size.plan.offers_main_thread and not executor.workload.events
         work = executor.workload.assign(queue.name, events, slots)
+        self._costs.active_queues[executor].add(queue.name)
         work.is_exclusive = self._size.is_exclusive(queue)
         work.on_main_thread = gets_main_thread or work.is_exclusive
         if work.is_exclusive:
@@ -427,8 +437,9 @@ class ExecutorPool:
             self._timers.at("check", CHECK_INTERVAL, lambda: self._check_executors(lag=time.monotonic() - due_at))
 
     def _check_executors(self, lag: float) -> None:
-        """Resizes the pool, and enforces the time limits. The timer for this check has fired ``lag`` seconds
-        late."""
+        """Measures and resizes the pool, and enforces the time limits. The timer for this check has fired ``lag``
+        seconds late."""
+        self._costs.measure_if_due()
         if self.serving:
             self._resize(lag)
             Rebalancer(
@@ -442,6 +453,8 @@ class ExecutorPool:
             self._separation.check_loop(executor, self._size)
             self._time_limits.enforce(executor)
             self._members.replace_if_stopping(executor)
+        if self._costs.active_queues:
+            self._check_soon()
 
     def _resize(self, lag: float) -> None:
         """Lets the size adjust itself, and then follows it with the prefetch and the number of executors."""
@@ -463,6 +476,7 @@ class ExecutorPool:
         was_unused = executor.accepts_events and not workload.finished_counts and not workload.running()
         held_queues = dict.fromkeys(self._queues[event.delivery.queue] for event in workload.events.values())
         self._size.note_exit(executor)
+        self._costs.note_exit(executor)
         for event in workload.take_finished():
             self._settlement.settle_successes([event], None)
         if not executor.is_quarantine:

@@ -99,6 +99,7 @@ class Workload:
 
     def serve(self, queues: list[QueueDeclaration]) -> None:
         self.queues = {queue.name: queue for queue in queues}
+        self.scoreboard.open_accounts(self.queues)
         self._memory_limit = min((queue.recycle_memory for queue in queues if queue.recycle_memory), default=math.inf)
         self._recycling_queues = [queue for queue in queues if queue.recycle_events is not None]
         self.load = {queue.name: 0 for queue in queues}

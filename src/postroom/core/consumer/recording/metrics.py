@@ -31,6 +31,7 @@ from .metrics_records import (
     FINE_BOUNDS,
     METRICS,
     BacklogSample,
+    Cost,
     Counts,
     MetricsRecord,
     Outcomes,
@@ -42,6 +43,7 @@ log = logging.getLogger("postroom")
 
 APPEND_INTERVAL: Final = 5.0
 APPEND_TIMEOUT: Final = 2.0
+TIMER_MARGIN: Final = 0.001  # seconds by which a timer may fire early
 HEARTBEAT_INTERVAL: Final = 300.0  # seconds after which an idle consumer appends a record without counts
 MAX_DETAILED_SIZE: Final = 11_000  # bytes above which a record leaves out its finer histograms
 ALWAYS_COUNTED: Final = 10  # how many of an executor's queues count its start and death even while they are idle
@@ -58,6 +60,7 @@ class Metrics:
         self.failures: dict[str, FailureTracker] = {}  # of the queues with attempts since the last record
         self._timings: defaultdict[str, Timings] = defaultdict(Timings)
         self._flows: dict[str, EndedFlows] = {}
+        self._costs: defaultdict[str, Cost] | None = None
         # Executors, by the queues that they serve.
         self.started: Counter[tuple[str, ...]] = Counter()
         self.died: Counter[tuple[str, ...]] = Counter()
@@ -67,7 +70,13 @@ class Metrics:
 
     @property
     def has_counts(self) -> bool:
-        return bool(self.counts or self.failures or self.started or self.died)
+        return bool(self.counts or self.failures or self.started or self.died or self._costs)
+
+    def track_costs(self) -> defaultdict[str, Cost]:
+        """Returns the costs since the last record, to which the caller adds. Until then, records have none."""
+        if self._costs is None:
+            self._costs = defaultdict(Cost)
+        return self._costs
 
     def consumed(self, events: Sequence[Delivery], seconds: float | None) -> None:
         """Counts successful events of one queue, which took ``seconds`` each."""
@@ -149,6 +158,9 @@ class Metrics:
             backlog=backlog,
             flows=self._flows,
         )
+        if self._costs is not None:
+            record.costs = {queue: cost.rounded() for queue, cost in self._costs.items()}
+            self._costs.clear()
         self.counts = defaultdict(Counts)
         self._outcomes_by_name = defaultdict(dict)
         self.failures = {}
@@ -183,7 +195,8 @@ class MetricsWriter:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(APPEND_INTERVAL)
+            # A record is taken just as its minute ends, so that a bar of a chart counts the jobs that it links to.
+            await asyncio.sleep(APPEND_INTERVAL - time.time() % APPEND_INTERVAL + TIMER_MARGIN)
             if not self._pending_records:
                 now = time.time()  # A slow broker must not change the record's minute.
                 self._prepare_record(now, await self._measure_backlog())
@@ -193,7 +206,9 @@ class MetricsWriter:
         """Appends the remaining metrics at shutdown, unless the broker is unavailable."""
         self._metrics.minute = 0
         if not self._is_failing:
-            self._prepare_record(time.time(), {}, stopped=True)
+            now = time.time()
+            first_append_at = now // 60 * 60 + APPEND_INTERVAL  # An earlier record would count for the minute before.
+            self._prepare_record(max(now, first_append_at), {}, stopped=True)
             await self._append()
 
     async def _measure_backlog(self) -> dict[str, BacklogSample]:

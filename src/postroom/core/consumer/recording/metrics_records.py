@@ -110,6 +110,26 @@ class BacklogSample(Struct, frozen=True, array_like=True):
     prefetched: int = 0
 
 
+class Cost(Struct, array_like=True, gc=False):
+    """What a queue's events have used. The fields with ``most`` include what may belong to another queue."""
+
+    failed_seconds: float = 0.0  # the run time of the attempts that ``Outcomes.seconds`` leaves out
+    cpu_seconds: float = 0.0
+    most_cpu_seconds: float = 0.0
+    memory: int = 0  # the most bytes that they have added to one executor, with their child processes
+    most_memory: int = 0
+    has_gaps: bool = False  # some of their CPU time or memory could not be measured
+
+    def rounded(self) -> "Cost":
+        """Returns a copy whose times are in whole microseconds, which take less room in a record."""
+        return msgspec.structs.replace(
+            self,
+            failed_seconds=round(self.failed_seconds, 6),
+            cpu_seconds=round(self.cpu_seconds, 6),
+            most_cpu_seconds=round(self.most_cpu_seconds, 6),
+        )
+
+
 class MetricsRecord(Struct, omit_defaults=True):
     """An entry of ``metrics.stream``. ``at`` is a Unix time within the minute that the entry covers. ``named`` counts
     the events that have a name once more, by queue and name. Release 0.3 and earlier neither write nor read
@@ -126,3 +146,4 @@ class MetricsRecord(Struct, omit_defaults=True):
     backlog: dict[str, BacklogSample] = {}
     flows: dict[str, EndedFlows] = {}
     stopped: bool | None = None  # whether it is the last record of a clean shutdown; None up to release 0.6
+    costs: dict[str, Cost] | None = None  # None up to release 0.8, and from a consumer without executors
