@@ -52,6 +52,10 @@ def format_count(number: int | None) -> str:
     return UNKNOWN if number is None else f"{number:,}"
 
 
+def format_megabytes(size: float | None) -> str:
+    return UNKNOWN if size is None else f"{size / 1e6:,.0f} MB"
+
+
 def format_rate(rate: float | None) -> str:
     """Formats a rate: ``0.4/s``, ``1,204/s``."""
     if rate is None:

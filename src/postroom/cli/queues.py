@@ -7,8 +7,12 @@ a sign such as ``≥`` that only some of the jobs were read.
 
 The last column names some problems (see ``postroom check``), and counts prefetched jobs and waiting flows.
 
+``--sort`` adds what the jobs have cost in a period: their total RUN TIME and CPU TIME, and the most MEMORY that they
+added to a process. A range means that queues shared a process, and ``≥`` that only some jobs were measured.
+
 The JSON object has ``queues``, the total ``delayed``, and ``without_queue``, which counts the jobs that came due
-while their queue did not exist. Unknown values are null.
+while their queue did not exist. With ``--sort``, it also has the Unix time ``cost_since``, and each queue has a
+``cost`` with the bounds ``least`` and ``most`` of its ``time``, ``cpu`` and ``memory``. Unknown values are null.
 """
 
 import sys
@@ -17,7 +21,15 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, first_line, format_count, format_duration, format_rate, pluralize
+from postroom.base.formatting import (
+    UNKNOWN,
+    first_line,
+    format_count,
+    format_duration,
+    format_rate,
+    format_time,
+    pluralize,
+)
 from postroom.base.policy.checks import CheckState, CheckThresholds
 from postroom.base.policy.culprits import find_failing_key
 from postroom.base.policy.failures import endless_retries
@@ -27,14 +39,17 @@ from postroom.brokers.base import Broker
 from postroom.core.outbox.database import OutboxBacklog
 from postroom.errors import BrokerError
 from postroom.operate.events.outbox import read_outboxes
+from postroom.operate.health.costs import COST_LABELS, UNKNOWN_COST, CostReader, QueueCost
 from postroom.operate.health.delayed import DelayedCounter
 from postroom.operate.health.figures import figures_of_listed_queue
 from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues
+from postroom.operate.health.periods import PERIODS
 from postroom.operate.health.queue_state import declared_thresholds, judge_queue
 from postroom.operate.health.queue_summary import QueueSummary, summarize_queues
 from postroom.operate.queue_names import describe_overdue, queues_named
 
 from .app_and_broker import broker_for
+from .errors import UsageError
 from .output import table
 
 WATCH_INTERVAL = 2.0  # seconds
@@ -67,20 +82,25 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("names", metavar="Q", nargs="*", help="only these queues or groups")
     parser.add_argument("--json", action="store_true", help="print one JSON object; times are in seconds")
     parser.add_argument("--watch", action="store_true", help="refresh every 2 seconds, until Ctrl-C")
+    parser.add_argument("--sort", choices=COST_LABELS, help="show the queues' costs, and put the highest first")
+    parser.add_argument("--period", choices=PERIODS, help="the period of the costs for --sort (default: hour)")
 
 
 def run(args: Any) -> int:
     """Prints the state of the queues, and returns exit status 1 if the broker did not answer for some queue. With
     ``--watch``, repeats that until Ctrl-C."""
+    if args.period and not args.sort:
+        raise UsageError("--period applies to the costs of queues: add --sort time, --sort cpu or --sort memory")
     broker = broker_for(args)
+    cost_reader = CostReader(broker, PERIODS[args.period or "hour"])
     while args.watch:
         try:
-            _print_queues(broker, args)
+            _print_queues(broker, cost_reader, args)
         except BrokerError as error:
             _clear_terminal()
             print(first_line(str(error)), flush=True)
         time.sleep(WATCH_INTERVAL)
-    return _print_queues(broker, args)
+    return _print_queues(broker, cost_reader, args)
 
 
 def _clear_terminal() -> None:
@@ -88,18 +108,32 @@ def _clear_terminal() -> None:
         print(CLEAR_TERMINAL, end="")
 
 
-def _print_queues(broker: Broker, args: Any) -> int:
+def _print_queues(broker: Broker, cost_reader: CostReader, args: Any) -> int:
     """Prints the state of the queues once, and returns the exit status."""
     outboxes = read_outboxes()
     listing = list_queues(broker, queues_named(args.names), outboxes, flows=True)
     overdue_counts = {} if listing.delayed is None else broker.without_queue()
+    period = cost_reader.period
+    costs = {}
+    if args.sort:
+        costs = _read_costs(cost_reader, listing)
+        listing.queues.sort(key=lambda state: costs[state.queue].get_rank(args.sort))
     if args.watch:
         _clear_terminal()
     if args.json:
         queues = [_build_json_fields(state) for state in listing.queues]
-        show(json_line({"queues": queues, "delayed": listing.delayed, "without_queue": overdue_counts}))
+        answer: dict[str, Any] = {"queues": queues, "delayed": listing.delayed, "without_queue": overdue_counts}
+        if args.sort:
+            answer["cost_since"] = period.get_start()
+            for fields in queues:
+                fields["cost"] = _build_cost_fields(costs[fields["queue"]])
+        show(json_line(answer))
     elif listing.queues:
-        _print_table(broker, listing, with_outbox=bool(outboxes))
+        _print_table(broker, listing, costs, with_outbox=bool(outboxes))
+        if args.sort:
+            show(
+                f"the costs are those of the last {period.label}, since {format_time(period.get_start(), zone=True)}"
+            )
         for queue, count in overdue_counts.items():
             show(f"{safe(queue)}: {describe_overdue(count)}")
     else:
@@ -109,6 +143,20 @@ def _print_queues(broker: Broker, args: Any) -> int:
             show(f"postroom: {first_line(error)}", file=sys.stderr)
     sys.stdout.flush()
     return 1 if any(state.error for state in listing.queues) else 0
+
+
+def _read_costs(reader: CostReader, listing: QueueListing) -> dict[str, QueueCost]:
+    if all(state.error for state in listing.queues):  # Only the outboxes have answered.
+        return {state.queue: UNKNOWN_COST for state in listing.queues}
+    totals = reader.read()
+    return {state.queue: totals[state.queue] for state in listing.queues}
+
+
+def _build_cost_fields(cost: QueueCost) -> dict[str, Any]:
+    return {
+        name: {"least": None if amount.is_unknown else amount.least, "most": None if amount.has_gaps else amount.most}
+        for name, amount in structs.asdict(cost).items()
+    }
 
 
 def _build_json_fields(state: ListedQueue) -> dict[str, Any]:
@@ -124,7 +172,7 @@ def _build_json_fields(state: ListedQueue) -> dict[str, Any]:
     }
 
 
-def _print_table(broker: Broker, listing: QueueListing, *, with_outbox: bool) -> None:
+def _print_table(broker: Broker, listing: QueueListing, costs: dict[str, QueueCost], *, with_outbox: bool) -> None:
     summaries = summarize_queues(listing.queues, DelayedCounter(broker).count(listing.queues))
     get_thresholds = declared_thresholds()
     rows = [_format_row(state, summaries[state.queue], get_thresholds(state.queue)) for state in listing.queues]
@@ -133,6 +181,10 @@ def _print_table(broker: Broker, listing: QueueListing, *, with_outbox: bool) ->
         headings.insert(1, "OUTBOX")
         for row, state in zip(rows, listing.queues, strict=True):
             row.insert(1, _format_outbox(state.outbox))
+    if costs:
+        headings[1:1] = [label.upper() for label in COST_LABELS.values()]
+        for row, state in zip(rows, listing.queues, strict=True):
+            row[1:1] = costs[state.queue].format()
     show(table(headings, rows, right=range(1, len(headings) - 1)))
     if listing.delayed_together is not None:
         show(f"retrying and scheduled jobs of all queues together: {format_count(listing.delayed)}")

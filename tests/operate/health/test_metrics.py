@@ -17,6 +17,7 @@ from postroom.brokers.session import Delivery
 from postroom.core.consumer.recording import metrics, metrics_records
 from postroom.errors import NotPublished
 from postroom.operate.health.metrics import ALL_QUEUES, Interval, MetricsReader, percentile
+from postroom.operate.health.periods import PERIODS
 from testbed.waiting import PATIENCE
 from tests.core.consumer.stage import Stage
 
@@ -71,8 +72,8 @@ def test_every_attempt_counts_once_over_two_consumers(
     assert 0 < counts.seconds < PATIENCE
     stage.until(lambda: early.today() == later.today())
     assert sum(step.consumed for step in later.last_hour("plain")) == 40
-    assert sum(step.buried for step in later.last_day("plain")) == 2
-    assert (len(later.last_hour("plain")), len(later.last_day("plain"))) == (60, 96)
+    assert sum(step.buried for step in later.intervals("plain", PERIODS["day"])) == 2
+    assert (len(later.last_hour("plain")), len(later.intervals("plain", PERIODS["day"]))) == (60, 96)
 
 
 def test_unreadable_and_outdated_records_are_not_counted(
@@ -85,12 +86,12 @@ def test_unreadable_and_outdated_records_are_not_counted(
     for body in (b'{"from": "the future"}', msgspec.json.encode(record)):
         stage.broker.publish(metrics_records.METRICS, [Message(new_id(), body, {}, time.time())], 0, PATIENCE)
     history = start_reader()
-    assert sum(step.consumed for step in history.last_day("plain")) == 5
+    assert sum(step.consumed for step in history.intervals("plain", PERIODS["day"])) == 5
     assert "metrics.stream has entries that this version of Postroom cannot read" in caplog.text
     tomorrow = time.time() + 86400
     with monkeypatch.context() as patched:
         patched.setattr(time, "time", lambda: tomorrow)
-        assert sum(step.consumed for step in history.last_day("plain")) == 0
+        assert sum(step.consumed for step in history.intervals("plain", PERIODS["day"])) == 0
 
 
 def test_the_wait_of_an_event_that_limits_have_put_off_counts() -> None:
@@ -136,12 +137,14 @@ def test_a_consumer_that_ends_no_event_records_its_backlog(
             metrics.MetricsWriter(stage.broker, metrics.Metrics(), lambda: [stuck]).run()
         )
         async with asyncio.timeout(PATIENCE):
-            while not any(history.backlog("plain")):
+            while not any(history.backlog("plain", PERIODS["hour"])):
                 await asyncio.sleep(0.01)
         writer_task.cancel()
 
     asyncio.run(write())
-    assert set(history.backlog("plain")) == set(history.backlog("plain", day=True)) == {None, 9}
+    assert (
+        set(history.backlog("plain", PERIODS["hour"])) == set(history.backlog("plain", PERIODS["day"])) == {None, 9}
+    )
 
 
 @pytest.mark.medium
@@ -229,6 +232,29 @@ def test_an_executor_of_many_queues_counts_only_for_a_few():
     )
 
 
+def test_a_record_ends_with_its_minute(monkeypatch):
+    """Otherwise the jobs that a schedule starts on the minute would count in the bar before theirs."""
+    broker, collector = UnavailableBroker(), metrics.Metrics()
+    broker.is_available = True
+    writer = metrics.MetricsWriter(broker, collector)
+    event = Delivery("q", Message(new_id(), b"{}", {}, 0.0), 0, None)
+
+    async def consume():
+        monkeypatch.setattr(time, "time", lambda: 659.99)
+        collector.consumed([event], 0.1)
+        writer_task = asyncio.create_task(writer.run())
+        async with asyncio.timeout(metrics.APPEND_INTERVAL - 1):
+            while not broker.records:
+                await asyncio.sleep(0.01)
+        writer_task.cancel()
+        monkeypatch.setattr(time, "time", lambda: 661.0)
+        collector.consumed([event], 0.1)
+        await writer.finish()
+
+    asyncio.run(consume())
+    assert (broker.records[0].at // 60, broker.records[-1].at // 60) == (10, 11)
+
+
 def test_a_large_record_does_not_delay_the_next(monkeypatch):
     monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
     broker, collector = UnavailableBroker(), metrics.Metrics()
@@ -264,7 +290,7 @@ def test_records_with_and_without_timings_add_up(stage, start_reader):
     stage.broker.publish(metrics_records.METRICS, messages, 0, PATIENCE)
     history = start_reader()
     for queue in ("q", ALL_QUEUES):
-        day = Interval.combined(history.last_day(queue))
+        day = Interval.combined(history.intervals(queue, PERIODS["day"]))
         durations = {metrics_records.FINE_BOUNDS[bucket]: events for bucket, events in day.durations.items()}
         assert (day.consumed, day.starts, durations) == (12, 12, {0.05: 8, 0.1: 4})
         assert Interval.combined(history.last_hour(queue)).consumed == 6

@@ -28,9 +28,10 @@ class BackgroundCache(Generic[T]):
         self._previous_read: Future[T] | None = None
         self._expires_at = 0.0
 
-    def get(self) -> T:
+    def get(self, max_wait: float | None = None) -> T:
         """Returns the cached value, and starts a refresh if it has expired. Waits up to ``timeout`` for the refresh,
-        or without a limit if there is no previous value or that is too old. Raises what ``read`` raises."""
+        or up to ``max_wait`` if there is no previous value or that is too old. Raises TimeoutError after that, and
+        what ``read`` raises."""
         with self._lock:
             if self._latest_read is None or (self._latest_read.done() and time.monotonic() >= self._expires_at):
                 self._previous_read = self._latest_read
@@ -38,7 +39,7 @@ class BackgroundCache(Generic[T]):
             latest_read = self._latest_read
             previous_read = self._previous_read
         if previous_read is None or time.monotonic() > self._expires_at + MAX_AGE:
-            return latest_read.result()
+            return latest_read.result(max_wait)
         with suppress(TimeoutError):
             return latest_read.result(self._timeout)
         return previous_read.result()

@@ -2,16 +2,22 @@
 
 import time
 from collections.abc import Sequence
+from datetime import UTC, datetime
+from itertools import pairwise
 from typing import Any, Final
+from urllib.parse import quote, urlencode
 
 from django.http import HttpRequest
+from django.urls import reverse
+from django.utils.html import format_html_join
 from msgspec import Struct
 
 from postroom.base.formatting import format_count, format_duration
 from postroom.operate.health.metrics import Interval, MetricsReader, percentile
+from postroom.operate.health.periods import DAY, HOUR, MINUTE, PERIODS, QUARTER_HOUR, Period
 
 from .chart_geometry import ChartLabel, draw_gaps, draw_line, draw_stacked_bars, fit_marks, round_up_axis
-from .groups import Activity, IntervalReader
+from .groups import Activity
 
 MAX_MARKS: Final = 12
 """How many releases are marked."""
@@ -25,34 +31,10 @@ TICK_MARGIN: Final = 4
 PERCENTILES: Final = (50, 95, 99)
 MAX_DURATION: Final = 3600
 """The seconds above which the histograms do not tell times apart."""
+TICK_INTERVALS: Final = {"15min": 3 * MINUTE, "hour": 15 * MINUTE, "day": 6 * HOUR, "week": DAY}
+"""The seconds between two labels of the time axis, by period."""
 
-
-class ChartPeriod(Struct, frozen=True):
-    """The range of the charts: ``length`` bars of ``interval`` seconds, with ``tick`` seconds between labels."""
-
-    name: str
-    label: str
-    length: int
-    interval: int
-    tick: int
-
-    def get_reader(self, metrics: MetricsReader) -> IntervalReader:
-        """Returns a function that reads a queue's intervals of this period."""
-        read = metrics.last_day if self.name == "day" else metrics.last_hour
-        return lambda queue: read(queue)[-self.length :]
-
-    def is_loaded(self, metrics: MetricsReader) -> bool:
-        """Returns whether the metrics of the whole period have been read."""
-        if self.name == "day":
-            return metrics.wait(0)
-        return metrics.has_last_hour
-
-
-PERIODS: Final = {
-    "15min": ChartPeriod(name="15min", label="15 minutes", length=15, interval=60, tick=180),
-    "hour": ChartPeriod(name="hour", label="hour", length=60, interval=60, tick=900),
-    "day": ChartPeriod(name="day", label="day", length=96, interval=900, tick=6 * 3600),
-}
+_POINT: Final = '<rect x="{}%" width="{}%" height="100%"><title>{}</title></rect>'
 
 
 class MetricsChart(Struct, kw_only=True):
@@ -66,7 +48,8 @@ class MetricsChart(Struct, kw_only=True):
         axis: The labels of the vertical axis, from top to bottom.
         values: The values of each interval, in words.
         is_empty: Whether there is nothing to draw.
-        tooltips: The time and the values of each interval.
+        outcome: The outcome of the attempts that its bars link to, or an empty string for all.
+        points: The SVG that has the time and the values of each interval.
     """
 
     title: str
@@ -76,7 +59,8 @@ class MetricsChart(Struct, kw_only=True):
     axis: list[str]
     values: list[str]
     is_empty: bool
-    tooltips: list[ChartLabel] = []
+    outcome: str = ""
+    points: str = ""
 
 
 class _IntervalTimes(Struct, frozen=True):
@@ -87,26 +71,29 @@ class _IntervalTimes(Struct, frozen=True):
     histogram: dict[int, int]
 
 
-def get_period(request: HttpRequest) -> ChartPeriod:
+def get_period(request: HttpRequest) -> Period:
     return PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])
 
 
 def build_charts(
-    metrics: MetricsReader, queue: str, period: ChartPeriod, activity: Activity, backlog: Sequence[int | None] = ()
+    metrics: MetricsReader, queue: str, period: Period, activity: Activity, backlog: Sequence[int | None] = ()
 ) -> dict[str, Any]:
     """Returns the template context for the charts of a queue, or of ``ALL_QUEUES``.
 
     The charts show throughput, failures, duration, waiting time, and the backlog if that is given. They share a time
-    axis, on which releases are marked. Their values are also returned as the rows of a table.
+    axis, on which releases are marked. Their values are also returned as the rows of a table, which link
+    to their jobs. ``charts.js`` follows a row's link when its bar is chosen.
     """
     interval_count = len(activity.intervals)
     interval_width = 100 / interval_count
-    period_start = (time.time() // period.interval - interval_count + 1) * period.interval
+    period_start = period.get_start()
     start_times = [period_start + index * period.interval for index in range(interval_count)]
-    time_labels = [_format_time_of_day(start_time) for start_time in start_times]
+    time_format = "%a %d %b %H:%M" if period.seconds > DAY else "%H:%M"
+    time_labels = [time.strftime(time_format, time.localtime(start_time)) for start_time in start_times]
+    addresses = _build_addresses(queue, [*start_times, period_start + period.seconds])
 
     marks = []
-    for release in metrics.releases(queue):
+    for release in metrics.releases(queue, period):
         if not release.name or not release.deployed or release.first < period_start:
             continue
         offset = (release.first - period_start) / period.interval
@@ -118,14 +105,18 @@ def build_charts(
     if backlog:
         charts.insert(0, _build_backlog_chart(backlog))
     for chart in charts:
-        for index, value in enumerate(chart.values):
-            chart.tooltips.append(ChartLabel(index * interval_width, f"{time_labels[index]}: {value}"))
+        points = [
+            (f"{index * interval_width:.2f}", f"{interval_width:.3f}", f"{time_labels[index]}: {value}")
+            for index, value in enumerate(chart.values)
+        ]
+        chart.points = format_html_join("", _POINT, points)
 
     table_rows = []
     for index, interval in enumerate(activity.intervals):
         had_backlog = bool(backlog and backlog[index])
         if had_backlog or interval.finished or interval.failed_or_buried:
-            table_rows.append([time_labels[index], *(chart.values[index] for chart in charts)])
+            values = [chart.values[index] for chart in charts]
+            table_rows.append({"index": index, "time": time_labels[index], "url": addresses[index], "cells": values})
     table_rows.reverse()
 
     return {
@@ -134,12 +125,12 @@ def build_charts(
         "zone": time.strftime("%Z"),
         "all": charts,
         "steps": interval_count,
-        "width": f"{interval_width:.3f}",
-        "ticks": _build_ticks(period, start_times, interval_width),
+        "interval": "minute" if period.interval == MINUTE else format_duration(period.interval),
+        "ticks": _build_ticks(period, period_start),
         "marks": fit_marks(marks[-MAX_MARKS:]),
         "rows": table_rows,
         "problem": metrics.problem,
-        "is_loading": not period.is_loaded(metrics),
+        "is_loading": not metrics.has_read(period),
     }
 
 
@@ -167,14 +158,25 @@ def _sum_pairs(counts: list[int]) -> list[int]:
     return [sum(pair) for pair in zip(counts[::2], counts[1::2], strict=True)]
 
 
-def _build_ticks(period: ChartPeriod, start_times: list[float], interval_width: float) -> list[ChartLabel]:
-    """Labels the intervals that start at a round local time."""
+def _build_addresses(queue: str, boundaries: list[float]) -> list[str]:
+    """Returns the address of the attempts that have ended between each Unix time and the next."""
+    prefix = reverse("postroom:finished") + "?"
+    if queue:
+        prefix += urlencode({"queue": queue}) + "&"
+    times = [quote(datetime.fromtimestamp(boundary, UTC).astimezone().isoformat()) for boundary in boundaries]
+    return [f"{prefix}since={since}&until={until}" for since, until in pairwise(times)]
+
+
+def _build_ticks(period: Period, period_start: float) -> list[ChartLabel]:
+    """Labels the round local times. Every time zone's midnight is at a quarter of an hour."""
+    time_format = "%a" if period.seconds > DAY else "%H:%M"
     ticks = []
-    for index, start_time in enumerate(start_times):
-        position = index * interval_width
-        local_time = start_time + time.localtime(start_time).tm_gmtoff
-        if local_time % period.tick == 0 and TICK_MARGIN < position < 100 - TICK_MARGIN:
-            ticks.append(ChartLabel(position, _format_time_of_day(start_time)))
+    for offset in range(0, period.seconds, min(period.interval, QUARTER_HOUR)):
+        position = 100 * offset / period.seconds
+        local_time = time.localtime(period_start + offset)
+        is_round = (period_start + offset + local_time.tm_gmtoff) % TICK_INTERVALS[period.name] == 0
+        if is_round and TICK_MARGIN < position < 100 - TICK_MARGIN:
+            ticks.append(ChartLabel(position, time.strftime(time_format, local_time)))
     return ticks
 
 
@@ -226,6 +228,7 @@ def _build_failure_chart(intervals: list[Interval]) -> MetricsChart:
     failure_counts = [interval.failed for interval in intervals]
     dead_counts = [interval.buried for interval in intervals]
     chart = _build_bar_chart("Failures", {"failed": failure_counts, "dead": dead_counts})
+    chart.outcome = "failed"
     chart.legend = {
         "of-failed": f"{sum(failure_counts) + sum(dead_counts):,} failed",
         "of-dead": f"{sum(dead_counts):,} of them dead",
@@ -300,7 +303,3 @@ def _abbreviate_count(count: float) -> str:
     if count >= 10_000:
         return f"{count / 1000:g}k"
     return format_count(round(count))
-
-
-def _format_time_of_day(timestamp: float) -> str:
-    return time.strftime("%H:%M", time.localtime(timestamp))

@@ -3,6 +3,7 @@
 import logging
 import threading
 import time
+from collections import defaultdict
 from typing import Final
 
 from django.db import connections
@@ -14,9 +15,11 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.errors import PostroomError
 from postroom.extend import Broker
+from postroom.operate.health.costs import CostReader, QueueCost
 from postroom.operate.health.delayed import DelayedCounter
 from postroom.operate.health.listing import REPORT_TIMEOUT, QueueListing, list_queues
 from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.periods import PERIODS, Period
 from postroom.operate.health.problems import ProblemFinder, combine_by_cause
 from postroom.operate.health.queue_summary import QueueSummary, summarize_queues
 from postroom.operate.queue_names import known_queues, with_flow_queues
@@ -32,6 +35,9 @@ REMOTE_REFRESH_INTERVAL: Final = 10.0
 """The same for RabbitMQ, where each read costs requests."""
 PAGE_TIMEOUT: Final = 0.2
 """Seconds that a page waits for a new snapshot before it shows the previous one."""
+COST_REFRESH_INTERVAL: Final = 10.0
+COST_TIMEOUT: Final = 1.0
+"""Seconds that a page waits for the costs of a period before it shows them as unknown."""
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
@@ -90,6 +96,10 @@ class BrokerMonitor:
         self.snapshot = BackgroundCache(self._read, self._refresh_interval, PAGE_TIMEOUT)
         self.answers = BackgroundCache(self._ask_everyone, self._refresh_interval, PAGE_TIMEOUT)
         self.dead_letters = DeadLetterCache(broker)
+        self._costs = {
+            period: BackgroundCache(CostReader(broker, period).read, COST_REFRESH_INTERVAL, PAGE_TIMEOUT)
+            for period in PERIODS.values()
+        }
         self._import_problem: Problem | None = _load_handlers()
         self._finder = ProblemFinder(broker)
         self._delayed_counter = DelayedCounter(broker)
@@ -110,6 +120,13 @@ class BrokerMonitor:
         self._unlisted_queues.update(with_flow_queues(self.broker, queue))
         self.snapshot.forget()
         return self.snapshot.get()
+
+    def get_costs(self, period: Period) -> defaultdict[str, QueueCost] | None:
+        """Returns what each queue has cost in the period, or None while that is not read."""
+        try:
+            return self._costs[period].get(COST_TIMEOUT)
+        except (TimeoutError, PostroomError):  # The charts say why the metrics cannot be read.
+            return None
 
     def forget(self, queue: str) -> None:
         """Invalidates the cache after a change to this queue."""

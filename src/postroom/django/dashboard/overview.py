@@ -1,5 +1,6 @@
 """The first page: the problems, and all queues."""
 
+from functools import partial
 from typing import Final
 
 from django.http import HttpRequest, HttpResponse
@@ -7,6 +8,7 @@ from django.http import HttpRequest, HttpResponse
 from postroom.base.formatting import format_count
 from postroom.base.policy.checks import SEVERITY
 from postroom.base.problem import Problem
+from postroom.operate.health.costs import COST_LABELS, UNKNOWN_COST, QueueCost
 from postroom.operate.health.metrics import ALL_QUEUES
 from postroom.operate.queue_names import group_names, queues_named
 
@@ -27,7 +29,8 @@ MIN_BACKLOG: Final = 100
 
 @page()
 def overview(request: HttpRequest) -> HttpResponse:
-    """Shows the problems, the totals and the queues. ``?find`` and ``?group`` filter the queues."""
+    """Shows the problems, the totals and the queues. ``?find`` and ``?group`` filter the queues, and ``?sort``
+    orders them by one of their costs in the period of the charts."""
     monitor = get_monitor()
     snapshot = monitor.snapshot.get()
     metrics = monitor.metrics
@@ -41,8 +44,24 @@ def overview(request: HttpRequest) -> HttpResponse:
     search_text = request.GET.get("find", "").strip()
     job_group = request.GET.get("group", "")
     matches = _sort_groups(_filter_groups(groups, search_text, job_group), worst_problems, snapshot)
+    sort = request.GET.get("sort", "")
+    if sort not in COST_LABELS:
+        sort = ""
+    queue_costs = monitor.get_costs(period) if sort else None
+    costs = {}
+    if sort:
+        costs = {group.name: _sum_costs(group, queue_costs) for group in matches}
+        matches.sort(key=lambda group: costs[group.name].get_rank(sort))
     rows = [
-        build_queue_row(group, worst_problems.get(group.name), snapshot, metrics, links, with_sleeping=has_flows)
+        build_queue_row(
+            group,
+            worst_problems.get(group.name),
+            snapshot,
+            metrics,
+            links,
+            with_sleeping=has_flows,
+            cost=costs.get(group.name),
+        )
         for group in matches[:MAX_QUEUES]
     ]
 
@@ -50,6 +69,7 @@ def overview(request: HttpRequest) -> HttpResponse:
     worker_count = None if snapshot.listing.report_error else len(get_consumer_names(states))
     totals.append(Number("Workers", format_count(worker_count), links.to("consumers")))
     last_hour = read_total_activity(groups, metrics.last_hour) if metrics.has_last_hour else None
+    activity = read_total_activity(groups, partial(metrics.intervals, period=period))
     context = {
         "live": True,
         "verdict": format_verdict(snapshot),
@@ -59,12 +79,17 @@ def overview(request: HttpRequest) -> HttpResponse:
         "find": search_text,
         "job_group": job_group,
         "job_groups": group_names(),
+        "parameters": request.GET,
+        "sort": sort,
+        "sort_label": COST_LABELS.get(sort),
+        "cost_labels": COST_LABELS,
+        "has_costs": queue_costs is not None,
         "match_count": len(matches),
         "now": totals,
         "hour": build_hour_numbers(last_hour, "", links),
         "delayed_note": explain_delayed_counts(states, snapshot),
         "queues": rows,
-        "charts": build_charts(metrics, ALL_QUEUES, period, read_total_activity(groups, period.get_reader(metrics))),
+        "charts": build_charts(metrics, ALL_QUEUES, period, activity),
         **build_running_context(states, request.user, MAX_RUNNING),
         "time_of_day": snapshot.time_of_day,
     }
@@ -78,6 +103,12 @@ def _filter_groups(groups: list[QueueGroup], search_text: str, job_group: str) -
         return matches
     members = set(queues_named([job_group]))
     return [group for group in matches if group.name in members]
+
+
+def _sum_costs(group: QueueGroup, queue_costs: dict[str, QueueCost] | None) -> QueueCost:
+    if queue_costs is None:
+        return UNKNOWN_COST
+    return sum((queue_costs[queue] for queue in group.queues), start=QueueCost())
 
 
 def _sort_groups(

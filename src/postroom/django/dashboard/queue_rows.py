@@ -10,6 +10,7 @@ from msgspec import structs
 from postroom.base.bottlenecks import describe_bottleneck
 from postroom.base.formatting import format_count, format_duration, pluralize
 from postroom.base.problem import Problem
+from postroom.operate.health.costs import COST_LABELS, QueueCost
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.queue_summary import QueueSummary
 
@@ -17,7 +18,7 @@ from .badges import ACTIVE, BUSY_RATE, IDLE, StatusBadge
 from .chart import build_sparkline
 from .groups import QueueGroup, read_group_activity
 from .monitor import Snapshot
-from .numbers import Links, build_hour_numbers, build_state_numbers, make_number
+from .numbers import Links, Number, build_hour_numbers, build_state_numbers, make_number
 from .problem_rows import get_problem_label
 from .releases import find_slowdown
 
@@ -33,9 +34,10 @@ def build_queue_row(
     links: Links,
     *,
     with_sleeping: bool,
+    cost: QueueCost | None = None,
 ) -> dict[str, Any]:
     """Returns the row of a queue or a flow. ``problem`` is its worst one. ``with_sleeping`` adds the
-    number of sleeping flows."""
+    number of sleeping flows. ``cost`` takes the place of the last hour's numbers."""
     queue = group.name
     summaries = [snapshot.summaries[name] for name in group.queues]
     own_summary = snapshot.summaries[queue]
@@ -51,7 +53,10 @@ def build_queue_row(
         make_number("Workers", format_count(own_summary.workers), links.to("consumers", queue=queue))
     )
     current_numbers.append(make_number("Oldest", format_duration(oldest_age), ready_url))
-    hour_numbers = build_hour_numbers(activity if metrics.has_last_hour else None, queue, links)
+    if cost is None:
+        hour_numbers = build_hour_numbers(activity if metrics.has_last_hour else None, queue, links)
+    else:
+        hour_numbers = _build_cost_numbers(cost, links.to("finished", queue=queue))
     postponed_count = sum(summary.postponed for summary in summaries)
     return {
         "name": queue,
@@ -70,6 +75,12 @@ def build_queue_row(
         "postponed": pluralize(postponed_count, "postponed job") if postponed_count else "",
         "waiting_flows": pluralize(own_summary.waiting_flows, "waiting flow") if own_summary.waiting_flows else "",
     }
+
+
+def _build_cost_numbers(cost: QueueCost, address: str) -> list[Number]:
+    """Returns the costs. Unknown ones are not dimmed, because a phone would leave them out as it does zeros."""
+    figures = zip(COST_LABELS.values(), cost.format(), strict=True)
+    return [Number(label, text, address, "none" if text == "0" else "") for label, text in figures]
 
 
 def _format_time_to_clear(summaries: Sequence[QueueSummary]) -> str:

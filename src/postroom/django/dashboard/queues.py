@@ -1,6 +1,7 @@
 """The page of one queue: its problems, numbers and charts, and the actions on the whole queue."""
 
 import time
+from functools import partial
 from typing import Final
 
 from django.http import Http404, HttpRequest, HttpResponse
@@ -17,9 +18,10 @@ from postroom.operate.events.cancel import purge_queue
 from postroom.operate.events.flows import flow_queue_of_signals
 from postroom.operate.events.interventions import stop_running_event
 from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.periods import Period
 from postroom.operate.queue_names import require_queue
 
-from .chart import ChartPeriod, build_charts, get_period
+from .chart import build_charts, get_period
 from .consumers import build_consumers_context, build_failure_rows, build_running_context
 from .enqueue import build_enqueue_url
 from .groups import QueueGroup, group_queues, read_group_activity
@@ -59,7 +61,7 @@ def _render_queue(request: HttpRequest, queue: str, refusal: str = "") -> HttpRe
     group = group_queues(snapshot.listing.queues).get(queue, QueueGroup([state]))
     metrics = monitor.metrics
     period = get_period(request)
-    activity = read_group_activity(group, period.get_reader(metrics))
+    activity = read_group_activity(group, partial(metrics.intervals, period=period))
     problems = _select_problems(snapshot, group)
     worst_problem = find_worst_problems(problems, [group]).get(queue)
     row = build_queue_row(group, worst_problem, snapshot, metrics, Links(), with_sleeping=group.is_flow)
@@ -67,6 +69,7 @@ def _render_queue(request: HttpRequest, queue: str, refusal: str = "") -> HttpRe
     flow_queue = flow_queue_of_signals(queue)
     context = {
         "live": True,
+        "parameters": request.GET,
         "row": row,
         "delayed_note": explain_delayed_counts(group.parts, snapshot),
         "flow_parts": group.queues[1:],
@@ -111,11 +114,9 @@ def _select_problems(snapshot: Snapshot, group: QueueGroup) -> list[Problem]:
     return own_problems + failed_checks
 
 
-def _read_backlog(
-    group: QueueGroup, snapshot: Snapshot, metrics: MetricsReader, period: ChartPeriod
-) -> list[int | None]:
+def _read_backlog(group: QueueGroup, snapshot: Snapshot, metrics: MetricsReader, period: Period) -> list[int | None]:
     """Returns the backlog in each interval, or None where it is unknown. The last value is the current one."""
-    queue_backlogs = [metrics.backlog(queue, day=period.name == "day") for queue in group.queues]
+    queue_backlogs = [metrics.backlog(queue, period) for queue in group.queues]
     backlog: list[int | None] = []
     for counts in zip(*queue_backlogs, strict=True):
         known_counts = [count for count in counts if count is not None]
@@ -123,7 +124,7 @@ def _read_backlog(
     if not any(part.error for part in group.parts):
         summaries = [snapshot.summaries[queue] for queue in group.queues]
         backlog[-1] = sum((summary.ready or 0) + summary.prefetched for summary in summaries)
-    return backlog[-period.length :]
+    return backlog
 
 
 def _change_queue(request: HttpRequest, queue: str) -> HttpResponse:

@@ -1,4 +1,4 @@
-"""Reads and sums up the metrics of all consumers: since midnight, and over the last hour and day.
+"""Reads and sums up the metrics of all consumers: since midnight, and over the last hour, day and week.
 
 The consumers append them to a stream in the broker: see ``core/consumer/recording/metrics.py``.
 """
@@ -7,11 +7,12 @@ import asyncio
 import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import closing, suppress
 from copy import copy
 from functools import partial
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
 import msgspec
 
@@ -30,20 +31,22 @@ from postroom.core.consumer.recording.metrics_records import (
 )
 from postroom.errors import BrokerError
 
-MINUTE: Final = 60
-QUARTER_HOUR: Final = 900
-HOUR: Final = 3600
-DAY: Final = 86400
+from .periods import DAY, HOUR, MINUTE, PERIODS, WEEK, Period, TimeBuckets
+
 ALL_QUEUES: Final = ""
 """Stands for all queues together."""
 MAX_RELEASES: Final = 50
 """How many releases are remembered for each queue."""
 MAX_SIGHTINGS: Final = 2000
 """How many consumers are remembered."""
+MAX_BATCH_SIZE: Final = 20_000
+"""How many rows of records are held before they are summed up."""
 ROLLBACK_AFTER: Final = 300.0
 """Seconds without a record, after which a release that another one has followed counts as deployed again."""
 RETRY_INTERVAL: Final = 2.0
 """Seconds until the next attempt, if the broker is unavailable."""
+WEEK_TIMEOUT: Final = 0.5
+"""Seconds for which the first caller waits for the numbers of the week."""
 
 
 class AttemptCounts(Outcomes):
@@ -182,18 +185,18 @@ class Sighting(msgspec.Struct, frozen=True):
     stopped: bool | None
 
 
-V = TypeVar("V")
-
-
 class MetricsReader:
     """Reads what the consumers of ``broker`` report, in a thread of its own, until ``close``. Any thread may call the
-    methods. They return at once; earlier records are all included once ``wait`` returns True.
+    methods. They return at once; earlier records are all included once ``wait`` returns True. The week is read
+    only once somebody asks for it, and that first call waits briefly.
 
     With ``only_today`` it reads faster, and has only the counts since midnight and the names of yesterday."""
 
     def __init__(self, broker: Broker, *, only_today: bool = False) -> None:
         self._lock = new_lock()
-        self._follower = _MetricsFollower(broker, self._lock, only_today=only_today)
+        self._follower = _MetricsFollower(broker, self._lock, PERIODS["day"], only_today=only_today)
+        self._week_follower = _MetricsFollower(broker, self._lock, PERIODS["week"])
+        self._week_task: Future[None] | None = None
         # The thread is native, because under gevent all greenlets would see its event loop.
         self._thread_lock = new_lock()
         loop_ready = new_lock()
@@ -213,12 +216,13 @@ class MetricsReader:
 
     def wait(self, seconds: float) -> bool:
         """Waits until the records that existed at the start are read. Returns False on a timeout or a ``problem``."""
-        deadline = time.monotonic() + seconds
-        while not self._follower.has_caught_up:
-            if self.problem or time.monotonic() > deadline:
-                return False
-            time.sleep(0.01)
-        return True
+        return self._wait_for(self._follower, seconds)
+
+    def has_read(self, period: Period) -> bool:
+        """Returns whether the numbers of the whole period are read."""
+        if period.seconds <= HOUR:
+            return self.has_last_hour
+        return self._get_follower(period).has_caught_up
 
     def close(self) -> None:
         """Stops reading, and waits until the thread has ended."""
@@ -255,21 +259,22 @@ class MetricsReader:
     def last_hour(self, queue: str) -> list[Interval]:
         """Returns the numbers of a queue, or of ``ALL_QUEUES``, in 60 buckets of a minute, the oldest first. They
         are not copies, so do not change them."""
-        with self._lock:
-            return [bucket.get(queue, _EMPTY_INTERVAL) for bucket in self._follower.last_hour.minutes.latest()]
+        return self.intervals(queue, PERIODS["hour"])
 
-    def last_day(self, queue: str) -> list[Interval]:
-        """Returns the numbers of a queue, or of ``ALL_QUEUES``, in 96 buckets of 15 minutes, the oldest first. They
-        are not copies, so do not change them."""
+    def intervals(self, queue: str, period: Period) -> list[Interval]:
+        """Returns the same as ``last_hour`` for the buckets of any period."""
+        follower = self._get_follower(period)
         with self._lock:
-            return [bucket.get(queue, _EMPTY_INTERVAL) for bucket in self._follower.summary.quarters.latest()]
+            buckets = follower.summary.intervals if period.seconds > HOUR else follower.last_hour.minutes
+            return [bucket.get(queue, _EMPTY_INTERVAL) for bucket in buckets.latest()[-period.length :]]
 
-    def backlog(self, queue: str, day: bool = False) -> list[int | None]:
-        """Returns the highest measured number of ready and prefetched events for each bucket of ``last_hour``, or of
-        ``last_day``. It is None where no consumer has measured it."""
+    def backlog(self, queue: str, period: Period) -> list[int | None]:
+        """Returns the highest measured number of ready and prefetched events for each bucket of the period. It is
+        None where no consumer has measured it."""
+        follower = self._get_follower(period)
         with self._lock:
-            buckets = self._follower.summary.day_backlog if day else self._follower.last_hour.hour_backlog
-            return [bucket.get(queue) for bucket in buckets.latest()]
+            buckets = follower.summary.backlog if period.seconds > HOUR else follower.last_hour.hour_backlog
+            return [bucket.get(queue) for bucket in buckets.latest()[-period.length :]]
 
     def hour_by_consumer(self, queues: Iterable[str]) -> dict[ConsumerId, AttemptCounts]:
         """Returns the attempts in these queues, or in ``ALL_QUEUES``, in the last hour, by consumer."""
@@ -298,12 +303,31 @@ class MetricsReader:
                     totals[queue] += interval.finished + interval.failed_or_buried
         return dict(totals)
 
-    def releases(self, queue: str) -> list[Release]:
-        """Returns the releases that have run events of a queue, or of ``ALL_QUEUES``, in the last day, the oldest
+    def releases(self, queue: str, period: Period = PERIODS["day"]) -> list[Release]:
+        """Returns the releases that have run events of a queue, or of ``ALL_QUEUES``, in the period, the oldest
         first. A rollback is listed as a further release."""
+        follower = self._get_follower(period)
         with self._lock:
-            releases = self._follower.summary.releases.get(queue, [])
-            return [copy(release) for release in releases if release.latest > time.time() - DAY]
+            releases = follower.summary.releases.get(queue, [])
+            return [copy(release) for release in releases if release.latest > time.time() - period.seconds]
+
+    def _get_follower(self, period: Period) -> "_MetricsFollower":
+        if period.seconds < WEEK:
+            return self._follower
+        with self._lock:
+            if self._week_task is not None or self._loop.is_closed():
+                return self._week_follower
+            self._week_task = asyncio.run_coroutine_threadsafe(self._week_follower.run(), self._loop)
+        self._wait_for(self._week_follower, WEEK_TIMEOUT)
+        return self._week_follower
+
+    def _wait_for(self, follower: "_MetricsFollower", seconds: float) -> bool:
+        deadline = time.monotonic() + seconds
+        while not follower.has_caught_up:
+            if self.problem or time.monotonic() > deadline:
+                return False
+            time.sleep(0.01)
+        return True
 
     def _read(self, loop_ready: Lock) -> None:
         with self._thread_lock, closing(asyncio.Runner(loop_factory=asyncio.new_event_loop)) as runner:
@@ -313,32 +337,6 @@ class MetricsReader:
                 loop_ready.release()
             self._read_task = self._loop.create_task(self._follower.run())
             self._loop.run_forever()
-
-
-class _TimeBuckets(Generic[V]):
-    """Holds a value for each queue in each time bucket of the latest ``period`` seconds. ``factory`` returns the
-    initial value, as for a ``defaultdict``."""
-
-    def __init__(self, factory: Callable[[], V], *, bucket_size: int, period: int) -> None:
-        self._factory = factory
-        self._bucket_size = bucket_size
-        self._bucket_count = period // bucket_size
-        self._buckets: dict[int, defaultdict[str, V]] = {}
-
-    def at(self, moment: float) -> defaultdict[str, V]:
-        """Returns the bucket for this time, and drops expired ones."""
-        index = int(moment // self._bucket_size)
-        if index not in self._buckets:
-            self._buckets[index] = defaultdict(self._factory)
-            for old_index in list(self._buckets):
-                if old_index < index - self._bucket_count:
-                    del self._buckets[old_index]
-        return self._buckets[index]
-
-    def latest(self) -> list[Mapping[str, V]]:
-        """Returns all buckets up to the current one, including empty ones, the oldest first."""
-        end = int(time.time() // self._bucket_size) + 1
-        return [self._buckets.get(index, {}) for index in range(end - self._bucket_count, end)]
 
 
 class _ReadRecord(msgspec.Struct):
@@ -357,7 +355,7 @@ class _ReadRecord(msgspec.Struct):
 
 class _BatchKey(msgspec.Struct, frozen=True):
     """Records with the same key belong to the same buckets. ``bucket_start`` is the start of their minute if they are
-    of the last hour, and otherwise of their quarter of an hour."""
+    of the last hour, and otherwise of their interval of the summary's period."""
 
     bucket_start: float = 0.0
     day: float = 0.0
@@ -369,25 +367,27 @@ class _MetricsSummary:
     """The aggregated records of ``metrics.stream``. A day has a row for each consumer, minute and active queue, so
     consecutive records are summed up in a batch before they are added to the buckets."""
 
-    def __init__(self, only_today: bool = False) -> None:
+    def __init__(self, period: Period, *, only_today: bool = False) -> None:
+        self._period = period
         self._only_today = only_today
-        self.minutes = _TimeBuckets(Interval, bucket_size=MINUTE, period=HOUR)
-        self.quarters = _TimeBuckets(Interval, bucket_size=QUARTER_HOUR, period=DAY)
-        self.consumers = _TimeBuckets(dict[ConsumerId, Outcomes], bucket_size=MINUTE, period=HOUR)
+        self.minutes = TimeBuckets(Interval, bucket_size=MINUTE, period=HOUR)
+        self.intervals = TimeBuckets(Interval, bucket_size=period.interval, period=period.seconds)
+        self.consumers = TimeBuckets(dict[ConsumerId, Outcomes], bucket_size=MINUTE, period=HOUR)
         self.sightings: dict[ConsumerId, Sighting] = {}  # The most recent one is last.
-        self.hour_backlog = _TimeBuckets(int, bucket_size=MINUTE, period=HOUR)
-        self.day_backlog = _TimeBuckets(int, bucket_size=QUARTER_HOUR, period=DAY)
-        self._prefetched = _TimeBuckets(dict[ConsumerId, int], bucket_size=MINUTE, period=2 * MINUTE)
-        self.days = _TimeBuckets(Counts, bucket_size=DAY, period=2 * DAY)
-        self.named = _TimeBuckets(dict[str, Outcomes], bucket_size=DAY, period=2 * DAY)
+        self.hour_backlog = TimeBuckets(int, bucket_size=MINUTE, period=HOUR)
+        self.backlog = TimeBuckets(int, bucket_size=period.interval, period=period.seconds)
+        self._prefetched = TimeBuckets(dict[ConsumerId, int], bucket_size=MINUTE, period=2 * MINUTE)
+        self.days = TimeBuckets(Counts, bucket_size=DAY, period=2 * DAY)
+        self.named = TimeBuckets(dict[str, Outcomes], bucket_size=DAY, period=2 * DAY)
         self.releases: defaultdict[str, list[Release]] = defaultdict(list)
         self._batch: defaultdict[str, list[_ReadRecord]] = defaultdict(list)  # by queue
         self._batch_key = _BatchKey()
+        self._batch_size = 0
 
     def add(self, record: _ReadRecord, appended_at: float) -> None:
         """Adds a record. Most of its numbers appear only after ``flush``."""
         is_recent = record.at > time.time() - HOUR
-        bucket_size = MINUTE if is_recent else QUARTER_HOUR
+        bucket_size = MINUTE if is_recent else self._period.interval
         # The day is that of the append, so that nothing is added to a day that is over.
         key = _BatchKey(
             bucket_start=record.at // bucket_size * bucket_size,
@@ -395,9 +395,10 @@ class _MetricsSummary:
             release=record.release,
             is_recent=is_recent,
         )
-        if key != self._batch_key:
+        if key != self._batch_key or self._batch_size >= MAX_BATCH_SIZE:
             self.flush()
             self._batch_key = key
+        self._batch_size += len(record.queues)
         for queue in record.queues:
             self._batch[queue].append(record)
         for queue, outcomes_by_name in record.named.items():
@@ -407,7 +408,7 @@ class _MetricsSummary:
         if self._only_today:
             return
         self._add_sighting(record, appended_at)
-        self._add_backlog(record, self.day_backlog.at(record.at))
+        self._add_backlog(record, self.backlog.at(record.at))
         if is_recent:
             self._add_backlog(record, self.hour_backlog.at(record.at))
             self._add_consumer(record)
@@ -416,6 +417,7 @@ class _MetricsSummary:
         """Sums up the batch of records, once for each queue and once for all queues."""
         batch = self._batch
         self._batch = defaultdict(list)
+        self._batch_size = 0
         if not batch:
             return
         day_counts = self.days.at(self._batch_key.day)
@@ -441,7 +443,7 @@ class _MetricsSummary:
     def _add_interval(self, queue: str, interval: Interval, first: float, latest: float) -> None:
         if self._batch_key.is_recent:
             self.minutes.at(first)[queue].add(interval)
-        self.quarters.at(first)[queue].add(interval)
+        self.intervals.at(first)[queue].add(interval)
         release = self._get_or_add_release(queue, self._batch_key.release, first)
         release.latest = max(release.latest, latest)
         release.add_outcomes(interval)
@@ -520,11 +522,12 @@ class _CaughtUp(Exception):
 
 
 class _MetricsFollower:
-    """Reads the stream's last day, then follows it. ``summary`` is empty until it has caught up. Meanwhile,
+    """Reads the stream's last ``period``, then follows it. ``summary`` is empty until it has caught up. Meanwhile,
     ``last_hour`` has the last hour, which is read first."""
 
-    def __init__(self, broker: Broker, lock: Lock, only_today: bool) -> None:
-        self.summary = _MetricsSummary()
+    def __init__(self, broker: Broker, lock: Lock, period: Period, *, only_today: bool = False) -> None:
+        self._period = period
+        self.summary = _MetricsSummary(period)
         self.last_hour = self.summary
         self.has_last_hour = False
         self._only_today = only_today
@@ -535,11 +538,13 @@ class _MetricsFollower:
 
     async def run(self) -> None:
         while True:
-            summary = _MetricsSummary(only_today=self._only_today)
+            summary = _MetricsSummary(self._period, only_today=self._only_today)
             try:
                 if not (self.has_last_hour or self._only_today):
                     await self._read_last_hour()
-                await self._stream.follow(partial(self._add, summary), DAY, partial(self._on_caught_up, summary))
+                await self._stream.follow(
+                    partial(self._add, summary), self._period.seconds, partial(self._on_caught_up, summary)
+                )
             except BrokerError as error:
                 self.problem = str(error)
                 await asyncio.sleep(RETRY_INTERVAL)
@@ -548,7 +553,7 @@ class _MetricsFollower:
         def stop() -> None:
             raise _CaughtUp
 
-        hour = _MetricsSummary()
+        hour = _MetricsSummary(self._period)
         with suppress(_CaughtUp):
             await self._stream.follow(partial(self._add, hour), HOUR, stop)
         hour.flush()
