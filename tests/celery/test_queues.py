@@ -5,9 +5,12 @@ from celery import Celery
 from kombu import Queue
 from kombu.common import Broadcast
 
+from postroom import configure
 from postroom.base.wire.reserved_names import celery_queue
 from postroom.celery.extension import CeleryExtension
 from postroom.celery.queues import declared, is_urgent, names
+from postroom.core.queues.detail_rules import detail_rule_of
+from postroom.core.queues.registry import assignments
 
 
 def app_with(**settings) -> Celery:
@@ -28,6 +31,17 @@ def test_the_queues_of_settings_routes_and_tasks_are_found() -> None:
 def test_celerys_settings_say_what_the_history_keeps() -> None:
     CeleryExtension(app_with(postroom_search_by=["kwargs.order"], postroom_keep_details=True)).declare("celery.kept")
     assert (declared("celery.kept").search_by, declared("celery.kept").keep_details) == (("kwargs.order",), True)
+
+
+@pytest.mark.usefixtures("own_registry")
+@pytest.mark.parametrize(
+    ("settings", "fields"), [({}, {"args": ["4711"], "kwargs.order": ["7"]}), ({"postroom_keep_details": False}, {})]
+)
+def test_the_projects_setting_applies_unless_celery_opts_out(settings, fields) -> None:
+    configure(keep_details="ids")
+    CeleryExtension(app_with(**settings)).declare("celery.kept")
+    body = b'{"task": "export", "args": [4711, "ada"], "kwargs": {"order": 7}, "headers": {"retries": 1}}'
+    assert detail_rule_of(assignments()["celery.kept"]).fields_of(body, {}) == fields
 
 
 def test_any_name_makes_a_queue() -> None:

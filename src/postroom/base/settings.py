@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
+from enum import StrEnum
 from typing import Any, Final
 
 from msgspec import Struct
@@ -49,6 +50,15 @@ RELEASE_VARIABLES: Final = (
 """The environment variables in which platforms name the release. The first one is the default of ``release``."""
 
 
+class DetailLevel(StrEnum):
+    """The values of the setting ``keep_details``. Each keeps what the one before it keeps, and more."""
+
+    NOTHING = "nothing"
+    IDS = "ids"
+    FAILURES = "failures"
+    ALL = "all"
+
+
 class HistoryOptions(Struct, frozen=True):
     """The settings ``history``, ``history_days`` and ``history_size``, with their defaults."""
 
@@ -90,6 +100,7 @@ class Settings(Struct):
     history: str | None = None
     history_days: float | None = None
     history_size: int | None = None
+    keep_details: DetailLevel = DetailLevel.NOTHING
     worker: bool = False
     base_dir: str = ""
     sources: dict[str, str] = {}
@@ -301,6 +312,14 @@ def _parse_history_size(value: object, source: str) -> int:
     )
 
 
+def _parse_keep_details(value: object, source: str) -> DetailLevel:
+    with suppress(ValueError):
+        return DetailLevel(strip_quotes(str(value)).lower())
+    raise SettingsError(
+        f'keep_details from {source} is {masked(repr(value)):.80}: give "nothing", "ids", "failures" or "all"'
+    )
+
+
 def _parse_worker(value: object, source: str) -> bool:
     text = str(value).lower()
     if text in ("true", "1", "yes", "on"):
@@ -345,6 +364,7 @@ PARSERS: Final[dict[str, Callable[[object, str], Any]]] = {
     "history": _parse_history,
     "history_days": _parse_history_days,
     "history_size": _parse_history_size,
+    "keep_details": _parse_keep_details,
     "dashboard_url": _parse_dashboard_url,
 }
 """The functions that validate and convert a setting, given its value and source. All other settings are strings."""

@@ -84,10 +84,11 @@ class CeleryExtension(Extension):
             tasks, kibibytes = self._lifecycle.limits_per_child
         options = {
             "search_by": conf.get("postroom_search_by", ()),
-            "keep_details": conf.get("postroom_keep_details", False),
             "recycle_events": tasks or None,
             "recycle_memory": int(kibibytes * 1024) if kibibytes else None,
         }
+        if (keep_details := conf.get("postroom_keep_details")) is not None:
+            options["keep_details"] = keep_details
         assign_tasks(queue, run_task, options, companions=beat.queues())
 
     def policy(self, queue: str) -> QueuePolicy | None:

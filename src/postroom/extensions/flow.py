@@ -142,6 +142,7 @@ class DeclareFlow(HandlerDecorator, frozen=True):
         search_by: Up to 10 fields of the arguments' JSON by which finished flows can be found in the history. The
             only parameter of a flow is stored without its name, so search for its value alone.
         keep_details: The history also keeps the arguments, the log lines and the traceback of each attempt.
+            If this is left out, the setting ``keep_details`` decides. False opts out of that setting.
         order_by: It is refused, because a flow is enqueued again whenever it resumes.
         unique_by: It is refused too. To start only one flow for a key, give it a ``job_id``.
         once: True is refused: use ``Run.once`` instead.

@@ -6,7 +6,8 @@ from functools import partial
 import pytest
 
 from postroom import Erased, Run, aerase, erase, flow, job, list_flows
-from postroom.core.runtime.runtime import broker
+from postroom.base.settings import DetailLevel
+from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import PostroomError
 from postroom.operate.events.audit import audit_entries
 from postroom.testing.room import Room
@@ -80,6 +81,28 @@ def test_a_job_is_told_that_the_history_will_keep_its_own_arguments(postroom: Ro
     postroom.drain()
     (left,) = answers[0].left
     assert "among the arguments of delete" in left
+
+
+@pytest.mark.parametrize(
+    ("level", "options", "value", "is_told"),
+    [
+        ("ids", {}, "4711", True),
+        ("ids", {}, ADA, False),
+        ("failures", {}, ADA, True),
+        ("all", {"keep_details": False}, "4711", False),
+    ],
+)
+def test_a_job_is_told_what_the_projects_setting_may_keep(postroom, monkeypatch, level, options, value, is_told):
+    monkeypatch.setattr(settings(), "keep_details", DetailLevel(level))
+    answers = []
+
+    @job("delete", **options)
+    def delete_account(user: int, email: str) -> None:
+        answers.append(erase(value))
+
+    delete_account.enqueue(4711, ADA)
+    postroom.drain()
+    assert any("keep_details=False" in text for text in answers[0].left) == is_told
 
 
 def test_the_flows_that_wait_for_the_caller_go_on_and_another_is_cancelled(postroom: Room) -> None:

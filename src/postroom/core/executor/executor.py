@@ -23,6 +23,7 @@ from postroom.base.system.threads import patched_by_gevent
 from postroom.core.publish.messages import tick_headers
 from postroom.core.queues import discovery, project, registry, unused_broker
 from postroom.core.queues.assign import Assignment
+from postroom.core.queues.detail_rules import detail_rules_of
 from postroom.core.queues.grace import declared_timeouts
 from postroom.core.queues.handler_classes import BatchWorker, Worker
 from postroom.core.queues.search_scope import capture_scope
@@ -361,6 +362,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         declared_timeouts=declared_timeouts(assignment),
         declared_by=assignment.declared_by,
         traits=assignment.traits,
+        detail_rules=detail_rules_of(assignment),
     )
 
 

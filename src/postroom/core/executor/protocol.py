@@ -32,6 +32,7 @@ from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.steps import StepReport
 from postroom.core.history.attempt import LogLine
+from postroom.core.history.details import DetailRule
 from postroom.core.queues.options import HandlerKind, HandlerOptions
 from postroom.core.queues.search_scope import SearchScope
 from postroom.core.runtime.extension import QueuePolicy
@@ -100,7 +101,7 @@ class QueueDeclaration(HandlerOptions, frozen=True, kw_only=True, array_like=Tru
     keys: KeyRules | None = None
     companions: tuple[str, ...] = ()
     policy: QueuePolicy = QueuePolicy()
-    search_by: tuple[str, ...] = ()
+    search_by: tuple[str, ...] = ()  # Only release 0.8 and earlier read this field and the next.
     keep_details: bool = False
     jobs: dict[str, JobDeclaration] | None = None
     tick_headers: Headers = msgspec.field(default_factory=dict)
@@ -109,6 +110,7 @@ class QueueDeclaration(HandlerOptions, frozen=True, kw_only=True, array_like=Tru
     declared_by: DeclaredBy = DeclaredBy.JOB
     traits: QueueTraits = QueueTraits()
     retry_for: float | None = None
+    detail_rules: dict[str, DetailRule] = msgspec.field(default_factory=dict)
 
     @property
     def ordered(self) -> bool:

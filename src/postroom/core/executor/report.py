@@ -65,7 +65,8 @@ class OutcomeReport:
         self._send = send
         self._attempts_with_lines: dict[Attempt, None] = {}
         self._sending_lines = threading.Lock()
-        if runner.queue.keep_details:
+        self._jobs_without_log = {name for name, rule in runner.detail_rules.items() if not rule.may_keep_all}
+        if len(self._jobs_without_log) < len(runner.detail_rules):
             kept_log.listen(runner.name, self._note_line)
             self._send = self._send_after_lines
         self._watches_database = runner.has_database  # It stops once the handler has used the database.
@@ -183,6 +184,8 @@ class OutcomeReport:
 
     def _note_line(self, attempt: Attempt) -> None:
         """Has the attempt's log lines sent soon. It takes no lock, because a time limit may raise here."""
+        if self._jobs_without_log and attempt.event_name in self._jobs_without_log:
+            return
         self._attempts_with_lines[attempt] = None
         if self.waiting.empty():
             self.waiting.put(None)

@@ -27,6 +27,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import encode_result
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.class_attributes import name_instance, warn_about_ignored
+from postroom.core.queues.detail_rules import detail_rules_of
 from postroom.core.queues.options import HandlerKind
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.ending import Cause, Ending, Interest
@@ -76,6 +77,7 @@ class QueueRunner:
         """Set when the process waits for the running events so that it can exit."""
         self.is_stopping = self.stopping.is_set
         self._assignment = assignment
+        self.detail_rules = detail_rules_of(assignment)
         self._instance: Any = None
         consume: Callable[[Any], Any] = assignment.target
         self.context = copy_context()

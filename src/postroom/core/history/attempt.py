@@ -7,6 +7,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.message import Headers
 from postroom.base.wire.states import Outcome
 from postroom.base.wire.steps import RecordedStep
 
@@ -46,8 +47,9 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     ``host`` and ``pid`` are the consumer's.
 
     ``parent_queue`` and ``parent_id`` name the event whose handler published this one. The id is empty if that was a
-    batch. ``fields`` has the values of the queue's ``search_by``. Only a queue with ``keep_details`` has ``payload``,
-    ``log`` and ``traceback``.
+    batch. ``fields`` has the searchable values. The job's ``DetailRule`` chooses them, and says whether ``payload``,
+    ``log`` and ``traceback`` are kept. ``headers`` has those with which the call can be enqueued again. It is None
+    unless the payload is whole: neither cut nor erased, and without masked secrets.
 
     ``step``, ``ending`` and ``timeline`` are those of a flow's ``StepReport``. The last attempt of a step is
     ``failed`` too if the flow's function gets the failure.
@@ -79,6 +81,11 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     ending: str = ""
     timeline: tuple[RecordedStep, ...] = ()
     final: str = ""
+    headers: Headers | None = None
+
+    @property
+    def has_failed(self) -> bool:
+        return self.outcome in ("failed", "buried") or self.final == Outcome.FAILED
 
     @property
     def final_outcome(self) -> Outcome | None:
@@ -147,12 +154,16 @@ class Gap(Struct, frozen=True):
 
 
 def values_of(body: bytes, paths: Sequence[str]) -> dict[str, list[str]]:
-    """Returns the values of a payload's fields as texts, by path. A path such as ``customer.email`` passes through
-    lists, and ``.`` is the whole payload. Fields without a text or a number are left out."""
+    """Returns ``values_in`` for a payload's JSON, or nothing if that is invalid."""
     try:
-        payload = parse(body)
+        return values_in(parse(body), paths)
     except BadBody:
         return {}
+
+
+def values_in(payload: Any, paths: Sequence[str]) -> dict[str, list[str]]:
+    """Returns the values of a payload's fields as texts, by path. A path such as ``customer.email`` passes through
+    lists, and ``.`` is the whole payload. Fields without a text or a number are left out."""
     values_by_path = {}
     for path in paths:
         field_names = [] if path == "." else path.split(".")

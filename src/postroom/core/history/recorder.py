@@ -24,7 +24,8 @@ from postroom.brokers.segments import GapRow, Segment
 from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
 
-from .attempt import LogLine, RecordedAttempt, storable, values_of
+from .attempt import LogLine, RecordedAttempt, storable
+from .details import NO_DETAILS, DetailRule, call_headers
 from .log_tail import latest_lines
 from .store import PENDING_SECONDS, HistoryStore
 
@@ -48,11 +49,13 @@ MAX_LOGGING: Final = 2000  # running events whose log lines are kept
 
 
 class RecordOptions(Struct, frozen=True):
-    """A queue's ``search_by``, its ``keep_details`` and its role, if that is known."""
+    """A queue's rules as ``detail_rules_of`` returns them, and its role, if that is known."""
 
-    search_by: tuple[str, ...] = ()
-    details: bool = False
+    rules: Mapping[str, DetailRule] = {}
     role: QueueRole | None = None
+
+    def rule_for(self, job: str) -> DetailRule:
+        return self.rules.get(job) or self.rules.get("", NO_DETAILS)
 
 
 _DEFAULT_OPTIONS: Final = RecordOptions()
@@ -128,12 +131,15 @@ class HistoryRecorder:
                 attempt.final = final
                 attempt.error = storable(error[:MAX_ERROR_LENGTH])
                 size += len(attempt.error)
-            if options.details:
-                attempt.log = self._lines.pop((queue, message.id), [])
-                attempt.traceback = storable(h.without_middle(traceback, MAX_TRACEBACK_LENGTH))
-                size += len(attempt.traceback) + sum(_LOG_LINE_BYTES + len(line.text) for line in attempt.log)
-            if options.details or options.search_by:  # the thread reads the fields from it
+            if options.rules:
+                lines = self._lines.pop((queue, message.id), [])
+                if options.rule_for(attempt.name).keeps_all_of(attempt):
+                    attempt.log = lines
+                    attempt.traceback = storable(h.without_middle(traceback, MAX_TRACEBACK_LENGTH))
+                    size += len(attempt.traceback) + sum(_LOG_LINE_BYTES + len(line.text) for line in lines)
+                # The thread reads the fields from these two, and removes what is not to be kept.
                 attempt.payload = message.body
+                attempt.headers = headers
                 size += len(message.body)
             attempts.append(attempt)
         annotation = self._annotation
@@ -257,11 +263,13 @@ class HistoryRecorder:
                 self._record_loss(segment.first, segment.last, "the history has been unavailable for too long")
 
     def _read_payload(self, attempt: RecordedAttempt) -> None:
-        options = self.queues.get(attempt.queue, _DEFAULT_OPTIONS)
-        body = attempt.payload or b""
-        attempt.payload = body[:MAX_PAYLOAD_BYTES] if options.details else None
-        if options.search_by:
-            attempt.fields = values_of(body, options.search_by)
+        rule = self.queues.get(attempt.queue, _DEFAULT_OPTIONS).rule_for(attempt.name)
+        original_body = attempt.payload or b""
+        headers = attempt.headers or {}
+        body = rule.without_secrets(original_body)
+        attempt.fields = rule.fields_of(body, headers)
+        attempt.payload = body[:MAX_PAYLOAD_BYTES] if rule.keeps_all_of(attempt) else None
+        attempt.headers = call_headers(headers) if attempt.payload == original_body else None
 
     def _record_loss(self, since: float, until: float, reason: str) -> None:
         gap = self._lost

@@ -41,6 +41,10 @@ class CallDefinition(Protocol):
     def defaults(self) -> Mapping[str, Any]:
         """The defaults of the parameters, which a stored payload may lack."""
 
+    @property
+    def parameters(self) -> list[inspect.Parameter]:
+        """The parameters for which a caller gives arguments."""
+
     def content_of_json(self, data: Any, original: Headers | None = None) -> Content:
         """Returns the content for arguments that somebody has typed. Raises WrongPayload."""
 

@@ -338,6 +338,7 @@ class Queue(Route[P]):
         search_by: Up to 10 fields of the payload's JSON by which finished events can be found in the history, as in
             ``["order", "customer.email"]``. ``"."`` is the whole payload, if that is a text or a number.
         keep_details: The history also keeps the payload, the log lines and the traceback of each attempt.
+            If this is left out, the setting ``keep_details`` decides. False opts out of that setting.
 
     Raises:
         DeclarationError: The name or an option is invalid, or the queue is declared twice.

@@ -252,6 +252,7 @@ def configure(
     history: str | None = None,
     history_days: float | timedelta | None = None,
     history_size: int | str | None = None,
+    keep_details: str | None = None,
     encryption_keys: str | Sequence[str] | None = None,
     base_dir: str | os.PathLike[str] | None = None,
 ) -> None:
@@ -284,6 +285,8 @@ def configure(
             is not to be in the broker.
         history_days: How far the history reaches back, in days or as a ``timedelta``, 7 days by default.
         history_size: The history's size limit, ``"1GB"`` by default.
+        keep_details: What the history keeps of each job that does not say so itself: ``"nothing"`` (the default), its
+            ``"ids"``, also the arguments and logs of ``"failures"``, or those of ``"all"`` attempts.
         encryption_keys: The Fernet keys for the secrets in arguments and results. The first one encrypts.
         base_dir: Where relative paths start, by default the folder of the module that calls this.
     """

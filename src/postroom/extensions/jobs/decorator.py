@@ -203,6 +203,7 @@ def job(name: Any = None, **options: Any) -> Any:
         search_by: Up to 10 arguments or their fields by which finished jobs can be found in the history, as in
             ``["order", "customer.email"]``.
         keep_details: The history also keeps the arguments, the log lines and the traceback of each attempt.
+            If this is left out, the setting ``keep_details`` decides. False opts out of that setting.
         burst: The warning and critical thresholds of ``postroom check queues`` for a backlog that is under 5 minutes
             old, in seconds of estimated drain time. The default is (120, 240).
         steady: The same thresholds for an older backlog. The default is (30, 60).

@@ -39,6 +39,7 @@ FORWARDED_SETTINGS = (
     "history",
     "history_days",
     "history_size",
+    "keep_details",
     "live_url",
     "live_audiences",
     "live_queues",

@@ -4,10 +4,12 @@ from collections.abc import Iterator
 
 from postroom.base.text.matching import Value
 from postroom.base.wire.message import Message
+from postroom.base.wire.searched_fields import in_headers
 from postroom.base.wire.step_key import step_key_in
 from postroom.brokers.base import Broker
-from postroom.core.history.attempt import values_of
+from postroom.core.history.details import call_headers
 from postroom.core.queues import registry
+from postroom.core.queues.detail_rules import detail_rule_of
 from postroom.core.runtime.attempt import running
 from postroom.extensions.flows.store import FlowStore
 
@@ -44,21 +46,22 @@ def parent_flow(message: Message) -> tuple[str, str] | None:
 
 
 def describe_later_records(callers: list[Caller], value: Value) -> list[str]:
-    """Returns a sentence for each queue whose history will get the value when a caller ends."""
-    queues = {queue for queue, message in callers if _will_be_recorded(queue, message, value)}
+    """Returns a sentence for each queue whose history may get the value when a caller ends."""
+    queues = {queue for queue, message in callers if _may_be_recorded(queue, message, value)}
     return [
-        f"The history will have the value among the arguments of {queue}, which has called erase. Declare it without "
-        "keep_details and search_by, or erase again after its end."
+        f"The history may get the value among the arguments of {queue}, which has called erase. Declare it with "
+        "keep_details=False and without search_by, or erase again after its end."
         for queue in sorted(queues)
     ]
 
 
-def _will_be_recorded(queue_name: str, message: Message, value: Value) -> bool:
+def _may_be_recorded(queue_name: str, message: Message, value: Value) -> bool:
     assignment = registry.assignments().get(queue_name)
     if assignment is None:
         return False
-    queue = assignment.queue
-    if queue.keep_details and value.in_json(message.body):
+    rule = detail_rule_of(assignment.for_event(message.headers))
+    body = rule.without_secrets(message.body)
+    if rule.may_keep_all and (value.in_json(body) or in_headers(value, call_headers(message.headers))):
         return True
-    fields = values_of(message.body, queue.search_by)
+    fields = rule.fields_of(body, message.headers)
     return any(value.in_field(path, text) for path, texts in fields.items() for text in texts)

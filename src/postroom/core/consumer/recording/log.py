@@ -68,10 +68,7 @@ class ConsumerLog:
     def keep_history(self, broker: Broker, declared: Declared, queues: Sequence[QueueDeclaration]) -> None:
         """Begins to record the attempts of these queues, unless the history is turned off. A later call, after a
         reload, updates the queues' options and the release."""
-        options = {
-            queue.name: RecordOptions(queue.search_by, details=queue.keep_details, role=queue.role)
-            for queue in queues
-        }
+        options = {queue.name: RecordOptions(queue.detail_rules, queue.role) for queue in queues}
         self._roles |= {queue.name: queue.role for queue in queues}
         self.metrics.release = declared.release
         if self._history is not None:
