@@ -127,7 +127,7 @@ def _row(hit: SearchHit) -> list[str]:
     exception = prefix_with_step(hit.step, extract_exception(hit.error)) if hit.error else ""
     error = truncate(first_line(exception), MAX_ERROR_LENGTH) or UNKNOWN
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
-    content = fields or UNKNOWN
+    content = truncate(fields, MAX_PAYLOAD_LENGTH) or UNKNOWN
     if hit.body is not None:
         content = truncate(format_payload(hit.body), MAX_PAYLOAD_LENGTH)
     return [hit_phase(hit), safe(hit.queue), with_name(hit.id, hit.name), format_time(hit.at), error, content]
