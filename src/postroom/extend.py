@@ -37,7 +37,8 @@ To publish
 To use the broker
     ``Broker``, with ``Figures``, ``InspectedEvent``, ``SweepAction``, ``CancelMode``, ``ResultsTable`` and
     ``Transactions``, and its errors ``MissingQueue`` and ``ValueRefused``. A ``TypedStream`` has ``DecodedEntry``s of
-    one type, and ``store_of`` returns the history. ``read_closure`` finds the pause or hold for which an event waits.
+    one type, and ``store_of`` returns the history, whose attempts have a ``LogLine`` for each kept line.
+    ``read_closure`` finds the pause or hold for which an event waits.
     ``check_broker_url`` validates a URL without loading its broker. ``unserved_queues`` finds events that wait for no
     worker, and ``forward_events`` moves them.
 To connect an ORM
@@ -92,6 +93,7 @@ __all__ = [
     "InspectedEvent",
     "Interest",
     "LimitOptions",
+    "LogLine",
     "MissingQueue",
     "OptionPlace",
     "OutboxDatabase",
@@ -202,6 +204,7 @@ if TYPE_CHECKING:
     from postroom.brokers.typed_stream import DecodedEntry, TypedStream
     from postroom.core.executor.main_thread import needs_main_thread
     from postroom.core.executor.waker import Waker, start_waker
+    from postroom.core.history.attempt import LogLine
     from postroom.core.history.store import store_of
     from postroom.core.outbox.after_commit import wake_after_session
     from postroom.core.outbox.connection import join_transaction
@@ -286,6 +289,7 @@ else:
             ".core.executor.waker": ("Waker", "start_waker"),
             ".base.finding": ("Finding",),
             ".brokers.lines.closures": ("read_closure",),
+            ".core.history.attempt": ("LogLine",),
             ".core.history.store": ("store_of",),
             ".brokers.typed_stream": (
                 "DecodedEntry",

@@ -56,8 +56,16 @@ class StatusQuestion(Struct, frozen=True):
     how: ClassVar[str] = "look"
 
 
+class DetailsQuestion(StatusQuestion, frozen=True):
+    """Also asks for an event's run time, stack, payload and log. Release 0.8 and earlier answer False."""
+
+    how: ClassVar[str] = "details"
+
+
 def event_question(queue: str, event: str, how: str) -> CancelQuestion | StatusQuestion:
     """Returns the question that was sent or stored with these fields."""
+    if how == DetailsQuestion.how:
+        return DetailsQuestion(queue, event)
     return StatusQuestion(queue, event) if how == StatusQuestion.how else CancelQuestion(queue, event, how)
 
 

@@ -1,19 +1,28 @@
 """Shows unfinished flows: their state, how long they have been in it, and what they wait for.
 
-Without a queue, counts them. With an id or its prefix, shows the steps and errors of one flow, and with a whole id
-also after its end. A flow that has not begun yet is an ordinary job: see ``postroom peek Q``.
+Without a queue, counts them. With an id or its prefix, shows one flow: its arguments, steps, slowest parallel items
+and errors. With a whole id, it also shows a flow that has ended, and its result. A flow that has not begun yet is an
+ordinary job: see ``postroom peek Q``.
 """
 
 from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import UNKNOWN, format_count, format_duration, format_time
+from postroom.base.formatting import (
+    UNKNOWN,
+    format_count,
+    format_duration,
+    format_payload,
+    format_time,
+    payload_fields,
+)
 from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate.events.flow_details import FlowStep, inspect_flow
+from postroom.operate.events.flow_details import FlowDetails, FlowStep, inspect_flow
 from postroom.operate.events.flows import (
     FLOW_IS_CANCELLING,
     FLOW_IS_RESUMING,
@@ -28,7 +37,7 @@ from postroom.operate.queue_names import known_queues
 from .app_and_broker import broker_for, broker_with_queue
 from .audit_entries import add_reason, record
 from .input import positive
-from .output import table
+from .output import section, table
 
 LABELS = {"dead": "reason", "waiting": "waits for", "running": "now", "sleeping": "sleeps"}
 
@@ -105,11 +114,7 @@ def _show(broker: Broker, args: Any) -> None:
             f"or has not begun; see postroom peek {args.name}"
         )
     if args.json:
-        show(
-            json_line(
-                {**structs.asdict(details.flow), "steps": details.steps, "event": details.event, "gap": details.gap}
-            )
-        )
+        show(json_line(_fields(details)))
         return
     flow = details.flow
     since = ""
@@ -123,12 +128,18 @@ def _show(broker: Broker, args: Any) -> None:
         lines.append(f"{'':9}  it is {FLOW_IS_CANCELLING}")
     if flow.turn:
         lines.append(f"restarts   {flow.turn:,}")
+    call = details.describe_call(with_payload=True)
+    if call.arguments is not None:
+        lines.append(f"call       {call}")
+    elif flow.state not in UNFINISHED_FLOW_STATES:
+        lines.append("call       is not kept: the setting keep_details decides what the history keeps")
     if details.steps:
         rows = []
         for step in details.steps:
             rows.append(_row(step))
-            rows.extend(_row(part, indent="  ") for part in step.parts)
+            rows.extend(_row(part, indent="  ") for part in step.listed_parts)
         lines += ["", table(("STEP", "ENDED", ""), rows, fit=True)]
+    lines += section("result", format_payload(details.result, indent=2) if details.result else "")
     if details.gap:
         lines += ["", safe(details.gap)]
     for step in details.steps:
@@ -139,6 +150,15 @@ def _show(broker: Broker, args: Any) -> None:
     show("\n".join(lines))
 
 
+def _fields(details: FlowDetails) -> dict[str, Any]:
+    fields = structs.asdict(details.flow) | {"steps": details.steps, "event": details.event, "gap": details.gap}
+    for name, body in (("payload", details.body), ("result", details.result)):
+        fields[name] = payload_fields(Message(details.flow.id, body or b"null", {}, 0.0))["payload"]
+    return fields | {"fields": details.fields}
+
+
 def _row(step: FlowStep, indent: str = "") -> list[str]:
     ended = UNKNOWN if step.state in ("begun", "cancelled") else format_time(step.at)
-    return [indent + safe(step.name), ended, ": ".join(filter(None, (safe(step.function), step.outcome)))]
+    duration = f"took {format_duration(step.timing.seconds)}" if step.timing else ""
+    outcome = "; ".join(filter(None, (duration, step.outcome, step.slowest_summary)))
+    return [indent + safe(step.name), ended, ": ".join(filter(None, (safe(step.function), outcome)))]

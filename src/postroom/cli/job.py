@@ -1,21 +1,32 @@
-"""Shows one job: its state, payload, attempts and log, the job that enqueued it, and those that it enqueued.
+"""Shows one job: its call, state, output, attempts and log, the job that enqueued it, and those that it enqueued.
+
+A running job also shows its progress and, after a minute or half of its timeout, its stack.
 
 The beginning of an id is enough if the job waits, is dead or has finished recently.
 
 The exit status is 1 if nothing is known about the job.
 """
 
+from textwrap import dedent
 from typing import Any
 
 from msgspec import structs
 
-from postroom.base.formatting import first_line, format_duration, format_payload, format_time, payload_fields
+from postroom.base.formatting import (
+    first_line,
+    format_duration,
+    format_payload,
+    format_progress,
+    format_time,
+    payload_fields,
+)
+from postroom.base.policy.report import HeldEventReport
 from postroom.base.state_words import word
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
-from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.attempt import LogLine, RecordedAttempt
 from postroom.core.queues.roles import role_of
 from postroom.errors import PostroomError
 from postroom.operate.events.story import EventStory, find_event_story
@@ -23,10 +34,12 @@ from postroom.operate.events.words import describe_closure, hit_phase
 from postroom.operate.queue_names import require_queue
 
 from .app_and_broker import broker_for
+from .output import indent_lines, section
 from .search import hit_fields, hit_table
 from .verbs import typed
 
 TIMEOUT = 10.0  # seconds to search for the job
+NOT_KEPT = "is not kept: the setting keep_details decides what the history keeps"
 
 
 def add_arguments(parser: Any) -> None:
@@ -48,6 +61,7 @@ def run(args: Any) -> None:
 def _fields(story: EventStory) -> dict[str, Any]:
     assert story.now is not None
     assert story.children is not None
+    execution = story.held and story.held.execution
     return hit_fields(structs.replace(story.now, body=story.body, fields=story.fields)) | {
         "outcome": story.outcome,
         "blocked_by": story.closure and story.closure.kind,
@@ -66,6 +80,12 @@ def _fields(story: EventStory) -> dict[str, Any]:
         "parent": dict(zip(("queue", "id"), story.parent, strict=True)) if story.parent[0] else None,
         "children": list(map(hit_fields, story.children.hits)),
         "gaps": story.gaps,
+        "call": str(story.describe_call(with_payload=True)),
+        "progress": story.held and story.held.progress,
+        "stack": execution.stack if execution else "",
+        "log": story.running_log,
+        "output": story.output.text,
+        "output_is_partial": story.output.is_partial,
     }
 
 
@@ -78,25 +98,42 @@ def _format_story(story: EventStory) -> str:
         "queue": story.queue,
         "name": now.name,
         "state": f"{hit_phase(now)}, {now.time_label} {format_time(now.at)}",
+        **_describe_execution(story.held),
         "blocked": describe_closure(story.closure),
         "error": first_line(now.error),
         "enqueued": format_time(story.published) if story.published else "",
         "enqueued by": " ".join(story.parent).strip(),
         "steps": typed(f"postroom flows {story.queue} {story.id}") if story.is_flow else "",
-        **story.fields,
     }
-    width = max(map(len, facts))
-    lines = [f"{safe(name):{width}}  {safe(text)}" for name, text in facts.items() if text]
-    lines += _section("payload", "is not kept" if story.body is None else format_payload(story.body, indent=2))
-    lines += _section("result", format_payload(story.result, indent=2) if story.result else "")
+    rows = [*facts.items(), *story.fields.items()]  # A field may have the name of a fact.
+    width = max(len(name) for name, _ in rows)
+    lines = [str(story.describe_call(with_payload=True)), ""]
+    lines += [f"{safe(name):{width}}  {safe(text)}" for name, text in rows if text]
+    body = story.displayed_body
+    lines += section("payload", NOT_KEPT if body is None else format_payload(body, indent=2))
+    lines += section("result", format_payload(story.result, indent=2) if story.result else "")
+    lines += section("end of the output" if story.output.is_partial else "output", safe_lines(story.output.text))
     for attempt in story.attempts:
         lines += _format_attempt(attempt)
+    lines += section("log of the running attempt", safe_lines("\n".join(map(_format_line, story.running_log))))
+    if story.held and story.held.execution:
+        lines += section("where its code is", safe_lines(dedent(story.held.execution.stack)))
     if not any(attempt.traceback for attempt in story.attempts):
-        lines += _section("latest traceback", safe_lines(h.text(now.headers, h.TRACEBACK)))
-    lines += _section("it has enqueued", hit_table(story.children.hits))
+        lines += section("latest traceback", safe_lines(h.text(now.headers, h.TRACEBACK)))
+    lines += section("it has enqueued", hit_table(story.children.hits))
     if story.gaps:
         lines += ["", *map(safe, story.gaps)]
     return "\n".join(lines)
+
+
+def _describe_execution(held: HeldEventReport | None) -> dict[str, str]:
+    if held is None:
+        return {}
+    facts = {"worker": held.consumer, "progress": format_progress(held.progress) if held.progress else ""}
+    if execution := held.execution:
+        limit = "" if execution.limit is None else f" of {format_duration(execution.limit)}"
+        facts["running for"] = f"{format_duration(execution.seconds)}{limit}, in pid {execution.executor}"
+    return facts
 
 
 def _format_attempt(attempt: RecordedAttempt) -> list[str]:
@@ -107,15 +144,9 @@ def _format_attempt(attempt: RecordedAttempt) -> list[str]:
         outcome += f" at step {attempt.step}"
     when = f"{format_time(attempt.started)}, {format_duration(attempt.seconds)}"
     head = f"attempt {attempt.attempt}: {outcome}, {when} on {attempt.host}{release}"
-    log = [f"{format_time(line.at)} {line.level} {line.text}" for line in attempt.log]
-    output = safe_lines("\n".join([*log, attempt.traceback or attempt.error]))
-    return ["", safe(head), *_indent(output)]
+    output = safe_lines("\n".join([*map(_format_line, attempt.log), attempt.traceback or attempt.error]))
+    return ["", safe(head), *indent_lines(output)]
 
 
-def _section(head: str, text: str) -> list[str]:
-    """Returns the lines of a heading and its indented text, or none if the text is blank."""
-    return ["", head, *_indent(text)] if text.strip() else []
-
-
-def _indent(text: str) -> list[str]:
-    return [f"  {line}" for line in text.rstrip().splitlines()]
+def _format_line(line: LogLine) -> str:
+    return f"{format_time(line.at)} {line.level} {line.text}"

@@ -1,4 +1,4 @@
-"""Tables and progress on a terminal."""
+"""Tables, sections and progress on a terminal."""
 
 import shutil
 import sys
@@ -21,6 +21,15 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[i
         cells = [cell.rjust(widths[n]) if n in right else cell.ljust(widths[n]) for n, cell in enumerate(row)]
         lines.append(truncate("  ".join(cells).rstrip(), width))
     return "\n".join(lines)
+
+
+def section(head: str, text: str) -> list[str]:
+    """Returns the lines of a heading and its indented text, or none if the text is blank."""
+    return ["", head, *indent_lines(text)] if text.strip() else []
+
+
+def indent_lines(text: str) -> list[str]:
+    return [f"  {line}" for line in text.rstrip().splitlines()]
 
 
 class ProgressCounter:

@@ -26,6 +26,7 @@ class RecordedStep(Struct, frozen=True, array_like=True, omit_defaults=True):
         notification: The notification that has ended a wait.
         checkpoint: Whether the step has a checkpoint, to which the flow can be rewound.
         parts: The rows for some of a parallel step's items.
+        item_id: The id of an item's event. For a parallel step, it is the text with which those ids begin.
     """
 
     name: str
@@ -42,6 +43,7 @@ class RecordedStep(Struct, frozen=True, array_like=True, omit_defaults=True):
     notification: str = ""
     checkpoint: bool = True
     parts: "tuple[RecordedStep, ...]" = ()
+    item_id: str = ""
 
 
 class StepFailure(Struct, frozen=True, array_like=True):

@@ -108,7 +108,13 @@ def assemble(
         recoveries=recoveries,
     )
     responder = QuestionResponder(
-        queues=queues, in_flight=in_flight, settlement=settlement, executors=executors, report=report
+        name=name,
+        queues=queues,
+        in_flight=in_flight,
+        settlement=settlement,
+        executors=executors,
+        log=log,
+        report=report,
     )
     listener.attach(
         session=session,

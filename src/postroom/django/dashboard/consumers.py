@@ -8,16 +8,17 @@ from typing import Any, Final
 from django.http import HttpRequest, HttpResponse
 from msgspec import Struct, structs
 
-from postroom.base.formatting import UNKNOWN, format_names, format_progress, format_rate
+from postroom.base.formatting import UNKNOWN, format_megabytes, format_names, format_progress, format_rate
 from postroom.base.policy.checks import long_running_threshold
 from postroom.base.policy.report import ConsumerReport, ExecutorReport, RunningEventReport
 from postroom.base.text.printable import safe_lines
+from postroom.base.wire.event import Progress
 from postroom.extend import owning_queue
+from postroom.operate.events.calls import describe_call
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import ALL_QUEUES, AttemptCounts, MetricsReader, Sighting
 
 from .badges import ACTIVE, BUSY_RATE, IDLE, StatusBadge
-from .calls import describe_call
 from .groups import group_queues
 from .monitor import Snapshot, get_monitor
 from .page import may_change, may_see_payloads, page, render_page
@@ -121,6 +122,16 @@ def build_running_context(queues: Sequence[ListedQueue], user: Any, limit: int) 
     return {"running": [_build_running_row(event, user) for event in events[:limit]], "running_count": len(events)}
 
 
+def build_progress_context(progress: Progress | None, *, with_payload: bool) -> dict[str, Any]:
+    """Returns a running event's progress in words and as a fraction. Its own text may quote the payload."""
+    if progress is not None and not with_payload:
+        progress = structs.replace(progress, text="")
+    return {
+        "progress": format_progress(progress).removeprefix(UNKNOWN),
+        "fraction": progress.fraction if progress else None,
+    }
+
+
 def get_consumer_names(queues: Sequence[ListedQueue]) -> set[str]:
     """Returns the names of the consumers that have reported on these queues."""
     return {report.consumer for report in _collect_reports(queues)}
@@ -174,7 +185,7 @@ def _build_consumer_row(name: str, reports: list[ConsumerReport]) -> dict[str, A
         "running": running_count,
         "prefetched": sum(report.prefetched for report in reports),
         "rate": format_rate(rate),
-        "memory": _format_megabytes(sum(memory_sizes)) if memory_sizes else UNKNOWN,
+        "memory": format_megabytes(sum(memory_sizes)) if memory_sizes else UNKNOWN,
         "executors": [_build_executor_row(executor) for executor in executors],
         "hour": None,
     }
@@ -184,13 +195,9 @@ def _build_executor_row(executor: ExecutorReport) -> dict[str, Any]:
     return {
         "pid": executor.pid,
         "uptime": executor.up,
-        "memory": _format_megabytes(executor.memory),
-        "growth_per_minute": _format_megabytes(executor.growth * 60) if executor.growth else "",
+        "memory": format_megabytes(executor.memory),
+        "growth_per_minute": format_megabytes(executor.growth * 60) if executor.growth else "",
     }
-
-
-def _format_megabytes(size: float | None) -> str:
-    return UNKNOWN if size is None else f"{size / 1e6:,.0f} MB"
 
 
 def _split_consumer_name(name: str) -> tuple[str, str]:
@@ -228,9 +235,6 @@ def _build_running_row(event: _ReportedEvent, user: Any) -> dict[str, Any]:
     running = event.running
     report = event.report
     with_payload = may_see_payloads(user, report.queue)
-    progress = running.progress
-    if progress is not None and not with_payload:
-        progress = structs.replace(progress, text="")
     body = report.payloads.get(running.event, "").encode()
     host, _ = _split_consumer_name(report.consumer)
     return {
@@ -242,8 +246,7 @@ def _build_running_row(event: _ReportedEvent, user: Any) -> dict[str, Any]:
         "seconds": running.seconds,
         "limit": running.limit,
         "is_late": event.is_late,
-        "progress": format_progress(progress).removeprefix(UNKNOWN),
-        "fraction": progress.fraction if progress else None,
+        **build_progress_context(running.progress, with_payload=with_payload),
         "stack": safe_lines(dedent(running.stack).rstrip()) if with_payload else "",
         "may_stop": may_change(user, report.queue),
     }

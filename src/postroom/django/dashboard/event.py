@@ -1,38 +1,58 @@
-"""The page of one event."""
+"""The page of one event, which follows it until it has ended."""
 
-from functools import cache, partial
+import time
+from collections import Counter
+from functools import cache, lru_cache, partial
+from textwrap import dedent
 from typing import Any, Final
 
 from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect
 from django.urls import reverse
 
 from postroom.base.formatting import format_time
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
-from postroom.base.text.printable import safe_lines
+from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
+from postroom.errors import PostroomError
+from postroom.extend import LogLine
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
 from postroom.operate.events.dead import error_group_id
+from postroom.operate.events.follow import HISTORY_DELAY, StoryFollower
 from postroom.operate.events.hits import SearchHit
+from postroom.operate.events.interventions import stop_running_event
 from postroom.operate.events.query import SearchQuery
-from postroom.operate.events.story import EventStory, event_story
+from postroom.operate.events.story import EventStory, may_be_event
 from postroom.operate.events.words import describe_closure, hit_phase
+from postroom.operate.queue_names import require_queue
 
+from .consumers import build_progress_context
+from .enqueue import build_rerun_url
 from .event_display import build_hit_rows, format_error, format_full_payload
 from .monitor import get_monitor
-from .page import may_see_payloads, page, render_page
+from .page import may_see_payloads, page, record_action, render_page
 
 TIMEOUT: Final = 0.35
 """Seconds for which the page reads large queues."""
+REFRESH_INTERVAL: Final = 2
+MAX_FOLLOWED: Final = 32
+"""How many events a process remembers between the updates of their pages."""
+
+_get_follower: Final = lru_cache(MAX_FOLLOWED)(StoryFollower)
 
 
-@page()
+@page("POST")
 def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
-    """Shows the state, the payload and the attempts of the event ``?id``, and the events that it has enqueued."""
-    story = event_story(get_monitor().broker, queue, request.GET.get("id", "").strip(), TIMEOUT)
+    """Shows all that is known about the event ``?id``. A POST stops it."""
+    if request.method == "POST":
+        return _stop(request, queue)
+    story = read_story(request, queue, request.GET.get("id", "").strip())
     is_readable = cache(partial(may_see_payloads, request.user))
     with_payload = is_readable(queue)
     hit = story.now
     context: dict[str, Any] = {
+        "live": True,
+        "refresh_interval": REFRESH_INTERVAL,
         "story": story,
         "hit": hit,
         "obstacle": describe_closure(story.closure),
@@ -42,11 +62,20 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
         "error": "",
         "error_group": "",
         "details": None,
+        "rerun_url": build_rerun_url(request.user, story),
+        "execution": story.held and story.held.execution,
+        **build_progress_context(story.held.progress if story.held else None, with_payload=with_payload),
     }
     if children := story.children:
         context["children"] = build_hit_rows(children.hits, is_readable)
         context["more_children"] = bool(children.more) or children.counts.total() > len(children.hits)
+    heading = safe(story.id) or "Job"
     if hit is not None:
+        heading = str(story.describe_call(with_payload=with_payload))
+        context["has_ended"] = story.outcome is not None or hit.state == "finished"
+        # The last attempt reaches the history a little after the event's end.
+        context["needs_updates"] = story.outcome is None or time.time() < (hit.at or 0.0) + HISTORY_DELAY
+        context["is_stopping"] = hit.state == "running" and "stopped" in request.GET
         context["state"] = hit_phase(hit)
         context["actions"] = _build_action_links(queue, story.id, hit)
         if hit.error:
@@ -55,7 +84,29 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
             context["error_group"] = error_group_id(hit.error, hit.name, hit.step)
         if with_payload:
             context["details"] = _build_private_details(story, hit)
-    return render_page(request, "event", story.id or "Job", context, queue)
+    return render_page(request, "event", heading, context, queue)
+
+
+def read_story(request: HttpRequest, queue: str, event_id: str) -> EventStory:
+    """Returns the story of an event. For the update of an open page, it reads only what may have changed."""
+    follower = _get_follower(get_monitor().broker, queue, event_id, TIMEOUT)
+    return follower.update() if "live" in request.GET else follower.read()
+
+
+def _stop(request: HttpRequest, queue: str) -> HttpResponse:
+    monitor = get_monitor()
+    require_queue(monitor.broker, queue)
+    event_id = request.POST.get("stop", "")
+    stop_event(request, queue, event_id)
+    monitor.forget(queue)
+    return redirect(reverse("postroom:event", args=[queue], query={"id": event_id, "stopped": "1"}))
+
+
+def stop_event(request: HttpRequest, queue: str, event_id: str) -> None:
+    """Stops a running event, and writes that to the audit log. Raises PostroomError if it cannot be stopped."""
+    if not may_be_event(queue, event_id) or not stop_running_event(get_monitor().broker, queue, event_id):
+        raise PostroomError(f"{event_id} cannot be stopped: it has ended, or runs in a batch")
+    record_action(request, "stop", queue, f"stopped {safe(event_id)} of {queue}")
 
 
 def _build_action_links(queue: str, event_id: str, hit: SearchHit) -> list[tuple[str, str]]:
@@ -72,13 +123,34 @@ def _build_private_details(story: EventStory, hit: SearchHit) -> dict[str, Any]:
     traceback = ""
     if not any(attempt.traceback for attempt in story.attempts):
         traceback = safe_lines(h.text(hit.headers, h.TRACEBACK).rstrip())
+    log = story.running_log
+    log_attempt = hit.attempt
+    if not log and story.attempts:
+        log = story.attempts[-1].log
+        log_attempt = story.attempts[-1].attempt
+    execution = story.held and story.held.execution
     return {
-        "payload": format_full_payload(story.body) if story.body else "",
+        "log": _build_log_rows(log),
+        "log_attempt": log_attempt,
+        "output": [(item, safe_lines(text)) for item, text in story.output.texts.items()],
+        "stack": safe_lines(dedent(execution.stack).rstrip()) if execution else "",
+        "payload": format_full_payload(story.displayed_body) if story.displayed_body else "",
         "result": format_full_payload(story.result) if story.result else "",
         "fields": list(story.fields.items()),
         "headers": [(name, value) for name, value in sorted(hit.headers.items()) if not name.startswith(h.PREFIX)],
         "traceback": traceback,
     }
+
+
+def _build_log_rows(lines: list[LogLine]) -> list[tuple[str, str]]:
+    """Returns the text of each line after a key, by which an update of the page recognises it."""
+    counts: Counter[float] = Counter()
+    rows = []
+    for line in lines:
+        counts[line.at] += 1
+        text = f"{format_time(line.at, zone=True)} {line.level} {line.text}"
+        rows.append((f"{line.at}-{counts[line.at]}", safe_lines(text)))
+    return rows
 
 
 def _build_attempt_rows(story: EventStory, *, with_payload: bool) -> list[dict[str, Any]]:
@@ -97,8 +169,8 @@ def _build_attempt_rows(story: EventStory, *, with_payload: bool) -> list[dict[s
             "log": "",
         }
         if with_payload:
-            log_lines = [f"{format_time(line.at, zone=True)} {line.level} {line.text}" for line in attempt.log]
-            row["log"] = safe_lines("\n".join(log_lines))
+            if story.running_log or attempt is not story.attempts[-1]:  # The latest log has its own section.
+                row["log"] = "\n".join(text for _, text in _build_log_rows(attempt.log))
             row["traceback"] = safe_lines(attempt.traceback.rstrip())
         rows.append(row)
     return rows

@@ -20,7 +20,6 @@ from postroom.operate.events.dead import choose_dead_letters, error_group_id, re
 from postroom.operate.events.flow_details import (
     FlowDetails,
     FlowStep,
-    flow_start_event,
     inspect_flow,
 )
 from postroom.operate.events.flows import (
@@ -32,6 +31,8 @@ from postroom.operate.events.interventions import retry_delayed_event, stop_runn
 from postroom.operate.queue_names import require_queue
 
 from .chart import format_precise_duration
+from .enqueue import build_rerun_url
+from .event import read_story
 from .event_display import format_error, format_full_payload
 from .monitor import get_monitor
 from .page import format_reason, may_see_payloads, page, record_action, render_page
@@ -122,7 +123,7 @@ def _render_flow(request: HttpRequest, broker: Broker, queue: str, problem: str 
         "notice": last_action.notice if last_action else "",
         "lookup_error": NOT_FOUND_MESSAGE,
         "error_group": "",
-        "payload": "",
+        "rerun_url": "",
     }
     try:
         details = inspect_flow(broker, queue, id_prefix)
@@ -137,14 +138,13 @@ def _render_flow(request: HttpRequest, broker: Broker, queue: str, problem: str 
     event = details.event
     if event is not None and event.state == "dead":
         context["error_group"] = error_group_id(event.error, event.name, event.step)
-    start_event = flow_start_event(broker, details.flow)
-    if not may_see_payloads(request.user, queue):
+    with_payload = may_see_payloads(request.user, queue)
+    if not with_payload:
         details = _redact_details(details)
-    elif start_event:
-        context["payload"] = format_full_payload(start_event.body)
-    published_at = start_event.published if start_event else details.published
-    context |= _build_flow_context(details, published_at)
-    return render_page(request, "flow", id_prefix, context, queue)
+    if details.body and details.flow.state in ("done", "cancelled"):
+        context["rerun_url"] = build_rerun_url(request.user, read_story(request, queue, details.flow.id))
+    context |= _build_flow_context(details)
+    return render_page(request, "flow", str(details.describe_call(with_payload=with_payload)), context, queue)
 
 
 def redact_flow(flow: Flow) -> Flow:
@@ -156,22 +156,25 @@ def redact_flow(flow: Flow) -> Flow:
 
 
 def _redact_details(details: FlowDetails) -> FlowDetails:
-    """Returns a copy without results, tracebacks, progress and the messages of errors, which may quote payloads."""
+    """Returns a copy without the payload and what may quote it: results, tracebacks, progress and errors."""
     steps = [_redact_step(step) for step in details.steps]
     event = details.event
     if event is not None:
         error = format_reason(event.error, with_payload=False)
         event = structs.replace(event, error=error, traceback="", progress=None)
-    return structs.replace(details, flow=redact_flow(details.flow), steps=steps, event=event)
+    return structs.replace(
+        details, flow=redact_flow(details.flow), steps=steps, event=event, body=None, fields={}, result=None
+    )
 
 
 def _redact_step(step: FlowStep) -> FlowStep:
     parts = tuple(_redact_step(part) for part in step.parts)
+    slowest = tuple(_redact_step(part) for part in step.slowest)
     error = format_reason(step.error, with_payload=False)
-    return structs.replace(step, result="", error=error, traceback="", parts=parts)
+    return structs.replace(step, result="", error=error, traceback="", parts=parts, slowest=slowest)
 
 
-def _build_flow_context(details: FlowDetails, published_at: float | None) -> dict[str, Any]:
+def _build_flow_context(details: FlowDetails) -> dict[str, Any]:
     flow = details.flow
     event = details.event
     failed_steps = details.failed_steps if flow.state == "done" else []
@@ -184,7 +187,11 @@ def _build_flow_context(details: FlowDetails, published_at: float | None) -> dic
     is_suspended = flow.state in ("waiting", "sleeping")
     is_delayed = event is not None and event.state == "delayed"
     is_active = event is not None and event.state not in ("dead", "delayed")
-    awaits_history = bool(details.gap) and (flow.age or 0.0) < HISTORY_DELAY
+    lacks_times = flow.state == "done" and any(
+        step.slowest_summary and step.timed != step.items for step in details.steps
+    )
+    is_between_events = flow.state == "running" and event is None
+    awaits_news = (bool(details.gap) or lacks_times or is_between_events) and (flow.age or 0.0) < HISTORY_DELAY
     return {
         "live": True,
         "flow": flow,
@@ -192,8 +199,11 @@ def _build_flow_context(details: FlowDetails, published_at: float | None) -> dic
         "situation": details.situation,
         "failed_steps": failed_steps,
         "gap": details.gap,
-        "published": published_at,
-        "steps": _build_timeline(details, published_at),
+        "published": details.published,
+        "payload": format_full_payload(details.body) if details.body else "",
+        "fields": list(details.fields.items()),
+        "result": format_full_payload(details.result) if details.result else "",
+        "steps": _build_timeline(details, details.published),
         "version": repr(flow.since),
         "checkpoints": details.checkpoints,
         "event": event,
@@ -201,7 +211,7 @@ def _build_flow_context(details: FlowDetails, published_at: float | None) -> dic
         "may_notify": bool(flow.notification) and has_flow(flow.queue),
         "may_cancel": (is_suspended or is_delayed) and not flow.cancelling,
         # Looking for an event that no consumer has can take long, so the page does not repeat that without need.
-        "needs_updates": is_suspended or is_active or awaits_history,
+        "needs_updates": is_suspended or is_active or awaits_news,
     }
 
 
@@ -225,21 +235,39 @@ def _build_timeline(details: FlowDetails, published_at: float | None) -> list[di
         else:
             spans.append((previous_time, step.at))
         previous_time = step.at
-    total_duration = max(end for _, end in spans) - flow_start
-    if total_duration == 0:
-        total_duration = 1.0
 
     rows = []
-    for step, (start, end) in zip(details.steps, spans, strict=True):
-        position = (start - flow_start) / total_duration * 100
-        width = (end - start) / total_duration * 100
-        row = {
-            "step": step,
-            "duration": format_precise_duration(end - start) if end > start else "",
-            "x": f"{min(100 - MIN_BAR_WIDTH, position):.2f}",
-            "width": f"{max(MIN_BAR_WIDTH, width):.2f}",
-            "outcome": step.outcome,
-            "traceback": safe_lines(step.traceback.rstrip()),
-        }
-        rows.append(row)
+    for step, span, bar in zip(details.steps, spans, _place_bars(spans, flow_start), strict=True):
+        traceback = safe_lines(step.traceback.rstrip())
+        rows.append(
+            {"step": step, **bar, "outcome": step.outcome, "traceback": traceback, "parts": _build_parts(step, *span)}
+        )
     return rows
+
+
+def _build_parts(step: FlowStep, start: float, end: float) -> list[dict[str, Any]]:
+    """Places the items of a parallel step on the time of that step. An item whose own start is not known begins
+    with the step."""
+    parts = step.listed_parts
+    spans = []
+    for part in parts:
+        if part.timing is not None:
+            spans.append((part.timing.started, part.timing.ended))
+        else:
+            spans.append((start, end if part.state == "begun" else part.at))
+    return [{"step": part, **bar} for part, bar in zip(parts, _place_bars(spans, start), strict=True)]
+
+
+def _place_bars(spans: list[tuple[float, float]], origin: float) -> list[dict[str, str]]:
+    """Returns the duration of each span, and its position and width in percent of the time from ``origin`` on."""
+    origin = min([origin, *(start for start, _ in spans)])
+    total_duration = max([origin, *(end for _, end in spans)]) - origin
+    scale = 100 / (total_duration or 1.0)
+    return [
+        {
+            "duration": format_precise_duration(end - start) if end > start else "",
+            "x": f"{min(100 - MIN_BAR_WIDTH, (start - origin) * scale):.2f}",
+            "width": f"{max(MIN_BAR_WIDTH, (end - start) * scale):.2f}",
+        }
+        for start, end in spans
+    ]

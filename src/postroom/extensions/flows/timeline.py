@@ -11,7 +11,7 @@ from msgspec import structs
 
 from postroom.base.formatting import truncate
 from postroom.base.wire.encryption import masked_json
-from postroom.base.wire.step_key import UNNAMED, reported_name
+from postroom.base.wire.step_key import UNNAMED, item_prefix, reported_name
 from postroom.base.wire.steps import RecordedStep, base_name
 from postroom.extend import current
 from postroom.extensions.results.flow_rows import FlowRows, ItemSummary
@@ -121,6 +121,8 @@ def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_de
         elif row.step in parallel:
             step = _parallel(stored, flow, row, items.pop(row.step, []), is_dead=is_dead)
             if row.step in parallel[-MAX_EXPANDED:]:
+                if seed := details_in(row.source).seed:
+                    step = structs.replace(step, item_id=item_prefix(seed))
                 step = structs.replace(step, parts=_parts(stored, flow, row, step))
         else:
             step = _step(row)
@@ -194,7 +196,8 @@ def _parts(stored: FlowRows | LoadedRows, flow: str, row: ResultRow, step: Recor
     parts = []
     for item in range(1, count + 1) if is_small else failed:
         name = calls[item - 1] if item <= len(calls) else f"item {item}"
-        part = RecordedStep(name, step.state, step.at, checkpoint=False)
+        item_id = f"{step.item_id}{item}" if step.item_id else ""
+        part = RecordedStep(name, step.state, step.at, checkpoint=False, item_id=item_id)
         if item in failed:
             part = structs.replace(_failed(part, ended[item]), state="failed", at=ended[item].at, traceback="")
         elif item in ended:

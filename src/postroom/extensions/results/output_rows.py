@@ -22,6 +22,8 @@ from postroom.extend import ResultsTable
 from .results import DEFAULT_RETENTION, OUTPUT, READ, WRITE, Results
 
 PAGE_SIZE: Final = 100
+MAX_LATEST: Final = 1000
+"""How many entries ``latest_batches`` reads at most."""
 _KEY_LENGTH: Final = 24
 """The number of hexadecimal digits in the key of a part."""
 
@@ -32,6 +34,8 @@ _OF_EVENT: Final = f"FROM results WHERE queue = %s AND event = %s AND step = '{O
 _OF_PART: Final = f"{_OF_EVENT} AND substr(source, 1, {_KEY_LENGTH}) = %s"
 _LAST_ITEM: Final = f"SELECT item {_OF_EVENT} ORDER BY item DESC LIMIT 1"
 _PAGE: Final = f"SELECT item, source, state, body {_OF_EVENT} AND item >= %s ORDER BY item LIMIT {PAGE_SIZE}"
+_LATEST_SIZES: Final = f"SELECT item, length(body) {_OF_EVENT} ORDER BY item DESC LIMIT {MAX_LATEST + 1}"
+_RANGE: Final = f"SELECT item, source, state, body {_OF_EVENT} AND item BETWEEN %s AND %s ORDER BY item"
 _RESTARTS: Final = f"SELECT item, source, state, body {_OF_EVENT} AND state = 0 ORDER BY item"
 _LATEST_RESTART: Final = f"SELECT item, source, state, body {_OF_PART} AND state = 0 ORDER BY item DESC LIMIT 1"
 _EMPTY_BATCHES: Final = f"""
@@ -115,6 +119,22 @@ class OutputRows:
         if isinstance(self._table, ResultsThread):
             return _decode_entries(await self._table.call_async(_PAGE, (*self._key, first), changes=READ))
         return await asyncio.to_thread(self.page, first)
+
+    def latest_batches(self, size: int) -> tuple[list[Batch], bool]:
+        """Returns the batches that count among the last ``size`` bytes, and whether there are earlier entries."""
+        sizes = self._table(_LATEST_SIZES, self._key, READ)
+        items = []
+        for item, length in sizes[:MAX_LATEST]:
+            items.append(item)
+            size -= length
+            if size <= 0:
+                break
+        if not items:
+            return [], False
+        entries = _decode_entries(self._table(_RANGE, (*self._key, items[-1], items[0]), READ))
+        tokens = {restart.part: restart.token for restart in self.restarts()}
+        valid_entries = (entry for entry in entries if tokens.get(entry.part, entry.token) == entry.token)
+        return [entry for entry in valid_entries if isinstance(entry, Batch)], len(items) < len(sizes)
 
     def restarts(self) -> list[Entry]:
         return _decode_entries(self._table(_RESTARTS, self._key, READ))

@@ -3,6 +3,7 @@
 Lists and consumers' reports have only the beginning of a long payload, so the JSON is split as text, not decoded."""
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec import Struct
@@ -38,6 +39,9 @@ class DisplayedCall(Struct, frozen=True):
     arguments: str | None
     queue: str
 
+    def __str__(self) -> str:
+        return self.name if self.arguments is None else f"{self.name}({self.arguments})"
+
     @property
     def keywords(self) -> list[str]:
         """The names of the keyword arguments."""
@@ -48,9 +52,12 @@ class DisplayedCall(Struct, frozen=True):
         return names
 
 
-def describe_call(queue: str, name: str, body: bytes | None, *, with_payload: bool) -> DisplayedCall:
+def describe_call(
+    queue: str, name: str, body: bytes | None, *, with_payload: bool, fields: Mapping[str, str] | None = None
+) -> DisplayedCall:
     """Describes the event with this name and body, which may be truncated or missing. Unless ``with_payload`` is
-    true, it takes nothing from the body but the name of a task or a step, or the kind of a signal."""
+    true, it takes nothing from the body but the name of a task or a step, or the kind of a signal. ``fields``
+    are the arguments that the history has kept, which stand in for a missing body."""
     beginning = masked_json(body or b"")[: _MAX_BYTES_PER_CHARACTER * MAX_LENGTH]
     text = beginning.decode(errors="replace").strip()
     owner = owning_queue(queue)
@@ -61,8 +68,10 @@ def describe_call(queue: str, name: str, body: bytes | None, *, with_payload: bo
         name = f"{owner}: {name or default_name}"
     elif not name:
         name = queue.removeprefix(BEAT_PREFIX)
+    if fields and not text:
+        arguments = [*_format_kept_fields(fields), "…"]
     argument_text = None
-    if with_payload and text:
+    if with_payload and (text or fields):
         argument_text = truncate(safe(", ".join(arguments)), MAX_LENGTH)
     return DisplayedCall(name=safe(name), arguments=argument_text, queue=owner)
 
@@ -98,6 +107,13 @@ def _format_arguments(fields: dict[str, str]) -> list[str]:
 
 def _format_keywords(fields: dict[str, str]) -> list[str]:
     return [f"{name}={value}" if name else value for name, value in fields.items()]
+
+
+def _format_kept_fields(fields: Mapping[str, str]) -> list[str]:
+    """Returns the arguments for the paths that the history has kept. The path ``.`` is the whole payload."""
+    return [
+        text if path in (".", "args") else f"{path.removeprefix('kwargs.')}={text}" for path, text in fields.items()
+    ]
 
 
 def _split_fields(text: str) -> dict[str, str]:

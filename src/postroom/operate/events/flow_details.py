@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Sequence
+from heapq import nlargest
 from typing import Final
 
 from msgspec import Struct, structs
@@ -12,21 +13,27 @@ from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
-from postroom.base.wire.states import EventState
+from postroom.base.wire.states import EventState, Outcome
 from postroom.base.wire.steps import RecordedStep
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.core.history.store import store_of
 from postroom.errors import BrokerError
 from postroom.extensions.flows.record import FlowRecord, stored_in
-from postroom.extensions.flows.timeline import MAX_STEPS, failed_steps, timeline
+from postroom.extensions.flows.timeline import MAX_PARTS, MAX_STEPS, failed_steps, timeline
 from postroom.extensions.results.flow_rows import require_flow_rows
+from postroom.extensions.results.outcomes import stored_outcome
 from postroom.extensions.results.results import ResultRow
 
+from .calls import DisplayedCall, describe_call
 from .flows import REWINDABLE, STATES, UNFINISHED_FLOW_STATES, Flow, StateName, describe_situation, find_flow
+from .hits import finished_hit
+from .item_times import ItemTime, read_item_times
 
 CLOCK_TOLERANCE: Final = 1.0
 """Seconds by which the time of a flow's end may be later than the record of its last attempt."""
+MAX_SLOWEST: Final = 5
+"""How many of the slowest items of a parallel step are listed."""
 
 _NOT_RECORDED: Final = (
     "The history does not have its steps. They appear a few seconds after the end, unless the history is turned "
@@ -35,9 +42,35 @@ _NOT_RECORDED: Final = (
 
 
 class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False):
-    """A row of a flow's timeline, as commands and pages show it."""
+    """A row of a flow's timeline, as commands and pages show it.
+
+    Attributes:
+        timing: When an item has run, if the history says so.
+        slowest: The slowest items of a parallel step, the slowest first.
+        timed: Among how many items these are the slowest.
+    """
 
     parts: "tuple[FlowStep, ...]" = ()
+    timing: ItemTime | None = None
+    slowest: "tuple[FlowStep, ...]" = ()
+    timed: int = 0
+
+    @property
+    def listed_parts(self) -> "list[FlowStep]":
+        """Its ``parts``, followed by those of its slowest items that they lack."""
+        return [*self.parts, *(part for part in self.slowest if part not in self.parts)]
+
+    @property
+    def slowest_summary(self) -> str:
+        """Names the slowest item of a parallel step or, if no run time is known, the one that has ended last."""
+        if any(part.state == "begun" for part in self.parts):  # The slowest may be one of these.
+            return ""
+        if self.slowest and (timing := self.slowest[0].timing):
+            scope = "" if self.timed == self.items else f" of {self.timed:,} with a known time"
+            return f"slowest{scope}: {safe(self.slowest[0].name)}, {format_duration(timing.seconds)}"
+        if self.state == "done" and len(self.parts) > 1:
+            return f"last to end: {safe(max(self.parts, key=lambda part: part.at).name)}"
+        return ""
 
     @property
     def fraction(self) -> float | None:
@@ -118,8 +151,11 @@ class FlowDetails(Struct, frozen=True):
 
     Attributes:
         event: Its event. None if the flow has ended, sleeps or waits, or if the event is not found.
-        published: When it was enqueued, if it has ended.
+        published: When it was enqueued, if that is known.
         gap: A sentence for the user that explains why an ended flow shows no steps. It is empty otherwise.
+        body: Its payload. After its end, only the history may have that.
+        fields: The single arguments that the history has kept.
+        result: What it has returned, as long as that is kept.
     """
 
     flow: Flow
@@ -127,6 +163,12 @@ class FlowDetails(Struct, frozen=True):
     event: FlowEvent | None
     published: float | None = None
     gap: str = ""
+    body: bytes | None = None
+    fields: dict[str, str] = {}
+    result: bytes | None = None
+
+    def describe_call(self, *, with_payload: bool) -> DisplayedCall:
+        return describe_call(self.flow.queue, "", self.body, with_payload=with_payload, fields=self.fields)
 
     @property
     def situation(self) -> str:
@@ -161,14 +203,26 @@ def inspect_flow(broker: Broker, queue: str, prefix: str) -> FlowDetails | None:
             return _inspect_ended_flow(broker, queue, prefix, flow=None)
         flow = Flow(queue, prefix, state="running", since=None)
     elif flow.state not in UNFINISHED_FLOW_STATES:
-        return _inspect_ended_flow(broker, queue, flow.id, flow)
+        details = _inspect_ended_flow(broker, queue, flow.id, flow)
+        return details and structs.replace(details, result=_read_result(broker, flow))
     elif flow.state in ("dead", "running"):
         event = _find_event(broker, queue, flow.id, is_dead=flow.state == "dead")
     else:
         event = None
     if event is not None:  # The event is more recent: the flow may not have begun, or was requeued just now.
         flow.state = "dead" if event.state is EventState.DEAD else "running"
-    return FlowDetails(flow, _read_steps(broker, flow, event), event)
+    steps = _read_steps(broker, flow, event)
+    start_event = flow_start_event(broker, flow)
+    if start_event is None:
+        return FlowDetails(flow, steps, event)
+    return FlowDetails(flow, steps, event, published=start_event.published, body=start_event.body)
+
+
+def _read_result(broker: Broker, flow: Flow) -> bytes | None:
+    stored = stored_outcome(broker, flow.queue, flow.id)
+    if stored is None or stored.outcome is not Outcome.SUCCEEDED or stored.error:
+        return None
+    return stored.row.body
 
 
 def _read_steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[FlowStep]:
@@ -178,7 +232,7 @@ def _read_steps(broker: Broker, flow: Flow, event: FlowEvent | None) -> list[Flo
     row = flow_rows.one(flow.id)
     record = FlowRecord() if row is None else stored_in(row).record
     recorded_steps = timeline(flow_rows, flow.id, record, is_dead=flow.state == "dead")
-    steps = [_to_flow_step(step) for step in recorded_steps]
+    steps = _to_flow_steps(broker, flow.id, recorded_steps)
     if event is not None and event.step:
         _add_failure(steps, flow, event)
     return steps
@@ -204,10 +258,37 @@ def _add_failure(steps: list[FlowStep], flow: Flow, event: FlowEvent) -> None:
     steps.append(FlowStep(name=event.step, state="failed", at=max(known_times), error=error, checkpoint=False))
 
 
-def _to_flow_step(step: RecordedStep) -> FlowStep:
+def _to_flow_steps(broker: Broker, flow_id: str, steps: Sequence[RecordedStep]) -> list[FlowStep]:
+    has_items = any(step.item_id and step.done for step in steps)
+    times = read_item_times(broker, flow_id) if has_items else {}
+    return [_with_slowest(_to_flow_step(step, times), times) for step in steps]
+
+
+def _to_flow_step(step: RecordedStep, times: dict[str, ItemTime]) -> FlowStep:
     fields = structs.asdict(step)
-    fields["parts"] = tuple(map(_to_flow_step, step.parts))
-    return FlowStep(**fields)
+    fields["parts"] = tuple(_to_flow_step(part, times) for part in step.parts)
+    timing = times.get(step.item_id) if step.state in ("done", "failed") else None
+    return FlowStep(**fields, timing=timing)
+
+
+def _with_slowest(step: FlowStep, times: dict[str, ItemTime]) -> FlowStep:
+    """Adds the slowest items to a parallel step. A large step has no rows for those that have succeeded."""
+    if not step.item_id or step.items is None or step.items < 2:
+        return step
+    parts = {part.item_id: part for part in step.parts if part.timing is not None}
+    if step.items > MAX_PARTS:
+        for item_id, timing in times.items():
+            if item_id.startswith(step.item_id) and item_id not in parts:
+                parts[item_id] = FlowStep(
+                    name=f"item {item_id.removeprefix(step.item_id)}",
+                    state="failed" if timing.has_failed else "done",
+                    at=timing.ended,
+                    checkpoint=False,
+                    item_id=item_id,
+                    timing=timing,
+                )
+    slowest = nlargest(MAX_SLOWEST, parts.values(), key=lambda part: times[part.item_id].seconds)
+    return structs.replace(step, slowest=tuple(slowest), timed=len(parts))
 
 
 def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | None) -> FlowDetails | None:
@@ -232,10 +313,12 @@ def _inspect_ended_flow(broker: Broker, queue: str, flow_id: str, flow: Flow | N
     no_steps_reason = "" if final_attempt.timeline else "It has run no step, or its steps were erased."
     return FlowDetails(
         flow,
-        steps=[_to_flow_step(step) for step in final_attempt.timeline],
+        steps=_to_flow_steps(broker, flow_id, final_attempt.timeline),
         event=None,
         published=final_attempt.published,
         gap=no_steps_reason,
+        body=final_attempt.payload,
+        fields=finished_hit(final_attempt).fields,
     )
 
 

@@ -6,22 +6,27 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.base.policy.report import Closure
+from postroom.base.policy.report import Closure, HeldEventReport
 from postroom.base.wire import headers as h
+from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import may_be_id, time_in_id
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.base.wire.states import EventState, Outcome
 from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
-from postroom.core.history.attempt import RecordedAttempt, deciding
+from postroom.core.history.attempt import LogLine, RecordedAttempt, deciding
 from postroom.core.history.store import store_of
+from postroom.core.queues.roles import role_of
 from postroom.errors import PostroomError
 from postroom.extensions.locate import EventFacts, find_closure, locate
 from postroom.extensions.results.outcomes import stored_outcome
 from postroom.operate.queue_names import known_queues
 
 from .abbreviations import abbreviates
+from .calls import DisplayedCall, describe_call
+from .held import ask_for_details
 from .hits import SearchHit, event_hit, finished_hit
+from .output import OutputTail, read_output
 from .query import SearchQuery, SearchResult
 from .search import search_events
 from .search_gaps import history_gaps, outbox_gaps
@@ -51,6 +56,8 @@ class EventStory(Struct):
         children: The events that it has published.
         gaps: A sentence for each thing that may be missing.
         closure: The pause or the hold for which it waits.
+        held: What the consumer that holds it has answered.
+        output: The end of its output.
     """
 
     queue: str
@@ -67,18 +74,52 @@ class EventStory(Struct):
     children: SearchResult | None = None
     gaps: list[str] = []
     closure: Closure | None = None
+    held: HeldEventReport | None = None
+    output: OutputTail = OutputTail()
+
+    @property
+    def running_log(self) -> list[LogLine]:
+        """The latest lines of the running attempt, if they are kept."""
+        return [] if self.held is None else [LogLine(*line) for line in self.held.log]
+
+    @property
+    def displayed_body(self) -> bytes | None:
+        """Its payload or, where the broker does not show that, the beginning that its consumer has reported."""
+        if self.body is None and self.held is not None and self.held.payload:
+            return self.held.payload.encode()
+        return self.body
+
+    def describe_call(self, *, with_payload: bool) -> DisplayedCall:
+        name = ""
+        if self.now is not None:
+            name = self.now.name
+            if role_of(self.queue) is QueueRole.STEPS:
+                name = name or self.now.step
+        return describe_call(self.queue, name, self.displayed_body, with_payload=with_payload, fields=self.fields)
 
 
-def event_story(broker: Broker, queue: str, event_id: str, seconds: float) -> EventStory:
+def may_be_event(queue: str, event_id: str) -> bool:
+    """Returns whether an event can have this queue and this id."""
+    return bool(event_id) and may_be_id(queue, event_id) and queue != CELERY_RESULTS and not is_stream(queue)
+
+
+def event_story(
+    broker: Broker, queue: str, event_id: str, seconds: float, *, children: SearchResult | None = None
+) -> EventStory:
     """Returns what ``locate`` knows about the event with this whole id, with its attempts and the events that it has
-    published. Takes about ``seconds`` at most. Raises BrokerError if the broker is unavailable."""
+    published. Takes about ``seconds`` at most. Raises BrokerError if the broker is unavailable.
+
+    The search for those events reads all queues. ``children`` replaces it as long as the event has not ended."""
     story = EventStory(queue, event_id)
-    if not event_id or not may_be_id(queue, event_id) or queue == CELERY_RESULTS or is_stream(queue):
+    if not may_be_event(queue, event_id):
         return story
     deadline = time.monotonic() + seconds
     facts = locate(broker, queue, event_id)
     story.outcome = facts.outcome
     story.closure = find_closure(broker, queue, event_id, facts)
+    if facts.found is None and facts.state in (EventState.READY, EventState.RUNNING):
+        story.held = ask_for_details(broker, queue, event_id)
+    story.output = read_output(broker, queue, event_id, story.output)
     hits = _unfinished_hits(broker, story, facts, seconds / 4)
     _add_attempts(broker, story, facts, hits)
     _add_result(story, facts)
@@ -96,9 +137,11 @@ def event_story(broker: Broker, queue: str, event_id: str, seconds: float) -> Ev
         story.gaps += outbox_gaps(queue)
         return story
     story.now = hits[0]
-    # The search for children gets the remaining time, but between a quarter and a half of the whole.
-    seconds_left = min(seconds / 2, max(seconds / 4, deadline - time.monotonic()))
-    story.children = search_events(broker, SearchQuery(parent=event_id), MAX_CHILDREN, seconds_left)
+    if children is None or facts.outcome is not None:
+        # The search for children gets the remaining time, but between a quarter and a half of the whole.
+        seconds_left = min(seconds / 2, max(seconds / 4, deadline - time.monotonic()))
+        children = search_events(broker, SearchQuery(parent=event_id), MAX_CHILDREN, seconds_left)
+    story.children = children
     if story.children.timed_out or not broker.shows_events:
         story.gaps.append("Jobs that it has enqueued may be missing from the list until they have run.")
     return story
@@ -118,8 +161,10 @@ def _add_result(story: EventStory, facts: EventFacts) -> None:
 
 
 def _unfinished_hits(broker: Broker, story: EventStory, facts: EventFacts, seconds: float) -> list[SearchHit]:
-    """Returns the event as the broker has it. A search adds what ``locate`` does not read: the host and payload of an
-    event in hand, the start of a flow, and RabbitMQ's first ready events."""
+    """Returns the event as the broker has it. A search adds what ``locate`` does not read: the start of a flow,
+    and RabbitMQ's first ready events."""
+    if story.held is not None:
+        return [_held_hit(broker, story, story.held)]
     is_flow = facts.stored is not None and facts.stored.is_flow
     event = facts.found
     if event is not None and event.state is not EventState.IN_HAND and not is_flow:
@@ -134,6 +179,22 @@ def _unfinished_hits(broker: Broker, story: EventStory, facts: EventFacts, secon
         story.gaps += result.gaps
         return []
     return [event_hit(story.queue, event)]
+
+
+def _held_hit(broker: Broker, story: EventStory, held: HeldEventReport) -> SearchHit:
+    event = broker.find(story.queue, story.id) if broker.shows_events else None
+    if event is not None and event.state is EventState.IN_HAND:
+        hit = event_hit(story.queue, event)
+    else:
+        hit = SearchHit(story.queue, story.id, EventState.RUNNING, None, held.name, held.attempt, held.error)
+    if held.running:
+        hit.at = None if held.execution is None else time.time() - held.execution.seconds
+        hit.host = held.consumer
+        hit.mark = b""
+    else:
+        hit.state = EventState.READY
+        hit.detail = EventState.IN_HAND
+    return hit
 
 
 def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: list[SearchHit]) -> None:

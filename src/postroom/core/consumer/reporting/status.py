@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom.base.policy.checks import long_running_threshold
 from postroom.base.policy.report import (
     MAX_RUNNING,
     ConsumerReport,
@@ -29,6 +28,7 @@ from postroom.core.consumer.cycle.holds import Holds
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors
 from postroom.core.consumer.processes.memory import ExecutorMemory
+from postroom.core.consumer.processes.slot_report import report_slot, runs_long
 from postroom.core.consumer.processes.workload import BusySlot
 from postroom.core.consumer.queue_state import QueueState
 from postroom.core.consumer.recording.log import ConsumerLog
@@ -43,7 +43,6 @@ MAX_STACKS: Final = 5  # in a report; the longest-running events get one
 MAX_OCCUPANTS: Final = 3
 MAX_PAYLOAD: Final = 160  # bytes of a running event's payload in a report
 MAX_REASON_LENGTH: Final = 300  # characters of a startup error; the log has the full text
-STACK_AFTER: Final = 60.0  # seconds of run time after which an event's stack is reported at the latest
 CHECK_INTERVAL: Final = 1.0  # seconds between checks whether a queue is empty
 DISK_INTERVAL: Final = 10.0
 START_TIMEOUT: Final = 60.0  # seconds that an executor may take to start, before that is a problem
@@ -188,25 +187,12 @@ class StatusReporter:
             if not executor.ready:
                 continue
             for slot in executor.workload.busy():
-                stack = ""
-                if self._runs_long(slot):
-                    stack = executor.stacks.latest.get(slot.event, "")
-                message = slot.event.delivery.message
-                event = RunningEventReport(
-                    event=message.id,
-                    seconds=slot.seconds,
-                    limit=slot.limit,
-                    executor=executor.pid,
-                    stack=stack,
-                    progress=slot.event.progress,
-                    name=name_of(message.headers),
-                )
+                event = report_slot(executor, slot, self._queues[slot.queue.name].timing.tally.mean)
                 running_by_queue.setdefault(slot.queue.name, []).append(event)
         return running_by_queue
 
     def _runs_long(self, slot: BusySlot) -> bool:
-        mean = self._queues[slot.queue.name].timing.tally.mean
-        return slot.seconds > min(STACK_AFTER, long_running_threshold(slot.limit, mean))
+        return runs_long(slot, self._queues[slot.queue.name].timing.tally.mean)
 
     def _has_room(self, queue: QueueState) -> bool:
         """Returns whether the consumer could take more events of the queue than it gets, so the queue seems empty."""

@@ -1,23 +1,40 @@
 """Answers what other processes ask a consumer: its reports, the status of an event, or to cancel one."""
 
+import socket
 import time
 from collections.abc import Callable, Collection, Mapping
+from typing import Final
 
-from msgspec import structs
+from msgspec import json, structs
 
-from postroom.base.policy.report import ConsumerReport, HeldEventReport
+from postroom.base.policy.report import ConsumerReport, HeldEventReport, RunningEventReport
 from postroom.base.wire import headers as h
+from postroom.base.wire.encryption import masked_json
 from postroom.brokers.merged_reports import ACCEPTS_MERGED, merged
-from postroom.brokers.questions import WANTS_IDS, Answer, CancelMode, CancelQuestion, Question, StatusQuestion
+from postroom.brokers.questions import (
+    WANTS_IDS,
+    Answer,
+    CancelMode,
+    CancelQuestion,
+    DetailsQuestion,
+    Question,
+    StatusQuestion,
+)
 from postroom.core.consumer.cycle.outcome_log import CancelStage
 from postroom.core.consumer.cycle.settlement import Settlement
 from postroom.core.consumer.processes.executors import Executors
+from postroom.core.consumer.processes.slot_report import report_slot
 from postroom.core.consumer.queue_state import QueueState
+from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.state.in_flight import InFlightEvent, InFlightEvents, InFlightState, PendingCancellation
+
+MAX_ANSWER_BYTES: Final = 60_000  # The details of an event must fit into one datagram on SQLite.
+MAX_PAYLOAD_BYTES: Final = 2000
+MAX_STACK_LENGTH: Final = 5000
 
 
 class QuestionResponder:
-    """Answers the questions that reach this consumer through the broker.
+    """Answers the questions that reach the consumer ``name`` through the broker.
 
     ``report`` returns the reports of the named queues. ``executors`` is None if handlers run in this process.
     """
@@ -25,21 +42,25 @@ class QuestionResponder:
     def __init__(
         self,
         *,
+        name: str,
         queues: Mapping[str, QueueState],
         in_flight: InFlightEvents,
         settlement: Settlement,
         executors: Executors | None,
+        log: ConsumerLog,
         report: Callable[[Collection[str]], list[ConsumerReport]],
     ) -> None:
+        self._name = f"{name} on {socket.gethostname()}"
         self._queues = queues
         self._in_flight = in_flight
         self._settlement = settlement
         self._executors = executors
+        self._log = log
         self._report = report
 
     def answer(self, question: Question) -> Answer:
         if isinstance(question, StatusQuestion):
-            return self._find_status(question.queue, question.event)
+            return self._find_status(question)
         if isinstance(question, CancelQuestion):
             if question.how not in tuple(CancelMode):  # A later release may ask for a mode that is unknown here.
                 return False
@@ -55,18 +76,53 @@ class QuestionResponder:
     def _list_unfinished(self, queue: str) -> list[str]:
         return self._in_flight.ids_in(queue) + self._settlement.delayed_ticks.ids_in(queue)
 
-    def _find_status(self, queue: str, event_id: str) -> HeldEventReport | None:
-        events = self._in_flight.find(queue, event_id)
+    def _find_status(self, question: StatusQuestion) -> HeldEventReport | None:
+        events = self._in_flight.find(question.queue, question.event)
         if not events:
             return None
         event = events[0]
         headers = event.delivery.message.headers
-        return HeldEventReport(
+        status = HeldEventReport(
             running=self._is_running(event),
             attempt=h.number(headers, h.ATTEMPTS) + 1,
             error=h.text(headers, h.LAST_ERROR),
             progress=event.progress,
         )
+        return self._with_details(status, event) if isinstance(question, DetailsQuestion) else status
+
+    def _with_details(self, status: HeldEventReport, event: InFlightEvent) -> HeldEventReport:
+        """Adds what the consumer has in memory. It asks no executor, so that watching an event cannot slow it."""
+        message = event.delivery.message
+        lines = self._log.lines_of(event.delivery.queue, message.id)
+        payload = masked_json(message.body[:MAX_PAYLOAD_BYTES]).decode(errors="replace")
+        if len(message.body) > MAX_PAYLOAD_BYTES:
+            payload += "…"
+        details = structs.replace(
+            status,
+            consumer=self._name,
+            name=h.name_of(message.headers),
+            payload=payload,
+            execution=self._find_execution(event),
+            log=[(line.at, line.level, line.text) for line in lines],
+        )
+        excess_bytes = len(json.encode(details)) - MAX_ANSWER_BYTES
+        while details.log and excess_bytes > 0:
+            excess_bytes -= len(json.encode(details.log.pop(0)))
+        return details
+
+    def _find_execution(self, event: InFlightEvent) -> RunningEventReport | None:
+        """Returns the report of the slot in which the event runs, alone or in a batch."""
+        if self._executors is None:
+            return None
+        for executor in self._executors.all:
+            if not executor.ready or event not in executor.workload.events.values():
+                continue
+            batch = next((batch for batch in executor.workload.running() if event in batch), [])
+            for slot in executor.workload.busy():
+                if slot.event in batch:
+                    report = report_slot(executor, slot, self._queues[slot.queue.name].timing.tally.mean)
+                    return structs.replace(report, stack=h.without_middle(report.stack, MAX_STACK_LENGTH))
+        return None
 
     def _is_running(self, event: InFlightEvent) -> bool:
         if event in self._queues[event.delivery.queue].recovery.undecided:  # It has started in another consumer.

@@ -26,7 +26,10 @@ async function refresh() {
     const fresh = document.createElement("div");
     fresh.innerHTML = (await response.json()).html;
     if (request !== latest) return;
+    const beingRead = tails().filter(isBeingRead);
     updateChildren(live, fresh);
+    for (const tail of tails()) if (!beingRead.includes(tail)) tail.scrollTop = tail.scrollHeight;
+    showHeading(live.querySelector("[data-heading]")?.dataset.heading);
     showAgain();
     lost.textContent = "";
   } catch {
@@ -36,7 +39,27 @@ async function refresh() {
   if (!live.querySelector("[data-done]")) timer = setTimeout(refresh, every);
 }
 
+// A text with data-tail shows its end as it grows, unless the user has scrolled up or selected a part of it.
+function tails() {
+  return [...live.querySelectorAll("[data-tail]")];
+}
+
+function isBeingRead(tail) {
+  const selection = getSelection();
+  if (!selection.isCollapsed && tail.contains(selection.anchorNode)) return true;
+  return tail.scrollHeight - tail.scrollTop - tail.clientHeight > 2;
+}
+
+// The call of a job may become known only after its page was opened.
+function showHeading(text) {
+  const heading = document.querySelector(".dashboard h1");
+  if (!text || text === heading.textContent) return;
+  document.title = document.title.replace(heading.textContent, () => text);
+  heading.textContent = text;
+}
+
 if (live) {
+  for (const tail of tails()) tail.scrollTop = tail.scrollHeight;
   document.addEventListener("visibilitychange", refresh);
   timer = setTimeout(refresh, every);
 }

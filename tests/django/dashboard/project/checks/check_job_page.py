@@ -1,0 +1,73 @@
+"""Who may see and do what on the page of a job, and what its updates cost."""
+
+from unittest.mock import Mock
+
+from checks.clients import dashboard_site, get_html, root, staff
+
+from postroom import Run, flow, job, write_output
+from postroom.base.policy.report import HeldEventReport, RunningEventReport
+from postroom.base.wire.event import Progress
+from postroom.core.runtime.runtime import broker
+
+__all__ = ["dashboard_site", "root", "staff"]
+
+
+def check_privacy(root, staff, path, *texts):
+    for address in (path, f"{path}&live"):
+        html = get_html(root, address)
+        for text in texts:
+            assert f"&lt;private {text}" in html
+        assert "<private" not in html
+        assert "private" not in get_html(staff, address)
+
+
+def test_a_running_job_follows_the_permissions(root, staff, monkeypatch):
+    @job
+    def export(customer: str) -> None: ...
+
+    export.enqueue("another")
+    execution = RunningEventReport("7", 70, None, 1, stack="<private stack")
+    answer = HeldEventReport(
+        running=True,
+        attempt=1,
+        error="",
+        progress=Progress(1, 4, "<private progress"),
+        payload='{"customer": "<private argument"}',
+        execution=execution,
+        log=[(1.0, "INFO", "<private line")],
+    )
+    monkeypatch.setattr(broker(), "shows_events", False)
+    monkeypatch.setattr(broker(), "ask", lambda question, seconds, take: take("worker", answer))
+    path = "/queues/event/export/?id=7"
+    check_privacy(root, staff, path, "argument", "progress", "stack", "line")
+    html = get_html(staff, path)
+    assert "1 of 4" in html
+    assert 'name="stop"' not in html
+    assert staff.post(path, {"stop": "7"}).status_code == 403
+
+
+def test_output_and_result_follow_the_permission(root, staff, postroom):
+    @flow
+    def greet(run: Run, name: str) -> str:
+        write_output("<private output")
+        return "<private result"
+
+    flow_id = greet.enqueue("<private argument")
+    postroom.drain()
+    check_privacy(root, staff, f"/queues/event/greet/?id={flow_id}", "output", "result")
+    check_privacy(root, staff, f"/queues/queue/greet/flow/?id={flow_id}", "result")
+
+
+def test_an_update_reads_no_queue_but_notices_a_pause(root, monkeypatch):
+    @job
+    def archive() -> None: ...
+
+    path = f"/queues/event/archive/?id={archive.enqueue()}"
+    browse = Mock(wraps=broker().browse)
+    monkeypatch.setattr(broker(), "browse", browse)
+    get_html(root, path)
+    assert browse.called
+    browse.reset_mock()
+    broker().pause("archive")
+    assert "its queue is paused" in get_html(root, f"{path}&live")
+    assert not browse.called

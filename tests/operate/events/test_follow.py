@@ -1,0 +1,103 @@
+"""What is known about a job while it waits, runs and ends, on every broker, and what it costs to watch it."""
+
+import json
+import uuid
+from unittest.mock import Mock
+
+import pytest
+
+from postroom.brokers.questions import DetailsQuestion
+from postroom.cli.main import main
+from postroom.core.runtime.runtime import override
+from postroom.operate.events.follow import StoryFollower
+from testbed.waiting import PATIENCE
+from tests.core.consumer.stage import Stage
+
+pytestmark = pytest.mark.slow
+
+APP = "tests.apps.warehouse"
+
+
+@pytest.fixture(params=["sqlite", "postgresql", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def stage(request, tmp_path, monkeypatch):
+    name = f"follow_{uuid.uuid4().hex}"
+    url = f"sqlite:///{tmp_path}/postroom.db"
+    if request.param == "postgresql":
+        server = request.getfixturevalue("postgres_server")
+        server.create(name)
+        url = server.address(name)
+    elif request.param == "rabbitmq":
+        url = request.getfixturevalue("rabbit_node").add_vhost(name)
+    monkeypatch.setenv("POSTROOM_BROKER", url)
+    override(broker=url)
+    stage = Stage(tmp_path, url)
+    stage.command = "worker"
+    yield stage
+    stage.end()
+
+
+def count_costly_calls(broker, follower):
+    """Counts how often ten updates read or count a queue, or ask the workers."""
+    names = ["ask", "reports", "browse", "peek", "peek_delayed", "sweep_dead"]
+    names += ["figures", "all_figures"] if broker.shows_events else ["find"]
+    spies = {name: Mock(wraps=getattr(broker, name)) for name in names}
+    with pytest.MonkeyPatch.context() as patch:
+        for name, spy in spies.items():
+            patch.setattr(broker, name, spy)
+        for _ in range(10):
+            follower.update()
+    return {name: spy.call_count for name, spy in spies.items() if spy.called}
+
+
+def test_a_job_is_followed_to_its_end_with_one_question_per_update(stage, capsys):
+    (job_id,) = stage.publish("rebuild", {"table": "orders\x1b[2J"})
+    follower = StoryFollower(stage.broker, "rebuild", job_id, PATIENCE)
+    assert follower.read().now.state == "ready"
+    assert count_costly_calls(stage.broker, follower) == {"ask": 10}
+
+    stage.consumer(app=APP)
+    stage.until(lambda: (story := follower.update()).running_log and story.held.progress)
+    follower.update()
+    assert count_costly_calls(stage.broker, follower) == {"ask": 10}
+
+    assert main(["job", "rebuild", job_id]) == 0
+    text = capsys.readouterr().out
+    assert text.startswith('rebuild(table="orders')
+    assert "37 of 120: copying orders" in text
+    assert "WARNING line 0 of orders" in text
+    assert "\x1b" not in text
+    assert main(["job", "rebuild", job_id, "--json"]) == 0
+    fields = json.loads(capsys.readouterr().out)
+    assert (fields["state"], len(fields["log"])) == ("running", 1)
+
+    stage.open_gate("more")
+    stage.open_gate("end")
+    stage.until(lambda: follower.update().now.state == "finished")  # It is never unknown on its way to the history.
+    assert follower.update().outcome == "succeeded"
+
+
+def test_a_worker_that_does_not_know_the_question_still_shows_its_progress(stage, monkeypatch):
+    monkeypatch.setattr(DetailsQuestion, "how", "unknown to the worker")
+    (job_id,) = stage.publish("rebuild", {"table": "orders"})
+    stage.consumer(app=APP)
+    follower = StoryFollower(stage.broker, "rebuild", job_id, PATIENCE)
+    stage.until(lambda: (held := follower.update().held) and held.progress and held.execution)
+    assert str(follower.read().describe_call(with_payload=True)) == 'rebuild(table="orders")'
+
+
+@pytest.mark.parametrize("stage", ["sqlite"], indirect=True)
+def test_a_log_that_exceeds_a_datagram_keeps_its_latest_lines(stage):
+    (job_id,) = stage.publish("rebuild", {"table": "\x01" * 1000, "lines": 15})
+    stage.consumer(app=APP)
+    follower = StoryFollower(stage.broker, "rebuild", job_id, PATIENCE)
+    stage.until(lambda: any(line.text.startswith("line 14 ") for line in follower.update().running_log))
+
+
+@pytest.mark.parametrize("stage", ["sqlite", "postgresql"], indirect=True)
+def test_the_command_shows_the_output_that_counts(stage, capsys):
+    (job_id,) = stage.publish("describe", {"text": "a box\x1b"})
+    stage.consumer(app=APP)
+    follower = StoryFollower(stage.broker, "describe", job_id, PATIENCE)
+    stage.until(lambda: "a box" in follower.update().output.text)
+    assert main(["job", job_id]) == 0
+    assert "\noutput\n  a box\\x1b\n" in capsys.readouterr().out
