@@ -15,7 +15,6 @@ from postroom.core.consumer.processes.blocked_loop import CHECK_INTERVAL
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
 from postroom.core.consumer.processes.executors import Executors, Template
 from postroom.core.consumer.queue_state import QueueState
-from postroom.core.consumer.recording.costs import CostMeter
 from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.consumer.recording.log import describe_event as event_name
 from postroom.core.consumer.session.subscriptions import Subscriptions
@@ -47,6 +46,7 @@ from postroom.core.executor.protocol import (
     Work,
 )
 
+from .costs import CostMeter
 from .dispatcher import Dispatcher
 from .handler_starts import HandlerStarts
 from .members import PoolMembers

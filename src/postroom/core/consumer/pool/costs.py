@@ -11,9 +11,8 @@ from typing import Final
 
 from postroom.base.system import process_usage
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
+from postroom.core.consumer.recording.metrics_records import Cost
 from postroom.core.executor.scoreboard import EVENT_LOOP, HOUSEKEEPING
-
-from .metrics_records import Cost
 
 MEASURING_SHARE: Final = 0.002
 """The share of a core that measuring a pool may take. The measurements pause to stay within it."""
