@@ -109,8 +109,8 @@ def test_what_was_not_measured_is_unknown(stage):
         ["QUEUE", "RUN TIME", "CPU TIME", "MEMORY"],
         ["shared", "8 s", "3 s to 7 s", "9 MB"],
         ["mixed", "5 s", "≥ 2 s", "≥ 5 MB"],
-        ["idle", "0", "0", "0"],
         ["old", "≥ 9 s", "\N{EN DASH}", "\N{EN DASH}"],
+        ["idle", "0", "0", "0"],
     ]
     assert "the last hour, since" in note
     first, *_, last = json.loads(run_queues(stage, "--sort", "cpu", "--period", "week", "--json"))["queues"]

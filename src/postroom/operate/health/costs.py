@@ -2,16 +2,18 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
 from postroom.base.formatting import UNKNOWN, format_duration, format_megabytes
 from postroom.brokers.base import Broker
-from postroom.brokers.typed_stream import DecodedEntry, TypedStream
 from postroom.core.consumer.recording.metrics_records import METRICS, Cost, Outcomes
 
 from .periods import Period, TimeBuckets
+
+if TYPE_CHECKING:
+    from postroom.brokers.typed_stream import DecodedEntry
 
 COST_LABELS: Final = {"time": "Run time", "cpu": "CPU time", "memory": "Memory"}
 """The figures by which queues can be sorted. The keys are the fields of ``QueueCost``."""
@@ -32,9 +34,9 @@ class Amount(Struct, frozen=True, gc=False):
         return self.has_gaps and not self.most
 
     @property
-    def rank(self) -> tuple[bool, float]:
-        """A sort key that puts the largest amount first, by the middle of its bounds, and unknown ones last."""
-        return self.is_unknown, -(self.least + self.most)
+    def rank(self) -> tuple[float, bool]:
+        """A sort key that puts the largest amount first, by the middle of its bounds, and unknown ones before 0."""
+        return -(self.least + self.most), not self.has_gaps
 
     def combine(self, other: "Amount", function: Callable[[Iterable[float]], float]) -> "Amount":
         least = function((self.least, other.least))
@@ -70,7 +72,7 @@ class QueueCost(Struct, frozen=True, gc=False):
             self.memory.combine(other.memory, max),
         )
 
-    def get_rank(self, figure: str) -> tuple[bool, float]:
+    def get_rank(self, figure: str) -> tuple[float, bool]:
         """Returns the sort key for one of ``COST_LABELS``."""
         amount: Amount = getattr(self, figure)
         return amount.rank
@@ -96,6 +98,8 @@ class CostReader:
     """Reads the costs of all queues during a period that moves with the clock. It is not thread-safe."""
 
     def __init__(self, broker: Broker, period: Period) -> None:
+        from postroom.brokers.typed_stream import TypedStream  # Imported late, so that --help starts faster.
+
         self.period = period
         self._stream = TypedStream(broker, METRICS, _CostRecord)
         self._offset: int | None = None
@@ -118,7 +122,7 @@ class CostReader:
                 totals[queue] += cost
         return totals
 
-    def _add(self, entry: DecodedEntry[_CostRecord]) -> None:
+    def _add(self, entry: "DecodedEntry[_CostRecord]") -> None:
         record = entry.value
         bucket = self._buckets.at(record.at)
         for queue, counts in record.queues.items():
