@@ -80,6 +80,16 @@ def format_duration(seconds: float | None) -> str:
     return " ".join(parts[:2])
 
 
+def format_precise_duration(seconds: float | None) -> str:
+    """Formats a duration as ``format_duration`` does, but keeps a decimal below 10 ms and below 10 s."""
+    # The bounds are the values that round to 10 ms, 1 s and 10 s.
+    if seconds is not None and 0 < seconds < 0.00995:
+        return f"{seconds * 1000:.1f} ms".replace(".0 ", " ")
+    if seconds is not None and 0.9995 <= seconds < 9.95:
+        return f"{seconds:.1f} s".replace(".0 ", " ")
+    return format_duration(seconds)
+
+
 def format_progress(progress: Progress | None) -> str:
     """Formats a handler's progress, as in ``3 of 10: page 3``. Returns ``UNKNOWN`` if there is none."""
     if progress is None:

@@ -14,6 +14,7 @@ from postroom.base.formatting import (
     format_count,
     format_duration,
     format_payload,
+    format_precise_duration,
     format_time,
     payload_fields,
 )
@@ -159,6 +160,6 @@ def _fields(details: FlowDetails) -> dict[str, Any]:
 
 def _row(step: FlowStep, indent: str = "") -> list[str]:
     ended = UNKNOWN if step.state in ("begun", "cancelled") else format_time(step.at)
-    duration = f"took {format_duration(step.timing.seconds)}" if step.timing else ""
+    duration = f"took {format_precise_duration(step.timing.seconds)}" if step.timing else ""
     outcome = "; ".join(filter(None, (duration, step.outcome, step.slowest_summary)))
     return [indent + safe(step.name), ended, ": ".join(filter(None, (safe(step.function), outcome)))]

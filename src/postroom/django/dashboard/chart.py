@@ -12,7 +12,7 @@ from django.urls import reverse
 from django.utils.html import format_html_join
 from msgspec import Struct
 
-from postroom.base.formatting import format_count, format_duration
+from postroom.base.formatting import format_count, format_duration, format_precise_duration
 from postroom.operate.health.metrics import Interval, MetricsReader, percentile
 from postroom.operate.health.periods import DAY, HOUR, MINUTE, PERIODS, QUARTER_HOUR, Period
 
@@ -142,16 +142,6 @@ def build_sparkline(activity: Activity) -> dict[str, Any]:
     peak = max(sum(column) for column in zip(successes, failures, strict=True))
     success_path, failure_path = draw_stacked_bars([successes, failures], peak)
     return {"steps": len(successes), "succeeded": success_path, "failed": failure_path}
-
-
-def format_precise_duration(seconds: float | None) -> str:
-    """Formats a duration as ``format_duration`` does, but keeps a decimal below 10 ms and below 10 s."""
-    # The bounds are the values that round to 10 ms, 1 s and 10 s.
-    if seconds is not None and 0 < seconds < 0.00995:
-        return f"{seconds * 1000:.1f} ms".replace(".0 ", " ")
-    if seconds is not None and 0.9995 <= seconds < 9.95:
-        return f"{seconds:.1f} s".replace(".0 ", " ")
-    return format_duration(seconds)
 
 
 def _sum_pairs(counts: list[int]) -> list[int]:

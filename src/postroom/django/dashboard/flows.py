@@ -6,6 +6,7 @@ from django.http import HttpRequest, HttpResponse
 
 from postroom.extend import Broker
 from postroom.extensions.flows.signals import has_flow
+from postroom.operate.events.calls import describe_call
 from postroom.operate.events.flow_details import (
     flow_start_events,
 )
@@ -19,7 +20,6 @@ from postroom.operate.events.flows import (
 from postroom.operate.events.state_filter import STATE_CHOICES
 from postroom.operate.queue_names import require_queue
 
-from .calls import describe_call
 from .flow import redact_flow
 from .monitor import get_monitor
 from .page import may_see_payloads, page, render_page

@@ -16,7 +16,6 @@ from postroom.errors import BrokerError, PostroomError
 from postroom.extend import Broker, has_flows
 from postroom.operate.events.cancel import purge_queue
 from postroom.operate.events.flows import flow_queue_of_signals
-from postroom.operate.events.interventions import stop_running_event
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.periods import Period
 from postroom.operate.queue_names import require_queue
@@ -24,6 +23,7 @@ from postroom.operate.queue_names import require_queue
 from .chart import build_charts, get_period
 from .consumers import build_consumers_context, build_failure_rows, build_running_context
 from .enqueue import build_enqueue_url
+from .event import stop_event
 from .groups import QueueGroup, group_queues, read_group_activity
 from .keys import build_key_rows
 from .limits import build_limits_context, change_limits
@@ -141,9 +141,7 @@ def _change_queue(request: HttpRequest, queue: str) -> HttpResponse:
             record_action(request, "resume", queue, f"resumed {queue}")
             _await_consumers(broker, queue)
         elif event := request.POST.get("stop"):
-            if not stop_running_event(broker, queue, event):
-                raise PostroomError(f"{event} cannot be stopped: it has ended, or runs in a batch")
-            record_action(request, "stop", queue, f"stopped {safe(event)} of {queue}")
+            stop_event(request, queue, event)
         elif "purge" in request.POST:
             deleted_count = purge_queue(broker, queue)
             record_action(request, "purge", queue, f"deleted {pluralize(deleted_count)} of {queue}")

@@ -13,7 +13,7 @@ from postroom.django.scripts import on_this_site
 from postroom.extend import owning_queue
 
 if TYPE_CHECKING:
-    from postroom.django.dashboard.calls import DisplayedCall
+    from postroom.operate.events.calls import DisplayedCall
 
 register = template.Library()
 register.filter("count", formatting.format_count)

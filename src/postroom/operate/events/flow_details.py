@@ -7,7 +7,13 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from postroom.base.formatting import first_line, format_duration, format_progress, format_time
+from postroom.base.formatting import (
+    first_line,
+    format_duration,
+    format_precise_duration,
+    format_progress,
+    format_time,
+)
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
@@ -67,7 +73,7 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
             return ""
         if self.slowest and (timing := self.slowest[0].timing):
             scope = "" if self.timed == self.items else f" of {self.timed:,} with a known time"
-            return f"slowest{scope}: {safe(self.slowest[0].name)}, {format_duration(timing.seconds)}"
+            return f"slowest{scope}: {safe(self.slowest[0].name)}, {format_precise_duration(timing.seconds)}"
         if self.state == "done" and len(self.parts) > 1:
             return f"last to end: {safe(max(self.parts, key=lambda part: part.at).name)}"
         return ""
