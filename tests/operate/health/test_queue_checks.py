@@ -99,7 +99,7 @@ def hang():
     try:
         eventually(lambda: check(project, "worker").status == 1, consumer)
         output = check(project, "worker").out
-        assert re.search(rf"{event} has run for \d+ s of its 1 s, in consumer {invites} .*\[long-running\]", output)
+        assert re.search(rf"{event} has run for \d+ s of its 1 s, in worker for {invites} .*\[long-running\]", output)
         assert re.search(r"next: .*postroom running ", output)
         assert re.search(rf"'{invites} running'=(?!0s)\d", output)
         figures = project.figures(invites)

@@ -40,7 +40,7 @@ from .processes.executor_process import ExecutorProcess
 from .processes.executors import Executors
 from .queue_selection import (
     QueueSelection,
-    abbreviate_names,
+    name_consumer,
     require_support,
     select_queues,
     select_queues_after_reload,
@@ -219,9 +219,7 @@ class Consumer:
         self._declared = declared
         self._initial_queues = select_queues(declared, options.queues)
         require_support(self._initial_queues, self._broker)
-        consumer_name = (
-            f"consumer {abbreviate_names([queue.name for queue in self._initial_queues])} (pid {os.getpid()})"
-        )
+        consumer_name = name_consumer([queue.name for queue in self._initial_queues], os.getpid())
 
         loop = asyncio.get_running_loop()
         self._log = ConsumerLog(prints=options.each, as_json=options.log.as_json, forward=self._forward_failure)

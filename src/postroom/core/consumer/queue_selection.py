@@ -165,6 +165,12 @@ def _with_companions(names: list[str], queues_by_name: dict[str, QueueDeclaratio
     return [queues_by_name[name] for name in dict.fromkeys(all_names) if name in queues_by_name]
 
 
+def name_consumer(queues: list[str], pid: int) -> str:
+    """Returns what reports and connections call a consumer. The dashboards of all releases read its last part."""
+    served = ", ".join(queues) if 0 < len(queues) <= MAX_NAMES else f"{len(queues)} queues"
+    return f"worker for {served} (pid {pid})"
+
+
 def abbreviate_names(names: list[str]) -> str:
     """Joins the first few names, and appends how many were left out."""
     text = ", ".join(names[:MAX_NAMES])
