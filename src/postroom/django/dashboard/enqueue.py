@@ -161,7 +161,7 @@ class EnqueueForm:
     def _get_text(self, field: ArgumentField) -> str:
         if self._request.method == "POST":
             return self._request.POST.get(f"argument-{field.name}", "")
-        if field.name in self._kept_arguments and not field.is_secret:
+        if field.name in self._kept_arguments:
             return field.format(self._kept_arguments[field.name])
         return ""
 

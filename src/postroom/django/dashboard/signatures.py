@@ -4,7 +4,7 @@ import inspect
 import re
 from contextlib import suppress
 from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin
+from typing import Any, Final, Literal, Union, get_args, get_origin
 
 import msgspec
 
@@ -19,6 +19,8 @@ from postroom.extensions.calls.arguments import SingleArgument
 from postroom.extensions.calls.definition import JobDefinition
 from postroom.operate.events.enqueue import declared_jobs
 
+_CONTAINERS: Final[dict[int, type]] = {inspect.Parameter.VAR_POSITIONAL: list, inspect.Parameter.VAR_KEYWORD: dict}
+
 
 class ArgumentField:
     """The field for one parameter. People type a text as it is, and any other value as JSON."""
@@ -27,7 +29,7 @@ class ArgumentField:
         self.parameter = parameter
         self.name = parameter.name
         self.has_default = parameter.default is not parameter.empty
-        self._container = {parameter.VAR_POSITIONAL: list, parameter.VAR_KEYWORD: dict}.get(parameter.kind)
+        self._container = _CONTAINERS.get(parameter.kind)
         self.is_required = not self.has_default and self._container is None
         annotation: Any = Any
         with suppress(NameError):  # A task's annotation may name what only type checkers import.
@@ -41,6 +43,8 @@ class ArgumentField:
     def parse(self, text: str) -> Any:
         """Returns the JSON data for what was typed. Raises WrongPayload."""
         text = text.replace("\r\n", "\n")  # Browsers send both characters.
+        if self._takes_none and text.strip() == "null":
+            return None
         if self.is_secret and self._takes_only_text:
             return text
         try:
@@ -51,8 +55,6 @@ class ArgumentField:
             value = text  # This may be a date, a UUID or the value of an enum.
         if self._container is not None and not isinstance(value, self._container):
             raise WrongPayload(f"the argument {self.name} must be a {self.type_name}, written as JSON")
-        if value is None and self._takes_none:
-            return None
         if self._takes_only_text and not isinstance(value, str):
             return text
         return value

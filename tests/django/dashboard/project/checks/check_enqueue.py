@@ -1,0 +1,247 @@
+"""The form that enqueues a job: its permissions, its fields, and what it refuses."""
+
+import json
+import random
+import re
+import time
+from html import unescape
+from typing import Any
+
+import httpx
+import pytest
+from checks.clients import dashboard_site, get_html, root, staff
+
+from postroom import Bury, Run, Secret, flow, job
+from postroom.base.settings import HistoryOptions
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import new_id
+from postroom.brokers.segments import GapRow
+from postroom.core.history.attempt import RecordedAttempt
+from postroom.core.history.store import HistoryStore, store_of
+from postroom.core.runtime.runtime import broker, current, swap
+from postroom.errors import NotPublished
+from postroom.mount import mount_dashboard
+
+__all__ = ["dashboard_site", "root", "staff"]
+
+FORM = "/queues/enqueue/greet/"
+EVERYBODY = "checks.check_enqueue.everybody"
+NOBODY = "checks.check_enqueue.nobody"
+
+
+def everybody(user, queue):
+    return True
+
+
+def nobody(user, queue):
+    return False
+
+
+@pytest.fixture(autouse=True)
+def greet(postroom):
+    """Declares a job that the project's other tests do not see."""
+    current().registry.import_handlers()
+    previous = swap(current().copy())
+
+    @job("greet")
+    def greet(name: str, title: str | None = "Dr", extra: Any = 0):
+        raise Bury("nobody is there")
+
+    yield greet
+    swap(previous)
+
+
+@pytest.fixture(autouse=True)
+def _history(greet, monkeypatch, tmp_path):
+    """Gives the broker in memory a history that can keep arguments."""
+    store = HistoryStore(broker(), HistoryOptions(f"sqlite:///{tmp_path}/history.db"))
+    monkeypatch.setattr("postroom.core.history.store._cached_store", lambda *_: store)
+
+
+def read_form(client, path, **arguments):
+    """Returns what a browser would post after typing these arguments."""
+    html = get_html(client, path)
+    fields = re.findall(r'name="(argument-\w+)"[^>]*>\n([^<]*)</textarea>', html)
+    fields += re.findall(r'name="(submission)" value="(.*?)"', html)
+    typed = {f"argument-{name}": text for name, text in arguments.items()}
+    return {name: unescape(text) for name, text in fields} | typed
+
+
+def submit(client, path, **arguments):
+    return client.post(path, read_form(client, path, **arguments))
+
+
+def finished(queue, payload, name="", headers=None, ending=""):
+    """Records a successful job, and returns the address at which it is run again."""
+    attempt = RecordedAttempt(queue, new_id(), time.time(), 0.1, "consumed", published=time.time(), name=name)
+    attempt.ending = ending
+    attempt.payload = json.dumps(payload).encode()
+    attempt.headers = {h.CALL: True} if headers is None else headers
+    store = store_of(broker())
+    store.append(store.pack([attempt]), [GapRow(new_id(), attempt.ended, attempt.ended, "", "")])
+    return f"/queues/enqueue/{queue}/?again={attempt.id}"
+
+
+@pytest.mark.parametrize(
+    ("changed_by", "enqueued_by", "admitted"),
+    [
+        (None, None, "root"),
+        (EVERYBODY, None, "root"),
+        (NOBODY, None, ""),
+        (None, NOBODY, ""),
+        (NOBODY, EVERYBODY, "root staff"),
+    ],
+)
+def test_enqueueing_is_a_permission_of_its_own(postroom, settings, root, staff, changed_by, enqueued_by, admitted):
+    settings.DASHBOARD_CHANGED_BY = changed_by
+    settings.DASHBOARD_ENQUEUED_BY = enqueued_by
+    for name, client in [("root", root), ("staff", staff)]:
+        assert (FORM in get_html(client, "/queues/queue/greet/")) == (name in admitted)
+        statuses = client.get(FORM).status_code, client.post(FORM, {"argument-name": name}).status_code
+        assert statuses == ((200, 302) if name in admitted else (403, 403))
+    assert postroom.published("greet") == [{"name": name} for name in admitted.split()]
+
+
+@pytest.mark.parametrize(
+    ("user", "rules", "status"),
+    [
+        ({"is_superuser": True}, {}, 200),
+        ({"is_superuser": True}, {"changed_by": nobody}, 403),
+        ({"is_staff": True}, {"changed_by": everybody}, 403),
+        ({"is_staff": True}, {"enqueued_by": everybody}, 200),
+    ],
+)
+def test_a_mounted_dashboard_has_the_same_permission(user, rules, status):
+    app = mount_dashboard(lambda environ, start_response: [], "/queues", user=lambda _: user, **rules)
+    with httpx.Client(transport=httpx.WSGITransport(app), base_url="http://testserver") as client:
+        assert client.get(FORM).status_code == status
+
+
+def test_hidden_arguments_are_repeated_but_neither_shown_nor_edited(postroom, settings, staff):
+    settings.DASHBOARD_ENQUEUED_BY = EVERYBODY
+    path = finished("greet", {"name": "Lovelace"}, headers={"tenant": "acme-ltd"})
+    assert not re.search("Lovelace|acme-ltd", get_html(staff, path))
+    submit(staff, path, name="Hopper")
+    assert postroom.published("greet") == [{"name": "Lovelace"}]
+
+
+def test_a_form_that_is_submitted_twice_enqueues_one_job(postroom, root):
+    form = read_form(root, FORM, name="4711")
+    assert root.post(FORM, form).url == root.post(FORM, form).url
+    assert postroom.published("greet") == [{"name": "4711"}]
+    submit(root, FORM, name="4711")
+    assert len(postroom.published("greet")) == 2
+
+
+def test_a_form_can_be_submitted_again_after_an_outage(postroom, root, monkeypatch):
+    def refuse(*_):
+        raise NotPublished("the broker is down", [])
+
+    form = read_form(root, FORM, name="Lovelace")
+    with monkeypatch.context() as patch:
+        patch.setattr(type(broker()), "publish", refuse)
+        response = root.post(FORM, form)
+    assert response.status_code == 503
+    assert b"Lovelace" in response.content
+    root.post(FORM, form)
+    assert postroom.published("greet") == [{"name": "Lovelace"}]
+
+
+def test_an_unedited_form_repeats_any_arguments(postroom, root):
+    choose = random.Random(1).choice
+    texts = ["", " ", "7", "null", '"a"', "[", "{}", " a ", "a\r\nb", "\0", "\u2028é\U000e0001", "&amp;</textarea>"]
+    for text in texts:
+        payload = {"name": text, "title": choose([None, text]), "extra": choose([text, [text, 0.1, 2**60, None]])}
+        submit(root, finished("greet", payload))
+        assert postroom.published("greet")[-1] == payload
+
+
+@pytest.mark.parametrize(
+    ("arguments", "problem"), [({}, "name is missing"), ({"name": "a", "extra": "[1"}, "extra is not JSON")]
+)
+def test_wrong_arguments_are_refused(postroom, root, arguments, problem):
+    response = submit(root, FORM, **arguments)
+    assert response.status_code == 400
+    assert problem in response.content.decode()
+    assert not postroom.published("greet")
+
+
+def test_only_a_finished_job_without_secrets_is_run_again(postroom, root, greet):
+    dead = greet.enqueue("a")
+    postroom.drain(raises=False)
+    for path, problem in [
+        (f"{FORM}?again={dead}", "it is a dead letter"),
+        (f"{FORM}?again={greet.with_options(outbox=False).enqueue('b')}", "it has not finished"),
+        (f"{FORM}?again=%00", "nothing is known"),
+        (finished("greet", {"name": {"postroom-secret": "abc"}}), "is a secret"),
+        (finished("greet", {"name": "a"}, headers={h.VERSION: 2}), "have version 2"),
+    ]:
+        response = root.post(path)
+        assert response.status_code == 409
+        assert problem in response.content.decode()
+
+
+def test_a_removed_parameter_is_named(root):
+    assert "no longer takes color" in get_html(root, finished("greet", {"name": "a", "color": "red"}))
+
+
+def test_a_secret_is_typed_unseen(root):
+    @job("connect")
+    def connect(token: Secret):
+        pass
+
+    assert 'type="password" id="argument-token"' in get_html(root, "/queues/enqueue/connect/")
+
+
+def test_flows_and_the_jobs_of_a_shared_queue_are_enqueued(postroom, root):
+    calls = []
+
+    @job("remind", queue="letters")
+    def remind():
+        calls.append("remind")
+
+    @job("thank", queue="letters")
+    def thank(customer: int, **options):
+        calls.append((customer, options))
+
+    @flow("ship")
+    def ship(run: Run, order: str):
+        calls.append(order)
+
+    @flow("split")
+    def split(run: Run, order: str, parts: int = 2):
+        calls.append((order, parts))
+
+    @job("tidy", every="1h")
+    def tidy(days: int = 30):
+        calls.append(days)
+
+    assert 'href="?name=thank"' in get_html(root, "/queues/enqueue/letters/")
+    for path, arguments, call in [
+        ("/queues/enqueue/letters/?name=remind", {}, "remind"),
+        ("/queues/enqueue/letters/?name=thank", {"customer": "7", "options": '{"a": 1}'}, (7, {"a": 1})),
+        (finished("letters", {"customer": 8, "b": 2}, "thank"), {}, (8, {"b": 2})),
+        ("/queues/enqueue/ship/", {"order": "1"}, "1"),
+        (finished("ship", {"order": "2"}, ending="done"), {}, "2"),
+        (finished("split", "3", headers={}, ending="done"), {}, ("3", 2)),
+        (finished("tidy", {"due": "2027-01-02T00:00:00Z"}, headers={}), {}, 30),
+    ]:
+        assert submit(root, path, **arguments).status_code == 302, path
+        postroom.drain()
+        assert calls.pop() == call
+
+
+def test_a_task_of_django_is_enqueued_and_run_again(postroom, root, monkeypatch):
+    from site_.tasks import add
+
+    # The project has no app of its own, and its task imports the API in a way that only tests do.
+    monkeypatch.setattr("postroom.processors.tasks.routing.task_modules", lambda: ["site_.tasks"])
+    again = finished("tasks.default", {"task": add.module_path, "args": [1], "kwargs": {"b": 2}}, add.module_path, {})
+    responses = [submit(root, "/queues/enqueue/tasks.default/", a="3", b="4"), submit(root, again)]
+    postroom.drain()
+    assert [add.get_result(response.url.rpartition("=")[2]).return_value for response in responses] == [7, 3]
+
+
+@pytest.mark.parametrize("path", ["email/", "nowhere/", "greet/?name=other"])
+def test_only_declared_jobs_have_a_form(root, path):
+    assert root.post(f"/queues/enqueue/{path}").status_code == 404
