@@ -74,7 +74,7 @@ def test_only_last_nights_failures_are_retried(stage, dashboard, page, address, 
 
 def test_a_wrong_time_is_corrected_and_an_age_is_fixed_by_the_preview(stage, dashboard, page):
     assert page.goto(f"{dashboard.url}search/retry/?q=last-night&since=<b>dusk").status == 400
-    assert "'<b>dusk' is not a valid time" in page.get_by_role("alert").inner_text()
+    assert "'<b>dusk' of 'since' is not a valid time" in page.get_by_role("alert").inner_text()
     page.get_by_label("Since").fill("8h")
     page.get_by_role("button", name="Continue").click()
     time_range = stated_range(page)

@@ -60,7 +60,7 @@ def test_a_time_is_stated_in_the_local_zone(in_berlin, text):
     ],
 )
 def test_an_unclear_time_is_refused(in_berlin, text):
-    with pytest.raises(InvalidTimeRange, match=r"until '.*: give an"):
+    with pytest.raises(InvalidTimeRange, match=r"of 'until' .*: give an"):
         parse_time_range(until=text)
 
 

@@ -69,7 +69,7 @@ def parse_time_range(since: str | None = None, until: str | None = None) -> Time
 
 
 def _parse_bound(name: str, text: str, now: float) -> float:
-    subject = f"{name} {text!r}"
+    subject = f"the value {text!r} of {name!r}"
     try:
         if age := _AGE.fullmatch(text.strip()):
             timestamp = now - float(age["number"]) * UNIT_SECONDS[age["unit"][0]]
