@@ -132,10 +132,10 @@ def test_an_action_leaves_alone_what_has_arrived_since_its_preview(broker: Broke
 
 
 def test_a_search_that_runs_out_of_time_says_so_and_an_id_is_still_found(broker: Broker) -> None:
-    broker.publish("orders", [last := event({"order": 7})], 0, PATIENCE)
+    broker.publish("orders", [*map(event, range(100)), last := event({"order": 7})], 0, PATIENCE)
     result = search_events(broker, SearchQuery("7", states=("ready",)), 9, 0)
     assert (result.hits, result.timed_out) == ([], True)
-    assert result.gaps == ["Only the first 0 of the 1 ready jobs of orders were searched."]
+    assert result.gaps == ["Only the first 0 of the 101 ready jobs of orders were searched."]
     now = event_story(broker, "orders", last.id, 0).now
     assert now is not None
     assert now.state == "ready"

@@ -169,6 +169,15 @@ class Inspection(DeadLetters):
         with an index of ids overrides it."""
         self.browse(queue, state, lambda event: event.message.id == event_id and visit(event))
 
+    def read_small_queues(
+        self, queues: Sequence[str], state: EventState, limit: int
+    ) -> dict[str, list[InspectedEvent]]:
+        """Returns, by queue, all that ``browse`` would visit. More queues do not cause more requests.
+
+        The caller must browse the queues that are left out. These are all of them if the broker cannot read several
+        at once, and otherwise those for which it would have to read over ``limit`` events. Raises BrokerError."""
+        return {}
+
     def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
         """Passes a queue's ready, delayed or dead events to ``visit``, until it returns true.
 

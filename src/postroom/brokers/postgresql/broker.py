@@ -43,6 +43,7 @@ from .statements import (
     PURGE_SOME_DELAYED,
     REQUEUE,
     STATEMENTS,
+    for_each_queue,
 )
 from .streams import Reader, Streams
 from .transactions import PostgreSQLTransactions
@@ -193,6 +194,12 @@ class PostgreSQLBroker(TableBroker):
     def _rows(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
         with self._use() as connection:
             return connection.execute(statement, values)
+
+    def _rows_by_queue(self, statement: str, queues: Sequence[str], *values: Any) -> dict[str, list[tuple[Any, ...]]]:
+        rows_by_queue: dict[str, list[tuple[Any, ...]]] = {queue: [] for queue in queues}
+        for row in self._rows(for_each_queue(statement), list(queues), *values):
+            rows_by_queue[row[0]].append(row[1:])
+        return rows_by_queue
 
     def _change(self, statement: str, rows: Sequence[Stored]) -> int:
         with self._use() as connection:

@@ -10,6 +10,7 @@ If one queue has nearly all rows of a table, the planner expects the same of any
 the queue. ``_only`` prevents that.
 """
 
+import re
 from typing import Final
 
 from postroom.brokers.tables.broker import EXACT, Statements
@@ -27,6 +28,12 @@ _MESSAGE: Final = "id, body, headers, published"
 # The names of a queue's other lanes go on with a #, and $ is the character after that.
 _IN_SHARD: Final = "lane > queue || '#' AND lane < queue || '$'"
 _SUFFIXES: Final = f"unnest('{{{','.join(SUFFIXES)}}}'::text[]) suffix"
+
+
+def for_each_queue(statement: str) -> str:
+    """Turns a query about the queue $1 into one about a list of queues. Each row begins with its queue's name."""
+    query = re.sub(r"\$1\b", "each_queue.queue_name", statement)
+    return f"SELECT * FROM unnest($1::text[]) each_queue (queue_name), LATERAL ({query}) its_rows"  # noqa: S608
 
 
 def _only(name: str) -> str:

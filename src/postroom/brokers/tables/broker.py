@@ -116,6 +116,10 @@ class TableBroker(Broker):
     def _rows(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
         """Runs a query and returns its rows."""
 
+    def _rows_by_queue(self, statement: str, queues: Sequence[str], *values: Any) -> dict[str, list[tuple[Any, ...]]]:
+        """Runs a query for each queue, which is its first parameter. A broker with a server sends one statement."""
+        return {queue: self._rows(statement, queue, *values) for queue in queues}
+
     @abstractmethod
     def _change(self, statement: str, rows: Sequence[Stored]) -> int:
         """Runs a statement on these rows, and returns how many of them still existed."""
@@ -263,9 +267,33 @@ class TableBroker(Broker):
             yield from (InspectedEvent(state, event, due) for due, (_, event) in in_place)
         elif state is EventState.READY:
             delayed = {number for _, (number, _) in in_place}
-            for number, held, *rest in chain.from_iterable(self._ready_pages(queue)):
-                if number not in delayed:
-                    yield InspectedEvent(EventState.IN_HAND if held else state, message(*rest))
+            yield from _ready_events(chain.from_iterable(self._ready_pages(queue)), delayed)
+
+    def read_small_queues(
+        self, queues: Sequence[str], state: EventState, limit: int
+    ) -> dict[str, list[InspectedEvent]]:
+        def read(statement: str, *bounds: float | None) -> dict[str, list[tuple[Any, ...]]]:
+            return self._rows_by_queue(statement, queues, *bounds, limit + 1)
+
+        events: dict[str, list[InspectedEvent]] = {queue: [] for queue in queues}
+        if state is EventState.DEAD:
+            for queue, rows in read(self.statements.next_dead, 0, UNLIMITED).items():
+                events[queue] += [InspectedEvent(state, message(*rest)) for _, *rest in rows]
+        elif state is EventState.DELAYED:
+            for queue, rows in read(self.statements.next_delayed, None, 0, UNLIMITED).items():
+                events[queue] += [InspectedEvent(state, message(*rest), max(0.0, due)) for _, _, due, *rest in rows]
+            for queue, rows in read(self.statements.in_place).items():
+                retries = [found_ready(message(*rest), time.time()) for _, *rest in rows]
+                events[queue] += [InspectedEvent(state, retry.message, retry.due) for retry in retries]
+        else:
+            for queue, rows in read(self.statements.next_delayed, 0.0, 0, UNLIMITED).items():
+                events[queue] += [InspectedEvent(state, message(*rest)) for _, _, due, *rest in rows if due <= 0]
+            in_place = read(self.statements.in_place)
+            for queue, rows in read(self.statements.next_ready, -UNLIMITED, UNLIMITED).items():
+                events[queue] += _ready_events(rows, delayed={number for number, *_ in in_place[queue]})
+                if len(rows) > limit:
+                    del events[queue]
+        return {queue: queue_events for queue, queue_events in events.items() if len(queue_events) <= limit}
 
     def dead_letter(self, queue: str, event_id: str) -> Message | None:
         rows = self._rows(self.statements.dead_letter, queue, event_id)
@@ -457,6 +485,13 @@ class TableBroker(Broker):
         while rows := self._rows(select, queue, *cursor, highest, limit):
             cursor = rows[-1][: len(cursor)]
             yield rows
+
+
+def _ready_events(rows: Iterable[Sequence[Any]], delayed: Collection[int]) -> Iterator[InspectedEvent]:
+    """Yields the events in rows of ``Statements.next_ready``, except those whose numbers are in ``delayed``."""
+    for number, held, *rest in rows:
+        if number not in delayed:
+            yield InspectedEvent(EventState.IN_HAND if held else EventState.READY, message(*rest))
 
 
 def _event_from_row(row: Sequence[Any]) -> InspectedEvent:

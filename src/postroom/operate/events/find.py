@@ -170,7 +170,9 @@ class _JobFinder:
     def find(self) -> FoundJobs:
         # The outbox comes first, because a job moves from there to the broker.
         gaps = self._outbox_gaps()
-        query = SearchQuery(queue=self._queue.name, name=self._queue.job, states=self._searched_states())
+        query = SearchQuery(
+            queue=self._queue.name, name=self._queue.job, states=self._searched_states(), strict_deadline=True
+        )
         gaps += search_events(runtime.broker(), query, 0, self._seconds, self._collect).gaps
         if self._undecided_ids:
             jobs = pluralize(len(self._undecided_ids), "job")

@@ -39,6 +39,8 @@ class SearchQuery(Struct, frozen=True):
     any_prefix: bool = False
     """Whether a text of any length counts as the beginning of an id."""
     time_range: TimeRange = ALL_TIME
+    strict_deadline: bool = False
+    """Whether even small queues are skipped when the time is over."""
 
 
 class SearchResult(Struct):

@@ -21,8 +21,9 @@ _DISPLAY_ORDER: Final = (EventState.DEAD, EventState.RUNNING, FLOWS, EventState.
 def search_events(
     broker: Broker, query: SearchQuery, limit: int, seconds: float, keep: Callable[[SearchHit], bool] | None = None
 ) -> SearchResult:
-    """Searches for about ``seconds`` at most, and returns up to ``limit`` hits of each state. ``keep`` is called with
-    every hit, and says whether it counts. Raises BrokerError if the broker is unavailable."""
+    """Searches for about ``seconds``, or until the small queues are read, and returns up to ``limit`` hits of each
+    state. ``keep`` is called with every hit, and says whether it counts. Raises BrokerError if the broker is
+    unavailable."""
     run = SearchRun(broker, query, limit, seconds, keep)
     if not run.queues and not broker.lists_queues:
         run.add_gap("RabbitMQ does not list its queues: name one, or the application with --app MODULE.")

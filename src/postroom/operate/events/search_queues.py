@@ -26,6 +26,11 @@ MAX_DELAYED: Final = 20_000
 """RabbitMQ's delayed events are searched only if all queues together have no more than this."""
 REPORT_TIMEOUT: Final = 0.4
 """Seconds in which consumers must say which events they run."""
+SMALL_QUEUE: Final = 100
+"""Up to this many events of a queue in one state are read even if the search has no time left."""
+MAX_OVERTIME: Final = 10.0
+"""Seconds after the deadline at which a search gives up even those, because the broker hardly answers."""
+QUEUES_AT_ONCE: Final = 50
 
 
 class _QueueScan(Struct, order=True):
@@ -35,6 +40,7 @@ class _QueueScan(Struct, order=True):
     queue: str
     state: EventState
     events_read: int = 0
+    is_complete: bool = False
     has_enough: bool = False
     timed_out: bool = False
 
@@ -51,6 +57,9 @@ class QueueSearch:
 
     def search(self) -> None:
         scans = sorted(self._plan_scans())  # A large scan takes only the time that the small ones leave.
+        if not self._run.query.event:  # An id is looked up in an index.
+            self._read_small_queues(scans)
+        scans = [scan for scan in scans if not scan.is_complete]
         for index, scan in enumerate(scans):
             deadline = self._run.deadline_for_share(shares=len(scans) - index)
             try:
@@ -110,6 +119,33 @@ class QueueSearch:
             sizes[EventState.DEAD] = figures.dead
         return sizes
 
+    def _read_small_queues(self, scans: list[_QueueScan]) -> None:
+        """Completes the small scans that the broker can read together."""
+        for state in (EventState.DEAD, EventState.DELAYED, EventState.READY):
+            small_scans = [scan for scan in scans if scan.state is state and scan.size <= SMALL_QUEUE]
+            for start in range(0, len(small_scans), QUEUES_AT_ONCE):
+                if not self._has_time_for(small_scans[start]):
+                    return
+                batch = {scan.queue: scan for scan in small_scans[start : start + QUEUES_AT_ONCE]}
+                try:
+                    events_by_queue = self._broker.read_small_queues(list(batch), state, SMALL_QUEUE)
+                except PostroomError:
+                    return  # Each scan is then tried alone, and reports its own error.
+                for queue, events in events_by_queue.items():
+                    is_readable = self._run.query.readable(queue)
+                    for event in events:
+                        self._examine(batch[queue], event, is_readable=is_readable)
+                    batch[queue].is_complete = True
+
+    def _has_time_for(self, scan: _QueueScan) -> bool:
+        query = self._run.query
+        deadline = self._run.deadline
+        # A job's page must not wait while RabbitMQ's queues are read one by one for its children.
+        is_incidental = query.parent and not self._broker.shows_events
+        if scan.size <= SMALL_QUEUE and not (query.strict_deadline or is_incidental):
+            deadline += MAX_OVERTIME
+        return not self._run.has_reached(deadline)
+
     def _read_events(self, scan: _QueueScan, deadline: float) -> None:
         run = self._run
         is_readable = run.query.readable(scan.queue)
@@ -117,10 +153,7 @@ class QueueSearch:
 
         def visit(event: InspectedEvent) -> bool:
             """Returns True to end the scan."""
-            if event.state is EventState.IN_HAND or not only_held:
-                scan.events_read += 1
-                if run.matches(scan.queue, event.message, is_readable=is_readable):
-                    self._add_event(scan.queue, event)
+            self._examine(scan, event, is_readable=is_readable)
             if only_held and scan.events_read >= scan.size:
                 return True
             if run.is_listing and scan.events_read >= max(run.limit, MIN_READ):
@@ -131,10 +164,17 @@ class QueueSearch:
 
         if run.query.event and self._broker.shows_events:
             self._broker.browse_by_id(scan.queue, run.query.event, scan.state, visit)
-        elif not run.has_reached(run.deadline):
+        elif self._has_time_for(scan):
             self._broker.browse(scan.queue, scan.state, visit)
         else:
             scan.timed_out = True
+
+    def _examine(self, scan: _QueueScan, event: InspectedEvent, *, is_readable: bool) -> None:
+        if event.state is EventState.READY and EventState.READY not in self._run.query.states:
+            return
+        scan.events_read += 1
+        if self._run.matches(scan.queue, event.message, is_readable=is_readable):
+            self._add_event(scan.queue, event)
 
     def _add_event(self, queue: str, event: InspectedEvent) -> None:
         hit = event_hit(queue, event)
