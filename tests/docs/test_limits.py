@@ -79,6 +79,8 @@ def expected() -> dict[str, list[float]]:
         "a log with": of("core.history.log_tail", "MAX_LINES", "MAX_CHARACTERS"),
         "a recorded error": of("core.history.recorder", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
         "attempts searched": of("operate.events.search_history", "RECENT"),
+        "a small queue": of("operate.events.search_queues", "SMALL_QUEUE", "MAX_OVERTIME"),
+        "late recording": of("core.history.stream", "MAX_WRITE_DELAY", unit=60),
         "jobs searched": of("brokers.interface.inspection", "MAX_PEEKED")
         + of("operate.events.search_queues", "MAX_DELAYED"),
         "one bulk action": of("cli.search", "MAX_SELECTED") + of("django.dashboard.search_actions", "MAX_SELECTED"),
