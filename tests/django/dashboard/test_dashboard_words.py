@@ -22,8 +22,11 @@ __all__ = ["stage"]
 OLD_WORDS = (
     r"(?i).{0,40}\b(?:in hand|consumed|finished|(?<!have )done|buried|bury|delayed|(?<!dead )letters)\b.{0,40}"
 )
-NOT_OUR_WORDS = r'(?s)<(pre|code|textarea)\b.*?</\1>|<(a|span) class="payload".*?</\2>|the handler buried it'
-"""Payloads, tracebacks, commands, and the reason that is stored when a worker raises ``Bury``."""
+NOT_OUR_WORDS = (
+    r'(?s)<(pre|code|textarea)\b.*?</\1>|<(a|span) class="payload".*?</\2>|the handler buried it'
+    r"|<(?:h1|title)>\w+\([^<]*\)"
+)
+"""Payloads, calls, tracebacks, commands, and the reason that is stored when a worker raises ``Bury``."""
 
 
 @pytest.fixture(scope="module")

@@ -38,7 +38,7 @@ def stage(request, tmp_path, monkeypatch):
 
 def count_costly_calls(broker, follower):
     """Counts how often ten updates read or count a queue, or ask the workers."""
-    names = ["ask", "reports", "browse", "peek", "peek_delayed", "sweep_dead"]
+    names = ["ask", "reports", "browse", "read_small_queues", "peek", "peek_delayed", "sweep_dead"]
     names += ["figures", "all_figures"] if broker.shows_events else ["find"]
     spies = {name: Mock(wraps=getattr(broker, name)) for name in names}
     with pytest.MonkeyPatch.context() as patch:

@@ -7,6 +7,7 @@ from checks.clients import dashboard_site, get_html, root, staff
 from postroom import Run, flow, job, write_output
 from postroom.base.policy.report import HeldEventReport, RunningEventReport
 from postroom.base.wire.event import Progress
+from postroom.base.wire.message import Message
 from postroom.core.runtime.runtime import broker
 
 __all__ = ["dashboard_site", "root", "staff"]
@@ -25,7 +26,6 @@ def test_a_running_job_follows_the_permissions(root, staff, monkeypatch):
     @job
     def export(customer: str) -> None: ...
 
-    export.enqueue("another")
     execution = RunningEventReport("7", 70, None, 1, stack="<private stack")
     answer = HeldEventReport(
         running=True,
@@ -59,15 +59,13 @@ def test_output_and_result_follow_the_permission(root, staff, postroom):
 
 
 def test_an_update_reads_no_queue_but_notices_a_pause(root, monkeypatch):
-    @job
-    def archive() -> None: ...
-
-    path = f"/queues/event/archive/?id={archive.enqueue()}"
-    browse = Mock(wraps=broker().browse)
-    monkeypatch.setattr(broker(), "browse", browse)
+    broker().publish("archive", [Message("7", b"{}", {}, 1.0)], 0, 1)
+    path = "/queues/event/archive/?id=7"
+    count_queues = Mock(wraps=broker().all_figures)  # Every search begins with this.
+    monkeypatch.setattr(broker(), "all_figures", count_queues)
     get_html(root, path)
-    assert browse.called
-    browse.reset_mock()
+    assert count_queues.called
+    count_queues.reset_mock()
     broker().pause("archive")
     assert "its queue is paused" in get_html(root, f"{path}&live")
-    assert not browse.called
+    assert not count_queues.called
