@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.django.dashboard.calls import MAX_LENGTH, describe_call
+from postroom.operate.events.calls import MAX_LENGTH, describe_call
 
 DJANGO_TASK = b'{"task":"a.add","args":[1],"kwargs":{},"priority":0,"run_after":null}'
 

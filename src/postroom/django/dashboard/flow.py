@@ -8,6 +8,7 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from msgspec import Struct, structs
 
+from postroom.base.formatting import format_precise_duration
 from postroom.base.policy.error_groups import extract_exception, failed_step, prefix_with_step
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
@@ -30,7 +31,6 @@ from postroom.operate.events.flows import (
 from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
 from postroom.operate.queue_names import require_queue
 
-from .chart import format_precise_duration
 from .enqueue import build_rerun_url
 from .event import read_story
 from .event_display import format_error, format_full_payload
