@@ -45,15 +45,22 @@ def _wrap_logging() -> None:
     handle = logging.Handler.handle
 
     def call_handlers_and_keep(self: logging.Logger, record: logging.LogRecord) -> None:
+        attempt = running.get()
+        if attempt is None or attempt.queue not in _listeners or record.levelno is None:
+            call_handlers(self, record)
+            return
         accepted: list[logging.LogRecord] = []
         token = _accepted.set(accepted)
         try:
             call_handlers(self, record)
         finally:
             _accepted.reset(token)
+        for accepted_record in accepted:
+            if accepted_record is not record:  # Since Python 3.12, a filter may return a changed copy.
+                _keep(attempt, accepted_record)
+                return
         if accepted or not self.hasHandlers():
-            # Since Python 3.12, a filter may return a changed copy.
-            _keep(next((accepted_record for accepted_record in accepted if accepted_record is not record), record))
+            _keep(attempt, record)
 
     def handle_and_note(self: logging.Handler, record: logging.LogRecord) -> Any:
         result: object = handle(self, record)
@@ -65,10 +72,7 @@ def _wrap_logging() -> None:
     logging.Handler.handle = handle_and_note  # type: ignore[method-assign]
 
 
-def _keep(record: logging.LogRecord) -> None:
-    attempt = running.get()
-    if attempt is None or attempt.queue not in _listeners or record.levelno is None:
-        return
+def _keep(attempt: Attempt, record: logging.LogRecord) -> None:
     if attempt.unsent_log is None:
         attempt.unsent_log = deque(maxlen=MAX_LINES + 1)  # The extra line shows the consumer that some are missing.
     attempt.unsent_log.append(LogLine(record.created, record.levelname, storable(_text(record)[:MAX_LINE_LENGTH])))

@@ -11,6 +11,7 @@ from typing import Final
 
 from postroom.base.databases import sqlite_locks
 from postroom.base.policy import prefetch
+from postroom.base.settings import DetailLevel
 from postroom.base.wire.steps import StepReport
 from postroom.core.runtime import statements
 from postroom.core.runtime.attempt import Attempt, running
@@ -63,9 +64,10 @@ class OutcomeReport:
         self.scoreboard = scoreboard
         self._send_now = send
         self._send = send
-        self._attempts_with_lines: dict[Attempt, None] = {}
+        self._attempts_with_lines: dict[Attempt, float] = {}  # when their lines are due, in monotonic seconds
         self._sending_lines = threading.Lock()
         self._jobs_without_log = {name for name, rule in runner.detail_rules.items() if not rule.may_keep_all}
+        self._keeps_success_logs = any(rule.level is DetailLevel.ALL for rule in runner.detail_rules.values())
         if len(self._jobs_without_log) < len(runner.detail_rules):
             kept_log.listen(runner.name, self._note_line)
             self._send = self._send_after_lines
@@ -100,6 +102,8 @@ class OutcomeReport:
         if attempt is not None and attempt.messages[0] is item:
             steps = attempt.steps
         has_caught_errors = steps is not None and steps.caught
+        if self._attempts_with_lines and attempt is not None and not (self._keeps_success_logs or has_caught_errors):
+            self._attempts_with_lines.pop(attempt, None)
         if reply is not None or has_caught_errors:
             with self._lock:
                 self._flush()
@@ -171,22 +175,27 @@ class OutcomeReport:
         self.flush_if_due(math.inf)
 
     def flush_if_due(self, now: float) -> float:
-        """Sends the log lines, and the outcomes if they have been buffered for ``FLUSH_INTERVAL``. Returns when the
-        remaining outcomes are due, or infinity. A busy handler sends them before that, and each further message would
+        """Sends the log lines and the outcomes that have been buffered for ``FLUSH_INTERVAL``. Returns when the
+        remaining ones are due, or infinity. A busy handler sends them before that, and each further message would
         cost the consumer a round trip to the broker."""
         with self._lock:
             if self._due <= now:
                 self._flush()
             due = self._due
         if self._attempts_with_lines:
+            lines_due = min(self._attempts_with_lines.copy().values(), default=math.inf)
+            if lines_due > now:
+                return min(due, lines_due)
             self._send_after_lines()
         return due
 
     def _note_line(self, attempt: Attempt) -> None:
         """Has the attempt's log lines sent soon. It takes no lock, because a time limit may raise here."""
+        if attempt in self._attempts_with_lines:
+            return
         if self._jobs_without_log and attempt.event_name in self._jobs_without_log:
             return
-        self._attempts_with_lines[attempt] = None
+        self._attempts_with_lines[attempt] = time.monotonic() + FLUSH_INTERVAL
         if self.waiting.empty():
             self.waiting.put(None)
 
@@ -194,7 +203,7 @@ class OutcomeReport:
         with self._sending_lines:
             lines = []
             for attempt in self._attempts_with_lines.copy():
-                del self._attempts_with_lines[attempt]
+                self._attempts_with_lines.pop(attempt, None)
                 lines.append(kept_log.take_lines(attempt))
             if lines:
                 self._send_now(Logged(self.runner.name, lines), *messages)
