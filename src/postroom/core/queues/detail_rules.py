@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from postroom.base.settings import HISTORY_OFF, DetailLevel
+from postroom.base.settings import DetailLevel
 from postroom.base.system.annotations import field_hints
 from postroom.base.text.advice import DeclaredBy
 from postroom.base.wire import headers as h
@@ -12,7 +12,7 @@ from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.secret import is_secret_type, mentions_secret
 from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
 from postroom.core.history.details import NO_DETAILS, DetailRule
-from postroom.core.runtime.runtime import settings
+from postroom.core.runtime.runtime import current
 
 from .assign import Assignment
 from .key_fields import key_field
@@ -52,13 +52,13 @@ def detail_rule_of(assignment: Assignment) -> DetailRule:
 
 def _project_level(assignment: Assignment) -> DetailLevel:
     """Returns the setting's level, or ``NOTHING`` where the setting does not apply."""
-    if assignment.specification.given.get("keep_details") is False or settings().history == HISTORY_OFF:
+    if assignment.specification.given.get("keep_details") is False:
         return DetailLevel.NOTHING
     if assignment.declared_by is DeclaredBy.POSTROOM:  # They carry mail, tokens and visits, and cannot opt out.
         return DetailLevel.NOTHING
     if assignment.jobs:  # A job that only newer code knows may have opted out.
         return DetailLevel.NOTHING
-    return settings().keep_details
+    return current().configuration.detail_level()
 
 
 def _declared_keys(route: Route[Any]) -> tuple[list[str], dict[str, str]]:

@@ -22,6 +22,7 @@ from postroom.base.settings import (
     PARSERS,
     RELEASE_VARIABLES,
     SETTINGS,
+    DetailLevel,
     Settings,
     names_database,
 )
@@ -250,6 +251,11 @@ class Configuration:
         if script.name == "__main__.py":
             return script.parent.name
         return script.name or "python"
+
+    def detail_level(self) -> DetailLevel:
+        """Returns the setting ``keep_details`` without the cost of reading the others. Raises SettingsError."""
+        value, source = self._given("keep_details")
+        return DetailLevel.NOTHING if value is None else DetailLevel(PARSERS["keep_details"](value, source))
 
     def publish_timeout(self) -> float:
         """Returns the setting ``publish_timeout``, 5 seconds by default. Unlike ``settings``, it imports nothing.
