@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
-from msgspec import structs
 
 from postroom.base.formatting import first_line, format_payload, truncate
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
@@ -15,14 +14,13 @@ from postroom.base.wire.error_info import ErrorInfo
 from postroom.base.wire.flow_queues import QueueRole
 from postroom.base.wire.message import Message
 from postroom.extend import role_of
+from postroom.operate.events.calls import describe_call
 from postroom.operate.events.dead import dead_letter_details, is_editable
 from postroom.operate.events.hits import SearchHit
 from postroom.operate.events.words import hit_phase
 
-from .calls import describe_call
-
 PREVIEW_LENGTH: Final = 300
-"""Characters of an error or of searched fields in a list."""
+"""Characters of an error in a list."""
 MAX_PAYLOAD_LENGTH: Final = 20_000
 """Characters of a payload."""
 
@@ -44,13 +42,10 @@ def _build_hit_row(hit: SearchHit, *, with_payload: bool) -> dict[str, Any]:
     else:
         step = safe(hit.step)
 
-    call = describe_call(hit.queue, name, hit.body, with_payload=with_payload)
+    call = describe_call(hit.queue, name, hit.body, with_payload=with_payload, fields=hit.fields)
     traceback = ""
     if with_payload:
         traceback = safe_lines(h.text(hit.headers, h.TRACEBACK).rstrip())
-        if hit.body is None and hit.fields:  # The history has only the fields of ``search_by``.
-            fields = ", ".join(f"{path}={text}" for path, text in hit.fields.items())
-            call = structs.replace(call, arguments=truncate(safe(f"{fields}, …"), PREVIEW_LENGTH))
 
     # The header of a step has four other words before the id of its flow, which may contain spaces.
     *_, parent_flow_id = h.text(hit.headers, h.STEP).split(" ", maxsplit=4)

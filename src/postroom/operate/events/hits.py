@@ -36,7 +36,7 @@ class SearchHit(Struct):
         at: The Unix time that ``time_label`` names.
         body: The payload, or None if that is not known.
         detail: The outcome of an attempt, the state of a flow, or ``in hand`` for a prefetched event.
-        fields: The values of the queue's ``search_by`` fields.
+        fields: The searchable values that the history has kept, by path.
         seconds: The duration of an attempt.
         mark: The fingerprint by which a bulk action finds it again. It is empty if no action applies.
     """
