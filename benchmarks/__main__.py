@@ -35,7 +35,7 @@ BENCHES = {
     " (rows: steps, fan-out, turns, sleeping)",
     "metrics": "compares the single-event worker of the bench rabbitmq with and without metrics",
     "history": "compares consumers with and without the history, and searches 10 million attempts"
-    " (rows: drain, job, search, bound)",
+    " (rows: drain, job, details, search, bound)",
     "outbox": "compares transactions that publish and consume with and without Postroom (rows: drain, publish, once)",
     "wake": "measures the time from publish to the start of consume, in two processes on SQLite",
     "journeys": "counts the calls and files that an event passes to the broker, and to the worker and back",
@@ -57,6 +57,7 @@ BROKERS_OF_CASES = {
 BROKERS_OF_ROWS = {
     ("growth", "routine"): ("rabbitmq",),
     ("history", "job"): ("postgresql",),
+    ("history", "details"): ("postgresql",),
     ("history", "search"): SQL_BROKERS,
     ("history", "bound"): SQL_BROKERS,
     ("saas", "view"): ("postgresql",),

@@ -2,6 +2,8 @@
 
 - ``drain``: one worker drains empty events, with the history and without, in turns.
 - ``job``: the same for the job of the bench ``jobs``, which reads a row and saves it. It runs on PostgreSQL only.
+- ``details``: a worker's CPU time for that job, which also logs three lines, with ``keep_details="failures"`` and
+  with the default. It runs on PostgreSQL only.
 - ``search``: 10 million attempts of 8 queues, each with two named fields, are searched and paged, in the store and
   in the dashboard. They are written once in bursts, and once as a consumer writes a steady load for a week: a few
   attempts in each second.
@@ -17,6 +19,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
+from statistics import mean
 from urllib.request import HTTPCookieProcessor, build_opener
 
 from msgspec import structs
@@ -24,20 +27,23 @@ from msgspec import structs
 from benchmarks.apps.detailed import detailed
 from benchmarks.apps.drain import singles
 from benchmarks.speed import jobs
-from benchmarks.speed.bench import Bench, rounds
+from benchmarks.speed.bench import Bench, Figures, rounded, rounds
 from benchmarks.speed.jobs_bench import Project
+from benchmarks.speed.settling import wait_for_searches
 from postroom import queue_json_publish_many
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire.message import new_id
 from postroom.brokers.segments import GapRow
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore, store_of
+from testbed.processes import cpu_of_ended_children, exact_cpu, tree
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
 from testbed.waiting import PATIENCE
 
 DRAIN, DRAIN_ROUNDS = 100_000, 7
+DETAILS_JOBS, DETAILS_ROUNDS, DETAILS_SECONDS = 300, 100, 60
 RECORDS, QUEUES, CUSTOMERS = 10_000_000, 8, 100_000
 WEEK = 7 * 86400 - 7200  # so that nothing expires during the bench
 BOUND = 10_000_000
@@ -78,6 +84,42 @@ def _job(result: Result, broker: str, short: bool) -> None:
         _, found = jobs.in_turn(sites, stack, short)
     result.note(job=found)
     result.aim_at_least("job_to_without", found.ratio("with", "without"), 0.1 if short else 0.97)
+
+
+def _details(result: Result, broker: str, short: bool) -> None:
+    with scene(broker) as here, ExitStack() as stack:
+        project = Project(here, stack)
+        measures = {level: _start_logging_worker(project, stack, level) for level in ("failures", "nothing")}
+        wait_for_searches()
+        for measure in measures.values():
+            measure()  # The first figure includes the worker's start.
+        done, found = rounds(measures, 1 if short else DETAILS_ROUNDS, DETAILS_SECONDS)
+        if "saved order" not in here.log():
+            raise RuntimeError("the jobs have logged nothing")
+    # A median could leave out the rounds in which the history is written.
+    means = {level: mean(each["cpu_ms"] for each in figures) for level, figures in found.each.items()}
+    result.note(details={"rounds": done, "cpu_ms": rounded(means)})
+    result.aim_at_most("failures_cpu_to_default", means["failures"] / means["nothing"], 10 if short else 1.05)
+
+
+def _start_logging_worker(project: Project, stack: ExitStack, level: str) -> Callable[[], Figures]:
+    """Returns a function that gives the worker a backlog, and returns the CPU time for each job. That includes all
+    its processes, and what they have done since the previous call."""
+    plain = jobs.OURS["postroom"]
+    settings = {"POSTROOM": {"BROKER": "database", "KEEP_DETAILS": level}, "QUEUES": {"orders": ("work_and_log", {})}}
+    site = stack.enter_context(closing(project.site(structs.replace(plain, settings=plain.settings | settings))))
+    worker = stack.enter_context(site.at_work())
+    seconds = 0.0
+
+    def measure() -> Figures:
+        nonlocal seconds
+        before = seconds
+        site.ask("orders", DETAILS_JOBS, site.queues)
+        seconds = sum(exact_cpu(pid) + cpu_of_ended_children(pid) for pid in tree(worker))
+        return {"cpu_ms": 1000 * (seconds - before) / DETAILS_JOBS}
+
+    site.ask("orders", jobs.WARM_UP, site.queues)
+    return measure
 
 
 def _search(result: Result, broker: str, short: bool) -> None:
@@ -208,6 +250,7 @@ def _bound(result: Result, broker: str, short: bool) -> None:
 ROWS = {
     "drain": (_drain, ("sqlite", "postgresql", "rabbitmq")),
     "job": (_job, ("postgresql",)),
+    "details": (_details, ("postgresql",)),
     "search": (_search, ("sqlite", "postgresql")),
     "bound": (_bound, ("sqlite", "postgresql")),
 }
