@@ -14,9 +14,11 @@ def work(customer_id: int, note: str = "") -> None:
         raise Bury("no such customer")
 
 
-@job
+@job(max_attempts=1)
 def export(customer_id: int, note: str = "") -> None:
-    work(customer_id)
+    log.warning("working for %s", customer_id)
+    if customer_id == 13:
+        raise KeyError(customer_id)
 
 
 @job

@@ -8,11 +8,14 @@ import pytest
 from postroom import configure
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire import headers as h
-from postroom.core.history.attempt import LogLine
+from postroom.core.history.attempt import LogLine, RecordedAttempt
 from postroom.core.history.log_tail import OMITTED, latest_lines
 from postroom.core.history.store import HistoryStore
 from postroom.core.runtime.runtime import settings
 from postroom.errors import SettingsError
+from postroom.operate.events.query import SearchQuery
+from postroom.operate.events.search import search_events
+from postroom.operate.events.search_history import RECENT
 from testbed.waiting import PATIENCE
 from tests.core.consumer.conftest import anywhere, stage
 
@@ -72,7 +75,8 @@ def test_the_level_applies_to_every_api_unless_a_job_has_its_own_option(stage, l
         assert attempt.fields == ({path: [customer]} if own_level else {}), attempt
         if attempt.queue == "audited" or own_level == "all" or (own_level == "failures" and has_failed):
             assert customer.encode() in attempt.payload, attempt
-            assert bool(attempt.traceback) == has_failed, attempt
+            if attempt.queue == "export":  # The others raise Bury, which leaves no traceback.
+                assert ("KeyError" in attempt.traceback) == has_failed
             assert attempt.queue == "onboard" or f"working for {customer}" in [line.text for line in attempt.log]
         else:
             assert (attempt.payload, attempt.headers, attempt.log, attempt.traceback) == (None, None, [], ""), attempt
@@ -93,7 +97,7 @@ def test_keys_and_ids_are_kept_and_secrets_are_not(stage):
 
 
 @pytest.mark.slow
-def test_commands_find_and_erase_the_details_without_the_application(stage):
+def test_details_are_found_without_the_application_and_can_be_erased(stage):
     ids = stage.publish("export", {"customer_id": 4711}, {"customer_id": 13, "note": ADA})
     ids += stage.publish("export", {"customer_id": 13}, headers={"tenant": "acme", "traceparent": "00-1"})
     ids += stage.publish("export", {"customer_id": 13, "note": "long " * 20_000})
@@ -104,7 +108,7 @@ def test_commands_find_and_erase_the_details_without_the_application(stage):
     assert "keep_details" in command(stage, "search", "4712")
     for id, text in zip(ids, ("customer_id=4711", ADA, "acme"), strict=False):
         assert store_at(stage).find(id=id)[0].has_details
-        command(stage, "erase", text, "--yes")
+        command(stage, "erase", text, "--app", APP, "--yes")
         for attempt in store_at(stage).find(id=id):
             assert (attempt.fields, attempt.payload, attempt.headers, attempt.log) == ({}, None, None, [])
 
@@ -117,6 +121,16 @@ def test_ids_are_found_on_every_broker_and_a_stream_gets_only_their_hashes(anywh
     assert [each.id for each in store_at(anywhere).find(value="13", field="customer_id", since=began)] == ids
     details = [attempt.payload, attempt.headers, attempt.log, attempt.traceback]
     assert list(map(bool, details)) == [not anywhere.url.startswith("amqp")] * 4
+
+
+def test_an_old_job_is_found_by_a_field_that_this_process_does_not_know(stage, own_registry):
+    began = time.time() - 60
+    attempts = [RecordedAttempt("tasks", f"job{n}", began + n / 1000, 0.0, "consumed") for n in range(RECENT + 2)]
+    attempts[0].fields = {"kwargs.customer_id": ["4711"]}
+    attempts[1].fields = {"kwargs.former_customer_id": ["4711"]}
+    store_at(stage).add(attempts)
+    for text, ids in (("4711", ["job1", "job0"]), ("customer_id=4711", ["job0"])):
+        assert [hit.id for hit in search_events(stage.broker, SearchQuery(text=text), 10, PATIENCE).hits] == ids
 
 
 def test_a_log_of_long_lines_keeps_its_latest():

@@ -5,9 +5,8 @@ from functools import partial
 
 import pytest
 
-from postroom import Erased, Run, aerase, erase, flow, job, list_flows
-from postroom.base.settings import DetailLevel
-from postroom.core.runtime.runtime import broker, settings
+from postroom import Erased, Run, aerase, configure, erase, flow, job, list_flows
+from postroom.core.runtime.runtime import broker
 from postroom.errors import PostroomError
 from postroom.operate.events.audit import audit_entries
 from postroom.testing.room import Room
@@ -92,8 +91,8 @@ def test_a_job_is_told_that_the_history_will_keep_its_own_arguments(postroom: Ro
         ("all", {"keep_details": False}, "4711", False),
     ],
 )
-def test_a_job_is_told_what_the_projects_setting_may_keep(postroom, monkeypatch, level, options, value, is_told):
-    monkeypatch.setattr(settings(), "keep_details", DetailLevel(level))
+def test_a_job_is_told_what_the_projects_setting_may_keep(postroom, level, options, value, is_told):
+    configure(keep_details=level)
     answers = []
 
     @job("delete", **options)
