@@ -15,6 +15,7 @@ from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
 from postroom.extend import owning_queue
+from postroom.operate.events.calls import describe_call
 from postroom.operate.events.dead import (
     LetterGroup,
     choose_dead_letters,
@@ -24,7 +25,6 @@ from postroom.operate.events.dead import (
 )
 from postroom.operate.events.time_range import TimeRange
 
-from .calls import describe_call
 from .event_display import build_letter_context, format_error
 from .monitor import get_monitor
 from .page import format_reason, may_change, may_see_payloads, page, record_action, render_page

@@ -7,13 +7,12 @@ from urllib.parse import quote
 from django.urls import reverse
 from msgspec import Struct
 
-from postroom.base.formatting import UNKNOWN, format_count
+from postroom.base.formatting import UNKNOWN, format_count, format_precise_duration
 from postroom.base.wire.flow_queues import steps_queue
 from postroom.operate.health.delayed import DELAYED_SAMPLE_SIZE
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import AttemptCounts
 
-from .chart import format_precise_duration
 from .groups import Activity, QueueGroup
 from .monitor import Snapshot
 

@@ -2,9 +2,8 @@
 
 from typing import Any, Final
 
+from postroom.base.formatting import format_precise_duration
 from postroom.operate.health.metrics import AttemptCounts, MetricsReader
-
-from .chart import format_precise_duration
 
 MIN_EVENTS: Final = 20
 """How many events each of two releases must have consumed to be compared."""

@@ -12,6 +12,7 @@ from postroom.base.formatting import pluralize
 from postroom.base.text.printable import safe
 from postroom.extend import current, owning_queue
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
+from postroom.operate.events.calls import describe_call
 from postroom.operate.events.query import SearchQuery, SearchResult
 from postroom.operate.events.search import search_events
 from postroom.operate.events.state_filter import (
@@ -26,7 +27,6 @@ from postroom.operate.events.time_range import TimeRange
 from postroom.operate.events.words import hit_phase
 from postroom.operate.queue_names import known_queues
 
-from .calls import describe_call
 from .event_display import build_hit_rows
 from .monitor import get_monitor
 from .page import may_change, may_see_payloads, page, render_page
