@@ -87,7 +87,8 @@ def test_a_job_is_told_that_the_history_will_keep_its_own_arguments(postroom: Ro
     [
         ("ids", {}, "4711", True),
         ("ids", {}, ADA, False),
-        ("failures", {}, ADA, True),
+        ("failures", {}, ADA, False),
+        ("all", {}, ADA, True),
         ("all", {"keep_details": False}, "4711", False),
     ],
 )

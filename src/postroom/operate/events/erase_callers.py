@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from postroom.base.settings import DetailLevel
 from postroom.base.text.matching import Value
 from postroom.base.wire.message import Message
 from postroom.base.wire.searched_fields import in_headers
@@ -61,7 +62,8 @@ def _may_be_recorded(queue_name: str, message: Message, value: Value) -> bool:
         return False
     rule = detail_rule_of(assignment.for_event(message.headers))
     body = rule.without_secrets(message.body)
-    if rule.may_keep_all and (value.in_json(body) or in_headers(value, call_headers(message.headers))):
+    # What only a failure would keep does not count: a job that raises because of it would never succeed.
+    if rule.level is DetailLevel.ALL and (value.in_json(body) or in_headers(value, call_headers(message.headers))):
         return True
     fields = rule.fields_of(body, message.headers)
     return any(value.in_field(path, text) for path, texts in fields.items() for text in texts)
