@@ -41,6 +41,7 @@ VALUES = {
     "history": "sqlite:///history.db",
     "history_days": "3",
     "history_size": "500MB",
+    "keep_details": "failures",
     "encryption_keys": "A" * 43 + "=",
 }
 SURROUNDINGS = ["{}\n", "{}\r\n", "\ufeff{}\r", " \t{}\xa0", "\u200b{} ", '"{}"\r', "' {}\n'"]

@@ -75,7 +75,7 @@ def expected() -> dict[str, list[float]]:
         "fields in": of("core.queues.option_parsers", "MAX_SEARCH_FIELDS"),
         "values of": of("core.history.attempt", "MAX_VALUES", "MAX_VALUE_LENGTH"),
         "a payload with": of("core.history.recorder", "MAX_PAYLOAD_BYTES"),
-        "ids of a job": of("core.history.details", "MAX_ID_FIELDS", "MAX_VALUES"),
+        "ids of a job": of("core.history.details", "MAX_ID_FIELDS") + of("core.history.attempt", "MAX_VALUES"),
         "a log with": of("core.history.log_tail", "MAX_LINES", "MAX_CHARACTERS"),
         "a recorded error": of("core.history.recorder", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
         "attempts searched": of("operate.events.search_history", "RECENT"),

@@ -128,6 +128,7 @@ def test_an_old_job_is_found_by_a_field_that_this_process_does_not_know(stage, o
     attempts = [RecordedAttempt("tasks", f"job{n}", began + n / 1000, 0.0, "consumed") for n in range(RECENT + 2)]
     attempts[0].fields = {"kwargs.customer_id": ["4711"]}
     attempts[1].fields = {"kwargs.former_customer_id": ["4711"]}
+    stage.broker.declare("tasks")
     store_at(stage).add(attempts)
     for text, ids in (("4711", ["job1", "job0"]), ("customer_id=4711", ["job0"])):
         assert [hit.id for hit in search_events(stage.broker, SearchQuery(text=text), 10, PATIENCE).hits] == ids
