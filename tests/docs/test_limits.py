@@ -81,6 +81,10 @@ def expected() -> dict[str, list[float]]:
         "attempts searched": of("operate.events.search_history", "RECENT"),
         "a small queue": of("operate.events.search_queues", "SMALL_QUEUE", "MAX_OVERTIME"),
         "late recording": of("core.history.stream", "MAX_WRITE_DELAY", unit=60),
+        "output on a job": of("operate.events.output", "MAX_LENGTH", unit=1000)
+        + of("extensions.results.output_rows", "MAX_LATEST"),
+        "a running job": of("core.consumer.session.answers", "MAX_PAYLOAD_BYTES", unit=1000),
+        "attempts in which": of("operate.events.item_times", "MAX_ATTEMPTS"),
         "jobs searched": of("brokers.interface.inspection", "MAX_PEEKED")
         + of("operate.events.search_queues", "MAX_DELAYED"),
         "one bulk action": of("cli.search", "MAX_SELECTED") + of("django.dashboard.search_actions", "MAX_SELECTED"),

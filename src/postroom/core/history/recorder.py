@@ -172,7 +172,7 @@ class HistoryRecorder:
         if len(self._lines) > MAX_LOGGING:
             del self._lines[next(iter(self._lines))]
 
-    def lines_of(self, queue: str, event_id: str) -> list[LogLine]:
+    def latest_log(self, queue: str, event_id: str) -> list[LogLine]:
         return self._lines.get((queue, event_id), [])
 
     def progress(self) -> HistoryProgress:

@@ -248,9 +248,9 @@ class ConsumerLog:
                 for event_id in event_ids:
                     self._history.logged(logged.queue, event_id, lines)
 
-    def lines_of(self, queue: str, event_id: str) -> list[LogLine]:
+    def latest_log(self, queue: str, event_id: str) -> list[LogLine]:
         """Returns the latest log lines of a running event, oldest first. It has none unless its details are kept."""
-        return [] if self._history is None else self._history.lines_of(queue, event_id)
+        return [] if self._history is None else self._history.latest_log(queue, event_id)
 
     def answered(self, delivery: Delivery, error: str) -> None:
         """Logs that a request was answered with an error. ``error`` is the name of the exception."""

@@ -93,7 +93,7 @@ class QuestionResponder:
     def _with_details(self, status: HeldEventReport, event: InFlightEvent) -> HeldEventReport:
         """Adds what the consumer has in memory. It asks no executor, so that watching an event cannot slow it."""
         message = event.delivery.message
-        lines = self._log.lines_of(event.delivery.queue, message.id)
+        log = self._log.latest_log(event.delivery.queue, message.id)
         payload = masked_json(message.body[:MAX_PAYLOAD_BYTES]).decode(errors="replace")
         if len(message.body) > MAX_PAYLOAD_BYTES:
             payload += "…"
@@ -103,7 +103,7 @@ class QuestionResponder:
             name=h.name_of(message.headers),
             payload=payload,
             execution=self._find_execution(event),
-            log=[(line.at, line.level, line.text) for line in lines],
+            log=[(line.at, line.level, line.text) for line in log],
         )
         excess_bytes = len(json.encode(details)) - MAX_ANSWER_BYTES
         while details.log and excess_bytes > 0:
