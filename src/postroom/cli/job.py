@@ -39,7 +39,6 @@ from .search import hit_fields, hit_table
 from .verbs import typed
 
 TIMEOUT = 10.0  # seconds to search for the job
-NOT_KEPT = "is not kept: the setting keep_details decides what the history keeps"
 
 
 def add_arguments(parser: Any) -> None:
@@ -110,7 +109,8 @@ def _format_story(story: EventStory) -> str:
     lines = [str(story.describe_call(with_payload=True)), ""]
     lines += [f"{safe(name):{width}}  {safe(text)}" for name, text in rows if text]
     body = story.displayed_body
-    lines += section("payload", NOT_KEPT if body is None else format_payload(body, indent=2))
+    payload = f"is not kept: {story.details_advice}" if body is None else format_payload(body, indent=2)
+    lines += section("payload", payload)
     lines += section("result", format_payload(story.result, indent=2) if story.result else "")
     lines += section("end of the output" if story.output.is_partial else "output", safe_lines(story.output.text))
     for attempt in story.attempts:

@@ -131,9 +131,8 @@ def _print_queues(broker: Broker, cost_reader: CostReader, args: Any) -> int:
     elif listing.queues:
         _print_table(broker, listing, costs, with_outbox=bool(outboxes))
         if args.sort:
-            show(
-                f"the costs are those of the last {period.label}, since {format_time(period.get_start(), zone=True)}"
-            )
+            since = format_time(period.get_start(), zone=True)
+            show(f"the costs are those of the last {period.label}, since {since}; workers report them once a minute")
         for queue, count in overdue_counts.items():
             show(f"{safe(queue)}: {describe_overdue(count)}")
     else:

@@ -78,6 +78,8 @@ def test_the_level_applies_to_every_api_unless_a_job_has_its_own_option(stage, l
             if attempt.queue == "export":  # The others raise Bury, which leaves no traceback.
                 assert ("KeyError" in attempt.traceback) == has_failed
             assert attempt.queue == "onboard" or f"working for {customer}" in [line.text for line in attempt.log]
+        elif attempt.queue == "onboard" and own_level:  # Its only argument is an id.
+            assert (attempt.payload, attempt.log, attempt.traceback) == (customer.encode(), [], ""), attempt
         else:
             assert (attempt.payload, attempt.headers, attempt.log, attempt.traceback) == (None, None, [], ""), attempt
 
@@ -98,7 +100,7 @@ def test_keys_and_ids_are_kept_and_secrets_are_not(stage):
 
 @pytest.mark.slow
 def test_details_are_found_without_the_application_and_can_be_erased(stage):
-    ids = stage.publish("export", {"customer_id": 4711}, {"customer_id": 13, "note": ADA})
+    ids = stage.publish("export", {"customer_id": 4711, "note": "soon"}, {"customer_id": 13, "note": ADA})
     ids += stage.publish("export", {"customer_id": 13}, headers={"tenant": "acme", "traceparent": "00-1"})
     ids += stage.publish("export", {"customer_id": 13, "note": "long " * 20_000})
     attempts = record(stage, "failures", ids, "export")
@@ -111,6 +113,24 @@ def test_details_are_found_without_the_application_and_can_be_erased(stage):
         command(stage, "erase", text, "--app", APP, "--yes")
         for attempt in store_at(stage).find(id=id):
             assert (attempt.fields, attempt.payload, attempt.headers, attempt.log) == ({}, None, None, [])
+
+
+@pytest.mark.slow
+def test_erasing_a_field_reaches_the_positional_arguments_of_a_flows_steps(stage):
+    record(stage, "ids", stage.publish("onboard", 4711, 4712), "onboard")
+    command(stage, "erase", "customer_id=4711", "--app", APP, "--yes")
+    steps = store_at(stage).find(queues=["onboard.steps"])
+    assert [step.fields for step in steps if step.has_details] == [{"args": ["4712"]}]
+
+
+@pytest.mark.slow
+def test_a_call_of_ids_alone_can_be_run_again_unless_it_has_headers(stage):
+    ids = stage.publish("export", {"customer_id": 4711})
+    ids += stage.publish("export", {"customer_id": 4711}, headers={"user": ADA})
+    _, with_headers = record(stage, "ids", ids, "export")
+    assert (with_headers.payload, with_headers.headers) == (None, None)
+    new_id = command(stage, "publish", "export", "--again", ids[0], "--app", APP).strip()
+    assert json.loads(stage.broker.find("export", new_id).message.body)["customer_id"] == 4711
 
 
 @pytest.mark.slow

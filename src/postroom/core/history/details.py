@@ -19,6 +19,7 @@ from postroom.base.wire.stored_keys import WHOLE_PAYLOAD
 from .attempt import MAX_VALUES, RecordedAttempt, storable, values_in
 
 MAX_ID_FIELDS: Final = 20
+MAX_ID_CALL_BYTES: Final = 500
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _CALL_HEADERS: Final = (h.VERSION, h.CALL, h.CALL_DETAILS, h.URGENT, h.PRIORITY, h.TIMEOUT, h.HARD_TIMEOUT)
@@ -55,6 +56,19 @@ class DetailRule(Struct, frozen=True, omit_defaults=True):
     def keeps_all_of(self, attempt: RecordedAttempt) -> bool:
         """Returns whether this attempt keeps its payload, log and traceback."""
         return self.level is DetailLevel.ALL or (self.level is DetailLevel.FAILURES and attempt.has_failed)
+
+    def has_only_ids(self, body: bytes, headers: Headers) -> bool:
+        """Returns whether the call consists of ids that are kept anyway. To keep it whole then reveals nothing more,
+        and lets it be run again."""
+        if not self.finds_ids or len(body) > MAX_ID_CALL_BYTES or call_headers(headers).keys() - _CALL_HEADERS:
+            return False
+        try:
+            payload = parse(body)
+        except BadBody:
+            return False
+        if not isinstance(payload, dict):
+            return _is_id(payload)
+        return all(name.isidentifier() and _is_id(argument) for name, argument in payload.items())
 
     def without_secrets(self, body: bytes) -> bytes:
         """Returns the payload with asterisks for its secrets. That includes those which are not encrypted, because

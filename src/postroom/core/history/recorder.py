@@ -268,7 +268,8 @@ class HistoryRecorder:
         headers = attempt.headers or {}
         body = rule.without_secrets(original_body)
         attempt.fields = rule.fields_of(body, headers)
-        attempt.payload = body[:MAX_PAYLOAD_BYTES] if rule.keeps_all_of(attempt) else None
+        keeps_payload = rule.keeps_all_of(attempt) or rule.has_only_ids(body, headers)
+        attempt.payload = body[:MAX_PAYLOAD_BYTES] if keeps_payload else None
         attempt.headers = call_headers(headers) if attempt.payload == original_body else None
 
     def _record_loss(self, since: float, until: float, reason: str) -> None:

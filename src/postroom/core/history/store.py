@@ -200,6 +200,12 @@ class HistoryStore:
                 seen_ids = set()
         raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
 
+    def explain_missing_details(self) -> str:
+        """Returns a clause that says how to have arguments and logs kept."""
+        if self.keeps_details:
+            return "the setting keep_details, or the job's own option of that name, decides what the history keeps"
+        return "on RabbitMQ, keep_details keeps arguments and logs only if the setting history is a PostgreSQL URL"
+
     def size(self) -> int:
         """Returns the bytes that the history takes."""
         return self._tables.size()

@@ -14,6 +14,7 @@ from postroom.base.formatting import format_time
 from postroom.base.policy.error_groups import extract_exception, prefix_with_step
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
+from postroom.base.wire.message import time_in_id
 from postroom.errors import PostroomError
 from postroom.extend import LogLine
 from postroom.operate.events.actions import SEARCH_ACTIONS, action_applies
@@ -62,6 +63,7 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
         "error": "",
         "error_group": "",
         "details": None,
+        "is_awaited": False,
         "rerun_url": build_rerun_url(request.user, story),
         "execution": story.held and story.held.execution,
         **build_progress_context(story.held.progress if story.held else None, with_payload=with_payload),
@@ -70,7 +72,11 @@ def event_detail(request: HttpRequest, queue: str) -> HttpResponse:
         context["children"] = build_hit_rows(children.hits, is_readable)
         context["more_children"] = bool(children.more) or children.counts.total() > len(children.hits)
     heading = safe(story.id) or "Job"
-    if hit is not None:
+    if hit is None and 0 <= time.time() - (time_in_id(story.id) or 0.0) < HISTORY_DELAY:
+        # A quick job leaves its queue before the history has it.
+        heading = safe(queue)
+        context["is_awaited"] = True
+    elif hit is not None:
         heading = str(story.describe_call(with_payload=with_payload))
         context["has_ended"] = story.outcome is not None or hit.state == "finished"
         # The last attempt reaches the history a little after the event's end.

@@ -21,6 +21,8 @@ from postroom.operate.events.enqueue import declared_jobs
 
 _CONTAINERS: Final[dict[int, type]] = {inspect.Parameter.VAR_POSITIONAL: list, inspect.Parameter.VAR_KEYWORD: dict}
 
+_NAMED_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+
 
 class ArgumentField:
     """The field for one parameter. People type a text as it is, and any other value as JSON."""
@@ -144,6 +146,8 @@ class TaskSignature:
         call = self._signature.bind_partial()
         call.arguments.update(arguments)
         payload = {"task": self.name, "args": call.args, "kwargs": call.kwargs, "priority": self._task.priority}
+        if all(self._signature.parameters[name].kind in _NAMED_KINDS for name in arguments):
+            payload |= {"args": (), "kwargs": arguments}  # A search or an erasure can then name the field.
         self.to_arguments(payload)  # This refuses a positional argument that follows an omitted one.
         return payload
 

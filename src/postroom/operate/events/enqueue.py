@@ -66,7 +66,7 @@ def rerun_obstacle(story: EventStory) -> str:
         return "one of its arguments is a secret. Enqueue a new job instead"
     attempt = _attempt_with_call(story)
     if attempt is None:
-        return "the history has not kept its whole arguments. The setting keep_details decides what it keeps"
+        return f"the history has not kept its whole arguments; {story.details_advice}"
     if not _is_declared(story.queue, attempt.name):
         return "this process does not know it as a job, a flow or a task of Django"
     return ""

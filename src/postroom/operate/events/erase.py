@@ -25,6 +25,7 @@ from postroom.base.wire.states import CancelOutcome, EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.recorder import MAX_RETRY_INTERVALS, WRITE_INTERVAL
 from postroom.core.history.store import store_of
 from postroom.core.publish.cancel import cancel
@@ -308,12 +309,23 @@ class _CoreEraser:
         must_be_complete = self._delete or not self._erasure.counts.total()
         if must_be_complete and consumers is not None and self._may_have_buffered_attempts(consumers):
             self._await_recorders(consumers)
-        for attempt in store.erase(partial(in_attempt, self._value), dry_run=not self._delete):
+        attempts = store.erase(partial(in_attempt, self._value), dry_run=not self._delete)
+        if self._value.path and attempts:
+            parents = {(attempt.queue, attempt.id) for attempt in attempts}
+            attempts += store.erase(partial(self._has_value_from_parent, parents), dry_run=not self._delete)
+        for attempt in attempts:
             self._erasure.counts[f"attempts in the history of {attempt.queue}"] += 1
         if not store.keeps_details and store.find(value=self._value.plain, limit=1):
             self._erasure.left.append(f"The history in {store.where} keeps a hash of the value until it expires.")
         if store.find(id=self._value.plain, limit=1):
             self._erasure.left.append("The value is the id of a job, which the history keeps until it expires.")
+
+    def _has_value_from_parent(self, parents: set[tuple[str, str]], attempt: RecordedAttempt) -> bool:
+        """Returns whether one of ``parents`` has passed the value on without its field's name, as a flow does when it
+        calls a parallel step with positional arguments."""
+        if (attempt.parent_queue, attempt.parent_id) not in parents or in_attempt(self._value, attempt):
+            return False
+        return in_attempt(Value(f"args={self._value.plain}"), attempt)
 
     def _may_have_buffered_attempts(self, consumers: Mapping[str, int]) -> bool:
         """Returns whether a consumer may have attempts to write, such as those that were just cancelled."""

@@ -73,10 +73,16 @@ class FlowStep(RecordedStep, frozen=True, array_like=False, omit_defaults=False)
             return ""
         if self.slowest and (timing := self.slowest[0].timing):
             scope = "" if self.timed == self.items else f" of {self.timed:,} with a known time"
-            return f"slowest{scope}: {safe(self.slowest[0].name)}, {format_precise_duration(timing.seconds)}"
+            return f"slowest{scope}: {self._name_item(self.slowest[0])}, {format_precise_duration(timing.seconds)}"
         if self.state == "done" and len(self.parts) > 1:
-            return f"last to end: {safe(max(self.parts, key=lambda part: part.at).name)}"
+            return f"last to end: {self._name_item(max(self.parts, key=lambda part: part.at))}"
         return ""
+
+    def _name_item(self, item: "FlowStep") -> str:
+        """Returns an item's name, with its number if other items call the same function."""
+        if item.item_id and sum(part.name == item.name for part in self.parts) > 1:
+            return f"{safe(item.name)} (item {item.item_id.removeprefix(self.item_id)})"
+        return safe(item.name)
 
     @property
     def fraction(self) -> float | None:

@@ -58,6 +58,7 @@ class EventStory(Struct):
         closure: The pause or the hold for which it waits.
         held: What the consumer that holds it has answered.
         output: The end of its output.
+        details_advice: How to have the history keep what the story lacks.
     """
 
     queue: str
@@ -76,6 +77,7 @@ class EventStory(Struct):
     closure: Closure | None = None
     held: HeldEventReport | None = None
     output: OutputTail = OutputTail()
+    details_advice: str = ""
 
     @property
     def running_log(self) -> list[LogLine]:
@@ -199,7 +201,9 @@ def _held_hit(broker: Broker, story: EventStory, held: HeldEventReport) -> Searc
 
 def _add_attempts(broker: Broker, story: EventStory, facts: EventFacts, hits: list[SearchHit]) -> None:
     try:
-        attempts = store_of(broker).find(id=story.id, queues=[story.queue], limit=MAX_ATTEMPTS)
+        store = store_of(broker)
+        story.details_advice = store.explain_missing_details()
+        attempts = store.find(id=story.id, queues=[story.queue], limit=MAX_ATTEMPTS)
         publish_times = [attempt.published for attempt in attempts if attempt.published]
         publish_times += [hit.published for hit in hits if hit.published]
         since = time_in_id(story.id) or min(publish_times, default=None)

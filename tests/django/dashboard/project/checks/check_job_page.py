@@ -7,7 +7,7 @@ from checks.clients import dashboard_site, get_html, root, staff
 from postroom import Run, flow, job, write_output
 from postroom.base.policy.report import HeldEventReport, RunningEventReport
 from postroom.base.wire.event import Progress
-from postroom.base.wire.message import Message
+from postroom.base.wire.message import Message, new_id
 from postroom.core.runtime.runtime import broker
 
 __all__ = ["dashboard_site", "root", "staff"]
@@ -69,3 +69,8 @@ def test_an_update_reads_no_queue_but_notices_a_pause(root, monkeypatch):
     broker().pause("archive")
     assert "its queue is paused" in get_html(root, f"{path}&live")
     assert not count_queues.called
+
+
+def test_a_job_that_was_just_enqueued_is_not_called_unknown(root):
+    assert "Enqueued a moment ago" in get_html(root, f"/queues/event/export/?id={new_id()}")
+    assert "Not known" in get_html(root, "/queues/event/export/?id=7")
