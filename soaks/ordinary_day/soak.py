@@ -10,10 +10,10 @@ from functools import partial
 from postroom import queue_json_publish
 from postroom.base.wire.states import EventState
 from soaks.seeds import Seeds
-from soaks.simulator.kernel import Process, Thread, current
-from soaks.simulator.machine import Machine, SimulationError, simulate
 from testbed.result import Result
 from testbed.scene import until
+from testbed.simulator.kernel import Process, Thread, current
+from testbed.simulator.machine import Machine, SimulationError, simulate
 
 from . import checker
 from .checker import Consumer, Day, Event

@@ -1,6 +1,6 @@
 """The rounds of ``chaos`` on a simulated machine: the same application, publisher, operator and checker.
 
-Held if the history of every round keeps the promises of docs/concepts.md. ``soaks.simulator`` is the machine.
+Held if the history of every round keeps the promises of docs/concepts.md. ``testbed.simulator`` is the machine.
 
     soak      the entry point
     plan      what a seed draws in addition to a plan of ``chaos``

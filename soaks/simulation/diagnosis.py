@@ -15,9 +15,9 @@ from postroom import queue_json_publish
 from postroom.base.policy.checks import CheckState, CheckThresholds
 from postroom.operate.health.listing import list_queues_in_broker
 from postroom.operate.health.problems import ProblemFinder
-from soaks.simulator.kernel import Process
-from soaks.simulator.machine import Machine
 from testbed.scene import until
+from testbed.simulator.kernel import Process
+from testbed.simulator.machine import Machine
 
 RULE = "diagnosis"
 APP = f"{__package__}.incident_app"

@@ -11,8 +11,8 @@ from soaks.chaos import faults
 from soaks.chaos.faults import Kind
 from soaks.chaos.history import Harm
 from soaks.chaos.plan import Plan, Step
-from soaks.simulator.broker import LEASE, NODE
-from soaks.simulator.kernel import Process
+from testbed.simulator.broker import LEASE, NODE
+from testbed.simulator.kernel import Process
 
 from .stage import SimulatedStage
 

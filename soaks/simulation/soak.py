@@ -19,9 +19,9 @@ from soaks.chaos.history import Began, Fault, Publish, StepBegan
 from soaks.chaos.plan import Plan
 from soaks.chaos.play import play
 from soaks.seeds import Seeds
-from soaks.simulator.kernel import BOOT
-from soaks.simulator.machine import Machine, SimulationError, simulate
 from testbed.result import Result
+from testbed.simulator.kernel import BOOT
+from testbed.simulator.machine import Machine, SimulationError, simulate
 
 from . import diagnosis
 from .faults import FAULTS

@@ -19,10 +19,10 @@ from soaks.chaos import plan as plans
 from soaks.chaos.history import Started, State
 from soaks.chaos.plan import Plan
 from soaks.chaos.stage import APP, OBSERVER, Servers, Stage
-from soaks.simulator import system
-from soaks.simulator.kernel import Process
-from soaks.simulator.machine import Machine
 from testbed.scene import until
+from testbed.simulator import system
+from testbed.simulator.kernel import Process
+from testbed.simulator.machine import Machine
 from testbed.waiting import PATIENCE
 
 ADDED_LIMIT = KeyRules(Throttle(at_once=1000))

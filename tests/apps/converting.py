@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from postroom import job
-from soaks.simulator.kernel import current
+from testbed.simulator.kernel import current
 
 from .sized import noted
 

@@ -6,7 +6,7 @@ import signal
 import time
 
 from postroom import job
-from soaks.simulator.kernel import current
+from testbed.simulator.kernel import current
 
 from .acts import note
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from postroom import job
 from postroom.core.runtime.statements import StatementScope
-from soaks.simulator.kernel import current
+from testbed.simulator.kernel import current
 
 from .acts import note
 

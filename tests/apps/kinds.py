@@ -5,7 +5,7 @@ import time
 
 from postroom import job
 from postroom.core.runtime.statements import StatementScope
-from soaks.simulator.kernel import current
+from testbed.simulator.kernel import current
 
 from .sized import noted
 

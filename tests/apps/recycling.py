@@ -4,7 +4,7 @@ import os
 import time
 
 from postroom import Queue, Worker, assign_queue
-from soaks.simulator.kernel import current
+from testbed.simulator.kernel import current
 
 from .acts import Act, act, folder, note
 

@@ -9,8 +9,8 @@ import time
 from collections.abc import Iterator
 
 from postroom import assign_queue, current_event, job
-from soaks.simulator.broker import NODE
-from soaks.simulator.kernel import current
+from testbed.simulator.broker import NODE
+from testbed.simulator.kernel import current
 
 from .acts import note
 

@@ -7,7 +7,7 @@ import pytest
 from celery import chord
 
 from postroom.base.wire import headers as h
-from soaks.simulator.broker import SimulatedSession
+from testbed.simulator.broker import SimulatedSession
 from testbed.waiting import PATIENCE
 from tests.celery.shop import IMPATIENT, Shop
 from tests.celery.simulated_tasks import QUEUE, Tasks

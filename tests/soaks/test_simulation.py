@@ -19,8 +19,8 @@ from postroom.core.queues.queue import Queue, QueueOptions
 from soaks.chaos.workloads import Workload
 from soaks.simulation.faults import FAULTS
 from soaks.simulation.plan import draw
-from soaks.simulator.kernel import current
-from soaks.simulator.machine import simulate
+from testbed.simulator.kernel import current
+from testbed.simulator.machine import simulate
 from tests.long_runs import size
 
 ROUNDS = size(7, 31)

@@ -13,7 +13,7 @@ import time_machine
 from postroom import notify_flow
 from postroom.core.runtime import runtime
 from postroom.testing.room import open_room
-from soaks.simulator.system import EPOCH
+from testbed.simulator.system import EPOCH
 from tests.core.consumer.simulated import under_worker
 from tests.long_runs import size
 

@@ -6,7 +6,7 @@ import sys
 
 from postroom.cli.main import main
 from postroom.core.runtime.runtime import current
-from soaks.simulator import kernel
+from testbed.simulator import kernel
 
 LEAK = 1_000_000
 """Bytes by which each event lets its executor grow."""

@@ -1,4 +1,4 @@
-"""A stage on the simulated machine of ``soaks/simulator``, for tests of what a consumer decides.
+"""A stage on the simulated machine of ``testbed/simulator``, for tests of what a consumer decides.
 
 A test that asks for the fixture ``simulated`` runs its whole body on that machine, in a fork of pytest. The clock is
 virtual there, so ``time.sleep`` and the consumer's timers cost nothing. Other fixtures are set up before the fork, so
@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from soaks.simulator import kernel
-from soaks.simulator.broker import URL
-from soaks.simulator.machine import Machine, SimulationError, simulate
+from testbed.simulator import kernel
+from testbed.simulator.broker import URL
+from testbed.simulator.machine import Machine, SimulationError, simulate
 from tests.core.consumer.stage import Stage
 
 SEED = 0

@@ -12,7 +12,7 @@ import pytest
 from postroom import event_status
 from postroom.base.wire import headers as h
 from postroom.brokers.interface.dead_letters import SweepAction
-from soaks.simulator.kernel import Process
+from testbed.simulator.kernel import Process
 from tests.core.consumer.gates.ordered_events import publish
 from tests.core.consumer.simulated import SimulatedStage
 

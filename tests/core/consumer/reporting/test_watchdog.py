@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from soaks.simulator.broker import SimulatedSession
 from testbed.rabbit import RabbitNode, free_ports
+from testbed.simulator.broker import SimulatedSession
 from testbed.swallow import Swallower
 from testbed.waiting import PATIENCE
 from tests.core.consumer.reporting.health_client import status

@@ -13,8 +13,8 @@ from postroom import DeclarationError, assign_queue, job
 from postroom.base.bottlenecks import describe_bottleneck
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.wire import headers as h
-from soaks.simulator import programs
-from soaks.simulator.database import SimulatedDatabase
+from testbed.simulator import programs
+from testbed.simulator.database import SimulatedDatabase
 from tests import long_runs
 
 APP = "tests.apps.sized"

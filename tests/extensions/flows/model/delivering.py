@@ -26,7 +26,7 @@ from postroom.core.executor.protocol import Failed
 from postroom.core.queues import registry
 from postroom.core.runtime.handler_loop import HandlerLoop, current_loop
 from postroom.errors import BrokerError
-from soaks.simulator.kernel import Process, current
+from testbed.simulator.kernel import Process, current
 
 
 @dataclass(eq=False)

@@ -20,9 +20,9 @@ from postroom.errors import BrokerError, NotPublished, PublishUnknown
 from postroom.extensions.flows import waits
 from postroom.extensions.flows.record import TOMBSTONE
 from postroom.extensions.results import results as results_module
-from soaks.simulator import system
-from soaks.simulator.kernel import Process, Waiters, current, exit_process
-from soaks.simulator.machine import simulate
+from testbed.simulator import system
+from testbed.simulator.kernel import Process, Waiters, current, exit_process
+from testbed.simulator.machine import simulate
 from tests.cleaning import delete_expired_results
 
 from .application import FLOWS, JOBS, declare
