@@ -16,7 +16,7 @@ from postroom.base.wire.message import Message
 from testbed.database import Database
 from testbed.result import Result, progress
 from testbed.scene import Scene, database_of, kill, scene, serving_executors_of, until
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 CONSUMERS = 2
 DAYS = 60
@@ -34,7 +34,7 @@ def run(short: bool = False, broker: str = "sqlite", database: str = "sqlite") -
             "DJANGO_SETTINGS_MODULE": "soaks.apps.activity_settings",
             "SHOP_DATABASE": json.dumps(its.django),
         }
-        if here.start("-m", "django", "migrate", "-v0", **environment).wait(STARTING) != 0:
+        if here.start("-m", "django", "migrate", "-v0", **environment).wait(STARTUP_TIMEOUT) != 0:
             raise RuntimeError(f"migrate failed:\n{here.log()[-3000:]}")
         chance = random.Random(7)
         made = _events(chance, events)
@@ -96,7 +96,7 @@ def _publish(here: Scene, chance: random.Random, made: list[list[View]]) -> int:
     broker = here.broker()
     try:
         for at in range(0, len(messages), 1000):
-            broker.publish(QUEUE, messages[at : at + 1000], 0, STARTING)
+            broker.publish(QUEUE, messages[at : at + 1000], 0, STARTUP_TIMEOUT)
     finally:
         broker.close()
     return len(messages)
@@ -109,7 +109,7 @@ def _kill(
     killed: Counter[str] = Counter()
     while killed.total() < kills:
         done = _done(database)
-        if not until(lambda: _done(database) >= done + each, STARTING):  # noqa: B023
+        if not until(lambda: _done(database) >= done + each, STARTUP_TIMEOUT):  # noqa: B023
             raise RuntimeError(f"nothing is consumed:\n{here.log()[-6000:]}")
         which = chance.randrange(len(consumers))
         executors = serving_executors_of(consumers[which].pid)

@@ -29,7 +29,7 @@ from testbed.processes import cpu
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, executors_of, scene, until
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 QUEUES = [f"away-{number}" for number in range(3)]
 TABLE = "CREATE TABLE entries (queue varchar(20) NOT NULL, session varchar(40) NOT NULL, number integer NOT NULL)"
@@ -92,7 +92,7 @@ def _soak(here: Scene, database: Database, plan: Plan, short: bool, result: Resu
         **environment,
     )
     relays = [here.start("-m", "postroom", "relay", "--app", "django", **environment) for _ in range(2)]
-    if not until(lambda: _load(here, port, 20, 0.5)[0].status == 200, STARTING):
+    if not until(lambda: _load(here, port, 20, 0.5)[0].status == 200, STARTUP_TIMEOUT):
         raise RuntimeError(here.log())
     _load(here, port, plan.rate, 1)  # what a first request opens and imports
     seconds = plan.before + plan.away + plan.after

@@ -21,7 +21,7 @@ from pathlib import Path
 from soaks import celery_beat
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, executors_of, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 ROWS = ("suite", "beat")
 FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
@@ -46,7 +46,7 @@ def _run_suite(result: Result, *, short: bool) -> None:
         environment = {"PYTHONPATH": f"{PRODUCT}:{ROOT}:{source}", "POSTROOM_CELERY": f"{SUITE}.app:app"}
         command = "-m", "postroom", "process_queue", "--all", "--processes", "2"
         consumers = [here.start(*command, **environment) for _ in range(2)]
-        if not until(lambda: all(executors_of(each.pid) for each in consumers), PATIENCE):
+        if not until(lambda: all(executors_of(each.pid) for each in consumers), TIMEOUT):
             raise RuntimeError(here.log()[-4000:])
         selection = ["-k", "test_simple_chain or test_add_to_chord or test_ignore_result"] if short else []
         plugins = "-p", "pytest_timeout", "-p", "celery.contrib.pytest", "-p", f"{SUITE}.plugin"

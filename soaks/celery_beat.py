@@ -9,7 +9,7 @@ from itertools import pairwise
 
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 APP = "soaks.apps.celery_beat"
 ENTRIES = ("one-second", "three-seconds")
@@ -49,10 +49,10 @@ def _play(here: Scene, pool: str, command: str, slots: int, seconds: float) -> t
     state = str(here.folder / "beat-state")
     here.start("-m", "celery", "-A", APP, "beat", "-s", state, SENDER="celery", POOL=pool)
     here.start("-m", "postroom", *command.split(), **settings)
-    if not until(lambda: bool(here.effects("celery") and here.effects("postroom")), STARTING):
+    if not until(lambda: bool(here.effects("celery") and here.effects("postroom")), STARTUP_TIMEOUT):
         raise RuntimeError(here.log()[-4000:])
     here.start("-c", f"from {APP} import hold\nfor _ in range({slots}): hold.delay()", **settings)
-    if not until(lambda: len(here.effects("holding")) == slots, STARTING):
+    if not until(lambda: len(here.effects("holding")) == slots, STARTUP_TIMEOUT):
         raise RuntimeError(here.log()[-4000:])
     begin = time.time()
     time.sleep(seconds)

@@ -37,7 +37,7 @@ from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, scene, until
 from testbed.supervisord import Supervisord
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 ROWS = ("options", "supervisord", "monitoring")
 APP = "--app=soaks.apps.deployed"
@@ -93,7 +93,7 @@ def _deploy_releases(here: Scene, result: Result, *, short: bool) -> None:
             progress(supervisord.log())
     result.at_most("unexpected_exits", unexpected_exits, 0)
     result.note(short_jobs=len(waits))
-    result.at_most("longest_wait_of_a_short_job", round(max(waits), 2), PATIENCE if short else 5)
+    result.at_most("longest_wait_of_a_short_job", round(max(waits), 2), TIMEOUT if short else 5)
     result.at_least("long_job_ran_once_on_old_code", int(export == ["began 1", "ended 1"]), 1)
 
 
@@ -188,7 +188,7 @@ def _monitor(here: Scene, result: Result) -> None:
         return any(math.isfinite(float(each["value"][1])) for each in found)
 
     _work(here)
-    until(lambda: has_numbers("postroom_attempts_total"), PATIENCE, 0.5)
+    until(lambda: has_numbers("postroom_attempts_total"), TIMEOUT, 0.5)
     _work(here)  # a rate needs a counter that grows between two scrapes
     here.broker().pause("Video_Clips")
     queries = [
@@ -196,7 +196,7 @@ def _monitor(here: Scene, result: Result) -> None:
         for panel in json.loads(files["grafana.json"])["panels"]
         for target in panel["targets"]
     ]
-    until(lambda: all(map(has_numbers, queries)), PATIENCE, 1)
+    until(lambda: all(map(has_numbers, queries)), TIMEOUT, 1)
     empty = [each for each in queries if not has_numbers(each)]
     loaded = _rules(port)
     metrics = {name for rule in loaded for name in re.findall(r"\b(postroom_\w+|up)\{", rule["query"])}
@@ -207,9 +207,9 @@ def _monitor(here: Scene, result: Result) -> None:
         active.update(rule["name"] for rule in _rules(port) if rule["alerts"])
         return names <= active
 
-    until(lambda: are_active(STAGED - {"PostroomNoMetrics"}), PATIENCE, 1)
+    until(lambda: are_active(STAGED - {"PostroomNoMetrics"}), TIMEOUT, 1)
     exporter.terminate()
-    until(lambda: are_active(STAGED), PATIENCE, 1)
+    until(lambda: are_active(STAGED), TIMEOUT, 1)
     if empty or absent or STAGED - active:
         progress(f"without data: {empty} {absent}; not active: {STAGED - active}\n{here.log()[-3000:]}")
     result.note(queries=len(queries), rules=len(loaded), active_rules=sorted(active))
@@ -232,7 +232,7 @@ def _work(here: Scene) -> None:
     )
     dead = broker.figures("mails").dead
     consumer = here.consumer("soaks.apps.deployed")
-    if not until(lambda: broker.figures("mails").dead > dead, PATIENCE, 0.2):
+    if not until(lambda: broker.figures("mails").dead > dead, TIMEOUT, 0.2):
         raise RuntimeError(here.log()[-4000:])
     here.stop([consumer])
     broker.close()
@@ -246,7 +246,7 @@ def _ask(port: int, what: str, **parameters: str) -> dict[str, Any]:
     """Returns the data of Prometheus's answer, or nothing while it starts or if it refuses the query."""
     url = f"http://127.0.0.1:{port}/api/v1/{what}?{urllib.parse.urlencode(parameters)}"
     try:
-        with urllib.request.urlopen(url, timeout=PATIENCE) as answer:
+        with urllib.request.urlopen(url, timeout=TIMEOUT) as answer:
             return dict(json.load(answer)["data"])
     except OSError:
         return {}

@@ -10,7 +10,7 @@ import subprocess
 
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 PROCESSES = 4
 KINDS = 20
@@ -26,7 +26,7 @@ def run(broker: str, short: bool = False) -> Result:
 
 def _soak(here: Scene, seconds: int, kills: int, result: Result) -> None:
     site = {"DJANGO_SETTINGS_MODULE": "soaks.apps.errors_settings"}
-    if here.start("-m", "django", "migrate", "-v0", **site).wait(STARTING) != 0:
+    if here.start("-m", "django", "migrate", "-v0", **site).wait(STARTUP_TIMEOUT) != 0:
         raise RuntimeError(f"migrate failed:\n{here.log()[-3000:]}")
 
     def consumer() -> "subprocess.Popen[bytes]":
@@ -36,14 +36,14 @@ def _soak(here: Scene, seconds: int, kills: int, result: Result) -> None:
     sites = [here.start(*flood, **site) for _ in range(PROCESSES)]
     current = consumer()
     # Killed between sending the mail and its commit, it would send the mail again.
-    until(lambda: _sum(here, "told") > 0, STARTING)
+    until(lambda: _sum(here, "told") > 0, STARTUP_TIMEOUT)
     for _ in range(kills):
         before = _sum(here, "count")
         current.kill()
         current.wait()
         current = consumer()
-        until(lambda: _sum(here, "count") > before, STARTING)  # noqa: B023
-    statuses = [each.wait(seconds + STARTING) for each in sites]
+        until(lambda: _sum(here, "count") > before, STARTUP_TIMEOUT)  # noqa: B023
+    statuses = [each.wait(seconds + STARTUP_TIMEOUT) for each in sites]
     figures = [json.loads(line) for line in here.effects()]
     reported = sum(each["errors"] for each in figures)
     # After a kill, Postroom runs each event alone that was in hand.

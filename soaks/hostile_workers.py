@@ -18,7 +18,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 QUEUES = ("hostile-single", "hostile-threads", "hostile-tasks", "hostile-batches")
 REFUSED = "workers need real threads, and gevent's monkey.patch_all() has replaced them"
@@ -58,13 +58,13 @@ def _soak(here: Scene, flags: tuple[str, ...], short: bool, result: Result) -> N
     if not short:
         consumers.append(here.consumer("soaks.apps.hostile", "--grace", "1", *flags, HOSTILE_LOOP="uvloop"))
     patched = here.consumer("soaks.apps.hostile", *flags, HOSTILE_PATCH="1")
-    end = time.monotonic() + (PATIENCE if short else LONGEST)
+    end = time.monotonic() + (TIMEOUT if short else LONGEST)
     while time.monotonic() < end and not until(lambda: _settled(here, broker, good.keys() | bad.keys()), 10):
         progress(f"{len(set(here.effects()))} events done, {len(_dead(broker))} dead")
     statuses = here.stop(consumers)
     done = Counter(here.effects())
     dead = _dead(broker)
-    refused = patched.wait(PATIENCE) == 1
+    refused = patched.wait(TIMEOUT) == 1
     log = here.log()
     deaths = log.count("another is started") + log.count("run alone")
     unsettled = [what for event, what in bad.items() if event not in done and not dead.get(event)]
@@ -112,7 +112,7 @@ def _publish(broker: Broker, short: bool) -> tuple[dict[str, str], dict[str, str
                     good[message.id] = queue
                 else:
                     bad[message.id] = what
-        broker.publish(queue, messages, 0, PATIENCE)
+        broker.publish(queue, messages, 0, TIMEOUT)
     return good, bad
 
 

@@ -15,7 +15,7 @@ from testbed.processes import peak, pss
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 OTHERS = 200
 
@@ -29,10 +29,10 @@ def run(short: bool = False) -> Result:
         configure(broker=here.url)
         (port,) = free_ports(1)
         server = start_server(here, port)
-        if not until(lambda: "serving live events" in here.log(), PATIENCE):
+        if not until(lambda: "serving live events" in here.log(), TIMEOUT):
             raise RuntimeError(here.log())
 
-        asking = HTTPConnection("127.0.0.1", port, PATIENCE)  # kept: during the flood a new one can wait for long
+        asking = HTTPConnection("127.0.0.1", port, TIMEOUT)  # kept: during the flood a new one can wait for long
 
         def health() -> dict[str, object]:
             asking.request("GET", "/live/health")

@@ -24,7 +24,7 @@ from testbed.live_server import SECRET, position, serving, start_server
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import Scene, kill, scene
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 TRANSPORTS: Final[tuple[Transport, ...]] = ("websocket", "stream", "poll")
 GROUPS: Final = 20
@@ -81,7 +81,7 @@ async def _soak(here: Scene, short: bool, result: Result) -> None:
             sent[audience].append(event)
     expected = [sorted(event for audience in each.audiences for event in sent[audience]) for each in everybody]
     with suppress(TimeoutError):
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while any(len(e.events) < len(w) for e, w in zip(everybody, expected, strict=True)):
                 await asyncio.sleep(0.1)
     await asyncio.sleep(0.5)  # for what should not come
@@ -141,7 +141,7 @@ def _restart_broker(here: Scene, longest: float) -> None:
         here.server.start()
         progress("the broker was killed, and runs again")
         return
-    with closing(sqlite3.connect(here.database, timeout=PATIENCE, isolation_level=None)) as connection:
+    with closing(sqlite3.connect(here.database, timeout=TIMEOUT, isolation_level=None)) as connection:
         connection.execute("BEGIN IMMEDIATE")
         time.sleep(random.uniform(0.5, longest))  # a publish gives up after 5 s
         connection.execute("ROLLBACK")
@@ -247,7 +247,7 @@ class Servers:
         """How many still ran, and ended as they should."""
         for process in self._processes:
             process.send_signal(signal.SIGTERM)
-        return [await asyncio.to_thread(process.wait, PATIENCE) for process in self._processes].count(0)
+        return [await asyncio.to_thread(process.wait, TIMEOUT) for process in self._processes].count(0)
 
 
 class Proxy:

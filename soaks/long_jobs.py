@@ -17,7 +17,7 @@ from postroom.brokers.rabbitmq.subscription import in_hand_limit
 from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 CONSUMERS = 2
 JOBS = 3
@@ -37,7 +37,7 @@ def run(short: bool = False, node: RabbitNode | None = None) -> Result:
 def _hold_the_gil(here: Scene, heartbeat: int, result: Result) -> None:
     consumer = _consumer(here, "gil", f"{here.url}?heartbeat={heartbeat}")
     ids = _publish(here, "gil", 1, 3.0 * heartbeat)
-    done = until(lambda: here.effects() == ids, 3 * heartbeat + PATIENCE)
+    done = until(lambda: here.effects() == ids, 3 * heartbeat + TIMEOUT)
     progress(f"the GIL was held for {3 * heartbeat} s")
     here.stop([consumer])
     result.at_least("gil_done", done, 1)
@@ -62,7 +62,7 @@ def _outlast(here: Scene, node: RabbitNode, patience: int, result: Result) -> No
     consumers = [_consumer(here, "long", here.url) for _ in range(CONSUMERS)]
     ids = _publish(here, "long", JOBS, 3.0 * patience)
     # Two side by side, each of them perhaps at both consumers, one after the other.
-    longest = 3 * patience * JOBS * CONSUMERS + PATIENCE
+    longest = 3 * patience * JOBS * CONSUMERS + TIMEOUT
     done = until(lambda: set(ids) <= set(here.effects()), longest)
     took = time.monotonic() - started
     broker = here.broker()

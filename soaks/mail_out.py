@@ -17,7 +17,7 @@ from postroom.brokers.interface.dead_letters import SweepAction
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
 from testbed.smtp import CUT, SILENT, MailServer
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 QUEUE = "email_bulk"
 REFUSED = "550 5.7.1 we do not want this"
@@ -63,7 +63,7 @@ def _soak(here: Scene, server: MailServer, faults: Faults, timeout: str, result:
         "MAIL_TIMEOUT": timeout,
     }
     for command in (["django", "migrate", "-v0"], ["soaks.apps.invitations.invite", str(len(faults.guests))]):
-        if here.start("-m", *command, **site).wait(STARTING) != 0:
+        if here.start("-m", *command, **site).wait(STARTUP_TIMEOUT) != 0:
             raise RuntimeError(f"{command[0]} failed:\n{here.log()[-3000:]}")
     progress("the invitations are published")
     started = time.monotonic()

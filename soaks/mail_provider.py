@@ -26,7 +26,7 @@ from testbed.rabbit import kill_group
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, kill, scene, serving_executors_of, until
 from testbed.smtp import MailServer, Received
-from testbed.waiting import PATIENCE, STARTING
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT
 
 APP = "soaks.apps.newsletter"
 QUEUES = ("email", "email_bulk")
@@ -115,7 +115,7 @@ class Site:
             meanwhile()
             return self._here.log().count("loaded the new code") >= expected
 
-        if not until(is_reloaded, STARTING, pause=0.1):
+        if not until(is_reloaded, STARTUP_TIMEOUT, pause=0.1):
             raise Stuck("a worker does not finish its reload")
 
     def kill_workers(self, count: int) -> None:
@@ -145,14 +145,20 @@ class Site:
         expected = self._here.log().count(": consuming ") + WORKERS - len(self._workers)
         while len(self._workers) < WORKERS:
             self._workers.append(self._here.start("-m", "django", "postroom", "worker", **self._environment))
-        if not until(lambda: self._here.log().count(": consuming ") >= expected, STARTING, pause=0.2):
+        if not until(lambda: self._here.log().count(": consuming ") >= expected, STARTUP_TIMEOUT, pause=0.2):
             raise Stuck("a worker does not start")
 
     def _manage(self, *words: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "django", *words]
         environment = self._here.environment(**self._environment)
         return subprocess.run(
-            command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, timeout=STARTING, check=False
+            command,
+            cwd=ROOT,
+            env=environment,
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=STARTUP_TIMEOUT,
+            check=False,
         )
 
 
@@ -237,10 +243,10 @@ class Stages:
 
     def _endure(self, stage: str, refusals: list[float], words: str, seconds: float) -> None:
         """Lets a failure of the account last for ``seconds``, and looks for the server's words among the problems."""
-        if not until(lambda: bool(refusals), PATIENCE):
+        if not until(lambda: bool(refusals), TIMEOUT):
             raise Stuck(f"{stage}: the server has refused nothing")
         self._send_single_mail(stage)
-        is_listed = until(lambda: words in self._site.problems(), PATIENCE, pause=2)
+        is_listed = until(lambda: words in self._site.problems(), TIMEOUT, pause=2)
         self._result.at_least(f"{stage}_is_a_problem", int(is_listed), 1)
         if not is_listed:
             progress(f"{stage}: the list of problems lacks the server's words:\n{self._site.problems()}")

@@ -18,7 +18,7 @@ from testbed.live_client import LiveClient, Reload
 from testbed.live_server import position
 from testbed.result import Result, progress
 from testbed.scene import Scene, kill, scene, serving_executors_of
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 NOWHERE: Final = 0
 """No channel has this id."""
@@ -53,13 +53,13 @@ async def _soak(here: Scene, chat: Chat, each: int, seconds: float, kills: tuple
         asyncio.create_task(now_and_then(kills[1], seconds, workers.kill_one)),
     ]
     with suppress(TimeoutError):
-        async with asyncio.timeout(seconds + 2 * PATIENCE):
+        async with asyncio.timeout(seconds + 2 * TIMEOUT):
             await asyncio.gather(*(writer.write() for writer in everybody))
     await asyncio.gather(*faults)
     posted = Counter(chat.messages())
     written = [text for writer in everybody for text in writer.texts.values()]
     with suppress(TimeoutError):
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while any(posted[text] > shown[text] for text in written):
                 await asyncio.sleep(0.1)
     await asyncio.sleep(0.5)  # for what should not come
@@ -141,7 +141,7 @@ class Workers:
         """One of them, or only its executor."""
         place = random.randrange(2)
         consumer = self._consumers[place]
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not (executors := serving_executors_of(consumer.pid)):  # it starts
                 await asyncio.sleep(0.05)
         self.kills += 1

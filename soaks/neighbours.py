@@ -39,7 +39,7 @@ from testbed.postgres import OWNER, Postgres
 from testbed.rabbit import free_ports, kill_group
 from testbed.result import Result, progress
 from testbed.scene import Scene, database_of, scene, until
-from testbed.waiting import PATIENCE, STARTING, answers, eventually
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually, is_serving
 
 APP = "soaks.apps.neighbours"
 SECONDS = 40.0
@@ -104,21 +104,21 @@ def _play(result: Result, row: str, seconds: float, short: bool) -> None:
         # The backlog bypasses the pooler, so that the load does not depend on how the workers treat it.
         paced = "1" if ROWS[row].workers > 1 else ""
         backlog = here.start("-m", APP, log="backlog", PACED=paced, **_environment(database, server, partners))
-        eventually(lambda: here.effects("backlog") or backlog.poll() is not None, here.log, STARTING)
+        eventually(lambda: here.effects("backlog") or backlog.poll() is not None, here.log, STARTUP_TIMEOUT)
         assert backlog.poll() is None, here.log()
         environment = _environment(database, entrance, partners)
         visitors = Visitors(_start_site(here, environment))
         command = ("-m", "postroom", "worker", "--app", "django")
         workers = [here.start(*command, log="worker", **environment) for _ in range(ROWS[row].workers)]
-        eventually(lambda: here.effects("starts"), here.log, STARTING)
+        eventually(lambda: here.effects("starts"), here.log, STARTUP_TIMEOUT)
 
         progress(f"{row}: the first job has started")
         with visitors.visiting():
             watched = _watch(partners, count_connections, seconds)
             done = len(here.effects("done"))
-        _wait_for_urgent_jobs(here, PATIENCE if short else LONGEST_URGENT_WAIT + 1)
+        _wait_for_urgent_jobs(here, TIMEOUT if short else LONGEST_URGENT_WAIT + 1)
         if short:
-            until(lambda: not _never_started(here), PATIENCE, 0.5)
+            until(lambda: not _never_started(here), TIMEOUT, 0.5)
         urgent_waits = _urgent_waits(here)
         exited = _kill([backlog, *workers])
 
@@ -163,7 +163,7 @@ def _start_site(here: Scene, environment: dict[str, str]) -> int:
     """Returns the site's port, once it answers."""
     (port,) = free_ports(1)
     here.start("-m", f"{APP}.server", str(port), log="site", **environment)
-    eventually(lambda: answers(f"http://127.0.0.1:{port}/account"), here.log, STARTING)
+    eventually(lambda: is_serving(f"http://127.0.0.1:{port}/account"), here.log, STARTUP_TIMEOUT)
     return port
 
 

@@ -22,7 +22,7 @@ from soaks.apps.real_clients.services import serving
 from testbed.redis_server import RedisServer
 from testbed.result import Result, progress
 from testbed.scene import Scene, database_of, until
-from testbed.waiting import PATIENCE, STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
 
 APP = "soaks.apps.real_clients"
 LATE_JOBS = ("late_in_http1", "late_in_http2", "late_in_logging")
@@ -62,7 +62,7 @@ def play(result: Result, here: Scene, seconds: float, *, short: bool) -> None:
             "CACHE_URL": redis_server.url,
         }
         load = here.start("-m", APP, str(round(seconds)), log="load", **environment)
-        eventually(lambda: here.effects("enqueued") or load.poll() is not None, here.log, STARTING)
+        eventually(lambda: here.effects("enqueued") or load.poll() is not None, here.log, STARTUP_TIMEOUT)
         worker = here.start("-m", "postroom", "worker", "--app", "django", log="worker", **environment)
         progress("clients: the worker is starting")
         result.note(clients_peak_redis_connections=_watch(load, redis, seconds))
@@ -74,14 +74,14 @@ def play(result: Result, here: Scene, seconds: float, *, short: bool) -> None:
         result.at_most("clients_refused_by_redis", redis.info("stats")["rejected_connections"], 0)
         if not short:
             _check_mail(result, here)
-            until(lambda: _connections(redis) <= IDLE_REDIS_CLIENTS, PATIENCE, 0.5)
+            until(lambda: _connections(redis) <= IDLE_REDIS_CLIENTS, TIMEOUT, 0.5)
             result.at_most("clients_idle_redis_connections", _connections(redis), IDLE_REDIS_CLIENTS)
         result.at_most("clients_processes_that_exited", int(worker.poll() is not None), 0)
 
 
 def _watch(load: subprocess.Popen[bytes], redis: Redis, seconds: float) -> int:
     """Waits for the end of the load, and returns the most connections that Redis had."""
-    deadline = time.monotonic() + STARTING + 2 * seconds
+    deadline = time.monotonic() + STARTUP_TIMEOUT + 2 * seconds
     peak = 0
     while load.poll() is None and time.monotonic() < deadline:
         peak = max(peak, _connections(redis))
@@ -104,7 +104,7 @@ def _check_outcomes(result: Result, here: Scene) -> None:
             dead = {job: broker.figures(job).dead for job in enqueued}
             return enqueued - Counter(succeeded.values()) - Counter(dead)
 
-        if not until(lambda: not unfinished(), 2 * PATIENCE, 0.5):
+        if not until(lambda: not unfinished(), 2 * TIMEOUT, 0.5):
             progress(f"clients: the unfinished jobs are {dict(unfinished())}")
         result.at_most("clients_unfinished_jobs", unfinished().total(), 0)
         result.at_most("clients_dead", sum(broker.figures(job).dead for job in enqueued if job not in LATE_JOBS), 0)

@@ -16,7 +16,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.interface.dead_letters import SweepAction
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 MAX_CRASHES = 3
 UNDERWAY = 2.0
@@ -62,9 +62,9 @@ def _soak(here: Scene, seconds: int, events: int, restarts: int, broker_kills: i
     broker.publish("hangs", [hung], 0, 30)
 
     consumers = [here.consumer("soaks.apps.poison", "--grace", "2") for _ in range(2)]
-    until(lambda: len(here.effects()) > 5, PATIENCE)
+    until(lambda: len(here.effects()) > 5, TIMEOUT)
     # The GIL's holder is left alone first: no restart may be what ended its connection.
-    held = until(lambda: gil.id in here.effects("held"), 2 * seconds + PATIENCE)
+    held = until(lambda: gil.id in here.effects("held"), 2 * seconds + TIMEOUT)
     lost_connection = "the broker is gone" in here.log()
     kill_at = {(i + 1) * restarts // (broker_kills + 1) for i in range(broker_kills)}
     statuses = []
@@ -73,7 +73,7 @@ def _soak(here: Scene, seconds: int, events: int, restarts: int, broker_kills: i
         old = consumers.pop(0)
         old.terminate()
         consumers.append(here.consumer("soaks.apps.poison", "--grace", "2"))
-        statuses.append(old.wait(PATIENCE))
+        statuses.append(old.wait(TIMEOUT))
         if turn in kill_at and here.server is not None:
             progress("the broker is killed")
             gone = time.time()
@@ -87,7 +87,7 @@ def _soak(here: Scene, seconds: int, events: int, restarts: int, broker_kills: i
     all_done = until(lambda: wanted <= set(here.effects()), 120)
     buried = until(lambda: broker.figures("good").dead >= 1 and broker.figures("hangs").dead >= 1, 90)
     # A broker that is killed while an event is put back may keep two copies. Each then becomes a dead letter.
-    until(lambda: len(here.effects("bitten")) <= MAX_CRASHES * broker.figures("good").dead + 1, PATIENCE)
+    until(lambda: len(here.effects("bitten")) <= MAX_CRASHES * broker.figures("good").dead + 1, TIMEOUT)
     statuses += here.stop(consumers)
     if not (all_done and buried and held):
         progress(here.log()[-6000:])

@@ -18,7 +18,7 @@ from pathlib import Path
 from testbed.push_services import APNS, APNS_SANDBOX, GOOGLE_LOGIN, PushServices, Reply, Request
 from testbed.result import Result, progress
 from testbed.scene import Scene, kill, scene, serving_executors_of, until
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 CONSUMERS = 2
 QUEUES = ("push", "push_devices")
@@ -119,7 +119,7 @@ def _soak(
         _run(here, "soaks.apps.pushes", f"round {number}, notification", "4", **environment)
         for kill_number in range(1, kills + 1):
             enough = before + len(addresses) * 4 * kill_number // (kills + 2)
-            if not until(lambda: len(services.received) >= enough, STARTING):  # noqa: B023
+            if not until(lambda: len(services.received) >= enough, STARTUP_TIMEOUT):  # noqa: B023
                 raise RuntimeError(f"nothing is sent:\n{here.log()[-6000:]}")
             which = chance.randrange(CONSUMERS)
             executors = serving_executors_of(consumers[which].pid)
@@ -183,7 +183,7 @@ def _register(here: Scene, services: PushServices, users: int, environment: dict
 
 
 def _run(here: Scene, *arguments: str, **environment: str) -> None:
-    if here.start("-m", *arguments, **environment).wait(STARTING) != 0:
+    if here.start("-m", *arguments, **environment).wait(STARTUP_TIMEOUT) != 0:
         raise RuntimeError(f"{arguments[0]} failed:\n{here.log()[-3000:]}")
 
 

@@ -37,7 +37,7 @@ from soaks.releases_values import compare_values
 from testbed.releases import RELEASES
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, kill, scene, serving_executors_of, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 WITHOUT_LINES = "26e77323"
 RECENT_RELEASES = RELEASES[RELEASES.index("16a93ed2") :]
@@ -132,15 +132,15 @@ def _deploy_with_keys(here: Scene, broker: str, result: Result) -> None:
     previous = None
     for phase, code in enumerate((old, {}, old)):
         numbers = str(phase * KEYED_EVENTS), str((phase + 1) * KEYED_EVENTS)
-        here.start("-m", KEYED_APP, *numbers, **code).wait(PATIENCE)
+        here.start("-m", KEYED_APP, *numbers, **code).wait(TIMEOUT)
         consumer = here.consumer(KEYED_APP, CODE=str(phase), **code)
-        until(lambda phase=phase: here.log().count("consuming") > phase, PATIENCE)
+        until(lambda phase=phase: here.log().count("consuming") > phase, TIMEOUT)
         time.sleep(0.5)
         if previous is not None:
             here.stop([previous])
-        until(lambda phase=phase: any(line.endswith(f" {phase}") for line in here.effects()), PATIENCE)
+        until(lambda phase=phase: any(line.endswith(f" {phase}") for line in here.effects()), TIMEOUT)
         previous = consumer
-    until(lambda: len(here.effects()) >= 6 * KEYED_EVENTS, PATIENCE)
+    until(lambda: len(here.effects()) >= 6 * KEYED_EVENTS, TIMEOUT)
     runs = sorted(
         (float(began), float(ended), queue, key, int(number), code)
         for queue, key, number, began, ended, code in map(str.split, here.effects())
@@ -172,19 +172,19 @@ def _hand_over(here: Scene, tag: str, writer: Path, reader: Path, result: Result
     expected = Counter(f"{tag} {effect}" for effect in FORMATS_EFFECTS)
 
     def call(function: str, environment: dict[str, str]) -> int:
-        return here.start("-m", FORMATS_APP, function, tag, **environment).wait(2 * PATIENCE)
+        return here.start("-m", FORMATS_APP, function, tag, **environment).wait(2 * TIMEOUT)
 
     def effects() -> Counter[str]:
         return Counter(line for line in here.effects() if line.startswith(tag))
 
     consumer = here.consumer(FORMATS_APP, **writing)
     statuses = [call("begin", writing)]
-    until(lambda: f"{tag} first step" in effects(), PATIENCE)
+    until(lambda: f"{tag} first step" in effects(), TIMEOUT)
     statuses += here.stop([consumer])
     statuses.append(call("leave", writing))
     consumer = here.consumer(FORMATS_APP, **reading)
     statuses.append(call("finish", reading))
-    until(lambda: effects() >= expected, PATIENCE)
+    until(lambda: effects() >= expected, TIMEOUT)
     statuses += here.stop([consumer])
     result.at_most(f"{tag}_failed_processes", sum(status != 0 for status in statuses), 0)
     result.at_most(f"{tag}_missing", (expected - effects()).total(), 0)
@@ -198,15 +198,15 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
     environment = {"PYTHONPATH": f"{installed}{os.pathsep}{ROOT}", "POSTROOM_ALERTS": webhook}
 
     def publish(first: int, last: int) -> None:
-        here.start("-m", "soaks.apps.upgraded", str(first), str(last + 1), **environment).wait(PATIENCE)
+        here.start("-m", "soaks.apps.upgraded", str(first), str(last + 1), **environment).wait(TIMEOUT)
 
     def consumed(number: int) -> bool:
-        return until(lambda: len(set(here.effects())) >= number, PATIENCE)
+        return until(lambda: len(set(here.effects())) >= number, TIMEOUT)
 
     old = here.consumer("soaks.apps.upgraded", "--no-fork", PYTHONDONTWRITEBYTECODE="", **environment)
     publish(1, EVENTS)
     consumed(EVENTS)
-    result.at_least("old_consumer_has_started", until(lambda: any(installed.glob(LAST_IMPORT)), PATIENCE), 1)
+    result.at_least("old_consumer_has_started", until(lambda: any(installed.glob(LAST_IMPORT)), TIMEOUT), 1)
     has_same_protocol = f"\nPROTOCOL = {PROTOCOL}\n" in (installed / "postroom/core/executor/protocol.py").read_text()
     # The folders are swapped, because the consumer's search for unimported jobs may be writing bytecode there.
     shutil.copytree(Path(postroom.__file__).parent, here.folder / "new")
@@ -223,7 +223,7 @@ def _upgrade(here: Scene, webhook: str, alerts: list[bytes] | None, result: Resu
     if has_same_protocol:
         consumer = old
     else:
-        has_exited = until(lambda: old.poll() is not None, PATIENCE)
+        has_exited = until(lambda: old.poll() is not None, TIMEOUT)
         result.at_least("old_consumer_says_why_it_exits", has_exited and "has been updated" in here.log(), 1)
         consumer = here.consumer("soaks.apps.upgraded", **environment)
     consumed(3 * EVENTS)

@@ -9,7 +9,7 @@ from collections import Counter
 
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, kill, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 CODE = """
 from testbed.apps.record import record
@@ -38,24 +38,24 @@ def _soak(here: Scene, short: bool, result: Result) -> None:
     path = f"{here.folder}:{ROOT}/src:{ROOT}"
     running = here.start("-m", "postroom", "run", "--reload", "--app", "saved", PYTHONPATH=path)
     publisher = here.start("-m", "soaks.apps.publisher", "100")
-    until(lambda: len(here.effects()) > 20, PATIENCE)
+    until(lambda: len(here.effects()) > 20, TIMEOUT)
     took = []
     for version in range(1, saves + 1):
         code.write_text(CODE.format(version=version))
         saved = time.monotonic()
-        if not until(lambda: bool(here.effects()) and here.effects()[-1].endswith(f" {version}"), PATIENCE):  # noqa: B023
+        if not until(lambda: bool(here.effects()) and here.effects()[-1].endswith(f" {version}"), TIMEOUT):  # noqa: B023
             progress(here.log()[-3000:])
         took.append(time.monotonic() - saved)
         time.sleep(0.3)
     progress(f"{saves} saves: running after {statistics.median(took):.2f} s (median), {max(took):.2f} s (longest)")
     kill(publisher.pid)
     published = set(here.effects("published"))
-    until(lambda: published <= {line.split()[0] for line in here.effects()}, PATIENCE)
+    until(lambda: published <= {line.split()[0] for line in here.effects()}, TIMEOUT)
     done = Counter(line.split()[0] for line in here.effects())
     running.terminate()
-    status = running.wait(PATIENCE)
+    status = running.wait(TIMEOUT)
     result.note(saves=saves, published=len(published), longest=round(max(took), 2))
-    result.at_most("median", statistics.median(took), PATIENCE if short else 1.0)
+    result.at_most("median", statistics.median(took), TIMEOUT if short else 1.0)
     result.at_most("lost", len(published - set(done)), 0)
     result.at_most("twice", sum(done.values()) - len(done), 0)
     result.at_most("bad_exit", float(status != 0), 0)

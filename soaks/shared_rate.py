@@ -9,7 +9,7 @@ from postroom import configure
 from soaks.apps.shared_rate import RATE, star, sync
 from testbed.result import Result
 from testbed.scene import executors_of, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 CONSUMERS = 2
 
@@ -21,14 +21,14 @@ def run(broker: str = "sqlite", short: bool = False) -> Result:
     with scene(broker) as here:
         configure(broker=here.url)
         consumers = [here.consumer("soaks.apps.shared_rate") for _ in range(CONSUMERS)]
-        until(lambda: all(executors_of(consumer.pid) for consumer in consumers), PATIENCE)
+        until(lambda: all(executors_of(consumer.pid) for consumer in consumers), TIMEOUT)
         star.enqueue(-1)  # Once this call has run, the workers' start does not lengthen the span.
-        until(lambda: bool(here.effects("calls")), PATIENCE)
+        until(lambda: bool(here.effects("calls")), TIMEOUT)
         began = time.monotonic()
         for number in range(calls // 2):
             star.enqueue(number)
             sync.enqueue(str(number))
-        until(lambda: len(here.effects("calls")) > calls, calls / RATE + PATIENCE)
+        until(lambda: len(here.effects("calls")) > calls, calls / RATE + TIMEOUT)
         statuses = here.stop(consumers)
         lines = [line.split() for line in here.effects("calls")[1:]]
     last_start = max(float(moment) for _, _, moment in lines)

@@ -14,7 +14,7 @@ import sys
 
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, kill, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 QUEUES = ("tasks.default", "tasks.default.high", "tasks.default.low")
 LONGEST = 600.0  # seconds for each step: pip needs the network, and migrations many writes
@@ -54,7 +54,7 @@ class _Soak:
         worker = self._worker()
         self._edit("edit", pages)
         kill(worker.pid)
-        worker.wait(PATIENCE)
+        worker.wait(TIMEOUT)
         worker = self._worker()
         self._edit("edit", pages)
         progress("pages are edited")

@@ -9,7 +9,7 @@ from typing import Final
 from postroom.live.token import issue
 from testbed.rabbit import free_ports
 from testbed.scene import ROOT, Scene
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 QUEUE: Final = "message_sender"
 
@@ -25,7 +25,7 @@ class Chat:
         (self._web,) = free_ports(1)
         self.url = f"http://127.0.0.1:{self._web}/"
         made = self._start("-m", "testbed.apps.chat_people", str(people))
-        if made.wait(STARTING) != 0:
+        if made.wait(STARTUP_TIMEOUT) != 0:
             raise RuntimeError(here.log())
         (line,) = [line for line in here.log().splitlines() if line.startswith("people: ")]
         self.channel, *self.people = map(int, line.split()[1:])
@@ -56,7 +56,7 @@ class Chat:
 
     def messages(self) -> list[str]:
         """The texts of all messages, in order."""
-        with closing(sqlite3.connect(self._here.folder / "chat.sqlite3", timeout=STARTING)) as database:
+        with closing(sqlite3.connect(self._here.folder / "chat.sqlite3", timeout=STARTUP_TIMEOUT)) as database:
             return [text for (text,) in database.execute("SELECT text FROM teams_message ORDER BY id")]
 
     def _start(self, *arguments: str, **environment: str) -> "subprocess.Popen[bytes]":

@@ -17,7 +17,7 @@ from typing import Any, Self
 from msgspec import Struct
 
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, STARTING
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT
 
 # Reads until its standard input closes, which it does when the process that holds the other end is gone. The gentler
 # signal first: PostgreSQL then removes its shared memory.
@@ -95,7 +95,7 @@ class DatabaseServer:
         """Whether it was started, and not stopped or killed since."""
         return self._server is not None
 
-    def start(self, timeout: float = STARTING) -> None:
+    def start(self, timeout: float = STARTUP_TIMEOUT) -> None:
         """Starts the server, with the data of its last run, and waits until it can be used."""
         assert self._server is None, "already started"
         deadline = time.monotonic() + timeout
@@ -111,7 +111,7 @@ class DatabaseServer:
                 raise RuntimeError(f"{self.kind} did not start:\n{self.log()[-3000:]}")
             time.sleep(0.05)
 
-    def stop(self, timeout: float = PATIENCE) -> None:
+    def stop(self, timeout: float = TIMEOUT) -> None:
         """Stops the server in order, whoever is connected; the data stays."""
         if self._server is None:
             return
@@ -144,7 +144,7 @@ class DatabaseServer:
         if self._server is not None:
             self._server.send_signal(self._quit)
             try:
-                self._server.wait(PATIENCE)
+                self._server.wait(TIMEOUT)
             except subprocess.TimeoutExpired:
                 self.kill()
         (self.folder / "pid").write_text("")
@@ -203,7 +203,7 @@ class DatabaseServer:
 
     def _run(self, command: list[str]) -> None:
         """Runs a program to its end."""
-        if self._spawn(command).wait(STARTING) != 0:
+        if self._spawn(command).wait(STARTUP_TIMEOUT) != 0:
             raise RuntimeError(f"{command[0]} failed:\n{self.log()[-3000:]}")
 
 

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.scene import PRODUCT
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 JOBS = """
 import time
@@ -136,7 +136,7 @@ class Releases:
 
     def _enqueue(self, job: str) -> None:
         with closing(connect(self._broker)) as broker:
-            broker.publish(job, [Message(new_id(), b"{}", {}, time.time())], 0, PATIENCE)
+            broker.publish(job, [Message(new_id(), b"{}", {}, time.time())], 0, TIMEOUT)
 
     def _notes(self, name: str) -> list[str]:
         file = self._folder / name

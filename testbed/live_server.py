@@ -8,7 +8,7 @@ from typing import Final
 import aiohttp
 
 from testbed.scene import Scene
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 SECRET: Final = "the secret of a soak that anybody may know"
 
@@ -22,7 +22,7 @@ def start_server(here: Scene, port: int) -> "subprocess.Popen[bytes]":
 
 async def serving(port: int) -> None:
     """Returns when the live server on this port answers."""
-    async with asyncio.timeout(PATIENCE), aiohttp.ClientSession() as session:
+    async with asyncio.timeout(TIMEOUT), aiohttp.ClientSession() as session:
         while True:
             with suppress(aiohttp.ClientError, OSError):
                 async with session.get(f"http://127.0.0.1:{port}/live/health") as answer:

@@ -11,7 +11,7 @@ from urllib.parse import parse_qs
 
 from msgspec import Struct
 
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 
 class Reply(Struct, frozen=True):
@@ -49,7 +49,7 @@ class MailApi:
     def __exit__(self, *error: object) -> None:
         self._server.shutdown()
         self._server.server_close()
-        self._thread.join(STARTING)
+        self._thread.join(STARTUP_TIMEOUT)
 
     def anymail_settings(self, key: str = "a-secret-key") -> dict[str, Any]:
         """Returns a value for the setting ``ANYMAIL`` that leads the four backends here."""

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from testbed.installed import require
-from testbed.waiting import STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, eventually
 
 PATH = f"{os.environ['PATH']}{os.pathsep}/usr/sbin"
 
@@ -75,7 +75,9 @@ def postfix(port: int, main: str = "", master: str = "") -> Iterator[Path]:
         (conf / "master.cf").write_text(MASTER.format(port=port) + master)
 
         def tell(word: str) -> "subprocess.CompletedProcess[str]":
-            return subprocess.run([program, "-c", str(conf), word], capture_output=True, text=True, timeout=STARTING)
+            return subprocess.run(
+                [program, "-c", str(conf), word], capture_output=True, text=True, timeout=STARTUP_TIMEOUT
+            )
 
         started = tell("start")
         try:

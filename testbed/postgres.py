@@ -29,7 +29,7 @@ from typing import Any
 
 from testbed.database import Database, DatabaseServer
 from testbed.drivers import driver
-from testbed.waiting import STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, eventually
 
 OWNER = "postroom"  # the server's first user; loopback needs no password
 CHOSEN = os.environ.get("POSTROOM_TEST_POSTGRES") or None
@@ -157,7 +157,7 @@ class Postgres(DatabaseServer):
 
     def _client(self, program: str, *arguments: str, given: bytes = b"") -> bytes:
         done = subprocess.run(
-            [self._program(program), *arguments], input=given, capture_output=True, timeout=STARTING
+            [self._program(program), *arguments], input=given, capture_output=True, timeout=STARTUP_TIMEOUT
         )
         assert done.returncode == 0, done.stderr.decode()
         return done.stdout

@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from msgspec import Struct
 
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 APNS, APNS_SANDBOX, FCM = "api.push.apple.com", "api.sandbox.push.apple.com", "fcm.googleapis.com"
 GOOGLE_LOGIN, MOZILLA = "oauth2.googleapis.com", "updates.push.services.mozilla.com"
@@ -103,7 +103,7 @@ class PushServices:
         certificate = authority.issue_cert(APNS, APNS_SANDBOX, FCM, GOOGLE_LOGIN, MOZILLA)
         self._tls = _server_context(certificate)
         self._thread.start()
-        server = asyncio.run_coroutine_threadsafe(self._listen(), self._loop).result(STARTING)
+        server = asyncio.run_coroutine_threadsafe(self._listen(), self._loop).result(STARTUP_TIMEOUT)
         port = server.sockets[0].getsockname()[1]
         self.environment = {
             "https_proxy": f"http://127.0.0.1:{port}",
@@ -120,9 +120,9 @@ class PushServices:
         return self
 
     def __exit__(self, *error: object) -> None:
-        asyncio.run_coroutine_threadsafe(self._disconnect(), self._loop).result(STARTING)
+        asyncio.run_coroutine_threadsafe(self._disconnect(), self._loop).result(STARTUP_TIMEOUT)
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(STARTING)
+        self._thread.join(STARTUP_TIMEOUT)
 
     def subscription(self, name: str) -> dict[str, Any]:
         """What a new browser sends to the application."""

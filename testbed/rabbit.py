@@ -31,7 +31,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from testbed.waiting import PATIENCE, STARTING
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT
 
 PROGRAMS = "/usr/lib/rabbitmq/bin"  # the wrappers in sbin change user and ignore our folder
 DEBIAN = os.environ.get("POSTROOM_TEST_BROKER")
@@ -135,7 +135,7 @@ class RabbitNode:
     ) -> None:
         self.destroy()
 
-    def start(self, timeout: float = STARTING) -> None:
+    def start(self, timeout: float = STARTUP_TIMEOUT) -> None:
         """Starts the node, with the data of its last run, and waits until it speaks AMQP."""
         assert self._server is None, "already started"
         if self._epmd is None:
@@ -154,7 +154,7 @@ class RabbitNode:
                 raise RuntimeError(f"rabbitmq-server did not start:\n{self.log()[-3000:]}")
             time.sleep(0.1)
 
-    def stop(self, timeout: float = PATIENCE) -> None:
+    def stop(self, timeout: float = TIMEOUT) -> None:
         """Stops the node as an administrator would; the data stays."""
         if self._server is None:
             return
@@ -211,7 +211,7 @@ class RabbitNode:
             cwd=self.folder,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
         )
         assert done.stdout.startswith("{ok, "), done.stdout + done.stderr
         return done.stdout[len("{ok, ") : -1]
@@ -222,7 +222,7 @@ class RabbitNode:
         asked = urllib.request.Request(
             f"{self.management_url}/api/{path}", headers={"Authorization": f"Basic {login}"}
         )
-        with urllib.request.urlopen(asked, timeout=PATIENCE) as answer:
+        with urllib.request.urlopen(asked, timeout=TIMEOUT) as answer:
             return json.load(answer)
 
     def client_properties(self) -> str:
@@ -298,7 +298,7 @@ class RabbitNode:
             cwd=self.folder,
             capture_output=True,
             text=True,
-            timeout=STARTING,
+            timeout=STARTUP_TIMEOUT,
         )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
@@ -413,7 +413,7 @@ class RabbitCluster:
     ) -> None:
         self.destroy()
 
-    def start(self, timeout: float = STARTING) -> None:
+    def start(self, timeout: float = STARTUP_TIMEOUT) -> None:
         """Starts all nodes, which then are one cluster."""
         try:
             with ThreadPoolExecutor(len(self.nodes)) as pool:

@@ -5,7 +5,7 @@ import shutil
 import redis
 
 from testbed.database import DatabaseServer
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 class RedisServer(DatabaseServer):
@@ -26,7 +26,7 @@ class RedisServer(DatabaseServer):
         return f"redis://127.0.0.1:{self.port}"
 
     def connect(self) -> redis.Redis:
-        return redis.Redis.from_url(self.url, socket_timeout=PATIENCE, single_connection_client=True)
+        return redis.Redis.from_url(self.url, socket_timeout=TIMEOUT, single_connection_client=True)
 
     def _initialise(self) -> None:
         lines = ["bind 127.0.0.1", f"port {self.port}", 'save ""', f"maxclients {self._max_clients}"]

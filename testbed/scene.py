@@ -20,7 +20,7 @@ from testbed.database import Database, DatabaseServer, sqlite_database
 from testbed.mariadb import MariaDB
 from testbed.postgres import Postgres
 from testbed.rabbit import RabbitNode, kill_group
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from testbed.written import whole_lines
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -112,10 +112,10 @@ class Scene:
 
     def stop(self, consumers: "list[subprocess.Popen[bytes]]") -> list[int]:
         """SIGTERM to all, once they consume; their exit statuses."""
-        until(lambda: all(executors_of(process.pid) for process in consumers), PATIENCE)
+        until(lambda: all(executors_of(process.pid) for process in consumers), TIMEOUT)
         for process in consumers:
             process.terminate()
-        return [process.wait(PATIENCE) for process in consumers]
+        return [process.wait(TIMEOUT) for process in consumers]
 
     def log(self) -> str:
         """All that the processes wrote to stderr, for a post-mortem."""

@@ -12,7 +12,7 @@ from typing import Any
 from aiosmtpd.smtp import MISSING, SMTP, Envelope, Session
 from msgspec import Struct
 
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 CUT, SILENT = "cut", "silent"
 """What a fault can be, besides the server's answer: the connection is cut, or nothing more is heard."""
@@ -98,13 +98,13 @@ class MailServer:
 
     def __enter__(self) -> "MailServer":
         self._thread.start()
-        server = asyncio.run_coroutine_threadsafe(self._listen(), self._loop).result(STARTING)
+        server = asyncio.run_coroutine_threadsafe(self._listen(), self._loop).result(STARTUP_TIMEOUT)
         self.port = server.sockets[0].getsockname()[1]
         return self
 
     def __exit__(self, *error: object) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(STARTING)
+        self._thread.join(STARTUP_TIMEOUT)
 
     @property
     def open_connections(self) -> int:

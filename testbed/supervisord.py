@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any
 from xmlrpc.client import ServerProxy, Transport
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 OWN = """
 [supervisord]
@@ -62,7 +62,7 @@ class Supervisord:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._process.terminate()
-        self._process.wait(PATIENCE)
+        self._process.wait(TIMEOUT)
         shutil.rmtree(self.folder)
 
     def print_again(self, printed: str) -> None:
@@ -77,7 +77,7 @@ class Supervisord:
             env=self._environment,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
             check=False,
         )
         return done.stdout + done.stderr

@@ -1,6 +1,7 @@
-"""How long tests wait for something. The times are so long that even a busy machine needs less.
+"""Timeouts and polling for tests.
 
-A passing test never waits that long. If a test must check that something happens *soon*, it sets its own limit.
+The timeouts are long enough for a busy machine, and only a failing test reaches them. A test that checks how soon
+something happens sets its own.
 """
 
 import time
@@ -8,33 +9,42 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable
 
-PATIENCE = 60.0
-"""Seconds until what is awaited counts as never come."""
+TIMEOUT = 60.0
+"""The default number of seconds to wait for a condition, a process or a response."""
 
-STARTING = 120.0
-"""Seconds until a server counts as one that cannot start: several start at once, each with seconds of work to do."""
+STARTUP_TIMEOUT = 120.0
+"""The number of seconds to wait for a server to start. It is longer, because several may start at once."""
 
-PATIENT_SETTINGS = {"POSTROOM_PUBLISH_TIMEOUT": str(PATIENCE / 2)}
-"""The environment of programs that tests start. A first publish creates queues or tables, which on a busy machine
-takes longer than the default timeout. A test of that timeout sets its own."""
+CHILD_ENVIRONMENT = {"POSTROOM_PUBLISH_TIMEOUT": str(TIMEOUT / 2)}
+"""Environment variables for the programs that tests start. A first publish creates queues or tables, which on a busy
+machine takes longer than the default timeout. A test of that timeout sets its own."""
 
-
-def eventually(true: Callable[[], object], what: object = "it has not come true", seconds: float = PATIENCE) -> None:
-    """Waits until something is so, asking again and again, and less often with time, or if a question takes long: it
-    costs the processor that the answer needs. ``what``: what is said if it never is; a function is called then."""
-    began = asked = time.monotonic()
-    while not true():
-        answered = time.monotonic()
-        waited = answered - began
-        assert waited < seconds, f"not within {seconds:g} s: {what() if callable(what) else what}"
-        time.sleep(min(max(0.005 + waited / 20, 3 * (answered - asked)), 0.3))
-        asked = time.monotonic()
+MIN_POLL_INTERVAL = 0.005
+MAX_POLL_INTERVAL = 0.3
 
 
-def answers(url: str) -> bool:
-    """Whether a web server answers there, whatever it says."""
+def eventually(
+    condition: Callable[[], object], message: object = "the condition is still false", timeout: float = TIMEOUT
+) -> None:
+    """Polls until ``condition()`` is true, and fails the test with ``message`` after ``timeout`` seconds.
+
+    If ``message`` is a function, it is called at the failure. The interval grows with the time spent waiting and
+    with the cost of a poll, which leaves the CPU to the code under test.
+    """
+    started_at = polled_at = time.monotonic()
+    while not condition():
+        now = time.monotonic()
+        elapsed_seconds = now - started_at
+        assert elapsed_seconds < timeout, f"not within {timeout:g} s: {message() if callable(message) else message}"
+        interval = max(MIN_POLL_INTERVAL + elapsed_seconds / 20, 3 * (now - polled_at))
+        time.sleep(min(interval, MAX_POLL_INTERVAL))
+        polled_at = time.monotonic()
+
+
+def is_serving(url: str) -> bool:
+    """Returns whether a web server responds at the URL, with any status."""
     try:
-        urllib.request.urlopen(url, timeout=PATIENCE).close()
+        urllib.request.urlopen(url, timeout=TIMEOUT).close()
     except urllib.error.HTTPError:
         return True
     except OSError:

@@ -4,14 +4,14 @@ import threading
 
 from postroom.core.executor.housekeeping import Housekeeping
 from postroom.extensions.results.cleanup import delete_expired
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 def clean_up():
     """Runs a whole cleanup, as an executor does: on another thread, which sees only what is committed."""
     done = threading.Event()
     Housekeeping().clean_up(done.set)
-    assert done.wait(PATIENCE)
+    assert done.wait(TIMEOUT)
 
 
 def delete_expired_results(table):

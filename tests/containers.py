@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 CANNOT_MOUNT = 77
 
@@ -22,7 +22,7 @@ def in_container(mounts: str, app: Path, shared: Path, script: str) -> list[str]
         [*command, "sh", "-c", run, "sh", app, shared, sys.executable, "-c", script, app / "postroom.db"],
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=TIMEOUT,
     )
     if done.returncode == CANNOT_MOUNT:
         pytest.skip(f"this system cannot mount that: {done.stderr}")

@@ -11,7 +11,7 @@ from postroom.base.wire.message import new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.inspection import Figures
 from testbed import waiting
-from testbed.waiting import PATIENCE, PATIENT_SETTINGS
+from testbed.waiting import CHILD_ENVIRONMENT, TIMEOUT
 from tests import forked
 from tests.forked import Process
 
@@ -47,7 +47,7 @@ verdict.backoff = lambda failures, first, chance, its=verdict.backoff: its(failu
 
 PATIENT_FLUSH = f"""
 from postroom.core.consumer.recording import log
-log.FLUSH_TIMEOUT = {PATIENCE / 2}
+log.FLUSH_TIMEOUT = {TIMEOUT / 2}
 """
 """A consumer that stops waits for its last write to the history, also on a busy machine."""
 
@@ -74,7 +74,7 @@ class Project:
         (package / "workers.py").write_text(WORKERS)
         self.environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("POSTROOM_")},
-            **PATIENT_SETTINGS,
+            **CHILD_ENVIRONMENT,
             "POSTROOM_APP": "shop",
             "POSTROOM_BROKER": broker,
             "COLUMNS": "100",
@@ -108,7 +108,7 @@ class Project:
                 break
             shown += data
         os.close(screen)
-        return Result(process.wait(PATIENCE), shown.decode().replace("\r\n", "\n"), "")
+        return Result(process.wait(TIMEOUT), shown.decode().replace("\r\n", "\n"), "")
 
     def start(self, *words: str) -> Process:
         """A command that goes on."""
@@ -146,7 +146,7 @@ class Project:
         try:
             eventually(true, process)
             process.terminate()
-            out, err = process.communicate(timeout=PATIENCE)
+            out, err = process.communicate(timeout=TIMEOUT)
         finally:
             process.kill()
         return Result(process.returncode, out, err)

@@ -20,7 +20,7 @@ from postroom.errors import BrokerError
 from postroom.sqlalchemy import create_tables
 from testbed.database import Database
 from testbed.postgres import Postgres
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 from tests.brokers.conformance.site import messages
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -88,7 +88,7 @@ def alembic(folder: Path, url: str, *words: str, more: str = "", plugin: bool = 
         env={name: value for name, value in os.environ.items() if not name.startswith("POSTROOM_")},
         capture_output=True,
         text=True,
-        timeout=STARTING,
+        timeout=STARTUP_TIMEOUT,
     )
     return done.returncode, done.stdout + done.stderr
 
@@ -172,7 +172,7 @@ def test_a_role_that_may_not_create_tables_works_after_a_revision(
         assert status == 0, output
         if way == "offline":
             postgres_server.execute(output, name)
-        broker.publish("jobs", messages(2), 0, STARTING)
+        broker.publish("jobs", messages(2), 0, STARTUP_TIMEOUT)
         assert broker.figures("jobs").ready == 2
     status, output = alembic(tmp_path, url, "check")
     assert status == 0, output

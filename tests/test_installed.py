@@ -19,7 +19,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from postroom import __version__
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from testbed.written import whole_lines
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -257,10 +257,10 @@ def test_events_of_all_sizes_are_published_and_consumed(
         )
     try:
         publish = [str(python), "-c", PUBLISH.format(counts=COUNTS)]
-        subprocess.run(publish, cwd=tmp_path, env=environment, check=True, timeout=PATIENCE)
+        subprocess.run(publish, cwd=tmp_path, env=environment, check=True, timeout=TIMEOUT)
         eventually(lambda: len(whole_lines(tmp_path / "read")) == sum(COUNTS.values()), log.read_text)
         consumer.send_signal(signal.SIGTERM)
-        assert consumer.wait(PATIENCE) == 0, log.read_text()
+        assert consumer.wait(TIMEOUT) == 0, log.read_text()
     finally:
         consumer.kill()
         consumer.wait()

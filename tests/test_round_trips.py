@@ -16,7 +16,7 @@ import pytest
 
 from testbed.drivers import named
 from testbed.postgres_proxy import PostgresProxy, RoundTrip
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.project import eventually
 
@@ -269,7 +269,7 @@ def consume(proxy, app, env, *flags):
         try:
             eventually(all_have_run, consumer)
             consumer.terminate()
-            consumer.wait(PATIENCE)
+            consumer.wait(TIMEOUT)
         finally:
             consumer.kill()
     # The consumer claims and acknowledges in batches whose size depends on time, while the jobs run.

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 ROOT = Path(__file__).parent.parent
 SAMPLES = sorted((ROOT / "tests" / "typing").glob("*.py"))
@@ -54,7 +54,7 @@ def _by_sample(errors: Iterable[tuple[Path, int]]) -> Refusals:
 
 def _run(*command: str | Path) -> str:
     done = subprocess.run(
-        [sys.executable, "-m", *command], cwd=ROOT, capture_output=True, text=True, timeout=2 * PATIENCE, check=False
+        [sys.executable, "-m", *command], cwd=ROOT, capture_output=True, text=True, timeout=2 * TIMEOUT, check=False
     )
     assert done.returncode in (0, 1), done.stdout + done.stderr  # 2 and above: it could not check at all
     return done.stdout

@@ -14,7 +14,7 @@ from postroom.zulip import (
     queue_json_publish,
     retry_event,
 )
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.simulated import under_both_commands
 from tests.project import Project, eventually
 
@@ -347,7 +347,7 @@ def test_the_processor_decides_what_its_time_limit_does(tmp_path, selection, que
         eventually(has_ended, worker)
     finally:
         worker.terminate()
-        worker.communicate(timeout=PATIENCE)
+        worker.communicate(timeout=TIMEOUT)
     assert (tmp_path / "notes").read_text().splitlines() == notes
     assert project.look(queue).dead == dead
     if queue == "batch":

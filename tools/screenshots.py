@@ -14,7 +14,7 @@ from playwright.sync_api import Page, sync_playwright
 
 from testbed.rabbit import free_ports
 from testbed.scene import ROOT, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 APP = "tools.pictured_shop"
 SCHEMES: tuple[Literal["light", "dark"], ...] = ("light", "dark")
@@ -41,7 +41,7 @@ def main() -> None:
         here.start(*command, "pause", "send_sms", "--reason", "the provider is down", "--app", APP)
         time.sleep(30 * args.minutes)
         here.start(*command, "dashboard", "--listen", str(port), "--app", APP)
-        assert until(lambda: "token=" in here.log(), PATIENCE), here.log()[-4000:]
+        assert until(lambda: "token=" in here.log(), TIMEOUT), here.log()[-4000:]
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium-headless-shell"))
         page = browser.new_page(viewport={"width": 1560, "height": 1200}, device_scale_factor=1.5)
         page.goto(re.findall(r"http\S+token=\S+", here.log())[0])

@@ -20,7 +20,7 @@ from postroom.base.system.container import cores
 from postroom.core.runtime.runtime import broker
 from testbed.result import progress
 from testbed.scene import ROOT, Scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 PEERS_PYTHON = ROOT / ".venv-peers" / "bin" / "python"  # `make bench` makes it for the cases that need it
 PYTHON = str(PEERS_PYTHON) if PEERS_PYTHON.exists() else sys.executable
@@ -146,7 +146,7 @@ class Bench:
             publish()
         else:
             queue_json_publish(wake, {"sent": time.monotonic()})
-        if not until(lambda: bool(self.here.effects("waits")), PATIENCE):
+        if not until(lambda: bool(self.here.effects("waits")), TIMEOUT):
             raise RuntimeError(f"nothing is consumed:\n{self.here.log()[-3000:]}")
         time.sleep(0.1)  # there may be a second one
         os.truncate(waits, 0)

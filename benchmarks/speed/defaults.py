@@ -22,7 +22,7 @@ from testbed import processes
 from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, scene, serving_executors_of, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 from .bench import CORES, PYTHON, Figures, Rounds, python_version, rounded
 from .losses import purge_backlog
@@ -180,7 +180,7 @@ def _play(node: RabbitNode, command: str, load: Load, seconds: float) -> Played:
     with scene(node) as here:
         _fill(here, system, load.calls, times)
         worker = here.start_program(PYTHON, "-m", *command.split(), SYSTEM=system)
-        if not until(lambda: bool(here.effects()), PATIENCE):
+        if not until(lambda: bool(here.effects()), TIMEOUT):
             raise RuntimeError(f"{command} runs no job:\n{here.log()[-3000:]}")
         first, memory = min(began for began, _ in _runs(here)), 0.0
         while (left := first + seconds - time.monotonic()) > 0:
@@ -207,7 +207,7 @@ def _fill(here: Scene, system: str, calls: list[str], times: int) -> None:
         channel = connection.channel()
 
         def wait_for_messages(count: int) -> None:
-            if not until(lambda: channel.queue_declare(queue, passive=True).method.message_count == count, PATIENCE):
+            if not until(lambda: channel.queue_declare(queue, passive=True).method.message_count == count, TIMEOUT):
                 raise RuntimeError(f"the queue of {system} does not have its {count} messages")
 
         wait_for_messages(len(calls))
@@ -235,7 +235,7 @@ def _compare_idle(result: Result, node: RabbitNode) -> None:
 def _idle_memory(node: RabbitNode, command: str) -> float:
     with scene(node) as here:
         consumer = here.start("-m", *command.split(), SYSTEM="postroom")
-        if not until(lambda: bool(serving_executors_of(consumer.pid)), PATIENCE):
+        if not until(lambda: bool(serving_executors_of(consumer.pid)), TIMEOUT):
             raise RuntimeError(f"{command} does not start:\n{here.log()[-3000:]}")
         wait_for_searches()
         return processes.pss_of_tree(consumer.pid)

@@ -19,7 +19,7 @@ from testbed import processes
 from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 from .bench import CORES, PYTHON, Figures, python_version, rounded
 
@@ -91,7 +91,7 @@ def _measure(node: RabbitNode, row: str, contender: str, *, seconds: float, invi
         large = "1" if row == "large" else ""
         worker = here.start_program(PYTHON, "-m", system, *arguments, SYSTEM=system, LARGE=large)
         traffic = here.start_program(PYTHON, "-m", APP, str(seconds), str(invitations), SYSTEM=system, LARGE="")
-        deadline = time.monotonic() + seconds + 2 * PATIENCE
+        deadline = time.monotonic() + seconds + 2 * TIMEOUT
         memory, process_count = 0.0, 0
         while len(_waits(here, *ORDINARY)) < ordinary_jobs or len(_times(here, f"ends-{INVITE}")) < invitations:
             if worker.poll() is not None or traffic.poll() or time.monotonic() > deadline:

@@ -29,7 +29,7 @@ from testbed.processes import cpu, pss
 from testbed.rabbit import kill_group
 from testbed.result import Result
 from testbed.scene import Scene, executors_of, scene, until
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 MOST_SECONDS = 260
 FLOWS = 48
@@ -144,7 +144,7 @@ class FlowBench(Bench):
             self._fall_asleep(asleep)
         consumer = self._consumer("asleep")
         eventually(lambda: self._broker.figures("asleep").consumers > 0, self.here.log)
-        until(lambda: self._used(consumer, 3.0)["cpu"] < STARTED, PATIENCE)
+        until(lambda: self._used(consumer, 3.0)["cpu"] < STARTED, TIMEOUT)
         used = self._used(consumer, IDLE)
         memory = sum(pss(pid) for pid in (consumer.pid, *executors_of(consumer.pid)))
         self.here.stop([consumer])

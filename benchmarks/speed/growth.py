@@ -42,7 +42,7 @@ from benchmarks.speed.growth_installation import (
 from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, scene
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 STORES = ("ready", "delayed", "dead", "kept", "history")
 SIZE_ROWS = ("jobs", "workers", *STORES)
@@ -342,5 +342,5 @@ def _backlog(application: Application, singly: int, total: int) -> Figures:
     worker = application.start_worker()
     drain = application.ask("drain_rate", total)
     worker.terminate()
-    worker.wait(PATIENCE)
+    worker.wait(TIMEOUT)
     return {**rates, "drain": drain}

@@ -16,7 +16,7 @@ from benchmarks.speed.standalone import copy_application
 from testbed.postgres import Postgres
 from testbed.processes import connections, cpu_of_ended_children, exact_cpu, pss, tree
 from testbed.scene import PRODUCT, ROOT, Scene, scene
-from testbed.waiting import STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, eventually
 
 MAX_BACKLOG = 50_000
 SEGMENT = 250
@@ -66,7 +66,7 @@ class Application:
     def start_worker(self) -> "subprocess.Popen[bytes]":
         return self.here.start("-m", "postroom", "worker", "--app", "growth", **self._environment)
 
-    def ask(self, method: str, *arguments: object, limit: float = STARTING) -> Any:
+    def ask(self, method: str, *arguments: object, limit: float = STARTUP_TIMEOUT) -> Any:
         """Calls a method of the web process's ``Client``. Raises OperationFailed."""
         assert self.client.stdin is not None
         assert self.client.stdout is not None
@@ -85,7 +85,9 @@ class Installation:
         self._tables = tables
         self.application = Application(here, size.jobs, tables.python_path)
         self._workers = [self.application.start_worker() for _ in range(size.workers)]
-        eventually(lambda: here.log().count("consuming") >= size.workers, here.log, STARTING + 10 * size.workers)
+        eventually(
+            lambda: here.log().count("consuming") >= size.workers, here.log, STARTUP_TIMEOUT + 10 * size.workers
+        )
         if size.store:
             self._fill()
         self.application.ask("add_delayed")
@@ -204,7 +206,7 @@ class SQLiteTables:
         file = self._here.database
         if table.startswith("history"):
             (file,) = self._here.folder.glob("postroom.db-history/*.db")
-        connection = sqlite3.connect(file, timeout=STARTING, isolation_level=None)
+        connection = sqlite3.connect(file, timeout=STARTUP_TIMEOUT, isolation_level=None)
         connection.execute("PRAGMA synchronous = OFF")
         connection.execute("PRAGMA cache_size = -200000")
         return closing(connection)

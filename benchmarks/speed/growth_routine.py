@@ -19,7 +19,7 @@ from benchmarks.speed.bench import Figures, rounded
 from benchmarks.speed.standalone import copy_application
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, scene
-from testbed.waiting import PATIENCE, STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
 
 RELEASE = "16a93ed2"
 APP = "routine"
@@ -96,7 +96,7 @@ class Routine:
         """Enqueues the keyed jobs while no worker runs, and returns how soon a new worker starts the first."""
         if self._worker is not None:
             self._worker.terminate()
-            self._worker.wait(PATIENCE)
+            self._worker.wait(TIMEOUT)
         done = len(self._here.effects("keyed"))
         self._python("-c", f"from {APP} import main; main()", str(account))
         launched = time.time()
@@ -114,7 +114,7 @@ class Routine:
             report = self._here.folder / f"check-{check}"
             report.unlink(missing_ok=True)
             self._here.start("-m", "postroom", "check", check, "--cron", str(report), **self._environment).wait(
-                STARTING
+                STARTUP_TIMEOUT
             )
             if not report.exists():
                 raise RuntimeError(f"the check {check} has written no result:\n{self._here.log()[-3000:]}")
@@ -125,7 +125,7 @@ class Routine:
 
     def _wait_for(self, kind: str, count: int) -> list[float]:
         """Returns the first ``count`` times at which jobs of this kind have started."""
-        eventually(lambda: len(self._here.effects(kind)) >= count, self._here.log, STARTING)
+        eventually(lambda: len(self._here.effects(kind)) >= count, self._here.log, STARTUP_TIMEOUT)
         return [float(line) for line in self._here.effects(kind)[:count]]
 
     def _python(self, *arguments: str) -> str:

@@ -40,7 +40,7 @@ from testbed.processes import cpu_of_ended_children, exact_cpu, tree
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 DRAIN, DRAIN_ROUNDS = 100_000, 7
 DETAILS_JOBS, DETAILS_ROUNDS, DETAILS_SECONDS = 300, 100, 60
@@ -187,7 +187,7 @@ def _pages(here: Scene, first: RecordedAttempt) -> dict[str, Callable[[], object
     """Starts the dashboard. Each of the returned functions loads a page, and says whether it shows what it must."""
     here.start("-m", "postroom", "dashboard", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
     find_address = partial(re.search, r"(http://127\S+/)\?token=\S+")
-    until(lambda: find_address(here.log()) is not None, PATIENCE)
+    until(lambda: find_address(here.log()) is not None, TIMEOUT)
     address = find_address(here.log())
     if address is None:
         raise RuntimeError(f"the dashboard has not started:\n{here.log()[-3000:]}")
@@ -239,10 +239,10 @@ def _bound(result: Result, broker: str, short: bool) -> None:
 
         for _ in range(events // 500):
             queue_json_publish_many(detailed, [random.randbytes(8000).hex() for _ in range(500)])
-            if not until(is_drained, PATIENCE, pause=0.01):
+            if not until(is_drained, TIMEOUT, pause=0.01):
                 raise RuntimeError(f"the events are not consumed:\n{here.log()[-3000:]}")
         settled = time.monotonic() + 3
-        until(lambda: is_drained() and time.monotonic() > settled, PATIENCE, pause=0.01)
+        until(lambda: is_drained() and time.monotonic() > settled, TIMEOUT, pause=0.01)
         result.at_least("attempts_kept", len(store.find(limit=events)), 100)
         result.at_most("bytes_to_bound", most / BOUND, 1.0)
 

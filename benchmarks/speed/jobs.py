@@ -31,7 +31,7 @@ from testbed.postgres_proxy import PostgresProxy
 from testbed.processes import cpu, cpu_of_ended_children, pss, tree
 from testbed.result import Result
 from testbed.scene import scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 MOST_ROUNDS, BACKLOG_SECONDS = 60, 0.2
 ORM_SECONDS, LATENCY_SECONDS, PEERS_SECONDS = 70, 35, 70
@@ -180,7 +180,7 @@ def _waiting(result: Result, project: Project, stack: ExitStack, peers: list[str
         """The time is from the arrival of the first request to the last answer."""
         server.forget()
         site.ask(*request)
-        until(lambda: len(server.answered) >= jobs, PATIENCE)
+        until(lambda: len(server.answered) >= jobs, TIMEOUT)
         numbers, arrivals, answers = zip(*server.answered, strict=True) if server.answered else ((), (), ())
         if sorted(numbers) != list(range(jobs)) or server.most_at_once > CONCURRENCY:
             log = project.here.log()[-3000:]
@@ -203,7 +203,7 @@ def _waiting(result: Result, project: Project, stack: ExitStack, peers: list[str
     for site in sites.values():
         stack.enter_context(site.at_work())
         site.ask("publish", [0], site.queues)
-    if not until(lambda: len(server.answered) == len(sites), PATIENCE):
+    if not until(lambda: len(server.answered) == len(sites), TIMEOUT):
         raise RuntimeError(f"a worker has not started:\n{project.here.log()[-3000:]}")
     done, found = rounds(measures, 1 if short else 3, 50)
     result.note(waiting={"rounds": done, **found})
@@ -240,7 +240,7 @@ def footprint(project: Project, site: Site, processes: int) -> Figures:
 
     def on_each_process(*request: object) -> None:
         (here.folder / "processes").write_text("")
-        deadline, sent = time.monotonic() + PATIENCE, 0
+        deadline, sent = time.monotonic() + TIMEOUT, 0
         while len({*here.effects("processes")}) < processes:
             site.ask(*request)
             sent += len(site.queues)

@@ -16,7 +16,7 @@ from benchmarks.speed.bench import PYTHON
 from testbed import rabbit
 from testbed.postgres import Postgres
 from testbed.scene import Scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 ROLE = "shop"
 """The name and the password of the project's role in PostgreSQL."""
@@ -93,7 +93,7 @@ class Project:
             with psycopg.connect(self.server.address("postgres", ROLE), password=ROLE) as connection:
                 return connection.pgconn.used_password
 
-        if not until(demanded, PATIENCE):
+        if not until(demanded, TIMEOUT):
             raise RuntimeError("PostgreSQL does not ask for the password")
 
     def _output(self, *arguments: str) -> str:
@@ -124,7 +124,7 @@ class Site:
             if worker.poll() is not None:
                 raise RuntimeError(f"{' '.join(self._worker)} has ended:\n{self._here.log()[-3000:]}")
             worker.terminate()
-            worker.wait(PATIENCE)
+            worker.wait(TIMEOUT)
         finally:
             rabbit.kill_group(worker)
 
@@ -135,7 +135,7 @@ class Site:
         return self._answer()
 
     def close(self) -> None:
-        self._publisher.communicate(timeout=PATIENCE)
+        self._publisher.communicate(timeout=TIMEOUT)
 
     def wait_for_migrations(self) -> None:
         if not self._migrated:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, executors_of, scene, until
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 TRACED = f"{ROOT}/benchmarks/tracing:{ROOT}/src:{ROOT}"
 Calls = list[tuple[str, str]]
@@ -40,7 +40,7 @@ def _files(calls: Calls) -> list[str]:
 def _publish(here: Scene) -> Calls:
     """From ``queue_json_publish`` to its return."""
     process = here.start("-m", "benchmarks.apps.publish_traced", PYTHONPATH=TRACED)
-    if process.wait(PATIENCE) != 0:
+    if process.wait(TIMEOUT) != 0:
         raise RuntimeError(here.log())
     return _read(here, process.pid)
 
@@ -49,7 +49,7 @@ def _queues(here: Scene) -> Calls:
     """The command ``postroom queues``."""
     words = ("-m", "postroom", "queues", "--app", "testbed.apps.empty")
     process = here.start(*words, PYTHONPATH=TRACED, TRACE="whole")
-    if process.wait(PATIENCE) != 0:
+    if process.wait(TIMEOUT) != 0:
         raise RuntimeError(here.log())
     return _read(here, process.pid)
 
@@ -64,21 +64,21 @@ def _consume(here: Scene) -> Calls:
         figures = broker.figures("nothing")
         return figures.consumers == 1 and not figures.ready and not figures.in_hand
 
-    if not until(lambda: bool(executors_of(consumer.pid)) and done(), PATIENCE):
+    if not until(lambda: bool(executors_of(consumer.pid)) and done(), TIMEOUT):
         raise RuntimeError(here.log())
     pids = [consumer.pid, *executors_of(consumer.pid)]
     time.sleep(1)
     idle = set(_traced(here, pids, lambda: time.sleep(6)))  # what is done every 5 s too
 
     def one_event() -> None:
-        here.start("-m", "postroom", "publish", "nothing", "{}", "--app", "testbed.apps.empty").wait(PATIENCE)
+        here.start("-m", "postroom", "publish", "nothing", "{}", "--app", "testbed.apps.empty").wait(TIMEOUT)
         eventually(done, here.log)
         time.sleep(0.1)
 
     calls = [call for call in _traced(here, pids, one_event) if call not in idle]
     broker.close()
     consumer.terminate()
-    consumer.wait(PATIENCE)
+    consumer.wait(TIMEOUT)
     return calls
 
 
@@ -93,7 +93,7 @@ def _traced(here: Scene, pids: list[int], act: Callable[[], object]) -> Calls:
 
 def _read(here: Scene, pid: int) -> Calls:
     path: Path = here.folder / f"calls-{pid}.json"
-    if not until(path.exists, PATIENCE):
+    if not until(path.exists, TIMEOUT):
         raise RuntimeError(here.log())
     calls = [(str(file), str(name)) for file, name in json.loads(path.read_text())]
     path.unlink()

@@ -18,7 +18,7 @@ from benchmarks.speed.standalone import copy_application
 from testbed import processes
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, ROOT, Scene, scene, until
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 APP = "keys"
 TENANTS = {"limit": 8, "limit_by": "key"}
@@ -83,7 +83,7 @@ class Site:
 
     def rate(self) -> float:
         """Returns the starts per second after the warm-up."""
-        if not until(lambda: bool(self.here.effects()), PATIENCE):
+        if not until(lambda: bool(self.here.effects()), TIMEOUT):
             raise RuntimeError(f"no job has started:\n{self.here.log()[-3000:]}")
         began = self.starts()[0] + WARM_UP
         time.sleep(max(0.0, began + WINDOW - time.time()))

@@ -21,7 +21,7 @@ from testbed.processes import pss
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
-from testbed.waiting import PATIENCE, STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
 
 SOME, MANY = 2000, 10_000  # clients
 BROADCASTS = 200  # events to all, published together
@@ -70,7 +70,7 @@ class Bench:
         self._broker = here.broker()
         self.server = start_server(here, self._ports[OURS])
         here.start("-m", "benchmarks.apps.broadcaster", str(self._ports[PLAIN]))
-        if not until(lambda: "serving live events" in here.log(), PATIENCE):
+        if not until(lambda: "serving live events" in here.log(), TIMEOUT):
             raise RuntimeError(here.log())
 
     def connect(self, clients: int) -> None:
@@ -134,7 +134,7 @@ class Bench:
 
     def _publish(self, events: list[tuple[str, bytes]]) -> None:
         now = time.time()
-        self._broker.publish(EVENTS, [Message(new_id(), body, {TO: to}, now) for to, body in events], 0, PATIENCE)
+        self._broker.publish(EVENTS, [Message(new_id(), body, {TO: to}, now) for to, body in events], 0, TIMEOUT)
 
     def _ask(self, name: str, command: str) -> None:
         stdin = self._crowds[name].stdin
@@ -149,7 +149,7 @@ class Bench:
 def read_answer(here: Scene, crowd: "subprocess.Popen[str]") -> str:
     """Returns the next line of ``testbed.crowd``, which would wait forever for an event that is lost."""
     assert crowd.stdout is not None
-    readable, _, _ = select.select([crowd.stdout], [], [], STARTING)
+    readable, _, _ = select.select([crowd.stdout], [], [], STARTUP_TIMEOUT)
     line = crowd.stdout.readline() if readable else ""
     if not line:
         raise RuntimeError(f"the clients have not received what they wait for:\n{here.log()[-3000:]}")

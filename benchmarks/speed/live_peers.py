@@ -26,7 +26,7 @@ from testbed.processes import pss
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 CLIENTS = 2000
 EVENTS_TOGETHER = 20
@@ -82,7 +82,7 @@ def _measure(name: str, start: "Callable[[Scene, int], Started | None]", clients
             progress(f"{name} is not installed")
             return None
         server, path, hello, publish = started
-        if not until(lambda: _listens(port), PATIENCE):
+        if not until(lambda: _listens(port), TIMEOUT):
             raise RuntimeError(f"{name} does not start:\n{here.log()[-3000:]}")
         before = pss(server.pid)
         crowd = here.talk_to("-m", "testbed.crowd", str(port), SECRET, str(clients), path, hello)
@@ -110,7 +110,7 @@ def _ours(here: Scene, port: int) -> Started:
 
     def publish(texts: list[str]) -> None:
         now = time.time()
-        broker.publish(EVENTS, [Message(new_id(), text.encode(), {TO: "all"}, now) for text in texts], 0, PATIENCE)
+        broker.publish(EVENTS, [Message(new_id(), text.encode(), {TO: "all"}, now) for text in texts], 0, TIMEOUT)
 
     return start_server(here, port), "/live/", "", publish
 
@@ -121,7 +121,7 @@ def _nchan(here: Scene, port: int) -> Started | None:
     config = here.folder / "nginx.conf"
     config.write_text(NCHAN.format(folder=here.folder, port=port))
     server = here.start_program("/usr/sbin/nginx", "-p", "/usr/share/nginx", "-c", os.fspath(config))
-    connection = HTTPConnection("127.0.0.1", port, PATIENCE)
+    connection = HTTPConnection("127.0.0.1", port, TIMEOUT)
 
     def publish(texts: list[str]) -> None:
         for text in texts:
@@ -172,7 +172,7 @@ def _listens(port: int) -> bool:
 
 def _posting(port: int) -> Publish:
     def publish(texts: list[str]) -> None:
-        connection = HTTPConnection("127.0.0.1", port, PATIENCE)
+        connection = HTTPConnection("127.0.0.1", port, TIMEOUT)
         connection.request("POST", "/", json.dumps(texts))
         connection.getresponse().read()
         connection.close()

@@ -16,7 +16,7 @@ from testbed.live_server import SECRET, start_server
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import kill, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 EVENT = b'{"type":"message","id":12345,"channel":3,"author":"Ada","text":"%s"}' % (b"x" * 100)
 
@@ -32,7 +32,7 @@ def run(broker: str = "sqlite", short: bool = False) -> Result:
         for number in range(events // PUBLISH_WINDOW):
             now, to = time.time(), f"channel:{number % 50}"
             messages = [Message(new_id(), EVENT, {TO: to}, now) for _ in range(PUBLISH_WINDOW)]
-            publisher.publish(EVENTS, messages, 0, PATIENCE)
+            publisher.publish(EVENTS, messages, 0, TIMEOUT)
         progress(f"{events} events were published in {time.monotonic() - began:.0f} s")
         since = position_of(publisher.newest(EVENTS))
         send_event("missed", to="all")
@@ -50,7 +50,7 @@ def run(broker: str = "sqlite", short: bool = False) -> Result:
         for _ in range(starts):
             start = time.monotonic()
             server = start_server(here, port)
-            if not until(served, PATIENCE):
+            if not until(served, TIMEOUT):
                 raise RuntimeError(here.log())
             took.append(time.monotonic() - start)
             progress(f"served after {took[-1]:.2f} s")

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from contextlib import closing
 
 from testbed.scene import Scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 def purge_backlog(here: Scene, queues: Collection[str], *, expected: int) -> None:
@@ -20,5 +20,5 @@ def purge_backlog(here: Scene, queues: Collection[str], *, expected: int) -> Non
             purged += sum(broker.purge(queue) for queue in queues)
             return purged >= expected
 
-        if not until(has_found_all, PATIENCE, pause=0.2):
+        if not until(has_found_all, TIMEOUT, pause=0.2):
             raise RuntimeError(f"jobs of {', '.join(queues)} are lost: {purged} wait instead of {expected}")

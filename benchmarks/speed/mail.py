@@ -19,7 +19,7 @@ from testbed.rabbit import RabbitNode
 from testbed.result import Result, progress
 from testbed.scene import Scene, scene, until
 from testbed.smtp import MailServer
-from testbed.waiting import PATIENCE, STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
 
 from .bench import PYTHON, Figures, python_version
 from .settling import wait_for_searches
@@ -84,10 +84,10 @@ def _measure(here: Scene, server: MailServer, way: str, invitations: int) -> Fig
     def missing() -> set[str]:
         return {*guests, RESET_RECIPIENT} - {mail.recipients[0] for mail in server.received}
 
-    if not until(lambda: not missing(), invitations * server.seconds_per_mail + PATIENCE, pause=0.2):
+    if not until(lambda: not missing(), invitations * server.seconds_per_mail + TIMEOUT, pause=0.2):
         raise RuntimeError(f"{len(missing())} mails of the way {way} have not arrived:\n{here.log()[-3000:]}")
     worker.terminate()
-    worker.wait(PATIENCE)
+    worker.wait(TIMEOUT)
     arrivals = {mail.recipients[0]: mail.at for mail in server.received}
     return {
         "seconds": round(max(arrivals[guest] for guest in guests) - invited_at, 2),
@@ -102,12 +102,14 @@ def _measure(here: Scene, server: MailServer, way: str, invitations: int) -> Fig
 def _start_worker(here: Scene, way: str, site: dict[str, str]) -> "subprocess.Popen[bytes]":
     if way == "dramatiq":
         worker = here.start_program(PYTHON, "-m", "dramatiq", f"{APP}.jobs", f"-p{DRAMATIQ_PROCESSES}", **site)
-        eventually(lambda: here.log().count("Worker process is ready") == DRAMATIQ_PROCESSES, here.log, STARTING)
+        eventually(
+            lambda: here.log().count("Worker process is ready") == DRAMATIQ_PROCESSES, here.log, STARTUP_TIMEOUT
+        )
         return worker
-    if here.start_program(PYTHON, "-m", "django", "migrate", "-v0", **site).wait(STARTING):
+    if here.start_program(PYTHON, "-m", "django", "migrate", "-v0", **site).wait(STARTUP_TIMEOUT):
         raise RuntimeError(f"migrate has failed:\n{here.log()[-3000:]}")
     worker = here.start_program(PYTHON, "-m", "django", "postroom", "worker", **site)
-    eventually(lambda: ": consuming " in here.log(), here.log, STARTING)
+    eventually(lambda: ": consuming " in here.log(), here.log, STARTUP_TIMEOUT)
     return worker
 
 

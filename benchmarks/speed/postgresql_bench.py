@@ -24,7 +24,7 @@ from testbed.postgres import Postgres
 from testbed.rabbit import kill_group
 from testbed.result import progress
 from testbed.scene import Scene
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 PAGE = 500
 """Rows that one bare DELETE deletes."""
@@ -122,7 +122,7 @@ class PostgreSQLBench(Bench):
             reading.execute("LISTEN bare")
 
             def read() -> None:
-                while len(waits) < events and (notified := [*reading.notifies(timeout=PATIENCE, stop_after=1)]):
+                while len(waits) < events and (notified := [*reading.notifies(timeout=TIMEOUT, stop_after=1)]):
                     for each in notified:
                         row = reading.execute("SELECT published, body FROM bare WHERE id = %s", [each.payload])
                         waits.append(1000 * (time.monotonic() - row.fetchall()[0][0]))
@@ -256,7 +256,7 @@ class PostgreSQLBench(Bench):
         taker.session = self._broker.session(asyncio.get_running_loop(), taker, "bench")  # type: ignore[arg-type]
         await taker.session.open()
         taker.session.subscribe("singles", prefetch)
-        await asyncio.wait_for(taker.done.wait(), PATIENCE)
+        await asyncio.wait_for(taker.done.wait(), TIMEOUT)
         taker.session.unsubscribe("singles")
         await taker.session.close()
         return taker.last - taker.first

@@ -30,7 +30,7 @@ from testbed.rabbit import RabbitNode
 from testbed.releases import RELEASES
 from testbed.result import Result, progress
 from testbed.scene import PRODUCT, Scene, Server, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 ROWS = ("enqueue", "start", "flow", *BROKERS)
 BACKLOGS = {"empty": 5000, "keyed": 1500, "steps": 1000}
@@ -175,7 +175,7 @@ class Application:
         command = [sys.executable, "-c", "import regression; regression.main()", function, *map(str, arguments)]
         environment = self._here.environment(PYTHONPATH=self._python_path)
         process = subprocess.run(
-            command, cwd=self._here.folder, env=environment, capture_output=True, text=True, timeout=PATIENCE
+            command, cwd=self._here.folder, env=environment, capture_output=True, text=True, timeout=TIMEOUT
         )
         if process.returncode != 0:
             raise RuntimeError(f"{function} has failed:\n{process.stderr[-3000:]}")
@@ -187,7 +187,7 @@ class Application:
 
     def wait_for_runs(self, count: int) -> list[float]:
         """Returns the monotonic time of each run. Raises RuntimeError unless every call has run exactly once."""
-        until(lambda: len(self._here.effects("runs")) >= count, PATIENCE, pause=0.1)
+        until(lambda: len(self._here.effects("runs")) >= count, TIMEOUT, pause=0.1)
         runs = [line.split() for line in self._here.effects("runs")]
         if sorted(int(number) for number, _ in runs) != list(range(count)):
             raise RuntimeError(f"{count} calls have made {len(runs)} runs:\n{self._here.log()[-3000:]}")

@@ -12,7 +12,7 @@ from benchmarks.speed.bench import Figures, rounds
 from benchmarks.speed.losses import purge_backlog
 from testbed.result import Result
 from testbed.scene import PRODUCT, ROOT, scene
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 PATHS = ("blocking/read", "blocking/write", "async/read", "async/write")
 ROUNDS, SECONDS = 41, 90
@@ -32,7 +32,7 @@ def run(short: bool = False) -> Result:
         measures = {f"{name} {path}": partial(_measure, app, path) for path in PATHS for name, app in apps.items()}
         done, found = rounds(measures, 1 if short else ROUNDS, SECONDS)
         for app in apps.values():
-            app.communicate(timeout=PATIENCE)
+            app.communicate(timeout=TIMEOUT)
         enqueued += sum(figures["requests"] for each in found.each.values() for figures in each)
         purge_backlog(here, ["send_receipt"], expected=enqueued)
     result.note(rounds=done, **found)

@@ -21,7 +21,7 @@ from testbed.processes import cpu
 from testbed.rabbit import free_ports
 from testbed.result import Result, progress
 from testbed.scene import executors_of, scene
-from testbed.waiting import PATIENCE, STARTING
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT
 
 EACH = 50  # messages of a person, which the live server accepts at once
 
@@ -77,7 +77,7 @@ def _between_browsers(chat: Chat, messages: int) -> list[float]:
 
 def _signed_in(browser: Any, chat: Chat, email: str) -> Page:
     page: Page = browser.new_context(bypass_csp=True).new_page()
-    page.set_default_timeout(PATIENCE * 1000)
+    page.set_default_timeout(TIMEOUT * 1000)
     page.goto(f"{chat.url}sign-in/")
     page.fill("[name=username]", email)
     page.fill("[name=password]", "let-me-in-please")
@@ -90,7 +90,7 @@ async def _many_people(chat: Chat, port: int) -> float:
     """Messages a second, until each writer has heard that all are posted."""
     since = await position(port)
     start = time.monotonic()
-    async with asyncio.timeout(STARTING):
+    async with asyncio.timeout(STARTUP_TIMEOUT):
         await asyncio.gather(*(_write(chat, port, since, user) for user in chat.people))
     rate = EACH * len(chat.people) / (time.monotonic() - start)
     progress(f"many people: {rate:.0f} messages a second")

@@ -9,7 +9,7 @@ from contextlib import suppress
 from testbed import processes
 from testbed.result import Result
 from testbed.scene import ROOT, Scene, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 APP = "benchmarks.apps.saas"
 ROWS = dict.fromkeys(("schedules", "output", "view"))
@@ -19,7 +19,7 @@ def run(broker: str, short: bool = False, row: str | None = None) -> Result:
     result = Result(f"saas on {broker}")
     with scene(broker) as here:
         consumer = here.start("-m", "postroom", "worker", "--app", APP)
-        if not until(lambda: "consuming" in here.log(), PATIENCE):
+        if not until(lambda: "consuming" in here.log(), TIMEOUT):
             raise RuntimeError(here.log())
         if row in (None, "schedules"):
             _measure_schedules(result, here, consumer.pid, scale=100 if short else 1)

@@ -20,7 +20,7 @@ from testbed.postgres import Postgres
 from testbed.processes import cpu_of_ended_children, tree
 from testbed.result import Result
 from testbed.scene import Scene, scene, until
-from testbed.waiting import PATIENCE, STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
 
 ROWS = ("queues", "consumers")
 
@@ -107,7 +107,7 @@ class Jobs:
     def wait(self, events: int) -> list[float]:
         """Waits until the jobs with numbers below ``events`` have run. Returns their times, and clears them."""
         times = memoryview(self._memory).cast("d")[:events]
-        if not until(lambda: all(times), PATIENCE):
+        if not until(lambda: all(times), TIMEOUT):
             raise RuntimeError(f"not all jobs have run:\n{self.here.log()[-3000:]}")
         found = list(times)
         self._memory[:] = bytes(len(self._memory))
@@ -191,7 +191,7 @@ def consumers(size: int) -> Iterator[Consumers]:
             jobs.consumer(1)
         with closing(here.broker()) as broker:
             broker.declare("job0")
-            eventually(lambda: broker.figures("job0").consumers == size, here.log, STARTING)
+            eventually(lambda: broker.figures("job0").consumers == size, here.log, STARTUP_TIMEOUT)
         group = Consumers(jobs, server)
         group.backlog(500 * size)
         yield group

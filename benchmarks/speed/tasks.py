@@ -21,7 +21,7 @@ from benchmarks.speed.tasks_contenders import NO_BACKEND, PEERS, POSTROOM, RELEA
 from testbed.processes import tree
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, kill, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 RATE_GOALS = {"empty": 3, "waits": 0.9, "awaits": 0.9}
 WORKER_ROWS = (*RATE_GOALS, "behind")
@@ -58,7 +58,7 @@ class Backlog:
         return len(self._here.effects(self._file_name)) >= count
 
     def wait_for_runs(self, count: int) -> list[Run]:
-        if not until(partial(self.has_run, count), PATIENCE, pause=0.1):
+        if not until(partial(self.has_run, count), TIMEOUT, pause=0.1):
             raise RuntimeError(f"The task {self._task_name} has not run {count} times:\n{self._here.log()[-3000:]}")
         return [Run(*map(float, line.split())) for line in self._here.effects(self._file_name)]
 
@@ -146,7 +146,7 @@ def _run_workers(here: Scene, site: Site, backend: Backend) -> Iterator[None]:
 def _warm_up(here: Scene, site: Site, backend: Backend) -> None:
     """Returns when each process has run a task, so that no rate includes a peer's start."""
     pids: set[float] = set()
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while len(pids) < backend.workers * backend.processes:
         if time.monotonic() > deadline:
             raise RuntimeError(f"Only {len(pids)} processes of {backend.worker} run tasks:\n{here.log()[-3000:]}")
@@ -208,5 +208,5 @@ def _compare_checks(result: Result, project: Project, *, short: bool) -> None:
 def _time_check(here: Scene, environment: dict[str, str]) -> Figures:
     command = [PYTHON, "-m", "django", "check"]
     start = time.perf_counter()
-    subprocess.run(command, env=here.environment(**environment), stdout=subprocess.PIPE, check=True, timeout=PATIENCE)
+    subprocess.run(command, env=here.environment(**environment), stdout=subprocess.PIPE, check=True, timeout=TIMEOUT)
     return {"ms": 1000 * (time.perf_counter() - start)}

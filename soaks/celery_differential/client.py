@@ -11,13 +11,13 @@ from celery.states import READY_STATES
 
 from postroom import queue_figures
 from testbed.apps.record import folder
-from testbed.waiting import PATIENCE, STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
 
 from .app import ON_CELERY, UNLOCK, app, barrier, plan, subjects
 from .journal import Fact, note, read
 from .programs import ENDINGS, Call, Canvas, calls_of
 
-CONFIRMED = {"reply": True, "limit": 1, "timeout": PATIENCE} if ON_CELERY else {}
+CONFIRMED = {"reply": True, "limit": 1, "timeout": TIMEOUT} if ON_CELERY else {}
 
 _terminated: set[str] = set()
 
@@ -27,7 +27,7 @@ def main() -> None:
         app.backend.get_state("none")  # creates the tables before several processes try to
     if ON_CELERY:
         (folder() / "start").touch()
-        eventually(lambda: app.control.ping(limit=1, timeout=0.5), "Celery's worker does not answer", STARTING)
+        eventually(lambda: app.control.ping(limit=1, timeout=0.5), "Celery's worker does not answer", STARTUP_TIMEOUT)
     _revoke("revoked_before_publish")
     for program in plan.programs:
         _signature(program.canvas).apply_async()
@@ -36,7 +36,7 @@ def main() -> None:
         app.control.add_consumer("celery", **CONFIRMED)
     else:
         (folder() / "start").touch()
-    eventually(lambda: _is_over() and _is_over(), "some tasks have not ended", 3 * PATIENCE)
+    eventually(lambda: _is_over() and _is_over(), "some tasks have not ended", 3 * TIMEOUT)
     if plan.backend != "disabled":
         for call in (call for program in plan.programs for call in calls_of(program.canvas)):
             stored = app.backend.get_task_meta(call.id, cache=False)
@@ -104,7 +104,7 @@ def _is_idle() -> bool:
     if not ON_CELERY:
         (figures,) = queue_figures("celery.celery").values()
         return figures.ready == figures.in_hand == 0 and not figures.delayed
-    inspect = app.control.inspect(limit=1, timeout=PATIENCE)
+    inspect = app.control.inspect(limit=1, timeout=TIMEOUT)
     for ask in (inspect.scheduled, inspect.reserved, inspect.active):
         (requests,) = ask().values()
         if any(each.get("request", each)["name"] != UNLOCK for each in requests):

@@ -11,7 +11,7 @@ import msgspec
 from testbed.postgres import Postgres
 from testbed.rabbit import RabbitNode
 from testbed.scene import Scene, scene, until
-from testbed.waiting import PATIENCE, STARTING
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT
 
 from . import journal
 from .programs import Plan
@@ -72,7 +72,7 @@ def _backend(plan: Plan, servers: Servers, ending: contextlib.ExitStack, logs: P
     if plan.backend == "db+postgresql":
         url = servers.url("postgresql", ending).replace("postgresql:", "db+postgresql+psycopg:")
     elif plan.backend == "db+sqlite":
-        url = f"db+sqlite:///{logs}-results.db?timeout={PATIENCE}"
+        url = f"db+sqlite:///{logs}-results.db?timeout={TIMEOUT}"
     else:
         url = "postroom://" if plan.backend == "postroom" else "disabled"
     return {"TASKS_BACKEND": url}
@@ -83,9 +83,9 @@ def _play(
 ) -> list[journal.Fact]:
     (here.folder / "plan.json").write_bytes(msgspec.json.encode(plan))
     client = here.start("-m", f"{__package__}.client", log="client", **settings)
-    until(lambda: (here.folder / "start").exists() or client.poll() is not None, STARTING)
+    until(lambda: (here.folder / "start").exists() or client.poll() is not None, STARTUP_TIMEOUT)
     process = here.start("-m", *worker, "-c", PROCESSES, "-l", "info", log="worker", **settings)
-    until(lambda: client.poll() is not None or process.poll() is not None, STARTING + 4 * PATIENCE)
+    until(lambda: client.poll() is not None or process.poll() is not None, STARTUP_TIMEOUT + 4 * TIMEOUT)
     logs.mkdir()
     for path in [*here.folder.glob("stderr-*"), *here.folder.glob("journal")]:
         shutil.copy(path, logs)

@@ -14,7 +14,7 @@ from random import Random
 
 import postroom
 from testbed.scene import until
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 from . import checker
 from .faults import Kind
@@ -88,7 +88,7 @@ def _wait_for_load(stage: Stage) -> bool:
         busy = {each.queue for each in records if isinstance(each, Publish) and each.event in begun}
         return len(busy) == queues and {each.node for each in started} >= set(stage.plan.nodes)
 
-    if until(at_work, STARTING, pause=0.25):
+    if until(at_work, STARTUP_TIMEOUT, pause=0.25):
         return True
     stage.history.write(Trouble(time.monotonic(), "all", "did not begin to work"))
     return False

@@ -27,7 +27,7 @@ from testbed.postgres import Postgres
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode, kill_group
 from testbed.scene import Scene, kill, until
-from testbed.waiting import PATIENCE, STARTING
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT
 
 from . import plan as plans
 from .connections import max_connections
@@ -195,13 +195,13 @@ class Stage(ExitStack):
     def stop(self, node: str) -> None:
         """SIGTERM, which must end the process with status 0."""
         process = self._processes.pop(node)
-        until(lambda: process.poll() is not None or _handles_sigterm(process.pid), STARTING)
+        until(lambda: process.poll() is not None or _handles_sigterm(process.pid), STARTUP_TIMEOUT)
         if process.poll() is not None:
             self._trouble(node, f"ended by itself with status {process.returncode}")
             return
         process.terminate()
-        if not until(lambda: process.poll() is not None, PATIENCE):
-            self._trouble(node, f"did not end within {PATIENCE:g} s of SIGTERM")
+        if not until(lambda: process.poll() is not None, TIMEOUT):
+            self._trouble(node, f"did not end within {TIMEOUT:g} s of SIGTERM")
             kill_group(process)
         elif process.returncode != 0:
             self._trouble(node, f"ended with status {process.returncode} after SIGTERM")
@@ -258,7 +258,7 @@ class Stage(ExitStack):
         assert self._observer.stdout is not None
         received = b""
         while not received.endswith(b"\n"):
-            if not select.select([self._observer.stdout], [], [], 3 * PATIENCE)[0]:
+            if not select.select([self._observer.stdout], [], [], 3 * TIMEOUT)[0]:
                 raise RuntimeError("the observer does not answer")
             if not (more := os.read(self._observer.stdout.fileno(), 1 << 16)):
                 break
@@ -274,7 +274,7 @@ class Stage(ExitStack):
                 each: self.server.value(count.format(each), self.name) for each in ("events", "delayed", "claims")
             }
         if self.plan.broker == "sqlite":
-            with closing(sqlite3.connect(self._scene.database, timeout=PATIENCE)) as file:
+            with closing(sqlite3.connect(self._scene.database, timeout=TIMEOUT)) as file:
                 scheduled = "SELECT id FROM queues WHERE name = ?"
                 count = f"SELECT count(*) FROM events WHERE seq > 0 AND queue > 0 AND queue NOT IN ({scheduled})"
                 ((events,),) = file.execute(count, [SCHEDULED])

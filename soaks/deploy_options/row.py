@@ -32,9 +32,9 @@ from soaks.deploy_options.plan import (
 from testbed.option_examples import KEY, OTHER_KEY
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, until
-from testbed.waiting import PATIENCE, PATIENT_SETTINGS
+from testbed.waiting import CHILD_ENVIRONMENT, TIMEOUT
 
-ENVIRONMENT = {"DJANGO_SETTINGS_MODULE": "soaks.deploy_options.settings", **PATIENT_SETTINGS}
+ENVIRONMENT = {"DJANGO_SETTINGS_MODULE": "soaks.deploy_options.settings", **CHILD_ENVIRONMENT}
 BURST = 6  # calls of a publisher to a job with an order or a limit
 
 
@@ -107,7 +107,7 @@ class Site:
         self._probe()
         self._check_attempts(deployed)
         self._check_waiting_calls()
-        self._publishers.pop(previous).communicate(timeout=PATIENCE)
+        self._publishers.pop(previous).communicate(timeout=TIMEOUT)
 
     def reload_broken_release(self) -> None:
         log = next(iter(self._workers))
@@ -115,10 +115,10 @@ class Site:
         broken.touch()
         self._reload(log)
         broken.unlink()
-        if not until(lambda: IMPORT_ERROR in self._problems(), PATIENCE, 2):
+        if not until(lambda: IMPORT_ERROR in self._problems(), TIMEOUT, 2):
             raise Stuck(f"no problem says why a worker has kept its old code:\n{self._problems()}")
         self._reload(log)
-        if not until(lambda: IMPORT_ERROR not in self._problems(), PATIENCE, 2):
+        if not until(lambda: IMPORT_ERROR not in self._problems(), TIMEOUT, 2):
             raise Stuck("a failed reload is still a problem after a successful one")
 
     def report(self, fault: str) -> None:
@@ -135,7 +135,7 @@ class Site:
         self._workers = {
             log: self._here.start("-m", "django", "postroom", "worker", log=log, **ENVIRONMENT) for log in logs
         }
-        if not until(lambda: all(": consuming " in self._read(log) for log in logs), PATIENCE, 0.2):
+        if not until(lambda: all(": consuming " in self._read(log) for log in logs), TIMEOUT, 0.2):
             raise Stuck("a worker does not start")
 
     def _leave_calls_in_every_state(self) -> None:
@@ -146,7 +146,7 @@ class Site:
             tried = {attempt.number for attempt in self._attempts()}
             return [call for call in failing if call.number not in tried]
 
-        if not until(lambda: not untried(), PATIENCE, 0.2):
+        if not until(lambda: not untried(), TIMEOUT, 0.2):
             raise Stuck(f"these calls do not start: {_describe(untried())}")
         # A long call with once would lock the database, and order_by refuses delays.
         without_once = [job for job in self.jobs if "once" not in self._with_options[job]]
@@ -166,7 +166,7 @@ class Site:
         outcome = re.compile("loaded the new code|the new code cannot start")
         offset = len(self._read(log))
         self._workers[log].send_signal(signal.SIGHUP)
-        if not until(lambda: bool(outcome.search(self._read(log), offset)), PATIENCE, 0.2):
+        if not until(lambda: bool(outcome.search(self._read(log), offset)), TIMEOUT, 0.2):
             raise Stuck("a worker does not finish its reload")
         return "loaded the new code" in self._read(log)[offset:]
 
@@ -175,7 +175,7 @@ class Site:
             worker.terminate()
         self._finish_long_calls()
         for worker in self._workers.values():
-            if worker.wait(PATIENCE):
+            if worker.wait(TIMEOUT):
                 self.report(f"a worker has stopped with the status {worker.returncode}")
         self._enqueue_from_both_releases()
         self._start_workers()
@@ -225,7 +225,7 @@ class Site:
         def runnable() -> list[Call]:
             return [call for call in self._unfinished() if self._expected_problem(call) is None]
 
-        if not until(lambda: not runnable(), PATIENCE, 0.3):
+        if not until(lambda: not runnable(), TIMEOUT, 0.3):
             raise Stuck(f"these calls do not run: {_describe(runnable())}\n{self._problems()}")
 
     def _check_attempts(self, deployed: float) -> None:
@@ -243,7 +243,7 @@ class Site:
             problems = self._problems()
             return [call for call in self._unfinished() if not re.search(self._expected_problem(call), problems)]
 
-        if not until(lambda: not unexplained(), PATIENCE, 2):
+        if not until(lambda: not unexplained(), TIMEOUT, 2):
             self.report(f"no problem says why these calls wait: {_describe(unexplained())}\n{self._problems()}")
 
     def _expected_problem(self, call: Call) -> str | None:
@@ -269,7 +269,7 @@ class Site:
         command = [sys.executable, "-m", "django", *words]
         environment = self._here.environment(**ENVIRONMENT)
         return subprocess.run(
-            command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, timeout=2 * PATIENCE, check=False
+            command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, timeout=2 * TIMEOUT, check=False
         )
 
 

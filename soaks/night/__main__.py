@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from testbed.scene import ROOT, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 from .faults import FAULTS, Expected, Unavailable
 from .shop import Shop, shop
@@ -53,7 +53,7 @@ def main() -> None:
     before = staged.read_text()
     name = "" if args.verb == "mend" else random.choice(list(FAULTS)) if args.fault == "random" else args.fault
     wanted.write_text(name)
-    if not until(lambda: staged.read_text() == name, 3 * PATIENCE, 0.2):
+    if not until(lambda: staged.read_text() == name, 3 * TIMEOUT, 0.2):
         sys.exit("the shop has not done it: look at the output of serve")
     if before and before != name:
         print(f"mended {before}: {FAULTS[before].__doc__}")

@@ -24,7 +24,7 @@ from testbed.proxy import Proxy
 from testbed.result import Result, progress
 from testbed.scene import ROOT, Scene, kill, scene, until
 from testbed.swallow import Swallower
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 QUEUE = "night"
 ALARM = "low on memory or disk"
@@ -66,7 +66,7 @@ class Night:
             env=self.here.environment(),
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
         )
         return done.returncode, (done.stdout.splitlines() or [done.stderr])[0]
 
@@ -77,7 +77,7 @@ class Night:
     @contextlib.contextmanager
     def stopped(self) -> Iterator[None]:
         self.consumer.terminate()
-        self.consumer.wait(PATIENCE)
+        self.consumer.wait(TIMEOUT)
         yield
         self.consumer = self._start()
 
@@ -91,7 +91,7 @@ class Night:
     def poison(self) -> Iterator[None]:
         self.publish(*["bad"] * 50)
         yield
-        until(lambda: self.broker.figures(QUEUE).dead == 50, PATIENCE)
+        until(lambda: self.broker.figures(QUEUE).dead == 50, TIMEOUT)
         self.broker.purge_dead(QUEUE)
 
     @contextlib.contextmanager
@@ -117,7 +117,7 @@ class Night:
     @contextlib.contextmanager
     def nobody_relays(self) -> Iterator[None]:
         application = ("--app", "soaks.apps.night")
-        self.here.start("-m", "postroom", "relay", "--create-tables", *application).wait(PATIENCE)
+        self.here.start("-m", "postroom", "relay", "--create-tables", *application).wait(TIMEOUT)
         with self.stopped():  # the consumer is the only relay
             with contextlib.closing(sqlite3.connect(self.here.folder / "night.db")) as connection:
                 write(connection, QUEUE, [Message(new_id(), b'{"do": "ok"}', {}, time.time())], 0)
@@ -236,25 +236,25 @@ def run(result: Result, brokers: list[str], short: bool) -> None:
 
 
 def _soak(night: Night, short: bool, result: Result, broker: str) -> None:
-    if not until(night.well, PATIENCE):
+    if not until(night.well, TIMEOUT):
         progress(night.here.log()[-2000:])
     fired: dict[str, Any] = {}
     silent = unclear = unmended = 0
     for fault in night.faults(short):
         with fault.put:
             began, text, status = time.monotonic(), "", 0
-            while fault.symptom not in text and time.monotonic() - began < (PATIENCE if short else fault.within):
+            while fault.symptom not in text and time.monotonic() - began < (TIMEOUT if short else fault.within):
                 status, text = night.check(*fault.check)
             took = time.monotonic() - began
         heard = status != 0 and fault.symptom in text
         clear = f"{QUEUE}: " in text and "; next: " in text
-        mended = until(lambda: night.well(*fault.check[:1] if short else ()), PATIENCE)  # noqa: B023
+        mended = until(lambda: night.well(*fault.check[:1] if short else ()), TIMEOUT)  # noqa: B023
         silent, unclear, unmended = silent + (not heard), unclear + (not clear), unmended + (not mended)
         fired[fault.name] = {"after": round(took, 1), "status": status, "text": text.partition(" | ")[0]}
         progress(f"night: {fault.name}: {took:.1f} s: {text}")
         if not mended:
             progress(f"not well afterwards: {[night.check(each)[1] for each in night.checks]}")
-    unmended += short and not until(night.well, PATIENCE)
+    unmended += short and not until(night.well, TIMEOUT)
     if unmended:
         progress(night.here.log()[-4000:])
     night.way.close()

@@ -13,7 +13,7 @@ from msgspec import Struct
 from postroom.base.wire.message import Message, new_id
 from soaks.apps.night_shop.world import BAD_RELEASE
 from testbed.scene import until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 from .shop import DISK_SIZE, RELEASE, Shop
 
@@ -153,7 +153,7 @@ def cut_off_job(shop: Shop) -> Iterator[Expected]:
 
     with shop.condition("reports take long"):
         for _ in range(2):
-            until(has_run_a_while, PATIENCE, 2)
+            until(has_run_a_while, TIMEOUT, 2)
             shop.deploy("reports")
         yield Expected("reports", "cut-off", "grace")
 
@@ -164,7 +164,7 @@ def dead_letters(shop: Shop) -> Iterator[Expected]:
 
     def mail(*addresses: str) -> None:
         messages = [Message(new_id(), json.dumps(each).encode(), {}, time.time()) for each in addresses]
-        shop.broker.publish("mails", messages, 0, PATIENCE)
+        shop.broker.publish("mails", messages, 0, TIMEOUT)
 
     mail("ada@example.invalid", "bob@example.invalid")
     yield Expected("mails", "dead-letters", "MailRefused: .*no such mailbox", worsens=True)
@@ -179,7 +179,7 @@ def dead_letters(shop: Shop) -> Iterator[Expected]:
 def failing_job(shop: Shop) -> Iterator[Expected]:
     """The ledger's token is revoked, so each call of post_to_ledger fails. Then only its retries are left."""
     with shop.condition("ledger's token is revoked"):
-        until(lambda: (shop.broker.figures("post_to_ledger").delayed or 0) >= 3, PATIENCE, 1)
+        until(lambda: (shop.broker.figures("post_to_ledger").delayed or 0) >= 3, TIMEOUT, 1)
         with shop.condition("books are closed"):
             yield Expected("post_to_ledger", "failing", "PermissionError", restart="jobs")
 

@@ -18,7 +18,7 @@ from urllib.request import urlopen
 from testbed.postgres import Postgres
 from testbed.rabbit import free_ports
 from testbed.scene import ROOT, Scene, database_of, scene, until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 DISK_SIZE = 64 << 20
 _UNSHARE = ("unshare", "--mount", *(() if os.geteuid() == 0 else ("--map-root-user",)))
@@ -99,9 +99,9 @@ class Shop:
         self.python(_DIGEST)
         for name in ("live", *CONSUMERS, "web", "customers"):
             self.start(name)
-        assert until(lambda: "payments" in self.first_page(), PATIENCE, 1), self.here.log()[-4000:]
+        assert until(lambda: "payments" in self.first_page(), TIMEOUT, 1), self.here.log()[-4000:]
         has_orders = partial(self.server.value, "SELECT count(*) > 0 FROM night_shop_order", "shop")
-        assert until(has_orders, PATIENCE, 1), self.here.log()[-4000:]
+        assert until(has_orders, TIMEOUT, 1), self.here.log()[-4000:]
 
     def start(self, name: str, *command: str, **environment: str) -> None:
         """Starts one of the shop's programs, or ``python COMMAND`` under this name."""
@@ -120,7 +120,7 @@ class Shop:
 
     def stop(self, name: str) -> None:
         self.programs[name].terminate()
-        self.programs[name].wait(PATIENCE)
+        self.programs[name].wait(TIMEOUT)
 
     def deploy(self, name: str, release: str | None = None) -> None:
         """Restarts a program, with the same release unless another is given."""
@@ -133,7 +133,7 @@ class Shop:
     def manage(self, *words: str) -> None:
         """Runs a command of ``manage.py``."""
         command, environment = [sys.executable, "-m", "django", *words], self.here.environment(**self.environment)
-        done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=PATIENCE)
+        done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=TIMEOUT)
         assert done.returncode == 0, done.stdout + done.stderr
 
     def python(self, code: str) -> None:
@@ -154,7 +154,7 @@ class Shop:
         with self._page_lock:
             if time.monotonic() - self._page[0] > 5:
                 try:
-                    with urlopen(self.dashboard, timeout=PATIENCE) as answer:
+                    with urlopen(self.dashboard, timeout=TIMEOUT) as answer:
                         page = answer.read().decode()
                 except OSError as error:
                     page = str(error)

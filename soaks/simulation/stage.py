@@ -23,7 +23,7 @@ from testbed.scene import until
 from testbed.simulator import system
 from testbed.simulator.kernel import Process
 from testbed.simulator.machine import Machine
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 ADDED_LIMIT = KeyRules(Throttle(at_once=1000))
 """It puts a queue's events into lines, but is never reached, so the checker need not know when it is in force."""
@@ -75,7 +75,7 @@ class SimulatedStage(Stage):
     def wait_for_handler(self, node: str, number: int) -> None:
         """Waits until the node has started far enough to handle the signal."""
         process = self._nodes[node]
-        until(lambda: process.status is not None or number in process.handlers, PATIENCE)
+        until(lambda: process.status is not None or number in process.handlers, TIMEOUT)
 
     def kill(self, node: str) -> None:
         if self._is_alive(node):
@@ -86,7 +86,7 @@ class SimulatedStage(Stage):
         if not self._is_alive(node):
             return
         self._nodes[node].signal(signal.SIGTERM)
-        if (status := self._nodes[node].wait(PATIENCE)) != 0:
+        if (status := self._nodes[node].wait(TIMEOUT)) != 0:
             self._trouble(node, f"had the status {status} after SIGTERM")
             self._nodes[node].signal(signal.SIGKILL)
 

@@ -3,7 +3,7 @@
 import threading
 
 from postroom import Queue, assign_queue
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 from .acts import Act, act, note
 
@@ -17,7 +17,7 @@ _both = threading.Barrier(2)
 
 @assign_queue(pairs, concurrency=2)
 def meet(number: int) -> None:
-    _both.wait(timeout=PATIENCE)  # so two events end at almost the same time
+    _both.wait(timeout=TIMEOUT)  # so two events end at almost the same time
     note("end", n=number)
 
 

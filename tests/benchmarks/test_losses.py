@@ -8,7 +8,7 @@ from testbed.scene import scene
 
 
 def test_a_backlog_must_be_complete(monkeypatch):
-    monkeypatch.setattr(losses, "PATIENCE", 0)
+    monkeypatch.setattr(losses, "TIMEOUT", 0)
     with scene("sqlite") as here:
         Site(here, {}).enqueue(3, 1, 0)
         losses.purge_backlog(here, ["work"], expected=3)

@@ -13,7 +13,7 @@ from typing import Any
 from postroom.base.wire import headers as h
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.project import Project
 
 APP = """
@@ -65,7 +65,7 @@ class Shop:
 
     def run(self, *words: str) -> str:
         done = subprocess.run(
-            [sys.executable, *words], cwd=self.folder, env=self.environment, capture_output=True, timeout=PATIENCE
+            [sys.executable, *words], cwd=self.folder, env=self.environment, capture_output=True, timeout=TIMEOUT
         )
         assert done.returncode == 0, done.stderr.decode()
         return done.stdout.decode()
@@ -82,7 +82,7 @@ class Shop:
             yield process
             if process.poll() is None:
                 process.terminate()
-                assert process.wait(PATIENCE) == 0, self.log()
+                assert process.wait(TIMEOUT) == 0, self.log()
         finally:
             process.kill()
             process.wait()

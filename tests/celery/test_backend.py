@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from testbed.database import Database
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 from .without_redis import BROKERS, Site
 
@@ -31,7 +31,7 @@ def test_a_client_reads_the_states_and_results_of_tasks(site: Site) -> None:
     site.client("""
         seen = []
         result = slow.delay(7)
-        assert result.get(PATIENCE, on_message=lambda meta: (seen.append(meta["result"]), first_time("seen"))) == 7
+        assert result.get(TIMEOUT, on_message=lambda meta: (seen.append(meta["result"]), first_time("seen"))) == 7
         assert seen == [{"done": 1}, 7]
         again = app.AsyncResult(result.id)
         assert (again.state, again.name, again.args) == ("SUCCESS", "tasks.slow", [7])
@@ -39,13 +39,13 @@ def test_a_client_reads_the_states_and_results_of_tasks(site: Site) -> None:
         assert app.AsyncResult(result.id).state == "PENDING"
 
         failed = fail.delay()
-        assert isinstance(failed.get(PATIENCE, propagate=False), KeyError)
+        assert isinstance(failed.get(TIMEOUT, propagate=False), KeyError)
         assert "no such customer" in failed.traceback
 
         several = group(same.s(number) for number in range(5)).delay()
         several.save()
-        assert app.GroupResult.restore(several.id).get(PATIENCE) == [0, 1, 2, 3, 4]
-        assert app.ResultSet([same.delay(1), same.delay(2)]).get(PATIENCE) == [1, 2]
+        assert app.GroupResult.restore(several.id).get(TIMEOUT) == [0, 1, 2, 3, 4]
+        assert app.ResultSet([same.delay(1), same.delay(2)]).get(TIMEOUT) == [1, 2]
     """)
 
 
@@ -73,8 +73,8 @@ def test_workers_delete_expired_results(site: Site) -> None:
         app.backend.mark_as_done("old", 1)
     """)
     site.consume()
-    site.client("same.apply_async([1], task_id='new').get(PATIENCE)")
-    with closing(sqlite3.connect(site.folder / "postroom.db", timeout=PATIENCE)) as connection:
+    site.client("same.apply_async([1], task_id='new').get(TIMEOUT)")
+    with closing(sqlite3.connect(site.folder / "postroom.db", timeout=TIMEOUT)) as connection:
         eventually(lambda: connection.execute("SELECT event FROM results").fetchall() == [("celery-task-meta-new",)])
 
 
@@ -102,7 +102,7 @@ class TestOnRabbitMQ:
         site.environment["APPLICATION_DATABASE"] = database.url
         site.write()
         site.consume()
-        assert site.client("print(chord([same.s(1), same.s(2)], same.s())().get(PATIENCE))") == "[1, 2]"
+        assert site.client("print(chord([same.s(1), same.s(2)], same.s())().get(TIMEOUT))") == "[1, 2]"
 
     @pytest.mark.medium
     def test_without_a_database_the_error_says_what_to_do(self, site: Site) -> None:

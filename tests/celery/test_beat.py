@@ -67,7 +67,7 @@ def test_entries_are_sent_while_tasks_fill_the_pool(
         @app.task
         def hold():
             note("holding")
-            eventually(lambda: os.path.exists("released"), 3 * PATIENCE)
+            eventually(lambda: os.path.exists("released"), 3 * TIMEOUT)
 
         @signals.after_task_publish.connect(sender="tasks.same")
         def sent(**_):

@@ -39,7 +39,7 @@ def test_a_worker_is_killed_while_it_publishes_the_body(site: Site, moment: str,
                 os.kill(os.getpid(), signal.SIGKILL)
     """)
     site.consume("--all", "--processes", "1")
-    assert site.client("print(chord([same.s(1), same.s(2)], noted.s())().get(PATIENCE))") == "[1, 2]"
+    assert site.client("print(chord([same.s(1), same.s(2)], noted.s())().get(TIMEOUT))") == "[1, 2]"
     site.wait_until_empty()
     assert (site.folder / "killed").exists()
     assert site.notes() == ["[1, 2]"]
@@ -57,7 +57,7 @@ def test_a_failed_chord_continues_when_its_dead_letter_is_requeued(site: Site) -
     site.consume()
     error = site.client("""
         result = chord([same.s(1), fail_once.s()], noted.s().on_error(noted.si("errback")))()
-        print(repr(result.get(PATIENCE, propagate=False, follow_parents=False)))
+        print(repr(result.get(TIMEOUT, propagate=False, follow_parents=False)))
     """)
     assert error.startswith("ChordError")
     assert "no such customer" in error
@@ -116,8 +116,8 @@ def test_a_chord_collects_nested_groups_and_added_tasks(site: Site) -> None:
     site.consume()
     site.client("""
         nested = chord([same.s(1), chain(same.s(2), group(same.s(), same.s()))], same.s())
-        assert nested().get(PATIENCE) == [1, [2, 2]]
-        assert sorted(chord([add_one.s()], same.s())().get(PATIENCE)) == ["added", "first"]
+        assert nested().get(TIMEOUT) == [1, [2, 2]]
+        assert sorted(chord([add_one.s()], same.s())().get(TIMEOUT)) == ["added", "first"]
     """)
 
 

@@ -10,7 +10,7 @@ from celery.fixups.django import DjangoWorkerFixup
 from celery.utils.dispatch import Signal
 
 from postroom.celery.doctor import Doctor
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import ROOT
 
 from .caller import calling
@@ -53,7 +53,7 @@ def caller(tmp_path):
 def test_a_plain_application_has_no_findings_but_a_forgotten_queue(caller):
     record.apply_async(["a"], queue="first-named-here")
     doctor = caller.command("doctor")
-    assert doctor.wait(PATIENCE) == 1
+    assert doctor.wait(TIMEOUT) == 1
     assert [line[:2] for line in caller.log(doctor).splitlines() if " celery: " in line] == ["ok"]
     assert "worker -Q first-named-here" in caller.log(doctor)
 
@@ -73,7 +73,7 @@ def length():
     (caller.folder / "counting.py").write_text(code)
     environment = {"POSTROOM_CELERY": "counting:app", "PYTHONPATH": f"{SOURCE}:{caller.folder}"}
     doctor = caller.start("-m", "postroom", "doctor", **environment)
-    doctor.wait(PATIENCE)
+    doctor.wait(TIMEOUT)
     assert "the application has 1 task" in caller.log(doctor)
     assert "from Redis" not in caller.log(doctor)
 
@@ -84,7 +84,7 @@ def test_what_cannot_work_is_reported(caller):
     environment = {"POSTROOM_CELERY": "troubled:app", "PYTHONPATH": f"{SOURCE}:{caller.folder}"}
     doctor = caller.start("-m", "postroom", "doctor", **environment)
     consumer = caller.start("-m", "postroom", "process_queue", "--queue", "celery.celery", **environment)
-    assert doctor.wait(PATIENCE) == 1
+    assert doctor.wait(TIMEOUT) == 1
     serious = ("broker_url is redis://", "Liveness", "reload_models", "custom Request", "greenlets", "queue all")
     for words in (*serious, "type headers", "heartbeat_sent", "Flower", "from Redis", "worker_prefetch_multiplier"):
         assert words in caller.log(doctor)

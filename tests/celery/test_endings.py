@@ -8,7 +8,7 @@ from celery import chord
 
 from postroom.base.wire import headers as h
 from testbed.simulator.broker import SimulatedSession
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.celery.shop import IMPATIENT, Shop
 from tests.celery.simulated_tasks import QUEUE, Tasks
 from tests.project import Project
@@ -100,7 +100,7 @@ def test_a_warm_shutdown_waits_and_returns_what_has_not_started(project: Project
         worker.terminate()
         shop.until(lambda: "as long as it takes" in shop.log())
         (shop.folder / "open").touch()
-        assert worker.wait(PATIENCE) == 0
+        assert worker.wait(TIMEOUT) == 0
     assert shop.records("finished") == [["plain"]]
     with shop.worker():
         shop.until(lambda: len(shop.records("note")) == 100)

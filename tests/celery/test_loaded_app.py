@@ -2,7 +2,7 @@
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 from .without_redis import Site
 
@@ -29,5 +29,5 @@ print("tasks" in sys.modules)
 def test_the_named_application_is_imported_only_for_a_bare_client(site: Site, setup: str, imported: bool) -> None:
     site.write()
     (site.folder / "web.py").write_text(FACTORY.format(setup=setup))
-    output, errors = site.start("web").communicate(PATIENCE)
+    output, errors = site.start("web").communicate(TIMEOUT)
     assert output.strip() == str(imported), errors

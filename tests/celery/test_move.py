@@ -4,7 +4,7 @@ import pytest
 from celery import Celery, chain
 from kombu import Consumer
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 from .caller import calling
 
@@ -25,11 +25,11 @@ def test_tasks_move_with_their_countdowns_and_canvas(rabbit_node, tmp_path):
 
         with old.connection_for_read() as connection, Consumer(connection, [old.amqp.queues["celery"]]):
             refused = caller.command("move", "--from-celery", url)
-            assert refused.wait(PATIENCE) == 1
+            assert refused.wait(TIMEOUT) == 1
             assert "workers still run (celery)" in caller.log(refused)
 
         moved = caller.command("move", "--from-celery", url)
-        assert moved.wait(PATIENCE) == 1
+        assert moved.wait(TIMEOUT) == 1
         assert "celery.celery: 3 tasks moved" in caller.log(moved)
         assert "still has 1 message in celery" in caller.log(moved)
         caller.until(lambda: rabbit_length(old) == 1)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 
@@ -12,6 +12,6 @@ def test_a_task_is_part_of_the_transaction(framework, tmp_path):
     stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
     try:
         program = stage.start("-m", f"tests.celery.transactions_{framework}")
-        assert program.wait(PATIENCE) == 0, stage.log()
+        assert program.wait(TIMEOUT) == 0, stage.log()
     finally:
         stage.end()

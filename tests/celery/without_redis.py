@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from testbed.written import whole_lines
 from tests import forked
 
@@ -21,7 +21,7 @@ BROKERS = [
 APP = """
 import os, signal, time
 from celery import Celery, chain, chord, group, signals
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 if url := os.environ.get("APPLICATION_DATABASE"):
     import postroom.sqlalchemy, sqlalchemy
@@ -74,13 +74,13 @@ class Site:
         return self.start("postroom", "process_queue", *(flags or ("--all", "--processes", "2")))
 
     def command(self, *words: str) -> str:
-        done = forked.run(["-m", "postroom", *words], self.folder, self.environment, timeout=PATIENCE)
+        done = forked.run(["-m", "postroom", *words], self.folder, self.environment, timeout=TIMEOUT)
         return done.stdout + done.stderr
 
     def client(self, code: str) -> str:
         """Runs code that has the names of ``tasks``, and returns its output."""
         words = ["-c", "from tasks import *\n" + textwrap.dedent(code)]
-        done = forked.run(words, self.folder, self.environment, timeout=2 * PATIENCE)
+        done = forked.run(words, self.folder, self.environment, timeout=2 * TIMEOUT)
         assert done.returncode == 0, done.stderr + self.stop()
         return done.stdout.strip()
 
@@ -95,7 +95,7 @@ class Site:
         running, self._running = self._running, []
         for process in running:
             process.terminate()
-        return "".join("".join(process.communicate(PATIENCE)) for process in running)
+        return "".join("".join(process.communicate(TIMEOUT)) for process in running)
 
 
 _IS_EMPTY = """

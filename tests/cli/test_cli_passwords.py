@@ -14,7 +14,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import SettingsError
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import long_runs
 
 PASSWORDS = [
@@ -91,7 +91,7 @@ def run_all(folder: Path, runs: list[object]) -> str:
         stderr=subprocess.STDOUT,
         text=True,
         errors="surrogateescape",
-        timeout=4 * PATIENCE,
+        timeout=4 * TIMEOUT,
     )
     assert done.returncode == 0, done.stdout
     assert "Traceback" not in done.stdout
@@ -173,6 +173,6 @@ def test_such_passwords_log_in_to_rabbitmq_as_they_are(rabbit_node: RabbitNode) 
         for written in (password, quote(password, safe="")):
             login = f"{user}:{written}"
             broker = RabbitMQBroker(f"amqp://{login}@{place}", None, f"http://{login}@{api}")
-            broker.publish(user, [Message(new_id(), b"1", {}, 0.0)], 0, PATIENCE)
+            broker.publish(user, [Message(new_id(), b"1", {}, 0.0)], 0, TIMEOUT)
             assert user in broker.queues()
             broker.close()

@@ -7,7 +7,7 @@ import urllib.request
 import pytest
 from playwright.sync_api import Page
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 from tests.django.dashboard.server import APP, Dashboard, dashboard, page, stage
 
@@ -27,9 +27,9 @@ def _ipv6() -> str:
 def test_only_the_token_opens_the_dashboard(dashboard: Dashboard) -> None:
     for address in ("", "dead/", "?token=", "?token=wrong", "?token=%C3%A9"):
         with pytest.raises(urllib.error.HTTPError, match="403"):
-            urllib.request.urlopen(dashboard.url + address, timeout=PATIENCE)
+            urllib.request.urlopen(dashboard.url + address, timeout=TIMEOUT)
     with pytest.raises(urllib.error.HTTPError, match="403"):
-        urllib.request.urlopen(dashboard.url + "dead/other/1/", b"drop=all", timeout=PATIENCE)
+        urllib.request.urlopen(dashboard.url + "dead/other/1/", b"drop=all", timeout=TIMEOUT)
 
 
 @pytest.mark.medium
@@ -38,8 +38,8 @@ def test_the_suggested_commands_can_be_pasted(stage: Stage, flags: tuple[str, ..
     opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
     shown = Dashboard(stage, *flags, host=_ipv6())
     assert shown.login_url.startswith(shown.url)
-    opener.open(shown.login_url, timeout=PATIENCE).close()
-    with opener.open(f"{shown.url}queue/plain/", timeout=PATIENCE) as answer:
+    opener.open(shown.login_url, timeout=TIMEOUT).close()
+    with opener.open(f"{shown.url}queue/plain/", timeout=TIMEOUT) as answer:
         command = " ".join(["postroom worker plain", *flags])
         assert f"<code>{command}</code>" in answer.read().decode()
     assert stage.stop(shown.process) == 0

@@ -21,7 +21,7 @@ from postroom.base.problem import Problem
 from postroom.base.wire.message import Message
 from postroom.operate.health import prometheus
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.core.consumer.stage import ROOT, Stage
 
@@ -105,7 +105,7 @@ def test_metrics_are_served_and_running_jobs_listed(stage: Stage) -> None:
     server = stage.fork("-m", "postroom", "metrics", "--app", "tests.apps.shapes", "--serve", str(port))
     stage.until(lambda: "serving" in stage.log(server))
     (url,) = re.findall(r"http:\S+", stage.log(server))
-    with urllib.request.urlopen(url, timeout=PATIENCE) as answer:
+    with urllib.request.urlopen(url, timeout=TIMEOUT) as answer:
         assert answer.headers["Content-Type"] == prometheus.PROMETHEUS_CONTENT_TYPE
         assert 'postroom_in_hand_events{queue="plain"} 1\n' in answer.read().decode()
     assert stage.stop(server) == 0
@@ -124,7 +124,7 @@ def test_prometheus_has_the_numbers_of_queues(stage: Stage) -> None:
     consumers = [stage.consumer("--queue", "plain", "--queue", "other") for _ in range(2)]
     stage.publish("plain", *({"n": n, "do": "gate"} for n in range(5)))
     stage.publish("other", {"do": "bury"})
-    stage.broker.publish("plain", [Message("later", b"{}", {}, time.time())], 3600, PATIENCE)
+    stage.broker.publish("plain", [Message("later", b"{}", {}, time.time())], 3600, TIMEOUT)
     stage.until(lambda: len(stage.ns("begin")) == 3 and stage.dead("other"))
     served, port = free_ports(2)
     stage.fork("-m", "postroom", "metrics", "--app", "tests.apps.shapes", "--serve", str(served))
@@ -164,14 +164,14 @@ def running_prometheus(flags: Sequence[str], log: IO[str]) -> Iterator[None]:
         yield
     finally:
         process.terminate()
-        process.wait(PATIENCE)
+        process.wait(TIMEOUT)
 
 
 def scraped(port: int, name: str, queue: str) -> float | None:
     """The latest value that Prometheus has, or None."""
     query = urllib.parse.urlencode({"query": f'postroom_{name}{{queue="{queue}"}}'})
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/query?{query}", timeout=PATIENCE) as answer:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/query?{query}", timeout=TIMEOUT) as answer:
             result = json.load(answer)["data"]["result"]
     except OSError:  # it is starting
         return None

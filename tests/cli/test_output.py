@@ -17,7 +17,7 @@ from postroom.brokers.connect import connect
 from postroom.cli.supervise.output import ProgramOutput
 from postroom.cli.verbs import typed
 from postroom.core.runtime.runtime import override
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.project import Project
 
 NASTY = "a\x1b]0;owned\x07\x9b2J\u202eb\r\nc"
@@ -67,7 +67,7 @@ def test_no_text_forges_a_record_or_reaches_the_terminal_through_any_command(loc
             for drop in (True, False):
                 body = json.dumps({"text": text, "drop": drop}).encode()
                 message = Message("dropped" if drop else strange_id, body, {NAME: NASTY}, time.time())
-                broker.publish(queue, [message], 0.0, PATIENCE)
+                broker.publish(queue, [message], 0.0, TIMEOUT)
     finally:
         broker.close()
     consumed = local.consume_until(lambda: local.look("quoting").dead == 1, "--queue", "quoting", "--each")

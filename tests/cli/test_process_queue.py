@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.project import Project, eventually
 
 GOOD = '{"email":"ada@example.com","team":7}\n'
@@ -40,7 +40,7 @@ def test_ctrl_c_stops_it_as_sigterm_does(local: Project) -> None:
     try:
         eventually(lambda: local.look(local.invites).consumers == 1, process)
         process.send_signal(signal.SIGINT)
-        _, err = process.communicate(timeout=PATIENCE)
+        _, err = process.communicate(timeout=TIMEOUT)
     finally:
         process.kill()
     assert process.returncode == 0, err

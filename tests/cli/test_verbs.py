@@ -11,7 +11,7 @@ import pytest
 from postroom.base.wire.headers import DIED, NAME, NEWER_SINCE, PUT_OFF, REASON
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.project import Project, eventually
 
 TEAM_7 = '{"email":"ada@example.com","team":7}'
@@ -53,7 +53,7 @@ def test_publish_reads_files_as_other_programs_save_them(local: Project, encodin
     command = f"set -e; {sys.executable} -m postroom publish {local.invites} < events\n"
     command += f"{sys.executable} -m postroom peek {local.invites} --json"
     env = {**local.environment, "PYTHONIOENCODING": "ascii"}
-    done = subprocess.run(["sh", "-c", command], cwd=local.folder, env=env, capture_output=True, timeout=PATIENCE)
+    done = subprocess.run(["sh", "-c", command], cwd=local.folder, env=env, capture_output=True, timeout=TIMEOUT)
     published, *events = done.stdout.decode("ascii").splitlines()
     assert published == f"2 jobs enqueued in {local.invites}", done.stderr
     assert [json.loads(event)["payload"]["email"] for event in events] == ["zoë", "ada@example.com"]
@@ -75,7 +75,7 @@ def test_queues_are_watched_until_the_user_stops_it(local: Project) -> None:
     watching = local.start("queues", local.invites, "--watch", "--json")
     eventually(lambda: watching.written()[0].count("\n") >= 2, watching)
     watching.send_signal(signal.SIGINT)
-    assert watching.wait(PATIENCE) == 130
+    assert watching.wait(TIMEOUT) == 130
     lines = map(json.loads, watching.written()[0].splitlines())
     assert {line["queues"][0]["ready"] for line in lines} == {1}
 
@@ -190,7 +190,7 @@ def test_a_paused_queue_with_a_worker_is_not_removed(project: Project) -> None:
         assert "a worker still serves" in project.command("purge_queue", project.invites, "--remove", "--yes").err
     finally:
         worker.terminate()
-        worker.communicate(timeout=PATIENCE)
+        worker.communicate(timeout=TIMEOUT)
 
 
 def own_events(told: str) -> str:

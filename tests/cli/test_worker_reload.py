@@ -12,7 +12,7 @@ import pytest
 
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.project import Process, Project
 
 JOBS = """
@@ -66,7 +66,7 @@ class Terminal:
 
     def enqueue(self, job: str, cents: int = 1234) -> None:
         broker = connect(self.project.broker)
-        broker.publish(job, [Message(new_id(), b'{"cents": %d}' % cents, {}, time.time())], 0, PATIENCE)
+        broker.publish(job, [Message(new_id(), b'{"cents": %d}' % cents, {}, time.time())], 0, TIMEOUT)
         broker.close()
 
     def type(self, line: str) -> None:
@@ -86,7 +86,7 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
     terminal = Terminal(tmp_path)
     yield terminal
     terminal.worker.kill()
-    terminal.worker.wait(PATIENCE)
+    terminal.worker.wait(TIMEOUT)
     os.close(terminal.keyboard)
 
 
@@ -144,7 +144,7 @@ def test_a_shutdown_does_not_wait_for_the_prompt(terminal: Terminal) -> None:
     terminal.start("--grace", "600")
     terminal.wait_for("(Pdb)")
     os.kill(terminal.worker.pid, signal.SIGINT)
-    assert terminal.worker.wait(PATIENCE) == 0
+    assert terminal.worker.wait(TIMEOUT) == 0
     assert terminal.project.figures("plain")["ready"] == 1
 
 

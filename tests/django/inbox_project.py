@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from postroom.base.wire.headers import TIMEOUT
+from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.connect import connect
 from testbed.database import Database, sqlite_database
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from testbed.written import whole_lines
 from tests.django.sites import PROJECT, Site
 from tests.forked import Process
@@ -39,12 +39,12 @@ class Shop(Site):
 
     def publish(self, queue: str, *events: tuple[str, int, str], timeout: float | None = None) -> None:
         """Publishes these ids, with what they do, whether known or not."""
-        headers = {TIMEOUT: timeout} if timeout else {}
+        headers = {h.TIMEOUT: timeout} if timeout else {}
         messages = [
             Message(event, json.dumps({"number": number, "do": do}).encode(), dict(headers), time.time())
             for event, number, do in events
         ]
-        self.broker.publish(queue, messages, 0, PATIENCE)
+        self.broker.publish(queue, messages, 0, TIMEOUT)
 
     def consumer(self, *queues: str) -> Process:
         flags = [word for queue in queues for word in ("--queue", queue)]
@@ -60,7 +60,7 @@ class Shop(Site):
         for process in self._consumers:
             process.terminate()
         for process in self._consumers:
-            process.wait(PATIENCE)
+            process.wait(TIMEOUT)
 
     def end(self) -> None:
         for process in self._consumers:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from postroom.brokers.connect import connect
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 
 PROJECT = Path(__file__).parent / "project"
@@ -34,7 +34,7 @@ class Site:
         self, *words: str, cwd: Path = PROJECT, env: Mapping[str, str] = NOTHING, lines: str = ""
     ) -> CommandResult:
         """Runs Python to its end, with ``lines`` to read."""
-        return forked.run(words, cwd, self.env | dict(env), lines, 2 * PATIENCE)
+        return forked.run(words, cwd, self.env | dict(env), lines, 2 * TIMEOUT)
 
     def manage(self, *words: str, lines: str = "") -> str:
         """Runs ``manage.py``, which must succeed, from a folder that is not the project's."""
@@ -50,7 +50,7 @@ class Site:
             try:
                 yield process
                 process.send_signal(signal.SIGTERM)
-                assert process.wait(PATIENCE) == 0, (self.data / "log").read_text()
+                assert process.wait(TIMEOUT) == 0, (self.data / "log").read_text()
             except BaseException:
                 sys.stderr.write((self.data / "log").read_text())
                 raise

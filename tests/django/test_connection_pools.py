@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from postroom.base.wire.message import new_id
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 WORKERS = """
 from postroom import assign_queue
@@ -54,7 +54,7 @@ def test_only_a_pool_that_is_too_small_gets_a_warning(tmp_path, postgres_server,
     ]
     env = os.environ | {"DJANGO_SETTINGS_MODULE": "settings"}
     try:
-        result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=PATIENCE)
+        result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=TIMEOUT)
     finally:
         postgres_server.drop(name)
     assert result.returncode == 0, result.stderr

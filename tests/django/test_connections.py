@@ -12,7 +12,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.database import Database
 from testbed.drivers import named
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests import long_runs
 from tests.django.database_project import project
 from tests.django.sites import PROJECT
@@ -81,5 +81,5 @@ def test_no_event_finds_what_another_has_left(
 
     manage = str(PROJECT / "manage.py")
     with site.running(sys.executable, manage, "process_queue", "--all", "--processes", "1", cwd=tmp_path):
-        eventually(is_decided, seconds=PATIENCE + count / 5)
+        eventually(is_decided, timeout=TIMEOUT + count / 5)
     assert [(events[abs(number)], what) for number, what in found() if what] == []

@@ -9,7 +9,7 @@ import pytest
 
 from postroom.brokers.connect import connect
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.django.inbox_project import Shop, migrated_ledger, on, shop, unmigrated
 
 __all__ = ["migrated_ledger", "shop", "unmigrated"]
@@ -29,7 +29,7 @@ def test_each_event_has_one_effect_whatever_interrupts_it(shop: Shop) -> None:
     shop.consumer("deposits", "hurried", "statements", "abroad")
     # The duplicate waits until the first run's time limit has rolled it back, so it needs a longer limit itself.
     eventually(lambda: shop.runs()["late 7"], shop.log)
-    shop.publish("hurried", ("A-1", 7, "late"), timeout=PATIENCE)
+    shop.publish("hurried", ("A-1", 7, "late"), timeout=TIMEOUT)
     shop.done("deposits", "hurried", "statements", "abroad")
     shop.manage("postroom", "dead", "requeue", "deposits", "A-4")
     shop.done("deposits")
@@ -81,7 +81,7 @@ with transaction.atomic():
 @on("sqlite", "postgres", "mariadb")
 def test_a_kill_between_commit_and_acknowledgement_repeats_no_effect(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "die"))
-    assert shop.consumer("deposits").wait(PATIENCE) < 0
+    assert shop.consumer("deposits").wait(TIMEOUT) < 0
     assert shop.runs()["die 1"] == 1
     shop.publish("deposits", ("B", 2, "ok"))
     shop.consumer("deposits")
@@ -93,7 +93,7 @@ def test_a_kill_between_commit_and_acknowledgement_repeats_no_effect(shop: Shop)
 @on("sqlite", "postgres", "mariadb")
 def test_a_kill_after_the_handlers_own_commit_runs_it_again(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "commit and die"))
-    assert shop.consumer("deposits").wait(PATIENCE) < 0
+    assert shop.consumer("deposits").wait(TIMEOUT) < 0
     shop.consumer("deposits")
     shop.done("deposits")
     assert (shop.runs()["commit and die 1"], shop.remembered("deposits")) == (2, ["A"])
@@ -128,7 +128,7 @@ def test_a_foreign_event_without_an_id_gets_one_before_it_runs(shop: Shop, rabbi
         channel = connection.channel()
         channel.confirm_delivery()  # RabbitMQ may lose what is on its way when an unconfirmed channel is closed
         channel.basic_publish("postroom", "deposits", b'{"number": 1, "do": "die"}')
-        assert shop.consumer("deposits").wait(PATIENCE) < 0
+        assert shop.consumer("deposits").wait(TIMEOUT) < 0
         assert shop.runs()["die 1"] == 1
         for _ in range(2):  # two, though they look the same
             channel.basic_publish("postroom", "deposits", b'{"number": 2}')

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.cli.supervise.supervised_processes import all_gone
 from tests.django.sites import PROJECT, Site
 
@@ -40,7 +40,7 @@ urlpatterns = [
 def shows(url: str, text: str, file: Path) -> bool:
     """Touches the file for as long as the page is old, because Django misses a change before its first look."""
     try:
-        if httpx.get(url, timeout=PATIENCE).text == text:
+        if httpx.get(url, timeout=TIMEOUT).text == text:
             return True
     except httpx.TransportError:
         return False
@@ -68,7 +68,7 @@ def test_runserver_reloads_views_and_templates_and_stops_with_the_rest(tmp_path:
         eventually(lambda: shows(url, "old view, new template", template))
         urls.write_text(URLS.format(view="new view"))
         eventually(lambda: shows(url, "new view, new template", urls))
-        server_and_reloader = [int(pid) for pid in httpx.get(f"{url}processes", timeout=PATIENCE).text.split()]
+        server_and_reloader = [int(pid) for pid in httpx.get(f"{url}processes", timeout=TIMEOUT).text.split()]
 
     assert all_gone(server_and_reloader)
     with pytest.raises(ConnectionRefusedError):

@@ -17,7 +17,7 @@ import postroom
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.django.sites import NOTHING, PROJECT, Site
 from tests.django_projects.projects import GUESTS, pytest_options
 
@@ -133,7 +133,7 @@ def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> N
         ) as consumer:
             eventually(lambda: all(each in log.read_text() for each in started))  # noqa: B023
             consumer.send_signal(signal.SIGUSR1)
-            assert consumer.wait(PATIENCE) == 0
+            assert consumer.wait(TIMEOUT) == 0
     result = site.python("-m", "django", "purge_queue", "--all", "--yes", "--skip-checks", cwd=site.data)
     assert result.stdout == "0 jobs of a deleted\n0 jobs of b deleted\n", result.stderr
 
@@ -352,7 +352,7 @@ def test_forked_gunicorn_workers_can_publish(migrated: Site) -> None:
 
     def get(path: str) -> int:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=PATIENCE) as answer:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=TIMEOUT) as answer:
                 return int(answer.status)
         except urllib.error.HTTPError as error:
             return error.code

@@ -8,7 +8,7 @@ from playwright.sync_api import Browser, Page
 
 from postroom.django.scripts import FOLDER, on_this_site
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.live.browser_waits import until
 from tests.live.conftest import SECRET, Server
 from tests.live.served_pages import CONNECTED, RECORD, receives, serving
@@ -87,7 +87,7 @@ def url(static_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[s
 @pytest.fixture
 def page(browser: Browser) -> Iterator[Page]:
     with browser.new_context() as context:
-        context.set_default_timeout(PATIENCE * 1000)
+        context.set_default_timeout(TIMEOUT * 1000)
         context.add_init_script(RECORD)
         yield context.new_page()
 
@@ -127,10 +127,10 @@ def test_two_copies_of_the_module_leave_each_others_events_alone(page: Page, url
 @pytest.mark.medium
 @pytest.mark.parametrize("folder", ["postroom-scripts", "queues/scripts"])
 def test_only_scripts_are_served(url: str, folder: str) -> None:
-    script = httpx.get(f"{url}{folder}/update.js", timeout=PATIENCE)
+    script = httpx.get(f"{url}{folder}/update.js", timeout=TIMEOUT)
     assert script.content == (FOLDER / "update.js").read_bytes()
     for name in ("missing.js", "live.d.ts", "..%2F..%2Fscripts.py"):
-        assert httpx.get(f"{url}{folder}/{name}", timeout=PATIENCE).status_code == 404
+        assert httpx.get(f"{url}{folder}/{name}", timeout=TIMEOUT).status_code == 404
 
 
 @pytest.mark.parametrize(

@@ -17,12 +17,12 @@ from typing import Any
 from msgspec import Struct
 
 from testbed.database import DatabaseServer
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 ROOT = Path(__file__).resolve().parents[2]
 CHILD = Path(__file__).with_name("child.py")
 
-TIMEOUT = 240
+CHECK_TIMEOUT = 240
 """For one test. It is below the limit in pyproject.toml, so that the child can report where the test hangs."""
 
 
@@ -106,7 +106,7 @@ def started(project: DjangoProject, server: DatabaseServer | None = None) -> Ite
         try:
             yield ChildProcess(ours, data / "output")
             ours.shutdown(socket.SHUT_WR)
-            process.wait(PATIENCE)
+            process.wait(TIMEOUT)
         finally:
             process.kill()
             process.wait()
@@ -132,7 +132,7 @@ def pytest_options(project: DjangoProject) -> list[str]:
 
 def _options(project: DjangoProject) -> list[str]:
     plugins = [] if project.tests == "tests" else ["-p", "tests.hypothesis_profile"]  # see _python_path
-    return [*pytest_options(project), *plugins, f"--timeout={TIMEOUT}", project.tests]
+    return [*pytest_options(project), *plugins, f"--timeout={CHECK_TIMEOUT}", project.tests]
 
 
 def _python_path(project: DjangoProject) -> str:

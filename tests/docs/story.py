@@ -21,7 +21,7 @@ import threading
 import time
 from pathlib import Path
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 from .pages import Block
 
@@ -131,7 +131,7 @@ class Story:
     def _command(self, command: str, expected: str) -> None:
         if command == "python manage.py test":
             command += " --verbosity 0"  # Pages show the result, without the lines about the test database.
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while True:
             done = subprocess.run(
                 ["bash", "-c", command],
@@ -141,7 +141,7 @@ class Story:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 text=True,
-                timeout=PATIENCE,
+                timeout=TIMEOUT,
             )
             right = not expected or re.fullmatch(pattern(expected), told(done.stdout)) is not None
             if right or not command.startswith(_LOOKS) or time.monotonic() > deadline:
@@ -165,7 +165,7 @@ class Story:
             env=environment,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
         )
         assert done.returncode == 0, f"the page's snippets, run together:\n{done.stdout}{done.stderr}"
 
@@ -203,7 +203,7 @@ class Background:
             self._await(re.compile(pattern(text), re.MULTILINE), text)
         if interrupt:
             os.killpg(self._process.pid, signal.SIGINT)
-            status = self._process.wait(PATIENCE)
+            status = self._process.wait(TIMEOUT)
             assert status == 0, f"it ended with {status}:\n{self._printed}"
 
     def end(self) -> None:
@@ -211,13 +211,13 @@ class Background:
         if not self.ended:
             self._process.terminate()
             try:
-                assert self._process.wait(PATIENCE) == 0, self._printed
+                assert self._process.wait(TIMEOUT) == 0, self._printed
             except subprocess.TimeoutExpired:
                 self._process.kill()
                 raise
 
     def _await(self, wanted: re.Pattern[str], text: str) -> None:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         with self._more:
             while (match := wanted.search(told(self._printed), self._seen)) is None:
                 left = deadline - time.monotonic()

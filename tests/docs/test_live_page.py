@@ -9,7 +9,7 @@ from pathlib import Path
 from playwright.sync_api import Browser, expect
 
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, answers, eventually
+from testbed.waiting import TIMEOUT, eventually, is_serving
 
 from .pages import ROOT, steps
 from .story import Story
@@ -25,16 +25,16 @@ def test_two_browsers_see_the_same_guest_book(tmp_path: Path, browser: Browser) 
         command = [sys.executable, "manage.py", "postroom", "run"]
         running = subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=log, stderr=log)
     try:
-        eventually(partial(answers, f"http://localhost:{web}/"))
+        eventually(partial(is_serving, f"http://localhost:{web}/"))
         one, other = (browser.new_context().new_page() for _ in range(2))
         for page in (one, other):
-            page.set_default_timeout(PATIENCE * 1000)
+            page.set_default_timeout(TIMEOUT * 1000)
             page.goto(f"http://localhost:{web}/")
         other.evaluate("document.title = 'not reloaded'")
         one.fill("[name=text]", "hello")
         one.click("button")
-        expect(other.locator("#entries")).to_have_text("hello", timeout=PATIENCE * 1000)
+        expect(other.locator("#entries")).to_have_text("hello", timeout=TIMEOUT * 1000)
         assert other.title() == "not reloaded"
     finally:
         running.terminate()
-        running.wait(PATIENCE)
+        running.wait(TIMEOUT)

@@ -12,7 +12,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from testbed.push_services import PushServices
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, answers, eventually
+from testbed.waiting import TIMEOUT, eventually, is_serving
 
 from .pages import ROOT, steps
 from .story import Story
@@ -66,7 +66,7 @@ class Site:
 
     def run(self, program: str) -> None:
         """A line of Python."""
-        assert self._start("shell", "-c", program).wait(PATIENCE) == 0, self.log()
+        assert self._start("shell", "-c", program).wait(TIMEOUT) == 0, self.log()
 
     def log(self) -> str:
         return (self._folder / "log").read_text()
@@ -75,7 +75,7 @@ class Site:
         for process in self._running:
             process.terminate()
         for process in self._running:
-            process.wait(PATIENCE)
+            process.wait(TIMEOUT)
         self._log.close()
 
 
@@ -112,8 +112,8 @@ def test_a_browser_shows_notifications(tmp_path: Path, notified_browser: Browser
             context.grant_permissions(["notifications"], origin=site.address)
             context.add_init_script(SUBSCRIBED % json.dumps(services.subscription("ada")))
             page = context.new_page()
-            page.set_default_timeout(PATIENCE * 1000)
-            eventually(partial(answers, site.address))
+            page.set_default_timeout(TIMEOUT * 1000)
+            eventually(partial(is_serving, site.address))
             page.goto(site.address)
             _sign_in(page, "ada")
             _button_says(page, "off")
@@ -150,7 +150,7 @@ def _sign_out(page: Page) -> None:
 
 
 def _button_says(page: Page, state: str) -> None:
-    expect(page.locator("#push")).to_have_text(f"Notifications: {state}", timeout=PATIENCE * 1000)
+    expect(page.locator("#push")).to_have_text(f"Notifications: {state}", timeout=TIMEOUT * 1000)
 
 
 def _others_do_not_get_them(page: Page, site: Site, services: PushServices) -> None:

@@ -9,7 +9,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from tools import search, site
 
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 from .pages import ROOT
 
@@ -61,7 +61,7 @@ def test_questions_find_their_page_and_no_page_for_contributors(built_site, site
         assert f"{name}.html" not in locations
 
     page = browser.new_page()
-    page.set_default_timeout(PATIENCE * 1000)
+    page.set_default_timeout(TIMEOUT * 1000)
     for question, answer in QUESTIONS.items():
         page.goto(f"{site_url}/index.html")
         page.locator(".md-search__button").click()

@@ -11,7 +11,7 @@ from msgspec import structs
 from testbed.nagios import nagios_folder, shows
 from testbed.rabbit import RabbitNode
 from testbed.supervisord import Supervisord
-from testbed.waiting import PATIENCE, PATIENT_SETTINGS, eventually
+from testbed.waiting import CHILD_ENVIRONMENT, TIMEOUT, eventually
 
 from .pages import ROOT, Block, blocks, steps
 from .story import Story
@@ -32,7 +32,7 @@ def test_a_processor_is_deployed_monitored_and_cleared(tmp_path: Path, rabbit_no
     rabbit_node.add_user(ACCOUNT, secrets.split()[-1])
     rabbit_node.set_permissions("prod", ACCOUNT, ".*", ".*", ".*")
     (tmp_path / "shop").mkdir()
-    story = Story(tmp_path / "shop", **PATIENT_SETTINGS)
+    story = Story(tmp_path / "shop", **CHILD_ENVIRONMENT)
 
     with Supervisord("") as supervisord:
         eventually(lambda: "supervisord started" in supervisord.log(), supervisord.log)
@@ -75,7 +75,7 @@ def run_crontab(crontab: str) -> None:
     """Runs each command once, with the environment that cron would give it."""
     environment = {"PATH": os.defpath, **dict(re.findall(r'^(\w+)="(.*)"$', crontab, re.MULTILINE))}
     for command in re.findall(r"^(?:\* ){5}\S+ (.+)$", crontab, re.MULTILINE):
-        subprocess.run(["sh", "-c", command], env=environment, timeout=PATIENCE, check=False)
+        subprocess.run(["sh", "-c", command], env=environment, timeout=TIMEOUT, check=False)
 
 
 def assert_nagios_shows_ok(printed: str, folder: Path) -> None:
@@ -86,4 +86,4 @@ def assert_nagios_shows_ok(printed: str, folder: Path) -> None:
             shows(folder, check, state=0)
     finally:
         process.terminate()
-        process.wait(PATIENCE)
+        process.wait(TIMEOUT)

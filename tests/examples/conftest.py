@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE, STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
 
 CHAT = Path(__file__).parents[2] / "examples" / "chat"
 
@@ -34,7 +34,7 @@ class Run:
                 start_new_session=True,
             )
         try:
-            eventually(lambda: self.process.poll() is not None or self._is_there(until), seconds=STARTING)
+            eventually(lambda: self.process.poll() is not None or self._is_there(until), timeout=STARTUP_TIMEOUT)
         except BaseException:
             self.end()
             raise
@@ -56,7 +56,7 @@ class Run:
         if self.process.poll() is None:
             self.process.terminate()
             try:
-                self.process.wait(PATIENCE)
+                self.process.wait(TIMEOUT)
             except subprocess.TimeoutExpired:
                 self.process.kill()
                 self.process.wait()

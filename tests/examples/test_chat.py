@@ -19,7 +19,7 @@ import pytest
 
 from testbed.postgres import Postgres
 from testbed.rabbit import RabbitNode, free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.examples.conftest import Run
 
 CHAT = Path(__file__).parents[2] / "examples" / "chat"
@@ -33,7 +33,7 @@ class Browser:
         self._opener = build_opener(HTTPCookieProcessor(CookieJar()))
 
     def get(self, page: str) -> str:
-        with self._opener.open(self.url + page, timeout=PATIENCE) as answer:
+        with self._opener.open(self.url + page, timeout=TIMEOUT) as answer:
             return str(answer.read().decode())
 
     def post(self, page: str, **fields: str) -> tuple[str, float]:
@@ -42,7 +42,7 @@ class Browser:
         assert token is not None
         body = urlencode(fields | {"csrfmiddlewaretoken": token[1]}).encode()
         start = time.monotonic()
-        with self._opener.open(self.url + page, body, timeout=PATIENCE) as answer:
+        with self._opener.open(self.url + page, body, timeout=TIMEOUT) as answer:
             return str(answer.read().decode()), time.monotonic() - start
 
 
@@ -97,7 +97,7 @@ def test_a_new_user_can_send_five_hundred_invitations(start: Callable[..., Run],
     started = run.processes()
     assert len(started) >= 5, started
     os.kill(run.process.pid, signal.SIGINT)
-    assert run.process.wait(PATIENCE) == 0, run.said()
+    assert run.process.wait(TIMEOUT) == 0, run.said()
     assert run.processes() == {}
     assert run.files() == []
 
@@ -216,7 +216,7 @@ def test_a_part_that_dies_is_started_again_and_mails_go_out(start: Callable[...,
     eventually(lambda: "guest@example.com" in browser.get("/mailbox/"))
     eventually(lambda: mails_to(browser, "grace@") == 1)
     run.process.terminate()
-    assert run.process.wait(PATIENCE) == 0
+    assert run.process.wait(TIMEOUT) == 0
     assert run.processes() == {}
     assert run.files() == []
 
@@ -226,7 +226,7 @@ def test_the_chat_can_be_stopped_while_it_starts(start: Callable[..., Run]) -> N
     """SIGINT and SIGTERM have the same handler, and other tests send them."""
     run = start("--port", str(free_ports(1)[0]), until="chat-")
     run.process.send_signal(signal.SIGHUP)
-    assert run.process.wait(PATIENCE) == 0, run.said()
+    assert run.process.wait(TIMEOUT) == 0, run.said()
     assert run.files() == []
 
 
@@ -235,6 +235,6 @@ def test_a_taken_port_is_reported(start: Callable[..., Run]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
         run = start("--port", port)
-        assert run.process.wait(PATIENCE) == 1
+        assert run.process.wait(TIMEOUT) == 1
     assert run.said() == f"chat: port {port} is taken; name another with --port\n"
     assert run.files() == []

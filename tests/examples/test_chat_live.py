@@ -12,10 +12,10 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from testbed.push_services import PushServices
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.examples.conftest import Run
 
-expect.set_options(timeout=PATIENCE * 1000)
+expect.set_options(timeout=TIMEOUT * 1000)
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +31,7 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 
 def sign_in(browser: Browser, url: str, email: str, **options: object) -> Page:
     page = browser.new_context(**options).new_page()  # type: ignore[arg-type]
-    page.set_default_timeout(PATIENCE * 1000)
+    page.set_default_timeout(TIMEOUT * 1000)
     page.goto(f"{url}sign-in/")
     page.fill("[name=username]", email)
     page.fill("[name=password]", "let-me-in-please")
@@ -150,7 +150,7 @@ def test_a_backlog_drains_and_all_of_one_error_are_requeued(chat: Run, browser: 
     # Nobody reloads the page from here on.
     row = page.locator("#queue-mistakes")
     expect(row.locator(".badge")).to_have_text("paused")
-    broker.publish("mistakes", [Message(new_id(), b"%d" % number, {}, 1.0) for number in range(30)], 0, PATIENCE)
+    broker.publish("mistakes", [Message(new_id(), b"%d" % number, {}, 1.0) for number in range(30)], 0, TIMEOUT)
     expect(row.locator("[data-name=Ready]")).to_have_text("30")
     broker.resume("mistakes")
     expect(row.locator("[data-name=Dead]")).to_have_text("30")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.django_projects.projects import CHAT, environment
 
@@ -15,7 +15,7 @@ test_chat = CHAT
 
 def chat(*words: str, **more: str) -> "subprocess.CompletedProcess[str]":
     """Runs Python in the chat's folder, away from the settings of whoever runs this."""
-    return forked.run(words, CHAT.folder, environment(**more), timeout=4 * PATIENCE)
+    return forked.run(words, CHAT.folder, environment(**more), timeout=4 * TIMEOUT)
 
 
 @pytest.mark.slow

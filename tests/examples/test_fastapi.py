@@ -12,7 +12,7 @@ import pytest
 
 from postroom.core.runtime import runtime
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, PATIENT_SETTINGS, eventually
+from testbed.waiting import CHILD_ENVIRONMENT, TIMEOUT, eventually
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "assistant"
 QUESTION = {"text": "Why?", "api_key": "blue-teapot-77"}
@@ -59,7 +59,7 @@ def test_the_example_is_tested_without_a_broker(client, postroom):
 def site(folder):
     port, log = free_ports(1)[0], folder / "log"
     environment = {name: value for name, value in os.environ.items() if name != "POSTROOM_BROKER"}
-    environment |= PATIENT_SETTINGS | {"PORT": str(port)}
+    environment |= CHILD_ENVIRONMENT | {"PORT": str(port)}
     command = [sys.executable, "-m", "postroom", "run", "--app", "app"]
     with (
         log.open("w") as file,
@@ -70,14 +70,14 @@ def site(folder):
             yield f"http://127.0.0.1:{port}"
         finally:
             run.terminate()
-            assert run.wait(PATIENCE) == 0
+            assert run.wait(TIMEOUT) == 0
 
 
 @pytest.mark.slow
 def test_the_example_works_in_a_browser(site, folder, browser):
     from playwright.sync_api import expect
 
-    expect.set_options(timeout=PATIENCE * 1000)
+    expect.set_options(timeout=TIMEOUT * 1000)
     page = browser.new_context(timezone_id="Asia/Tokyo").new_page()
     page.goto(site)
     page.get_by_label("API key").fill(QUESTION["api_key"])

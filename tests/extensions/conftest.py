@@ -7,7 +7,7 @@ import pytest
 from cryptography.fernet import Fernet
 
 from postroom.core.runtime.runtime import override
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.conftest import anywhere, stage
 
 __all__ = ["anywhere", "stage"]
@@ -21,7 +21,7 @@ def saas(anywhere, monkeypatch, own_registry):
     monkeypatch.setenv("POSTROOM_BROKER", anywhere.url)
     monkeypatch.setenv("POSTROOM_ENCRYPTION_KEYS", Fernet.generate_key().decode())
     monkeypatch.setenv("STAGE_FOLDER", str(anywhere.folder))
-    override(broker=anywhere.url, publish_timeout=PATIENCE)
+    override(broker=anywhere.url, publish_timeout=TIMEOUT)
     sys.modules.pop(SAAS, None)
     module = importlib.import_module(SAAS)
     yield module

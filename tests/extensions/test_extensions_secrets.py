@@ -11,7 +11,7 @@ from postroom import Secret
 from postroom.base.wire.codec import to_json
 from postroom.base.wire.reserved_names import SCHEDULES
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from testbed.written import whole_lines
 from tests import forked
 from tests.extensions.conftest import SAAS
@@ -39,7 +39,7 @@ def pages_of_dashboard(stage):
     server = stage.start("-u", "-m", "postroom", "dashboard", "--app", SAAS, "--listen", str(free_ports(1)[0]))
     stage.until(lambda: "http://" in stage.log(server))
     pending = [httpx.URL(re.search(r"http://\S+", stage.log(server))[0])]
-    with httpx.Client(follow_redirects=True, timeout=PATIENCE) as client:
+    with httpx.Client(follow_redirects=True, timeout=TIMEOUT) as client:
         for url in pending:
             page = client.get(url)
             yield page.text
@@ -77,7 +77,7 @@ def test_no_plain_text_after_a_success_a_retry_a_dead_letter_and_a_replay(anywhe
     command("dead", "requeue", "sign_up", ids[2])
     anywhere.until(lambda: saas.schedules.get("weekly"))
     for event_id in (*ids[:3], saas.schedules.run_now("weekly")):
-        assert saas.sign_up.result(event_id, PATIENCE) == account
+        assert saas.sign_up.result(event_id, TIMEOUT) == account
     assert sorted(lengths()) == ["13 15"] * 4 + ["13 flow"]
     anywhere.until(lambda: ids[0] in command("search", "ada@example.com"))
 

@@ -18,7 +18,7 @@ from postroom.core.runtime.runtime import override
 from postroom.errors import BrokerError, JobFailed, PostroomError, ResultTimeout
 from postroom.extensions.results import outcomes
 from postroom.sqlalchemy import bind
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.conftest import anywhere
 
 __all__ = ["anywhere"]
@@ -239,7 +239,7 @@ def test_waiting_in_the_transaction_that_holds_the_event_is_refused(tmp_path, ho
         at_once = make.with_options(outbox=False).enqueue()
         held = make.with_options(connection=None if how == "bound" else session).enqueue()
         with pytest.raises(PostroomError, match=HELD):
-            make.result(held, PATIENCE)
+            make.result(held, TIMEOUT)
         with pytest.raises(ResultTimeout, match="waits for a worker"):
             make.result(at_once, 0)
         session.commit()
@@ -268,7 +268,7 @@ def test_an_async_session_is_found_from_another_task(postroom, tmp_path):
 def application(stage, monkeypatch):
     monkeypatch.setenv("POSTROOM_BROKER", stage.url)
     monkeypatch.setenv("STAGE_FOLDER", str(stage.folder))
-    override(broker=stage.url, publish_timeout=PATIENCE)  # on RabbitMQ, a first long delay declares many queues
+    override(broker=stage.url, publish_timeout=TIMEOUT)  # on RabbitMQ, a first long delay declares many queues
     sys.modules.pop(APP, None)  # an earlier test may have imported it, and forgotten its queues
     return importlib.import_module(APP)
 
@@ -280,22 +280,22 @@ def test_results_come_from_a_consumer(anywhere, monkeypatch):
     with pytest.raises(TimeoutError, match=r"after 0\.05 s: it (waits for a worker|may wait in its queue)"):
         app.add.result(retried, 0.05)
     anywhere.consumer("--all", app=APP)
-    assert app.add.result(retried, PATIENCE) == app.Sum(3)
-    assert asyncio.run(app.double.aresult(app.double.enqueue(4), PATIENCE)) == app.Sum(8)
+    assert app.add.result(retried, TIMEOUT) == app.Sum(3)
+    assert asyncio.run(app.double.aresult(app.double.enqueue(4), TIMEOUT)) == app.Sum(8)
     cancelled = app.add.with_options(delay=3600).enqueue(0, 0)
     assert app.add.cancel(cancelled)
     for event_id, reason in ((failed, "ValueError: no luck"), (dropped, "nobody needs it"), (cancelled, "cancelled")):
         with pytest.raises(JobFailed, match=reason):
-            app.add.result(event_id, PATIENCE)
+            app.add.result(event_id, TIMEOUT)
 
 
 @pytest.mark.medium
 def test_a_reused_id_does_not_return_the_earlier_result(anywhere, monkeypatch):
     app = application(anywhere, monkeypatch)
     consumer = anywhere.consumer("--all", app=APP)
-    assert app.add.result(app.add.with_options(event_id="same").enqueue(2, 2), PATIENCE) == app.Sum(4)
+    assert app.add.result(app.add.with_options(event_id="same").enqueue(2, 2), TIMEOUT) == app.Sum(4)
     consumer.terminate()
-    consumer.wait(PATIENCE)
+    consumer.wait(TIMEOUT)
     app.add.with_options(event_id="same").enqueue(5, 5)
     if anywhere.url.startswith("amqp"):  # it cannot look up a waiting event
         assert app.add.result("same", 0) == app.Sum(4)
@@ -313,7 +313,7 @@ def test_the_command_event_shows_a_cancelled_job(stage, monkeypatch):
 
     def event(*arguments):
         before = len(stage.log())
-        stage.fork("-m", "postroom", "event", *arguments, "--app", APP).wait(PATIENCE)
+        stage.fork("-m", "postroom", "event", *arguments, "--app", APP).wait(TIMEOUT)
         return stage.log()[before:]
 
     for event_id in ("sum-1", "sum-2", "sum-3"):
@@ -341,7 +341,7 @@ def test_async_callers_share_one_thread_and_can_be_cancelled(stage, monkeypatch)
 
     async def wait():
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
-        first, second = (asyncio.ensure_future(app.add.aresult(event_id, PATIENCE)) for _ in range(2))
+        first, second = (asyncio.ensure_future(app.add.aresult(event_id, TIMEOUT)) for _ in range(2))
         await asyncio.sleep(0)
         await asyncio.to_thread(stage.until, lambda: app.add.status(event_id).state == "running")
         first.cancel()

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from testbed.written import whole_lines
 from tests.core.consumer.stage import Stage
 
@@ -25,7 +25,7 @@ def test_a_publish_its_consume_and_what_follows_are_one_trace(stage: Stage) -> N
         return [json.loads(line) for line in whole_lines(stage.folder / "spans")]
 
     consumer = stage.consumer("--all", app="tests.apps.traced")
-    assert stage.start("-m", "postroom", "publish", "--app", "tests.apps.traced", "first", "7").wait(PATIENCE) == 0
+    assert stage.start("-m", "postroom", "publish", "--app", "tests.apps.traced", "first", "7").wait(TIMEOUT) == 0
     stage.until(lambda: len(spans()) == 5)
     assert stage.stop(consumer) == 0
     span_by_id = {span["context"]["span_id"]: span for span in spans()}
@@ -56,7 +56,7 @@ def test_a_publish_its_consume_and_what_follows_are_one_trace(stage: Stage) -> N
 def test_a_publish_that_fails_says_why(stage: Stage) -> None:
     program = "from tests.apps.traced import *; from postroom import queue_json_publish; queue_json_publish(first, 7)"
     missing = f"sqlite:///{stage.folder}/missing/postroom.db"
-    assert stage.start("-c", program, POSTROOM_BROKER=missing).wait(PATIENCE) != 0
+    assert stage.start("-c", program, POSTROOM_BROKER=missing).wait(TIMEOUT) != 0
     (span,) = [json.loads(line) for line in whole_lines(stage.folder / "spans")]
     assert span["status"]["status_code"] == "ERROR"
     assert span["attributes"]["error.type"].startswith("postroom.errors.")

@@ -20,7 +20,7 @@ from postroom import (
 from postroom.core.runtime import runtime
 from postroom.flask import init_app
 from postroom.testing.room import Room
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.conftest import stage
 from tests.core.consumer.stage import Stage
 
@@ -133,7 +133,7 @@ def test_the_latest_application_is_used_unless_another_is_active(postroom: Room)
 def test_commands_call_the_factory_before_they_use_the_broker(stage: Stage) -> None:
     app = "tests.apps.flask_factory:create_app"
     publish = ("-m", "postroom", "publish", "orders", '{"n": 7}', "--app", app)
-    assert stage.fork(*publish, POSTROOM_BROKER="").wait(PATIENCE) == 0, stage.log()
+    assert stage.fork(*publish, POSTROOM_BROKER="").wait(TIMEOUT) == 0, stage.log()
     assert len(stage.effects("created")) == 1
     assert not stage.empty("orders")
     stage.consumer("--all", app=f"{app}('live')", POSTROOM_BROKER="")

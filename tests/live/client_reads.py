@@ -6,7 +6,7 @@ from typing import Any
 import aiohttp
 
 from testbed.live_client import LiveClient, Transport
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.live.conftest import Server
 
 TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")
@@ -15,7 +15,7 @@ TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")
 async def take(client: LiveClient, count: int) -> list[Any]:
     """The next events."""
     received: list[Any] = []
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         async for event in client:
             received.append(event)
             if len(received) == count:

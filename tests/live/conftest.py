@@ -17,7 +17,7 @@ from postroom.core.runtime import runtime
 from postroom.live.server import LiveServer
 from postroom.live.token import issue
 from testbed.rabbit import RabbitNode, free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 SECRET = "a secret of at least 32 characters"
 ELSEWHERE = "https://allowed.example.com"
@@ -44,7 +44,7 @@ class Server:
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
         self.ready = self._ready.is_set
-        assert not wait or self._ready.wait(PATIENCE)
+        assert not wait or self._ready.wait(TIMEOUT)
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
@@ -63,12 +63,12 @@ class Server:
         async def call() -> None:
             act()
 
-        asyncio.run_coroutine_threadsafe(call(), self._loop).result(PATIENCE)
+        asyncio.run_coroutine_threadsafe(call(), self._loop).result(TIMEOUT)
 
     def stop(self) -> None:
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._task.cancel)
-            self._thread.join(PATIENCE)
+            self._thread.join(TIMEOUT)
         self.broker.close()
 
 

@@ -2,7 +2,7 @@
 
 import socket
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.live.conftest import token
 
 HEADERS = {
@@ -21,7 +21,7 @@ def read_until(connection, *markers):
 
 
 def listen(server, transport):
-    connection = socket.create_connection(("127.0.0.1", server.port), PATIENCE)
+    connection = socket.create_connection(("127.0.0.1", server.port), TIMEOUT)
     request = f"GET /live/ HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token()}\r\n{HEADERS[transport]}"
     connection.sendall(f"{request}\r\n\r\n".encode())
     read_until(connection, b"id: ", b'{"id":')

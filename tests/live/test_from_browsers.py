@@ -35,7 +35,7 @@ from postroom.live.outcomes import tell_publishers
 from postroom.live.token import issue
 from postroom.testing.room import Room
 from testbed.live_client import LiveClient
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.live.conftest import Server, on_sqlite, token
 
 Start = Callable[..., Server]
@@ -79,7 +79,7 @@ async def over_socket(server: Server, token: str, *events: str) -> list[Answers]
     ):
         for each in events:
             await socket.send_str(each)
-            while "status" not in (answer := await socket.receive_json(timeout=PATIENCE)):
+            while "status" not in (answer := await socket.receive_json(timeout=TIMEOUT)):
                 pass
             answers.append((answer["status"], answer.get("error", "")))
     return answers
@@ -166,7 +166,7 @@ def test_too_large_an_event_is_refused(start: Start) -> None:
         headers = {"Cookie": f"postroom_live={publisher()}"}
         async with aiohttp.ClientSession(headers=headers) as session, session.ws_connect(server.url) as socket:
             await socket.send_str(large)
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 async for _ in socket:
                     pass
             assert socket.close_code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
@@ -202,7 +202,7 @@ def test_a_token_that_opens_no_queue_and_one_that_was_revoked(start: Start) -> N
     revoke(7)
 
     async def refused() -> None:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while (await by_post(server, old, event(event_id="7:late")))[0][0] != 410:
                 pass
 
@@ -263,7 +263,7 @@ def test_a_client_sends_again_until_the_broker_has_it(start: Start, tmp_path: Pa
                 await asyncio.sleep(0.5)  # longer than a publish may take
                 assert not publishing.done()
                 database.execute("ROLLBACK")
-                await asyncio.wait_for(publishing, PATIENCE)
+                await asyncio.wait_for(publishing, TIMEOUT)
                 with pytest.raises(RequestRefused, match="you may not publish"):
                     await client.publish("secrets", {"text": "hello"}, "7:b")
 

@@ -13,7 +13,7 @@ from playwright.sync_api import Browser, BrowserContext, Page
 from postroom.base.wire.message import new_id
 from postroom.live.grant import LEASE, MEDIA_TYPE, with_scope
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.live.browser_waits import BLOCKED, until
 from tests.live.conftest import ELSEWHERE, SECRET, Server
 from tests.live.served_pages import CONNECTED, RECORD, ROOT, receives, serving
@@ -56,7 +56,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rooms]:
 @pytest.fixture
 def ada(site: Rooms, browser: Browser) -> Iterator[Visitor]:
     with browser.new_context() as context:
-        context.set_default_timeout(PATIENCE * 1000)
+        context.set_default_timeout(TIMEOUT * 1000)
         context.add_init_script(RECORD)
         errors: list[object] = []
         context.on("weberror", lambda error: errors.append(error.error))
@@ -102,21 +102,21 @@ def test_a_pages_token_needs_the_cookie_of_its_login(ada: Visitor) -> None:
     assert all(cookie["httpOnly"] for cookie in ada.context.cookies())
     assert ada.context.request.get(ada.site.live.url, headers={"Postroom-Token": token}).status == 200
     for copied in (token, token.removeprefix("~")):
-        assert httpx.get(ada.site.live.url, headers={"Postroom-Token": copied}, timeout=PATIENCE).status_code == 401
+        assert httpx.get(ada.site.live.url, headers={"Postroom-Token": copied}, timeout=TIMEOUT).status_code == 401
 
 
 def test_only_an_allowed_page_on_another_host_gets_a_token_that_needs_no_cookie(ada: Visitor) -> None:
     for origin, status in ((ELSEWHERE, 200), ("https://other.example.com", 401)):
         headers = {"Accept": MEDIA_TYPE, "Authorization": f"Bearer {ada.name}", "Origin": origin}
-        token = httpx.get(f"{ada.site.url}bearer", headers=headers, timeout=PATIENCE).json()["token"]
-        assert httpx.get(ada.site.live.url, headers={"Postroom-Token": token}, timeout=PATIENCE).status_code == status
+        token = httpx.get(f"{ada.site.url}bearer", headers=headers, timeout=TIMEOUT).json()["token"]
+        assert httpx.get(ada.site.live.url, headers={"Postroom-Token": token}, timeout=TIMEOUT).status_code == status
 
 
 @pytest.mark.parametrize("end", ["logout", "replace", "password", "deactivate", "delete", "revoke_session"])
 def test_the_end_of_a_login_revokes_its_tokens(ada: Visitor, end: str) -> None:
     grant = ada.context.request.get(f"{ada.site.url}postroom-live-token", headers={"Accept": MEDIA_TYPE}).json()
     cookies = {cookie["name"]: cookie["value"] for cookie in ada.context.cookies()}
-    with httpx.Client(cookies=cookies, headers={"Postroom-Token": grant["token"]}, timeout=PATIENCE) as client:
+    with httpx.Client(cookies=cookies, headers={"Postroom-Token": grant["token"]}, timeout=TIMEOUT) as client:
         assert client.get(ada.site.live.url).status_code == 200
         ada.do(end)
         eventually(lambda: client.get(ada.site.live.url).status_code == 410)
@@ -136,9 +136,9 @@ def test_the_lease_is_renewed_until_the_login_ends_without_a_signal(ada: Visitor
 
 def test_a_renewal_does_not_prolong_the_session(ada: Visitor) -> None:
     expiry = f"{ada.site.url}do/expiry/{ada.name}"
-    before = httpx.get(expiry, timeout=PATIENCE).raise_for_status().text
+    before = httpx.get(expiry, timeout=TIMEOUT).raise_for_status().text
     assert ada.context.request.get(f"{ada.site.url}postroom-live-token").ok
-    assert httpx.get(expiry, timeout=PATIENCE).text == before
+    assert httpx.get(expiry, timeout=TIMEOUT).text == before
 
 
 def test_a_malformed_scope_is_refused(ada: Visitor) -> None:

@@ -15,7 +15,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.live import revoke
 from postroom.live.send import EVENTS, REVOKED
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.live.conftest import Server, delete_database, token
 from tests.live.http_status import status
 from tests.live.raw_sockets import listen, read_until
@@ -56,14 +56,14 @@ def assert_recovers(server, old_token, old_position):
 
 
 def position(server):
-    return httpx.get(f"{server.url}health", timeout=PATIENCE, trust_env=False).json()["position"]
+    return httpx.get(f"{server.url}health", timeout=TIMEOUT, trust_env=False).json()["position"]
 
 
 @pytest.mark.medium
 @on_sqlite
 def test_a_server_that_has_read_no_revocation_follows_a_replaced_file(broker_url, start, tmp_path):
     with closing(connect(broker_url)) as broker:
-        broker.publish(REVOKED, [Message(new_id(), b'"1"', {}, time.time() - 7200) for _ in range(50)], 0, PATIENCE)
+        broker.publish(REVOKED, [Message(new_id(), b'"1"', {}, time.time() - 7200) for _ in range(50)], 0, TIMEOUT)
     server = start()
     server.while_paused(lambda: delete_database(tmp_path))
     revoked = token()
@@ -101,7 +101,7 @@ def test_the_file_is_replaced_again_while_it_is_read(server, stream, tmp_path):
 
     intercept_reader(server.broker, stream, replace_after_the_first_read)
     server.while_paused(lambda: delete_database(tmp_path))
-    assert replaced.wait(PATIENCE)
+    assert replaced.wait(TIMEOUT)
     assert_recovers(server, old_token, old_position)
 
 
@@ -150,5 +150,5 @@ def test_the_virtual_host_is_recreated_and_then_briefly_refuses_the_user(server,
     intercept_reader(server.broker, stream, refuse_the_first_read)
     rabbit_node.delete_vhost(vhost)
     rabbit_node.add_vhost(vhost)
-    assert refused.wait(PATIENCE)
+    assert refused.wait(TIMEOUT)
     assert_recovers(server, old_token, old_position)

@@ -15,7 +15,7 @@ from postroom.live import revoke
 from postroom.live.send import EVENTS
 from postroom.live.token import own_audience
 from postroom.live.window import position_of
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.live.browser_waits import BLOCKED, until
 from tests.live.conftest import Server, on_sqlite, token
 
@@ -83,7 +83,7 @@ def notes() -> Iterator[None]:
 @pytest.fixture
 def context(browser: Browser) -> Iterator[BrowserContext]:
     context = browser.new_context()
-    context.set_default_timeout(PATIENCE * 1000)
+    context.set_default_timeout(TIMEOUT * 1000)
     context.add_cookies([{"name": "postroom_live", "value": token(publish=["notes"]), "url": "http://127.0.0.1/"}])
     yield context
     context.close()

@@ -18,7 +18,7 @@ from postroom.base.wire.message import new_id
 from postroom.live.hub import Hub
 from postroom.live.token import Claims
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests import long_runs
 from tests.live.browser_waits import BLOCKED, until
 from tests.live.club import LEASE
@@ -93,7 +93,7 @@ class Round:
         self.errors: list[object] = []
         self.server_runs = True
         for context in contexts:
-            context.set_default_timeout(PATIENCE * 1000)
+            context.set_default_timeout(TIMEOUT * 1000)
             context.on("console", self.record)
             context.on("weberror", lambda error: self.errors.append(error.error))
 
@@ -231,10 +231,10 @@ class Round:
         self.wait_for(lambda: [visit for visit in shown if visit.got != self.expected(visit)])
 
     def wait_for(self, late: Callable[[], list[Visit]]) -> None:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         self.check()
         while visits := late():
-            assert time.monotonic() < deadline, f"not settled within {PATIENCE} s: {visits}"
+            assert time.monotonic() < deadline, f"not settled within {TIMEOUT} s: {visits}"
             time.sleep(0.05)
             self.devices[0].context.cookies()  # Playwright passes on the pages' messages only during a call
             self.check()
@@ -255,7 +255,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     folder, (port, live_port) = tmp_path_factory.mktemp("club"), free_ports(2)
     broker = f"sqlite:///{folder}/postroom.db"
     arguments = map(str, (port, live_port, folder, broker, SECRET))
-    with serving(port, "-m", "tests.live.club", *arguments), httpx.Client(timeout=PATIENCE) as http:
+    with serving(port, "-m", "tests.live.club", *arguments), httpx.Client(timeout=TIMEOUT) as http:
         site = Site(f"http://127.0.0.1:{port}/", broker, Server(broker, live_port), http)
         yield site
         site.live.stop()
@@ -280,7 +280,7 @@ def token_of(page: httpx.Response) -> dict[str, str]:
 
 @pytest.mark.slow
 def test_a_cached_page_does_not_give_away_an_anonymous_visitors_events(site: Site) -> None:
-    with httpx.Client(timeout=PATIENCE) as ada, httpx.Client(timeout=PATIENCE) as bob:
+    with httpx.Client(timeout=TIMEOUT) as ada, httpx.Client(timeout=TIMEOUT) as bob:
         for visit in ("first", "second"):  # a session has no key during its first request
             cached = f"{site.url}cached?name=ada&{visit}"
             bob.get(f"{site.url}cart?name=bob").raise_for_status()
@@ -292,7 +292,7 @@ def test_a_cached_page_does_not_give_away_an_anonymous_visitors_events(site: Sit
 
 @pytest.mark.slow
 def test_a_sign_out_ends_the_tokens_of_an_impersonated_user(site: Site) -> None:
-    with httpx.Client(base_url=site.url, timeout=PATIENCE) as staff:
+    with httpx.Client(base_url=site.url, timeout=TIMEOUT) as staff:
         staff.post("account/login/staff").raise_for_status()
         staff.post("account/impersonate/customer").raise_for_status()
         staff.headers["Impersonating"] = "yes"

@@ -8,7 +8,7 @@ import pytest
 from postroom import Queue
 from postroom.core.runtime import runtime
 from postroom.live import presence
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 USER = "7"
 ANONYMOUS = ""  # a client whose token names no user; it is never reported
@@ -24,7 +24,7 @@ def test_a_user_is_reported_repeatedly_until_they_leave(postroom: Any, monkeypat
         connected_users = [USER, ANONYMOUS]
         reporter = asyncio.create_task(presence.report(lambda: connected_users))
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while len(postroom.published(queue)) < REPEATS:
                     await asyncio.sleep(INTERVAL)
                 connected_users.clear()

@@ -18,7 +18,7 @@ from postroom.live import revoke
 from postroom.live.send import REVOKED, revoke_session
 from postroom.live.token import issue
 from testbed.live_client import LiveClient, Reload, Transport, Unauthorized
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.live.client_reads import TRANSPORTS, position, take
 from tests.live.conftest import ELSEWHERE, SECRET, Server, on_sqlite, token
 from tests.live.http_status import status
@@ -78,7 +78,7 @@ def test_an_event_source_needs_no_postroom_script(start: Start) -> None:
     async def until(stream: aiohttp.ClientResponse, line: bytes) -> str:
         """The id of the message with this line."""
         latest = ""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             async for each in stream.content:
                 if each.startswith(b"id: "):
                     latest = each[4:-1].decode()
@@ -204,7 +204,7 @@ def test_a_revocation_keeps_the_fields_of_a_user_out_of_the_stream(broker_url: s
 
     async def read() -> bytes:
         reader, bodies = await asyncio.to_thread(runtime.broker().reader, REVOKED, first), b""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not bodies.endswith(b'"4"'):
                 bodies += b"".join(entry.message.body for entry in await reader.read())
         await reader.close()
@@ -277,7 +277,7 @@ def test_an_unauthorised_client_is_refused_on_every_transport(start: Start, case
                     assert answer.status == status
                     assert "Access-Control-Allow-Origin" not in answer.headers
             async with session.ws_connect(server.url) as socket:
-                assert (await socket.receive(PATIENCE)).type is aiohttp.WSMsgType.CLOSE
+                assert (await socket.receive(TIMEOUT)).type is aiohttp.WSMsgType.CLOSE
                 assert socket.close_code == 4000 + status
 
     asyncio.run(ask())
@@ -320,7 +320,7 @@ def test_a_client_that_sends_or_connects_too_much_is_stopped(start: Start) -> No
         async with aiohttp.ClientSession(headers=headers) as session:
             async with session.ws_connect(server.url) as socket:
                 await socket.send_str("x" * 5000)
-                async with asyncio.timeout(PATIENCE):
+                async with asyncio.timeout(TIMEOUT):
                     async for _ in socket:
                         pass
                 assert socket.close_code in (1003, 1009)
@@ -380,7 +380,7 @@ def test_a_client_that_only_sends_pings_is_dropped_and_others_do_not_notice(star
         async with LiveClient(server.url, token(8), await position(server)) as client:
             await asend_event("still here", to="all")
             assert await take(client, 1) == ["still here"]
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             with pytest.raises(ConnectionError):
                 await flooding
 
@@ -410,7 +410,7 @@ def test_polls_leave_no_gap_if_more_was_missed_than_fits_into_one_answer(start: 
             await asend_event([number, "x" * 30_000], to="all")
         async with LiveClient(server.url, token(), since) as client:
             await take(client, 12)  # the server has them all
-        async with LiveClient(server.url, token(), since, "poll") as client, asyncio.timeout(PATIENCE):
+        async with LiveClient(server.url, token(), since, "poll") as client, asyncio.timeout(TIMEOUT):
             async for number, _ in client:
                 numbers.append(number)
                 if number == 0:
@@ -467,6 +467,6 @@ def test_a_poll_without_events_is_answered(start: Start, monkeypatch: pytest.Mon
 @pytest.mark.medium
 def test_a_revocation_that_is_not_utf_8_is_skipped(start: Start) -> None:
     server, revoked = start(), token()
-    server.broker.publish(REVOKED, [Message(new_id(), b'"\xff"', {}, time.time())], 0, PATIENCE)
+    server.broker.publish(REVOKED, [Message(new_id(), b'"\xff"', {}, time.time())], 0, TIMEOUT)
     revoke(7)
     eventually(lambda: status(server, revoked) == 410)

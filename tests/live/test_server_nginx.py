@@ -16,7 +16,7 @@ import trustme
 from postroom import asend_event
 from testbed.live_client import LiveClient
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.docs.pages import ROOT, blocks
 from tests.live.client_reads import TRANSPORTS, position, take
 from tests.live.conftest import Server, token
@@ -53,7 +53,7 @@ def nginx(nginx_installed: None, tmp_path: Path) -> Iterator[Callable[[list[int]
     yield start
     for process in running:
         process.terminate()
-        process.wait(PATIENCE)
+        process.wait(TIMEOUT)
 
 
 def test_events_pass_at_once_and_a_server_may_die(

@@ -19,7 +19,7 @@ from postroom.live.send import EVENTS
 from testbed.live_client import LiveClient, Reload, Transport
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitCluster, RabbitNode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.live.conftest import Server, delete_database, token
 
 TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")
@@ -45,7 +45,7 @@ class Page:
 
 
 async def until(true: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while not true():
             await asyncio.sleep(0.02)
 
@@ -61,7 +61,7 @@ async def spoilt(server: Server, spoil: Callable[[], None]) -> None:
             async with session.get(f"{server.url}health") as answer:
                 return int((await answer.json())["clients"])
 
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while await connected() < len(pages):
                 await asyncio.sleep(0.02)
     for number in range(10):
@@ -89,7 +89,7 @@ def test_the_file_of_sqlite_is_deleted(start: Callable[..., Server], tmp_path: P
 @pytest.fixture
 def stream(rabbit_node: RabbitNode, tmp_path: Path) -> Any:
     """A node of which ``send_event`` uses the virtual host ``/``, where there is no stream of live events."""
-    configure(broker=rabbit_node.url, publish_timeout=PATIENCE)
+    configure(broker=rabbit_node.url, publish_timeout=TIMEOUT)
     _delete(rabbit_node)
     yield rabbit_node
     _delete(rabbit_node)
@@ -198,13 +198,13 @@ def test_an_event_source_waits_for_a_broker_that_is_away(tmp_path: Path) -> None
     async def listen() -> None:
         headers = {"Accept": "text/event-stream", "Cookie": f"postroom_live={token()}"}
         async with aiohttp.ClientSession(headers=headers) as session:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while not await serves(session):
                     await asyncio.sleep(0.1)
             async with session.get(server.url) as stream:
                 assert stream.status == 200
                 folder.mkdir()
-                async with asyncio.timeout(PATIENCE):
+                async with asyncio.timeout(TIMEOUT):
                     while not (await stream.content.readline()).startswith(b"id: "):
                         pass
             async with session.get(server.url, headers={"Cookie": "postroom_live=forged"}) as refused:

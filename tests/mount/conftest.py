@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 
@@ -29,7 +29,7 @@ class Site:
         stage.until(self._answers)
 
     def client(self, who: str = "") -> httpx.Client:
-        return httpx.Client(base_url=self.url, cookies={"who": who}, timeout=PATIENCE, trust_env=False)
+        return httpx.Client(base_url=self.url, cookies={"who": who}, timeout=TIMEOUT, trust_env=False)
 
     def _answers(self) -> bool:
         try:

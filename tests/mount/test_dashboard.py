@@ -5,7 +5,7 @@ import re
 import pytest
 from playwright.sync_api import Browser
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 from tests.mount.conftest import Site
 from tests.mount.forms import form_of
@@ -90,7 +90,7 @@ def test_another_process_accepts_the_form_behind_a_proxy_with_a_path_and_tls(sit
 
 def test_the_dashboard_works_in_a_browser(site: Site, browser: Browser) -> None:
     with browser.new_context() as context:
-        context.set_default_timeout(PATIENCE * 1000)
+        context.set_default_timeout(TIMEOUT * 1000)
         context.add_cookies([{"name": "who", "value": "root", "url": site.url}])
         page = context.new_page()
         with page.expect_response(lambda response: "?live" in response.url) as refreshed:

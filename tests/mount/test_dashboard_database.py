@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 from tests.mount.conftest import Site
 from tests.mount.forms import form_of
@@ -24,7 +24,7 @@ def test_a_flow_is_shown_and_notified_outside_the_transaction_of_the_login(tmp_p
         consumer = stage.consumer("--queue", "sales", app=APP)
         alone = stage.start("-m", "postroom", "dashboard", "--app", APP, "--listen", str(free_ports(1)[0]))
         stage.until(lambda: "token=" in stage.log(alone))
-        with httpx.Client(timeout=PATIENCE, trust_env=False) as client:
+        with httpx.Client(timeout=TIMEOUT, trust_env=False) as client:
             address = client.get(stage.log(alone).strip()).url.join("/queue/sales/flows/")
             stage.until(lambda: event in client.get(address).text)
         with site.client("root") as root:

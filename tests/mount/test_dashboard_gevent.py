@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 from tests.mount.conftest import Site
 
@@ -65,5 +65,5 @@ while not asked_streams:
 @pytest.mark.medium
 def test_a_process_exits_quietly_while_its_charts_wait_for_the_broker(tmp_path):
     command = [sys.executable, "-c", EXIT_WHILE_CONNECTING, f"sqlite:///{tmp_path}/postroom.db"]
-    process = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    process = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
     assert (process.returncode, process.stderr) == (0, "")

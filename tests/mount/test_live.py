@@ -14,7 +14,7 @@ from postroom.core.runtime import runtime
 from postroom.live import revoke
 from postroom.mount.live_server import STREAM_LIFETIME
 from testbed.live_client import LiveClient
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.core.consumer.stage import Stage
 from tests.live.client_reads import take
 from tests.mount.conftest import Site
@@ -100,7 +100,7 @@ def test_a_polling_user_is_online(site: Site) -> None:
 
 def test_a_page_receives_and_publishes_also_after_a_revocation(site: Site, browser: Browser) -> None:
     with browser.new_context() as context:
-        context.set_default_timeout(PATIENCE * 1000)
+        context.set_default_timeout(TIMEOUT * 1000)
         context.add_cookies([{"name": "who", "value": "root", "url": site.url}])
         page = context.new_page()
         sockets: list[object] = []
@@ -120,7 +120,7 @@ def test_a_page_receives_and_publishes_also_after_a_revocation(site: Site, brows
 
 def test_a_page_follows_the_scope_of_its_tag(site: Site, browser: Browser) -> None:
     with browser.new_context() as context:
-        context.set_default_timeout(PATIENCE * 1000)
+        context.set_default_timeout(TIMEOUT * 1000)
         context.add_cookies([{"name": "who", "value": "root", "url": site.url}])
         page = context.new_page()
         page.goto(site.url)

@@ -11,7 +11,7 @@ import pytest
 
 from postroom.errors import PostroomError
 from postroom.mount import mount_dashboard, mount_live
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 IN_A_TEST = """
 import logging, os, sys, time
@@ -158,7 +158,7 @@ print(app.test_client().get("/queues/").text, django.urls.get_script_prefix())
 
 def run(folder: Path, *arguments: str) -> str:
     done = subprocess.run(
-        [sys.executable, *arguments], cwd=folder, capture_output=True, text=True, timeout=3 * PATIENCE, check=False
+        [sys.executable, *arguments], cwd=folder, capture_output=True, text=True, timeout=3 * TIMEOUT, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

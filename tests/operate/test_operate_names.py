@@ -16,7 +16,7 @@ from postroom.core.history.store import store_of
 from postroom.operate.health import prometheus
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import ProblemFinder
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 
@@ -29,7 +29,7 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
 
 def command(stage: Stage, *words: str) -> str:
     process = stage.fork("-m", "postroom", *words)
-    assert process.wait(PATIENCE) == 0, stage.log(process)
+    assert process.wait(TIMEOUT) == 0, stage.log(process)
     return stage.log(process)
 
 
@@ -49,7 +49,7 @@ def test_a_name_follows_its_event(stage: Stage) -> None:
 
     history = MetricsReader(stage.broker)
     try:
-        assert history.wait(PATIENCE)
+        assert history.wait(TIMEOUT)
         metrics = prometheus.prometheus_text(stage.broker, history, ProblemFinder(stage.broker))
         assert [each.name for each in store_of(stage.broker).find(id=good)] == ["shop.mail"]
     finally:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from postroom.brokers.connect import connect
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 SITE = """
 import django
@@ -54,7 +54,7 @@ def run(code: str, folder: Path) -> str:
         env=environment,
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=TIMEOUT,
     )
     assert result.returncode == 0, result.stderr
     return result.stderr

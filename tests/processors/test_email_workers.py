@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from testbed.smtp import MailServer
-from testbed.waiting import STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, eventually
 from tests import forked
 from tests.django_projects.projects import ROOT, environment
 
@@ -99,7 +99,7 @@ class Site:
 
     def wait_for(self, count):
         """Waits until so many mails are recorded as sent, and checks that no attempt has failed."""
-        eventually(lambda: len(self.outcomes()) >= count, lambda: len(self.server.received), STARTING)
+        eventually(lambda: len(self.outcomes()) >= count, lambda: len(self.server.received), STARTUP_TIMEOUT)
         assert self.outcomes() == [True] * count
         assert len(self.server.received) == count
 
@@ -109,7 +109,7 @@ class Site:
         while self.workers:
             worker = self.workers.pop()
             worker.terminate()
-            log += "".join(worker.communicate(timeout=STARTING))
+            log += "".join(worker.communicate(timeout=STARTUP_TIMEOUT))
         return log
 
 
@@ -169,7 +169,7 @@ def test_a_single_mail_overtakes_a_mailing(site, mailing, limit):
     site.configure("EMAIL_QUEUE_RATE = 8" if limit == "rate" else "")
     site.run(mailing.format(300))
     site.start()
-    eventually(lambda: len(site.server.received) > 12, seconds=STARTING)
+    eventually(lambda: len(site.server.received) > 12, timeout=STARTUP_TIMEOUT)
     site.run(RESET)
     before = len(site.server.received)
     eventually(lambda: any(mail.header("Subject") == "Reset" for mail in site.server.received))
@@ -193,7 +193,7 @@ def test_a_wrong_password_is_probed_by_single_mails_and_listed_as_a_problem(site
     site.server.password = "changed"
     site.run(f"{BULK.format(60)}\n{RESET}")
     site.start()
-    eventually(lambda: len(site.server.refused_logins) >= 3, seconds=STARTING)
+    eventually(lambda: len(site.server.refused_logins) >= 3, timeout=STARTUP_TIMEOUT)
     first, second, third = site.server.refused_logins[:3]
     assert second - first >= 1
     assert third - second >= 3
@@ -211,7 +211,7 @@ def test_a_mail_that_alone_gets_a_reply_about_the_account_is_retried_alone(site,
     site.run(f"mail.send_mail('Hi', '', None, ['odd@example.org'])\n{LOOP.format(count)}")
     site.start(*command.split())
     site.wait_for(count)
-    eventually(lambda: "attempt 1 failed" in "".join(site.workers[0].written()), seconds=STARTING)
+    eventually(lambda: "attempt 1 failed" in "".join(site.workers[0].written()), timeout=STARTUP_TIMEOUT)
 
 
 TWO_MAILERS = """
@@ -231,7 +231,7 @@ def test_a_mailer_that_waits_holds_up_no_other(site):
     site.configure(mailers=TWO_MAILERS)
     site.run("for n in range(20): mail.send_mail('News', '', None, [f'{n}@example.com'], using='news')")
     site.start()
-    eventually(lambda: len(site.server.refused_logins) >= 4, seconds=STARTING)
+    eventually(lambda: len(site.server.refused_logins) >= 4, timeout=STARTUP_TIMEOUT)
     site.run(RESET)
     sent_at = time.time()
     site.wait_for(1)

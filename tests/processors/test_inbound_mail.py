@@ -14,7 +14,7 @@ import pytest
 from postroom.brokers.connect import connect
 from testbed.postfix import postfix
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "how-to" / "inbound-mail.md"
@@ -36,7 +36,7 @@ class Chat:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("POSTROOM", "DJANGO"))}
         self._environment = {**inherited, "CHAT_DIR": str(folder)}
         shell = self._start("shell", "--verbosity=0", "-c", ADDRESSES)
-        self.addresses = shell.communicate(timeout=PATIENCE)[0].split()[-2:]
+        self.addresses = shell.communicate(timeout=TIMEOUT)[0].split()[-2:]
         self.server = self._start("mail_server", "127.0.0.1:0")
         assert self.server.stdout is not None
         self.port = int(self.server.stdout.readline().rpartition(":")[2])
@@ -61,7 +61,7 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chat]:
     chat = Chat(tmp_path_factory.mktemp("chat"))
     yield chat
     chat.server.terminate()
-    assert chat.server.wait(PATIENCE) == 0
+    assert chat.server.wait(TIMEOUT) == 0
 
 
 @pytest.mark.slow
@@ -97,7 +97,7 @@ def test_postfix_delivers_as_the_documentation_says(chat: Chat) -> None:
     before = chat.received()
     (port,) = free_ports(1)
     with postfix(port, main) as log:
-        with smtplib.SMTP("127.0.0.1", port, timeout=PATIENCE) as server:
+        with smtplib.SMTP("127.0.0.1", port, timeout=TIMEOUT) as server:
             refused = server.sendmail(
                 "bob@example.com", [*addresses, "guess@reply.example.com"], "Subject: hi\n\nYes!"
             )

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from postroom.brokers.connect import connect
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.django_projects.projects import PROCESSORS, environment
 from tests.project import eventually
@@ -59,7 +59,7 @@ def test_a_task_that_kills_its_process_does_not_run_for_ever(tmp_path: Path) -> 
         eventually(ended, worker)
     finally:
         worker.terminate()
-        worker.communicate(timeout=PATIENCE)
+        worker.communicate(timeout=TIMEOUT)
         broker.close()
     shown = python("-c", SHOW, *ids).splitlines()
     killed = (

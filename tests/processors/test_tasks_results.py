@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.django_projects.projects import environment
 from tests.project import eventually
@@ -126,7 +126,7 @@ class Site:
             try:
                 eventually(lambda: not self.column(unfinished), worker)
                 worker.terminate()
-                worker.wait(PATIENCE)
+                worker.wait(TIMEOUT)
             finally:
                 worker.kill()
         return [json.loads(data) for data in self.column("SELECT data FROM postroom_task_result")]

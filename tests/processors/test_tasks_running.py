@@ -9,7 +9,7 @@ from typing import Any
 import django
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.django_projects.projects import environment
 from tests.project import eventually
@@ -191,7 +191,7 @@ class Shop:
     def stop(self) -> str:
         worker, self.worker = self.worker, None
         worker.terminate()
-        return "".join(worker.communicate(PATIENCE))
+        return "".join(worker.communicate(TIMEOUT))
 
     def notes(self, kind: str, at_least: int = 1) -> list[Any]:
         def read() -> list[Any]:

@@ -12,7 +12,7 @@ from soaks.chaos.programs import FlowLoad, Operation, draw_program, walk
 from soaks.chaos.soak import plan_of, run
 from soaks.chaos.stage import Servers, Stage
 from soaks.chaos.workloads import WORKLOADS, Workload
-from testbed.waiting import STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, eventually
 from tests.long_runs import size
 
 
@@ -105,7 +105,7 @@ def test_the_operator_records_what_each_command_has_removed(tmp_path):
 
         stage.set_up()
         stage.start("publisher-1")
-        eventually(lambda: len(answers()) == 3, "all three actions have an answer", STARTING)
+        eventually(lambda: len(answers()) == 3, "all three actions have an answer", STARTUP_TIMEOUT)
         first = answers()
     assert first["cancel"].count == len(first["cancel"].found) > 0
     assert first["drop"].count == 0

@@ -16,7 +16,7 @@ from postroom.core.relay import background_relay
 from postroom.errors import PostroomError
 from postroom.sqlalchemy import create_tables
 from testbed.postgres import Postgres
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.sqlalchemy.drawn_model import Stored
 
 
@@ -155,7 +155,7 @@ class Observer:
         self.shop, self.server = shop, server
         self.url: URL = shop.url
         self.broker = f"sqlite:///{shop.folder}/queues.db" if outbox else shop.address
-        configure(broker=self.broker, publish_timeout=PATIENCE)
+        configure(broker=self.broker, publish_timeout=TIMEOUT)
         shop.publish({"name": "the broker has its tables"})
         Base.metadata.create_all(shop.engine)
         create_tables(shop.engine)
@@ -200,7 +200,7 @@ class Observer:
 
     def settle(self) -> None:
         """Waits for this process's relay. On SQLite, its write would fail a transaction that has begun by reading."""
-        assert background_relay.of_process.settle("drawn", PATIENCE)
+        assert background_relay.of_process.settle("drawn", TIMEOUT)
 
     @contextmanager
     def outage(self) -> Iterator[None]:
@@ -218,7 +218,7 @@ class Observer:
         finally:
             for file in self._files:
                 file.rollback()
-                file.execute(f"PRAGMA busy_timeout = {PATIENCE * 1000:.0f}")
+                file.execute(f"PRAGMA busy_timeout = {TIMEOUT * 1000:.0f}")
             if self.server is not None:
                 self.server.execute(f"ALTER DATABASE {self.url.database} ALLOW_CONNECTIONS true")
 
@@ -230,13 +230,13 @@ class Observer:
                 return bool(self.shop.publish({"name": "the outage is over"}, outbox=False))
             return False
 
-        configure(broker=self.broker, publish_timeout=PATIENCE)
+        configure(broker=self.broker, publish_timeout=TIMEOUT)
         eventually(publishes)
         self.settle()
 
 
 def _connect_to_file(path: Any) -> sqlite3.Connection:
-    return sqlite3.connect(path, timeout=PATIENCE, isolation_level=None, check_same_thread=False)
+    return sqlite3.connect(path, timeout=TIMEOUT, isolation_level=None, check_same_thread=False)
 
 
 def _names(rows: Any) -> Counter[str]:

@@ -12,7 +12,7 @@ from typing import Any
 
 from postroom import Queue, queue_json_publish
 from postroom.core.runtime import runtime
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.project import eventually
 from tests.sqlalchemy import drawn_workers
@@ -197,7 +197,7 @@ class Consumer(Workers):
     def close(self) -> None:
         self.process.terminate()
         try:
-            self.process.wait(PATIENCE)
+            self.process.wait(TIMEOUT)
         finally:
             self.process.kill()
 

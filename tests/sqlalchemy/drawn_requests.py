@@ -34,7 +34,7 @@ from postroom import configure, job
 from postroom.errors import PostroomError
 from postroom.flask import init_app
 from postroom.sqlalchemy import bind
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.sqlalchemy.drawn_database import (
     READS,
     WRITES,
@@ -160,7 +160,7 @@ class Site:
         self.job = drawn
 
     def url(self, request: Request) -> URL:
-        url, timeout = self.observer.url, SHORT_TIMEOUT if request.has_outage else PATIENCE
+        url, timeout = self.observer.url, SHORT_TIMEOUT if request.has_outage else TIMEOUT
         return url.set(query={"timeout": str(timeout)}) if url.get_backend_name() == "sqlite" else url
 
     def engine(self, request: Request, role: str) -> Any:
@@ -575,7 +575,7 @@ class Play(logging.Handler):
                     for each, its in zip(names, await asyncio.gather(*map(enqueue, names)), strict=True):
                         self.enqueued(each, its, "through gather")
                 elif way == "wait_for":
-                    self.enqueued(name, await asyncio.wait_for(enqueue(name), PATIENCE), "through wait_for")
+                    self.enqueued(name, await asyncio.wait_for(enqueue(name), TIMEOUT), "through wait_for")
                 elif way == "to_thread":
                     self.enqueued(name, await asyncio.to_thread(self.site.job.enqueue, name), "through to_thread")
                 else:

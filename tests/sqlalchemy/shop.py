@@ -16,7 +16,7 @@ from postroom import Queue, configure, queue_json_publish
 from postroom.core.relay import background_relay
 from postroom.core.runtime import runtime
 from testbed.database import Database
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 POSTGRES = pytest.param("postgres", marks=pytest.mark.postgres)
 on_sqlite = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
@@ -44,12 +44,12 @@ class Shop:
         self.jobs: Queue[Any] = Queue("jobs")
         self.address = self.url.set(drivername="postgresql").render_as_string(hide_password=False)
         if database.kind == "postgres":
-            configure(broker=self.address, publish_timeout=PATIENCE)
+            configure(broker=self.address, publish_timeout=TIMEOUT)
         else:
             self.use_outbox()
 
     def use_outbox(self) -> None:
-        configure(broker=f"sqlite:///{self.folder}/queues.db", publish_timeout=PATIENCE)
+        configure(broker=f"sqlite:///{self.folder}/queues.db", publish_timeout=TIMEOUT)
 
     def async_engine(self, driver: str = "asyncpg") -> AsyncEngine:
         name = "sqlite+aiosqlite" if self.url.get_backend_name() == "sqlite" else f"postgresql+{driver}"
@@ -60,7 +60,7 @@ class Shop:
 
     def arrived(self) -> list[Any]:
         """Returns the payloads in the queue, once the background relay has nothing left to do."""
-        assert background_relay.of_process.settle(self.jobs.name, PATIENCE)
+        assert background_relay.of_process.settle(self.jobs.name, TIMEOUT)
         runtime.broker().declare(self.jobs.name)
         return [json.loads(message.body) for message in runtime.broker().peek(self.jobs.name, 10_000)]
 
@@ -73,7 +73,7 @@ def opened(database: Database, folder: Path) -> Iterator[Shop]:
         yield shop
     finally:
         # The relay's threads keep their connections for a moment, and the next test has another database.
-        background_relay.of_process.pause(PATIENCE)
+        background_relay.of_process.pause(TIMEOUT)
         background_relay.of_process.go_on()
         if (bound := runtime.current().database) is not None:
             bound.binding.dispose(close=True)

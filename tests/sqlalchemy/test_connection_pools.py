@@ -2,7 +2,7 @@
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 APP = """
@@ -45,7 +45,7 @@ def test_only_a_pool_that_is_too_small_gets_a_warning(tmp_path, engines, flags, 
     script = f"import sys; sys.path.append({str(tmp_path)!r}); from postroom.cli.main import main; sys.exit(main())"
     try:
         consumer = stage.start("-c", script, "process_queue", "--app=shop", "--all", "--until-empty", *flags)
-        assert consumer.wait(PATIENCE) == 0, stage.log()
+        assert consumer.wait(TIMEOUT) == 0, stage.log()
     finally:
         stage.end()
     lines = [line for line in stage.log().splitlines() if "pool_size" in line]

@@ -33,7 +33,7 @@ from postroom.errors import PublishError, SettingsError
 from postroom.live import asend_event, send_event
 from postroom.sqlalchemy import bind
 from testbed.database import Database
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.sqlalchemy.shop import Order, Shop, on_both, on_postgres, on_sqlite, opened
 
 
@@ -82,7 +82,7 @@ def test_events_follow_the_session_of_an_async_dependency(shop: Shop, with_app: 
 
 
 def blocking_application(shop: Shop, requests: int) -> FastAPI:
-    app, everyone = FastAPI(), threading.Barrier(requests, timeout=PATIENCE)
+    app, everyone = FastAPI(), threading.Barrier(requests, timeout=TIMEOUT)
 
     @app.middleware("http")
     async def in_another_task(request: Request, call_next: Any) -> Any:
@@ -389,7 +389,7 @@ def test_requests_with_a_connection_do_not_wait_for_the_loops_threads(shop: Shop
     async def main() -> None:
         loop, go_on = asyncio.get_running_loop(), threading.Event()
         loop.set_default_executor(ThreadPoolExecutor(1))
-        busy = loop.run_in_executor(None, go_on.wait, PATIENCE)
+        busy = loop.run_in_executor(None, go_on.wait, TIMEOUT)
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
             await client.post("/")
         assert not busy.done()

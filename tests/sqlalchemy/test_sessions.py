@@ -25,7 +25,7 @@ from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
 from postroom.sqlalchemy import bind
 from testbed.database import Database
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.sqlalchemy.shop import Base, Order, Shop, on_both, on_postgres, on_sqlite, opened
 
 
@@ -202,7 +202,7 @@ def test_a_scoped_session_is_joined_on_its_own_thread_only(shop: Shop) -> None:
 def test_a_session_that_is_never_closed_publishes_when_it_is_collected_or_at_the_exit(shop: Shop) -> None:
     script = f"""
 import postroom, postroom.sqlalchemy, sqlalchemy.orm
-postroom.configure(broker="sqlite:///{shop.folder}/queues.db", publish_timeout={PATIENCE})
+postroom.configure(broker="sqlite:///{shop.folder}/queues.db", publish_timeout={TIMEOUT})
 postroom.sqlalchemy.bind(engine := sqlalchemy.create_engine("{shop.url}"))
 session = sqlalchemy.orm.Session(engine)
 session.commit()
@@ -304,9 +304,9 @@ def test_the_thread_of_a_cancelled_publish_does_not_outlive_the_transaction(shop
 
     class Slow(ThreadPoolExecutor):
         def submit(self, call: Any) -> Any:  # type: ignore[override]
-            future = super().submit(lambda: (started.set(), go_on.wait(PATIENCE), call()))
+            future = super().submit(lambda: (started.set(), go_on.wait(TIMEOUT), call()))
             future.add_done_callback(lambda _: done.set())
-            assert started.wait(PATIENCE)
+            assert started.wait(TIMEOUT)
             return future
 
     async def main() -> None:
@@ -318,7 +318,7 @@ def test_the_thread_of_a_cancelled_publish_does_not_outlive_the_transaction(shop
                     await aqueue_json_publish(shop.jobs, "cancelled")
             await getattr(session, ending)()
             go_on.set()
-            assert done.wait(PATIENCE)
+            assert done.wait(TIMEOUT)
             await session.commit()
 
     asyncio.run(main())
@@ -337,7 +337,7 @@ def test_gather_and_wait_for_join_the_callers_session(shop: Shop, commits: bool,
     async def main() -> None:
         async with sessions() as session:
             await asyncio.gather(aqueue_json_publish(shop.jobs, 1), receipt.aenqueue())
-            await asyncio.wait_for(aqueue_json_publish(shop.jobs, 2), PATIENCE)
+            await asyncio.wait_for(aqueue_json_publish(shop.jobs, 2), TIMEOUT)
             session.add(Order())
             await (session.commit() if commits else session.rollback())
 
@@ -463,7 +463,7 @@ def test_a_rollback_that_fails_discards_the_events_too(shop: Shop) -> None:
         shop.publish("rolled back")
         backend = session.scalar(text("SELECT pg_backend_pid()"))
         with shop.engine.connect() as other:
-            other.execute(text(f"SELECT pg_terminate_backend({backend}, {PATIENCE * 1000:.0f})"))
+            other.execute(text(f"SELECT pg_terminate_backend({backend}, {TIMEOUT * 1000:.0f})"))
         with pytest.raises(DBAPIError):
             session.rollback()
     assert shop.arrived() == []

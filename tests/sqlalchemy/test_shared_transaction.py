@@ -36,7 +36,7 @@ from postroom.core.runtime.extension import Extension
 from postroom.errors import DeclarationError, PostroomError
 from postroom.sqlalchemy import bind, current_async_session, current_session
 from postroom.testing.room import Room
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.sqlalchemy.ledger import DRIVERS, Entry, Ledger, ledger_on, servers  # noqa: F401
 
 blocking = pytest.mark.parametrize("app", ["sqlite"], indirect=True)
@@ -303,7 +303,7 @@ def test_many_tasks_share_a_small_pool_and_a_cancelled_one_returns_its_connectio
         assert app.engine.pool.checkedout() == 0
         await app.engine.dispose()
 
-    asyncio.run(asyncio.wait_for(main(), PATIENCE))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
     assert app.entries() == [*range(8), *range(100, 108)]
 
 

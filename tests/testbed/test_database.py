@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, text
 from testbed.database import Database, DatabaseServer
 from testbed.pgbouncer import PgBouncer
 from testbed.postgres import Postgres, Replica
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 PROJECT = Path(__file__).parents[1] / "django" / "project"
 
@@ -40,7 +40,7 @@ def test_django_takes_it(database: Database) -> None:
         env=os.environ | {"PROJECT_DATABASES": json.dumps({"default": database.django})},
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=TIMEOUT,
         check=False,
     )
     assert done.returncode == 0, done.stderr

@@ -5,11 +5,11 @@ import smtplib
 import pytest
 
 from testbed.smtp import MailServer
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 
 def connect(server: MailServer) -> smtplib.SMTP:
-    return smtplib.SMTP("127.0.0.1", server.port, local_hostname="localhost", timeout=PATIENCE)
+    return smtplib.SMTP("127.0.0.1", server.port, local_hostname="localhost", timeout=TIMEOUT)
 
 
 def send(client: smtplib.SMTP) -> None:

@@ -13,7 +13,7 @@ from django.core.management import call_command
 
 from postroom import Job
 from testbed.apps.record import folder, record
-from testbed.waiting import STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, eventually
 from testbed.written import whole_lines
 
 django.setup()
@@ -28,7 +28,7 @@ CHARGE_DELAYS = (0.5, 1.0, 1.5)
 def main(seconds: int) -> None:
     call_command("migrate", verbosity=0)
     _refill()
-    eventually((folder() / "starts").exists, "no job has started", STARTING)
+    eventually((folder() / "starts").exists, "no job has started", STARTUP_TIMEOUT)
     for second in range(seconds):
         _refill()
         _enqueue(jobs.reset_password)

@@ -16,7 +16,7 @@ from h2.connection import H2Connection
 from h2.events import RequestReceived
 from h2.exceptions import ProtocolError
 
-from testbed.waiting import STARTING
+from testbed.waiting import STARTUP_TIMEOUT
 
 MAIL_CONNECTIONS = 10
 MAIL_SECONDS = 0.4
@@ -30,10 +30,10 @@ def serving() -> Iterator[dict[str, str]]:
     thread = threading.Thread(target=asyncio.run, args=[_serve(ports, stopped)], daemon=True)
     thread.start()
     try:
-        yield ports.result(STARTING)
+        yield ports.result(STARTUP_TIMEOUT)
     finally:
         stopped.set()
-        thread.join(STARTING)
+        thread.join(STARTUP_TIMEOUT)
 
 
 async def _serve(ports: Future[dict[str, str]], stopped: threading.Event) -> None:

@@ -7,7 +7,7 @@ from contextlib import closing
 from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.system.threads import on_new_loop
 from postroom.errors import BrokerError
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 def in_one_batch(calls):
@@ -16,7 +16,7 @@ def in_one_batch(calls):
 
     def carry_out(queries):
         busy.set()
-        assert queued.wait(PATIENCE)
+        assert queued.wait(TIMEOUT)
         for query in queries:
             statements.append(query.statement)
             query.result = int(query.statement != "obsolete") if query.changes else [query.values]
@@ -24,7 +24,7 @@ def in_one_batch(calls):
 
     async def call_all():
         first = asyncio.create_task(table.call_async("first", (), changes=False))
-        assert await asyncio.to_thread(busy.wait, PATIENCE)
+        assert await asyncio.to_thread(busy.wait, TIMEOUT)
         answers = asyncio.gather(*calls(table), return_exceptions=True)
         await asyncio.sleep(0)
         queued.set()
@@ -44,7 +44,7 @@ def test_identical_reads_run_once_and_identical_changes_do_not():
 
 
 def test_a_read_that_cannot_be_shared_fails_instead_of_leaving_its_caller_waiting():
-    _, (answer,) = in_one_batch(lambda table: [asyncio.wait_for(table.call_async("read", ([],), False), PATIENCE)])
+    _, (answer,) = in_one_batch(lambda table: [asyncio.wait_for(table.call_async("read", ([],), False), TIMEOUT)])
     assert isinstance(answer, BrokerError)
 
 

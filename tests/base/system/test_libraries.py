@@ -6,7 +6,7 @@ from importlib import import_module
 from types import SimpleNamespace
 
 from postroom.base.system.libraries import imported
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 def test_a_module_that_another_thread_is_importing_is_not_read(tmp_path, monkeypatch):
@@ -18,7 +18,7 @@ def test_a_module_that_another_thread_is_importing_is_not_read(tmp_path, monkeyp
     importer = threading.Thread(target=import_module, args=["slow_library"])
     importer.start()
     try:
-        assert gate.reached.wait(PATIENCE)
+        assert gate.reached.wait(TIMEOUT)
         assert imported("slow_library") is None
     finally:
         gate.opened.set()

@@ -3,7 +3,7 @@
 import asyncio
 
 from postroom.base.system.source_watcher import SourceWatcher
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 def test_a_folder_that_appears_with_its_files_counts_as_saved(tmp_path):
@@ -17,7 +17,7 @@ def test_a_folder_that_appears_with_its_files_counts_as_saved(tmp_path):
         await asyncio.sleep(0)  # Its task begins to watch.
         (tmp_path / "billing").rename(tmp_path / "shop/billing")
         try:
-            await asyncio.wait_for(watcher.wait_for_save(), PATIENCE)
+            await asyncio.wait_for(watcher.wait_for_save(), TIMEOUT)
         finally:
             watcher.close()
 

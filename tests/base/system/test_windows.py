@@ -12,7 +12,7 @@ import postroom
 from postroom.base.system.windows import NEEDS_WSL
 from testbed.database import Database
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.live.served_pages import ROOT, serving
 
 pytestmark = pytest.mark.slow
@@ -133,7 +133,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def python(*words: str) -> tuple[int, str]:
     """Returns the exit status and all output."""
-    result = subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=2 * PATIENCE)
+    result = subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=2 * TIMEOUT)
     return result.returncode, result.stdout + result.stderr
 
 
@@ -165,7 +165,7 @@ def test_migrate_works_if_the_database_is_the_broker(database: Database) -> None
 def test_runserver_serves_a_page_with_live_events() -> None:
     (port,) = free_ports(1)
     with serving(port, "manage.py", "runserver", "--noreload", str(port), cwd=Path.cwd()):
-        page = httpx.get(f"http://127.0.0.1:{port}/", timeout=PATIENCE)
+        page = httpx.get(f"http://127.0.0.1:{port}/", timeout=TIMEOUT)
     assert page.status_code == 200
     assert "live.js" in page.text
 

@@ -14,7 +14,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemorySession
 from postroom.brokers.questions import Answer, Question
 from postroom.brokers.session import Delivery, KeyDemand, Session
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 T = TypeVar("T")
 
@@ -73,13 +73,13 @@ class Consumer:
     def unsubscribe(self, queue: str) -> None:
         self._call(lambda: self._hold.unsubscribe(queue))
 
-    def take(self, queue: str, count: int, prefetch: int = 0, timeout: float = PATIENCE) -> list[Delivery]:
+    def take(self, queue: str, count: int, prefetch: int = 0, timeout: float = TIMEOUT) -> list[Delivery]:
         """Subscribes with a prefetch of ``count``, unless told otherwise, and returns the first ``count``
         deliveries of the queue."""
         self.subscribe(queue, prefetch or count)
         return self.next(queue, count, timeout)
 
-    def next(self, queue: str, count: int, timeout: float = PATIENCE) -> list[Delivery]:
+    def next(self, queue: str, count: int, timeout: float = TIMEOUT) -> list[Delivery]:
         """The next ``count`` deliveries of a queue that has been subscribed to."""
 
         def enough() -> bool:
@@ -176,7 +176,7 @@ class Consumer:
         return hold
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(PATIENCE)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(TIMEOUT)
 
     def _call(self, act: Callable[[], T]) -> T:
         async def acting() -> T:
@@ -186,11 +186,11 @@ class Consumer:
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
         with self._told:
-            assert self._told.wait_for(condition, PATIENCE), f"not {what} within {PATIENCE} s"
+            assert self._told.wait_for(condition, TIMEOUT), f"not {what} within {TIMEOUT} s"
 
     def _stop(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(PATIENCE)
+        self._thread.join(TIMEOUT)
         self._loop.close()
 
 

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 @contextmanager
@@ -36,12 +36,12 @@ def in_fork(work: Callable[[], None]) -> Iterator[None]:
 
 
 def _reap(pid: int, stacks: Path) -> None:
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while os.waitpid(pid, os.WNOHANG) == (0, 0):
         if time.monotonic() > deadline:
             os.kill(pid, signal.SIGUSR2)
             time.sleep(1)  # It writes the stacks of its threads, unless it hangs in the fork itself.
             os.kill(pid, 9)
             os.waitpid(pid, 0)
-            raise AssertionError(f"the forked child did not end within {PATIENCE} s:\n{stacks.read_text()}")
+            raise AssertionError(f"the forked child did not end within {TIMEOUT} s:\n{stacks.read_text()}")
         time.sleep(0.01)

@@ -12,7 +12,7 @@ from postroom.base.wire.message import Headers, Message
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 from .consumer import Consumer
 
@@ -51,10 +51,10 @@ class RemoteConsumer:
     def unsubscribe(self, queue: str) -> None:
         self._call("unsubscribe", queue)
 
-    def take(self, queue: str, count: int, prefetch: int = 0, timeout: float = PATIENCE) -> list[Delivery]:
+    def take(self, queue: str, count: int, prefetch: int = 0, timeout: float = TIMEOUT) -> list[Delivery]:
         return self._call("take", queue, count, prefetch, timeout)  # type: ignore[no-any-return]
 
-    def next(self, queue: str, count: int, timeout: float = PATIENCE) -> list[Delivery]:
+    def next(self, queue: str, count: int, timeout: float = TIMEOUT) -> list[Delivery]:
         return self._call("next", queue, count, timeout)  # type: ignore[no-any-return]
 
     def rest(self) -> list[Delivery]:
@@ -102,13 +102,13 @@ class RemoteConsumer:
             if self._process.is_alive():
                 self._call("close")
                 self._pipe.close()
-                self._process.join(PATIENCE)
+                self._process.join(TIMEOUT)
         finally:
             self._process.kill()  # Python would wait for it at its end
 
     def _call(self, verb: str, *arguments: object) -> Any:
         self._pipe.send((verb, arguments))
-        assert self._pipe.poll(PATIENCE * 2), f"the child process does not answer {verb}"
+        assert self._pipe.poll(TIMEOUT * 2), f"the child process does not answer {verb}"
         failure, result = self._pipe.recv()
         if failure:
             raise AssertionError(f"in the child process: {failure}")

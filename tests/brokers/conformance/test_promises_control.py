@@ -14,7 +14,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.interface.inspection import Figures, InspectedEvent, MissingQueue
 from postroom.brokers.questions import CancelMode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue
 
 
@@ -326,7 +326,7 @@ def test_figures_count_the_events_in_each_state(site: Site, broker: Broker, queu
         oldest=figures.oldest,
         paused=False,
     )
-    assert figures.oldest is None or 0 <= figures.oldest < PATIENCE
+    assert figures.oldest is None or 0 <= figures.oldest < TIMEOUT
     if site.can.lists_queues:
         assert queue in broker.queues()
         assert not [name for name in broker.queues() if name.endswith(".dead")]
@@ -361,8 +361,8 @@ def test_consumers_answer_with_their_reports(site: Site) -> None:
     broker.declare(queue)
     eventually(lambda: broker.figures(queue).consumers == 2, "both are subscribed")
     began = time.monotonic()
-    reports = broker.reports({queue: 2}, PATIENCE)
-    assert time.monotonic() - began < PATIENCE / 2, "it has not waited for others"
+    reports = broker.reports({queue: 2}, TIMEOUT)
+    assert time.monotonic() - began < TIMEOUT / 2, "it has not waited for others"
     assert sorted((each.consumer, each.queue) for each in reports) == [("consumer 0", queue), ("consumer 1", queue)]
     assert reports[0].mean == 0.25
     eventually(lambda: len(broker.reports({queue: 3}, 0.5)) == 2, "both have answered in time, and no third")
@@ -378,7 +378,7 @@ def test_a_consumer_that_has_unsubscribed_reports_too(site: Site, broker: Broker
     eventually(lambda: broker.figures(queue).consumers == 2, "both are subscribed")
     stopping.unsubscribe(queue)
     eventually(lambda: broker.figures(queue).consumers == 1, "one has unsubscribed")
-    seconds = PATIENCE if broker.knows_consumers else 0.5
+    seconds = TIMEOUT if broker.knows_consumers else 0.5
     eventually(lambda: len(broker.reports({queue: 1}, seconds, everyone=True)) == 2, "both have answered")
 
 
@@ -387,11 +387,11 @@ def test_consumers_with_the_same_name_are_counted_apart(site: Site, broker: Brok
     for each in [site.consumer() for _ in range(2)]:
         each.reports = [report("the same", queue)]
         each.subscribe(queue, 1)
-    eventually(lambda: len(broker.reports({queue: 2}, PATIENCE)) == 2, "both have answered")
+    eventually(lambda: len(broker.reports({queue: 2}, TIMEOUT)) == 2, "both have answered")
 
 
 def test_the_consumer_that_has_an_event_is_asked_to_cancel_it(site: Site, broker: Broker, queue: str) -> None:
-    broker.publish(queue, sent := messages(4), 0, PATIENCE)
+    broker.publish(queue, sent := messages(4), 0, TIMEOUT)
     holders = [site.consumer() for _ in range(2)]
     for each, (first, second) in [(each, ids(each.take(queue, 2))) for each in holders]:
         each.answers = {(queue, first): True, (queue, second): False}
@@ -410,7 +410,7 @@ def test_the_consumer_that_has_an_event_is_asked_to_cancel_it(site: Site, broker
 def test_a_cancellation_outlasts_the_consumer_that_has_confirmed_it(site, broker, queue, running):
     if not broker.deletes_events:
         pytest.skip("only the consumer can delete an event that it holds")
-    broker.publish(queue, sent := messages(2), 0, PATIENCE)
+    broker.publish(queue, sent := messages(2), 0, TIMEOUT)
     lost = site.consumer()
     first, _ = ids(lost.take(queue, 2))
     lost.answers = {(queue, first): True}
@@ -422,13 +422,13 @@ def test_a_cancellation_outlasts_the_consumer_that_has_confirmed_it(site, broker
 def test_a_cancelled_event_that_waits_is_never_delivered(site: Site, broker: Broker, queue: str) -> None:
     """Neither to a consumer that is there already, nor to one that comes later."""
     present = site.consumer()
-    broker.publish(queue, sent := messages(4), 0, PATIENCE)
+    broker.publish(queue, sent := messages(4), 0, TIMEOUT)
     assert ids(present.take(queue, 1)) == ids(sent[:1])
     for event in sent[1:3]:
         assert broker.cancel(queue, event.id, running=False).answer is not False
     present.subscribe(queue, 2)
     assert ids(present.next(queue, 1)) == [sent[3].id]
-    broker.publish(queue, later := messages(3), 0, PATIENCE)
+    broker.publish(queue, later := messages(3), 0, TIMEOUT)
     present.close()
     assert broker.cancel(queue, later[0].id, running=False).answer is not False
     assert sorted(ids(site.consumer().take(queue, 4))) == sorted(ids([sent[0], sent[3], *later[1:]]))
@@ -436,9 +436,9 @@ def test_a_cancelled_event_that_waits_is_never_delivered(site: Site, broker: Bro
 
 def test_an_event_is_found_wherever_it_is(site: Site, broker: Broker, queue: str) -> None:
     held, dead, ready = sent = messages(3)
-    broker.publish(queue, sent, 0, PATIENCE)
+    broker.publish(queue, sent, 0, TIMEOUT)
     delayed = Message(new_id(), b"7", {"shop": "7"}, time.time())
-    broker.publish(queue, [delayed], 3000, PATIENCE)
+    broker.publish(queue, [delayed], 3000, TIMEOUT)
     consumer = site.consumer()
     _, dies = consumer.take(queue, 2)
     consumer.unsubscribe(queue)

@@ -7,12 +7,12 @@ import pytest
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.operate.events.leftovers import find_leftovers, remove_leftovers
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.site import ids, message, messages
 
 
 def bury(site, broker, queue, count):
-    broker.publish(queue, messages(count), 0, PATIENCE)
+    broker.publish(queue, messages(count), 0, TIMEOUT)
     consumer = site.consumer()
     consumer.bury_all(consumer.take(queue, count), {})
     consumer.close()
@@ -20,7 +20,7 @@ def bury(site, broker, queue, count):
 
 
 def test_a_queue_that_is_in_use_is_not_deleted(site, broker, queue):
-    broker.publish(queue, messages(1), 0, PATIENCE)
+    broker.publish(queue, messages(1), 0, TIMEOUT)
     assert not broker.delete_queue(queue)
     assert broker.purge(queue) == 1
     bury(site, broker, queue, 1)
@@ -34,7 +34,7 @@ def test_a_queue_that_is_in_use_is_not_deleted(site, broker, queue):
 
 def test_a_publisher_that_knew_a_deleted_queue_loses_nothing(site, broker, queue):
     publisher = site.broker()
-    publisher.publish(queue, messages(1), 0, PATIENCE)
+    publisher.publish(queue, messages(1), 0, TIMEOUT)
     consumer = site.consumer()
     consumer.ack(consumer.take(queue, 1))
     consumer.close()
@@ -43,7 +43,7 @@ def test_a_publisher_that_knew_a_deleted_queue_loses_nothing(site, broker, queue
     assert not broker.has_queue(queue)
     broker.declare(f"{queue}-new")
     sent = messages(1)
-    publisher.publish(queue, sent, 0, PATIENCE)
+    publisher.publish(queue, sent, 0, TIMEOUT)
     assert broker.has_queue(queue)
     assert ids(site.consumer().take(queue, 1)) == ids(sent)
 
@@ -54,13 +54,13 @@ def test_leftovers_are_counted_and_removed(site, broker, queue):
     neighbour = f"{queue}.other"
     bury(site, broker, queue, 2)
     for name in (*parts, neighbour):
-        broker.publish(name, messages(1), 0, PATIENCE)
-    broker.publish(queue, [message(**{h.KEY: "ada"}), message(**{h.URGENT: True})], 0, PATIENCE)
+        broker.publish(name, messages(1), 0, TIMEOUT)
+    broker.publish(queue, [message(**{h.KEY: "ada"}), message(**{h.URGENT: True})], 0, TIMEOUT)
     for name in (queue, neighbour):
-        broker.publish(name, messages(1), 512, PATIENCE)
+        broker.publish(name, messages(1), 512, TIMEOUT)
     schedule = f"{queue}.schedule.stream"
     claim = Message(new_id(), b"{}", {}, time.time())
-    broker.publish(schedule, [claim], 0, PATIENCE)
+    broker.publish(schedule, [claim], 0, TIMEOUT)
     eventually(lambda: broker.newest(schedule).message.body == claim.body)
 
     leftovers = find_leftovers(broker, queue)

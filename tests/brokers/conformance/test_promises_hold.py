@@ -7,7 +7,7 @@ import pytest
 from postroom.base.wire import headers as wire_headers
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import Site, ids, message, messages
 
@@ -261,7 +261,7 @@ def test_several_holds_share_a_queue_and_no_event(site: Site, broker: Broker, qu
     deliveries: list[Delivery] = []
     for event in sent:
         broker.publish(queue, [event], 0, 30)
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while len(deliveries) < 120 and time.monotonic() < deadline:
         for consumer in consumers:
             batch = consumer.rest()

@@ -9,12 +9,12 @@ from types import FrameType
 
 from postroom.brokers.base import Broker
 from postroom.errors import NotPublished
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests import long_runs
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import Site, ids, message
 
-TIMEOUT = 5.0
+PUBLISH_TIMEOUT = 5.0
 
 
 class Interrupted(Exception):
@@ -26,7 +26,7 @@ def typical(broker: Broker, queue: str) -> float:
     took = []
     for _ in range(20):
         start = time.monotonic()
-        broker.publish(queue, [message()], 0, TIMEOUT)
+        broker.publish(queue, [message()], 0, PUBLISH_TIMEOUT)
         took.append(time.monotonic() - start)
     return statistics.median(took)
 
@@ -45,7 +45,7 @@ def test_a_handler_that_raises_leaves_the_publisher_as_it_was(site: Site, queue:
             """False if the broker has yet to confirm too many events whose publishers were interrupted."""
             event = message()
             try:
-                broker.publish(queue, [event], 0, TIMEOUT)
+                broker.publish(queue, [event], 0, PUBLISH_TIMEOUT)
             except NotPublished:
                 refused.append(event.id)
                 return False
@@ -56,7 +56,7 @@ def test_a_handler_that_raises_leaves_the_publisher_as_it_was(site: Site, queue:
             raise Interrupted
 
         signal.signal(signal.SIGALRM, interrupt)
-        end = time.monotonic() + PATIENCE / 2  # on a slow way to the broker
+        end = time.monotonic() + TIMEOUT / 2  # on a slow way to the broker
         while interrupted < times and time.monotonic() < end:
             try:
                 try:
@@ -69,7 +69,7 @@ def test_a_handler_that_raises_leaves_the_publisher_as_it_was(site: Site, queue:
         eventually(publish)
         start = time.monotonic()
         assert all(publish() for _ in range(20))
-        assert time.monotonic() - start < TIMEOUT
+        assert time.monotonic() - start < PUBLISH_TIMEOUT
         id_counts = Counter(ids(broker.peek(queue, 1_000_000)))
         assert {id_counts[each] for each in confirmed} == {1}
         assert max(id_counts.values()) == 1
@@ -90,7 +90,7 @@ def test_a_publish_that_interrupts_another_publish_stores_each_event_once(site: 
 
         def publish(_signal: int, _frame: FrameType | None) -> None:
             nonlocal inside
-            broker.publish(queue, [event := message()], 0, TIMEOUT)
+            broker.publish(queue, [event := message()], 0, PUBLISH_TIMEOUT)
             published.append(event.id)
             inside += 1
 
@@ -98,8 +98,8 @@ def test_a_publish_that_interrupts_another_publish_stores_each_event_once(site: 
         while inside < 100:
             signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, longest))
             start = time.monotonic()
-            broker.publish(queue, [event := message()], 0, TIMEOUT)
-            assert time.monotonic() - start < TIMEOUT
+            broker.publish(queue, [event := message()], 0, PUBLISH_TIMEOUT)
+            assert time.monotonic() - start < PUBLISH_TIMEOUT
             published.append(event.id)
         signal.setitimer(signal.ITIMER_REAL, 0)
         id_counts = Counter(ids(broker.peek(queue, 1_000_000)))

@@ -15,7 +15,7 @@ from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import InspectedEvent
 from postroom.errors import BrokerError
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests import long_runs
 from tests.brokers.conformance.site import Site, ids, letters
 
@@ -226,7 +226,7 @@ def test_reading_changes_nothing_and_misses_nothing(
     def read(reader: int, reader_broker: Broker) -> None:
         rng = random.Random(f"{seed} {reader}")
         for number, step in enumerate(plan):
-            barrier.wait(PATIENCE)
+            barrier.wait(TIMEOUT)
             try:
                 step[reader](filled_queue, reader_broker, rng)
             except Exception as error:  # noqa: BLE001 - the other reader must not be left at the barrier

@@ -16,7 +16,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
 from postroom.errors import NoReply, NotPublished
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import Site, message
@@ -50,8 +50,8 @@ def test_a_reply_reaches_its_requester(site: Site, queue: str) -> None:
             consumer.ack([delivery])
         else:
             answer(consumer, delivery)
-    assert first.result(PATIENCE) == Reply({h.ERROR: "shop.SoldOut"}, b'{"error":"shop.SoldOut"}')
-    assert b"number" in second.result(PATIENCE).body
+    assert first.result(TIMEOUT) == Reply({h.ERROR: "shop.SoldOut"}, b'{"error":"shop.SoldOut"}')
+    assert b"number" in second.result(TIMEOUT).body
     assert consumer.rest() == []
 
 
@@ -61,11 +61,11 @@ def test_the_first_reply_counts_and_no_other_reaches_anybody(site: Site, broker:
     (delivery,) = consumer.take(queue, 1, prefetch=5)
     consumer.reply(delivery, Reply({}, b"1"))
     consumer.reply(delivery, Reply({}, b"2"))
-    assert reply.result(PATIENCE).body == b"1"
+    assert reply.result(TIMEOUT).body == b"1"
     later = ask(broker, queue)
     consumer.reply(delivery, Reply({}, b"3"))
     answer(consumer, *consumer.next(queue, 1))
-    assert b"number" in later.result(PATIENCE).body
+    assert b"number" in later.result(TIMEOUT).body
 
 
 def test_an_abandoned_request_gets_no_reply_and_disturbs_no_other(site: Site, broker: Broker, queue: str) -> None:
@@ -75,7 +75,7 @@ def test_an_abandoned_request_gets_no_reply_and_disturbs_no_other(site: Site, br
     assert given_up.cancel()
     for delivery in taken:
         answer(consumer, delivery)
-    assert b"number" in kept.result(PATIENCE).body
+    assert b"number" in kept.result(TIMEOUT).body
     assert given_up.cancelled()
 
 
@@ -86,7 +86,7 @@ def test_a_request_that_is_rescheduled_can_still_be_answered(site: Site, broker:
     assert consumer.reschedule(delivery, h.rescheduled(delivery.message.headers), 0.1)
     (again,) = consumer.next(queue, 1)
     answer(consumer, again)
-    assert reply.result(PATIENCE).body == delivery.message.body
+    assert reply.result(TIMEOUT).body == delivery.message.body
 
 
 @pytest.mark.medium
@@ -99,7 +99,7 @@ def test_many_wait_at_once_without_a_thread_each(site: Site, broker: Broker, que
         for delivery in consumer.next(queue, min(left, 50)):
             answer(consumer, delivery)
             left -= 1
-    assert len({reply.result(PATIENCE).body for reply in replies}) == 500
+    assert len({reply.result(TIMEOUT).body for reply in replies}) == 500
 
     def count_threads() -> None:
         ask(broker, queue)
@@ -118,14 +118,14 @@ def test_there_is_a_limit_to_those_that_wait(
     monkeypatch.setattr("postroom.brokers.pending_requests.MAX_PENDING", 2)
     waiting = [ask(broker, queue), ask(broker, queue)]
     with pytest.raises(NotPublished, match="2 requests of this process are already waiting for replies"):
-        ask(broker, queue).result(PATIENCE)
+        ask(broker, queue).result(TIMEOUT)
     consumer = site.consumer()
     taken = consumer.take(queue, 2, prefetch=5)
     waiting.pop().cancel()
     waiting.append(ask(broker, queue))
     for delivery in [*taken, *consumer.next(queue, 1)]:
         answer(consumer, delivery)
-    assert all(reply.result(PATIENCE) for reply in waiting)
+    assert all(reply.result(TIMEOUT) for reply in waiting)
 
 
 def test_a_fork_asks_and_its_parent_goes_on(site: Site, broker: Broker, queue: str) -> None:
@@ -134,16 +134,16 @@ def test_a_fork_asks_and_its_parent_goes_on(site: Site, broker: Broker, queue: s
     before = ask(broker, queue)
 
     def child() -> None:
-        assert b"number" in ask(broker, queue).result(PATIENCE).body
+        assert b"number" in ask(broker, queue).result(TIMEOUT).body
 
     with in_fork(child):
         consumer = site.consumer()
         for delivery in consumer.take(queue, 2):
             answer(consumer, delivery)
-        assert b"number" in before.result(PATIENCE).body
+        assert b"number" in before.result(TIMEOUT).body
     after = ask(broker, queue)
     answer(consumer, *consumer.next(queue, 1))
-    assert b"number" in after.result(PATIENCE).body
+    assert b"number" in after.result(TIMEOUT).body
 
 
 def test_a_closed_broker_leaves_nobody_waiting(site: Site, broker: Broker, queue: str) -> None:
@@ -154,11 +154,11 @@ def test_a_closed_broker_leaves_nobody_waiting(site: Site, broker: Broker, queue
     (delivery,) = consumer.take(queue, 1, prefetch=5)
     broker.close()
     with pytest.raises(NoReply, match="this program closed the broker"):
-        reply.result(PATIENCE)
+        reply.result(TIMEOUT)
     answer(consumer, delivery)
     again = ask(broker, queue)
     answer(consumer, *consumer.next(queue, 1))
-    assert b"number" in again.result(PATIENCE).body
+    assert b"number" in again.result(TIMEOUT).body
 
 
 def test_a_closed_broker_leaves_nothing_open(site: Site, queue: str) -> None:
@@ -187,5 +187,5 @@ def test_a_reply_that_nobody_awaits_is_harmless(site: Site, queue: str) -> None:
     answer(consumer, delivery)
     reply = ask(site.broker(), queue)
     answer(consumer, *consumer.next(queue, 1))
-    assert reply.result(PATIENCE)
+    assert reply.result(TIMEOUT)
     eventually(lambda: site.broker().figures(queue).ready == 0, "the queue is empty")

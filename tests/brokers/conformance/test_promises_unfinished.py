@@ -4,12 +4,12 @@ import time
 
 from postroom.base.policy.overlap import RunState
 from postroom.base.wire.message import Message
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 
 def test_only_an_event_that_is_gone_or_dead_has_ended(site, broker, queue):
     def publish(event_id):
-        broker.publish(queue, [Message(event_id, b"{}", {}, time.time())], 0, PATIENCE)
+        broker.publish(queue, [Message(event_id, b"{}", {}, time.time())], 0, TIMEOUT)
 
     def states():
         unfinished = broker.unfinished(queue, names)

@@ -10,7 +10,7 @@ from postroom.brokers.postgresql import notifications, session_thread
 from postroom.brokers.postgresql.address import server
 from postroom.brokers.postgresql.link import ListeningLink
 from testbed.pgbouncer import PgBouncer
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import PostgreSQL, ids, messages
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.medium, pytest.mark.usefixtures(
 def test_a_consumer_listens_although_its_process_id_is_invented(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(notifications, "TRIAL_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(notifications, "TRIAL_TIMEOUT", TIMEOUT)
     monkeypatch.setattr(session_thread, "POLL_INTERVAL", 3600.0)
     monkeypatch.setattr(session_thread, "FAST_POLL_INTERVAL", 3600.0)
     with (

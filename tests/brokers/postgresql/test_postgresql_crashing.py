@@ -7,7 +7,7 @@ from postroom.brokers.base import Broker
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import StepState
 from testbed.postgres import Postgres
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.brokers.conformance.site import PostgreSQL
 
 pytestmark = pytest.mark.postgres
@@ -23,7 +23,7 @@ def test_consumers_answer_questions_after_a_server_crash(
     consumer.reports = [report := ConsumerReport("web1", queue, 1.0, 1, None, 0.0, 0, 0, None, None)]
     for times in range(2):
         for _ in range(3):
-            assert broker.reports({queue: 1}, PATIENCE) == [report]
+            assert broker.reports({queue: 1}, TIMEOUT) == [report]
         if not times:
             postgres_server.crash()
             consumer.wait_regained()

@@ -7,7 +7,7 @@ import pytest
 
 from postroom.errors import BrokerError, NotPublished
 from testbed.postgres import Postgres
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.brokers.conformance.site import Site, ids, messages, new_queue
 
 pytestmark = pytest.mark.postgres
@@ -79,7 +79,7 @@ def test_a_role_that_may_delete_nothing_hears_of_it_when_it_reads_a_stream(
     broker = site.broker()
 
     async def both() -> None:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             full, empty = broker.reader("full.stream", start), broker.reader("empty.stream", end)
             found, refused = await asyncio.gather(full.read(), empty.read(), return_exceptions=True)
         assert isinstance(found, list)

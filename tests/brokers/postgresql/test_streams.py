@@ -16,7 +16,7 @@ from postroom.brokers.postgresql.address import server
 from postroom.brokers.postgresql.link import Link
 from postroom.errors import BrokerError
 from testbed.postgres import Postgres, Replica
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.site import PostgreSQL, Site
 from tests.brokers.conformance.stream_entries import ids, messages, read, stream
 from tests.brokers.postgresql.server_programs import TRANSACTIONS, run_program
@@ -104,16 +104,16 @@ def test_a_reader_says_since_when_the_server_is_away(
         assert reader.lost_since is None
         site.server.kill()
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while reader.lost_since is None:
                     await asyncio.sleep(0.01)
             assert reader.lost_since < time.monotonic() - 1.0
         finally:
             await asyncio.to_thread(site.server.start)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while reader.lost_since is not None:
                 await asyncio.sleep(0.01)
-        await asyncio.to_thread(broker.publish, name, sent, 0, PATIENCE)
+        await asyncio.to_thread(broker.publish, name, sent, 0, TIMEOUT)
         assert ids(await reading) == [sent[0].id]
 
     asyncio.run(follow())
@@ -124,7 +124,7 @@ def test_a_reader_leaves_a_connection_that_hangs(site, broker, monkeypatch, capl
     monkeypatch.setattr(Link, "timeout", 1.0)
     name, sent = stream(), messages(1)
     reader = broker.reader(name, broker.newest(name).offset + 1)
-    broker.publish(name, sent, 0, PATIENCE)
+    broker.publish(name, sent, 0, TIMEOUT)
     wait_for_cleanup(broker, name)  # A backend that is stopped with the stream's lock would block every reader.
     backend = site.server.value(READING, site.database)
     os.kill(backend, signal.SIGSTOP)

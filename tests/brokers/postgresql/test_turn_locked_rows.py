@@ -13,7 +13,7 @@ from postroom.brokers.postgresql import open_transactions, session_thread, turn
 from postroom.brokers.session import Delivery
 from postroom.extensions.results import results
 from postroom.extensions.results.states import ResultState
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.site import PooledPostgreSQL, PostgreSQL, ids, message, messages, new_queue
 from tests.cleaning import delete_expired_results
 
@@ -276,7 +276,7 @@ def test_a_postponed_burial_fails_with_the_connection(scene: Scene, caplog: pyte
     burial = scene.pool.submit(scene.consumer.bury, delivery := scene.locked_delivery(), {})
     eventually(lambda: "has locked the row of a finished job" in caplog.text, "it is postponed")
     scene.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'postroom: %'")
-    assert burial.result(PATIENCE) is False
+    assert burial.result(TIMEOUT) is False
     assert ids(scene.consumer.next(scene.queue, 1)) == ids([delivery])
 
 

@@ -9,7 +9,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.brokers.session import Delivery
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 def message(body: bytes = b"{}", **headers: Any) -> Message:
@@ -57,7 +57,7 @@ class Recorder:
     def kinds(self) -> list[str]:
         return [kind for kind, _ in self.events]
 
-    async def until(self, condition: Callable[[], bool], timeout: float = PATIENCE) -> None:
+    async def until(self, condition: Callable[[], bool], timeout: float = TIMEOUT) -> None:
         async with asyncio.timeout(timeout):
             while not condition():
                 self._news.clear()

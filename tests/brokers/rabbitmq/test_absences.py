@@ -16,7 +16,7 @@ from postroom.brokers.rabbitmq.absences import Absences, InUse, Lookup, Missing
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.rabbitmq.sessions import Recorder, consuming, message
 
@@ -45,7 +45,7 @@ def beside_a_worker(url: str, test: Callable[[RabbitMQBroker], None]) -> None:
     async def body(worker: session.RabbitMQSession, recorder: Recorder) -> None:
         worker.subscribe("other", 1)
         for queue in ("mail", "other"):
-            await asyncio.to_thread(broker.publish, queue, [message()], 0, PATIENCE)
+            await asyncio.to_thread(broker.publish, queue, [message()], 0, TIMEOUT)
         await recorder.until(lambda: bool(recorder.deliveries))
         await asyncio.to_thread(inspect, url)
         await asyncio.to_thread(test, broker)
@@ -97,11 +97,11 @@ def test_polling_adds_no_errors_to_the_log(
 
 def test_each_part_is_seen_once_it_is_used(url: str) -> None:
     def test(broker: RabbitMQBroker) -> None:
-        broker.publish("mail", [message(b"{}", **{h.KEY: "ada"})], 0, PATIENCE)
+        broker.publish("mail", [message(b"{}", **{h.KEY: "ada"})], 0, TIMEOUT)
         assert inspect(url)["ready"] == 2
-        broker.publish("mail", [message(b"{}", **{h.URGENT: True})], 0, PATIENCE)
+        broker.publish("mail", [message(b"{}", **{h.URGENT: True})], 0, TIMEOUT)
         assert inspect(url)["ready"] == 3
-        broker.publish("invite", [message()], 64, PATIENCE)
+        broker.publish("invite", [message()], 64, TIMEOUT)
         assert inspect(url) == {"ready": 3, "paused": False, "delayed": 1, "in_use": ["invite"]}
 
     beside_a_worker(url, test)

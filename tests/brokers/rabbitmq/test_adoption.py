@@ -11,7 +11,7 @@ import pytest
 
 from postroom.base.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 pytestmark = pytest.mark.rabbitmq
@@ -59,7 +59,7 @@ def exists(stage: Stage) -> bool:
 
 def postroom(stage: Stage, *words: str) -> str:
     command = stage.fork("-m", "postroom", *words, "--app", "tests.apps.shapes")
-    assert command.wait(PATIENCE) == 0 or words == ("doctor",), stage.log(command)
+    assert command.wait(TIMEOUT) == 0 or words == ("doctor",), stage.log(command)
     return stage.log(command)
 
 
@@ -70,7 +70,7 @@ def test_both_programs_publish_and_all_outcomes_work(stage: Stage, arguments: di
         stage, {"n": "old"}, {"do": "fail"}, {"do": "fail at first", "n": "retried"}, arguments=arguments
     )
     stage.publish("plain", {"n": "new"})
-    stage.broker.publish("plain", [Message(new_id(), b'{"n": "delayed"}', {}, time.time())], 1, PATIENCE)
+    stage.broker.publish("plain", [Message(new_id(), b'{"n": "delayed"}', {}, time.time())], 1, TIMEOUT)
     stage.consumer("--queue", "plain")
     stage.until(lambda: stage.ns())
     publish_the_old_way(stage, {"n": "old again"}, arguments=arguments)
@@ -153,7 +153,7 @@ def test_the_doctors_conversion_keeps_delayed_events_and_dead_letters(
     consumer = stage.consumer("--queue", "plain")
     stage.until(lambda: stage.dead("plain"))
     stage.stop(consumer)
-    stage.broker.publish("plain", [Message(new_id(), b'{"n": "delayed"}', {}, time.time())], 3000, PATIENCE)
+    stage.broker.publish("plain", [Message(new_id(), b'{"n": "delayed"}', {}, time.time())], 3000, TIMEOUT)
     output = postroom(stage, "doctor")
     assert f"warning  queue plain: it is a {form} queue" in output
     assert f"rabbitmqctl delete_queue -p VHOST {' '.join(flags)}" in output

@@ -13,7 +13,7 @@ from postroom.brokers.rabbitmq.amqp import connection
 from postroom.brokers.rabbitmq.amqp.connection import Channel
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, messages, new_queue
 
@@ -37,9 +37,9 @@ def test_events_can_be_browsed_again_at_once_although_the_disk_is_slow(
         await close(channel)
 
     with closing(connect(rabbit_node.url)) as broker:
-        broker.publish(queue, sent, 0, PATIENCE)
+        broker.publish(queue, sent, 0, TIMEOUT)
         broker.add_dead(queue, sent)
-        monkeypatch.setattr(browse, "REQUEUE_TIMEOUT", PATIENCE)
+        monkeypatch.setattr(browse, "REQUEUE_TIMEOUT", TIMEOUT)
         monkeypatch.setattr(Channel, "close", close_while_the_disk_is_slow)
         for _ in range(2):
             broker.browse(queue, state, lambda event: bool(seen.append(event.message)))
@@ -58,7 +58,7 @@ def test_what_an_interrupted_move_has_moved_is_gone_although_the_disk_is_slow(ra
         rabbit_node.evaluate(SLOW_DISK)
 
     with closing(connect(rabbit_node.url)) as broker:
-        broker.publish(queue, messages(1000), 0, PATIENCE)
+        broker.publish(queue, messages(1000), 0, TIMEOUT)
         with pytest.raises(KeyboardInterrupt):
             broker.move_out(queue, receive)
         eventually(lambda: broker.figures(queue).consumers == 0, "the others are requeued")
@@ -79,7 +79,7 @@ def suspend_for_next_count(node: RabbitNode, queue: str, monkeypatch: pytest.Mon
             node.evaluate(f"sys:resume('%2F_{queue}')")
         return counted[0]
 
-    monkeypatch.setattr(connection, "RECOUNT_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(connection, "RECOUNT_TIMEOUT", TIMEOUT)
     monkeypatch.setattr(Channel, "find", find_while_suspended)
     return counted
 
@@ -91,7 +91,7 @@ def test_a_delayed_event_is_cancelled_although_its_queue_answers_late(
     queue, (event,) = new_queue(), messages(1)
     rung, _ = delays.route(queue, 3600)
     with closing(connect(rabbit_node.url)) as broker:
-        broker.publish(queue, [event], 3600, PATIENCE)
+        broker.publish(queue, [event], 3600, TIMEOUT)
         counted = suspend_for_next_count(rabbit_node, rung, monkeypatch)
         assert broker.cancel(queue, event.id, running=False).answer is True
     assert counted[0].message_count == 0
@@ -103,7 +103,7 @@ def test_a_consumer_sees_another_although_their_queue_answers_late(
 ) -> None:
     queue = new_queue()
     with closing(connect(rabbit_node.url)) as broker:
-        broker.publish(queue, messages(2), 0, PATIENCE)
+        broker.publish(queue, messages(2), 0, TIMEOUT)
         with closing(Consumer(broker)) as first, closing(Consumer(broker)) as second:
             first.take(queue, 1)
             second.take(queue, 1)
@@ -142,20 +142,20 @@ def test_a_slow_network_is_not_mistaken_for_a_queue_that_answers_late(
     queue = new_queue()
     with closing(connect(rabbit_node.url)) as broker:
         broker.declare(queue)
-    monkeypatch.setattr(connection, "RECOUNT_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(connection, "RECOUNT_TIMEOUT", TIMEOUT)
     with closing(Proxy(rabbit_node.port)) as proxy:
         proxy.up.latency = 0.3
         with closing(connect(rabbit_node.url.replace(str(rabbit_node.port), str(proxy.port)))) as broker:
             began = time.monotonic()
             assert broker.look_in_hand(queue, "absent") is None
-            assert time.monotonic() - began < PATIENCE
+            assert time.monotonic() - began < TIMEOUT
 
 
 @pytest.mark.medium
 def test_a_move_deletes_cancelled_events_and_keeps_dead_letters(rabbit_vhost: str) -> None:
     queue, sent, moved = new_queue(), messages(3), {False: [], True: []}
     with closing(connect(rabbit_vhost)) as broker:
-        broker.publish(queue, sent, 0, PATIENCE)
+        broker.publish(queue, sent, 0, TIMEOUT)
         assert broker.cancel(queue, sent[0].id, running=False).answer is None
         broker.add_dead(queue, sent[:1])
         broker.move_out(queue, lambda events, delay, dead: moved[dead].extend(ids(events)))

@@ -21,7 +21,7 @@ from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.errors import BrokerError, SettingsError
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode, free_ports
-from testbed.waiting import PATIENCE, STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT, eventually
 from tests.brokers.rabbitmq.sessions import Recorder, consuming
 
 pytestmark = [
@@ -105,7 +105,7 @@ class OwnTLS(Site):
 
     def _listen(self) -> None:
         self.node.start()  # waits for the plain port; RabbitMQ 4.3 opens the other one after it
-        eventually(self._listens, "the TLS port is open", STARTING)
+        eventually(self._listens, "the TLS port is open", STARTUP_TIMEOUT)
 
     def _listens(self) -> bool:
         with socket.socket() as trying:
@@ -211,7 +211,7 @@ def test_renewed_certificates_are_taken_up(site: Site, caplog: pytest.LogCapture
         await recorder.until(lambda: [each.message.id for each in recorder.deliveries] == [first])
         await asyncio.to_thread(site.renew, site.second)
         await recorder.until(lambda: "lost" in recorder.kinds())
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while "its certificate is not trusted" not in caplog.text:
                 await asyncio.sleep(0.02)
         assert "regained" not in recorder.kinds()

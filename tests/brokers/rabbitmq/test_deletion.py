@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.project import Project, eventually
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.slow]
@@ -38,7 +38,7 @@ def test_no_queue_or_exchange_is_left(rabbit_node, tmp_path):
         eventually(lambda: (tmp_path / "billed").exists() and (tmp_path / "reported").exists(), worker)
     finally:
         worker.terminate()
-        worker.communicate(timeout=PATIENCE)
+        worker.communicate(timeout=TIMEOUT)
     project.ok("pause", "obsolete_bill")
     jobs.unlink()
     assert leftovers()

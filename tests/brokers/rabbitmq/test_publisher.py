@@ -22,7 +22,7 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import NotPublished, PublishUnknown
 from testbed.proxy import Proxy, Way
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 
 pytestmark = pytest.mark.rabbitmq
@@ -203,7 +203,7 @@ def test_closing_meanwhile_leaves_nobody_in_the_dark(broker: RabbitMQBroker, que
         broker.close()
     stop.set()
     for thread in threads:
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT)
     assert not any(thread.is_alive() for thread in threads)
     assert refused <= {"the connection was closed by this program"}
     stored_ids = {each.id for each in broker.peek(queue, 100_000)}
@@ -255,7 +255,7 @@ def test_an_interrupted_publisher_loses_no_confirmed_event(
         time.sleep(0.007)
     stop.set()
     for thread in threads:
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT)
     broker.publish(queue, [message()], 0, 30)
     assert next(interrupted) > 5
     stored_ids = {each.id for each in broker.peek(queue, 100_000)}
@@ -297,22 +297,22 @@ def test_publishes_that_a_dead_connection_took_none_of_go_out_by_the_next(broker
     connection.blocked = True
 
     def publish(_: int) -> None:
-        broker.publish(queue, [message(), message()], 0, PATIENCE)
+        broker.publish(queue, [message(), message()], 0, TIMEOUT)
 
     threads = threading.Thread(target=together, args=(8, publish))
     threads.start()
     eventually(lambda: len(io_service._queues[queue].waiting) == 8)
     busy, go_on = threading.Event(), threading.Event()
     io_service._loop.call_soon_threadsafe(busy.set)
-    io_service._loop.call_soon_threadsafe(go_on.wait, PATIENCE)
-    assert busy.wait(PATIENCE)
+    io_service._loop.call_soon_threadsafe(go_on.wait, TIMEOUT)
+    assert busy.wait(TIMEOUT)
     connection._transport._sock.shutdown(socket.SHUT_RDWR)
     connection.blocked = False
     try:
         io_service.write()
     finally:
         go_on.set()
-    threads.join(PATIENCE)
+    threads.join(TIMEOUT)
     assert not threads.is_alive()
     assert broker.purge(queue) == 17
 

@@ -30,7 +30,7 @@ from postroom.brokers.rabbitmq.subscription import Acks
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError, Unsupported
 from testbed.rabbit import RabbitNode, free_ports
-from testbed.waiting import PATIENCE, STARTING
+from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT
 from testbed.waiting import eventually as wait_until
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.rabbitmq.sessions import Recorder, consuming, message
@@ -54,7 +54,7 @@ def broker(rabbit_node: RabbitNode) -> Iterator[RabbitMQBroker]:
 
 async def eventually(condition: Callable[[], bool]) -> None:
     """Awaits what only the broker knows, by asking it."""
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while not await asyncio.to_thread(condition):
             await asyncio.sleep(0.05)
 
@@ -90,7 +90,7 @@ def test_foreign_properties_become_what_headers_may_be() -> None:
     assert received.headers == {"text": "t", "x-own": "kept", **asked}
     assert returns == 3
     assert len(received.id) == 26
-    assert abs(received.published - time.time()) < PATIENCE
+    assert abs(received.published - time.time()) < TIMEOUT
 
 
 @pytest.mark.medium
@@ -381,7 +381,7 @@ def test_a_program_that_published_ends_at_once(rabbit_node: RabbitNode, queue: s
         "print(time.time())\n"
     )
     done = subprocess.run(
-        [sys.executable, "-c", program, rabbit_node.url, queue], capture_output=True, text=True, timeout=PATIENCE
+        [sys.executable, "-c", program, rabbit_node.url, queue], capture_output=True, text=True, timeout=TIMEOUT
     )
     assert done.stderr == ""
     assert time.time() - float(done.stdout) < 5
@@ -601,8 +601,8 @@ def test_an_alarm_stops_retries_but_not_acknowledgements(
             assert "retries and dead letters wait for RabbitMQ: it is low on memory or disk" in caplog.text
         finally:
             await asyncio.to_thread(rabbit_node.set_memory, "0.6")
-        assert await asyncio.wait_for(burial, PATIENCE)
-        assert await asyncio.wait_for(another, PATIENCE)
+        assert await asyncio.wait_for(burial, TIMEOUT)
+        assert await asyncio.wait_for(another, TIMEOUT)
 
     consuming(broker, body)
     assert broker.purge_dead(queue) == 3
@@ -643,7 +643,7 @@ def test_nothing_confirmed_is_lost_when_the_broker_is_killed(
         for _ in range(2):
             count = recorder.kinds().count("regained")
             await asyncio.to_thread(kill_and_start)
-            await recorder.until(lambda count=count: recorder.kinds().count("regained") > count, STARTING)  # type: ignore[misc]
+            await recorder.until(lambda count=count: recorder.kinds().count("regained") > count, STARTUP_TIMEOUT)  # type: ignore[misc]
             seen = len(acked)
             await recorder.until(lambda seen=seen: len(acked) > seen + 300)  # type: ignore[misc]
         stop.set()

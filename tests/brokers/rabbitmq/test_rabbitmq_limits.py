@@ -16,7 +16,7 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.errors import NotPublished
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.rabbitmq.sessions import Recorder, consuming
 
 pytestmark = pytest.mark.rabbitmq
@@ -56,7 +56,7 @@ def test_headers_fit_into_small_frames(rabbit_node: RabbitNode) -> None:
             session.subscribe(queue, 10)
             await recorder.until(lambda: len(recorder.deliveries) == 2)
             buried, retried = recorder.deliveries
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 assert await session.bury(buried, {**theirs, **past})
                 assert await session.reschedule(retried, {**theirs, **past, h.GENERATION: 1}, 0)
                 await recorder.until(lambda: len(recorder.deliveries) == 3)
@@ -65,18 +65,18 @@ def test_headers_fit_into_small_frames(rabbit_node: RabbitNode) -> None:
             assert again.message.headers[h.GENERATION] == 1
             session.ack([again])
 
-        broker.publish(queue, [message(headers=theirs), message(headers=theirs)], 0, PATIENCE)
+        broker.publish(queue, [message(headers=theirs), message(headers=theirs)], 0, TIMEOUT)
         consuming(broker, body)
         (letter,) = broker.peek(f"{queue}.dead", 1)
         assert letter.headers["tenant"] == theirs["tenant"]
         assert str(letter.headers[h.TRACEBACK]).startswith("Trace")
         assert str(letter.headers[h.TRACEBACK]).endswith("the end")
         with pytest.raises(NotPublished, match=r"the headers take .* by frame_max in rabbitmq.conf"):
-            broker.publish(queue, [message(), message(headers={"a": "x" * SMALL_FRAME})], 0, PATIENCE)
+            broker.publish(queue, [message(), message(headers={"a": "x" * SMALL_FRAME})], 0, TIMEOUT)
         reply: Future[Reply] = Future()
         with pytest.raises(NotPublished, match="the headers take"):
-            broker.request(queue, message(headers={"a": "x" * SMALL_FRAME}), PATIENCE, reply)
-        broker.publish(queue, [message(b'"%s"' % (b"x" * 50_000))], 0, PATIENCE)
+            broker.request(queue, message(headers={"a": "x" * SMALL_FRAME}), TIMEOUT, reply)
+        broker.publish(queue, [message(b'"%s"' % (b"x" * 50_000))], 0, TIMEOUT)
         broker.close()
     assert "frame_too_large" not in rabbit_node.log()[rabbit_log:]
 
@@ -93,14 +93,14 @@ def test_messages_beyond_the_servers_limit_are_refused_or_buried(
     """An event that came before the limit was lowered is buried by RabbitMQ itself, when no copy of it is taken."""
     queue = "small-messages"
     broker = RabbitMQBroker(rabbit_node.url, None)
-    broker.publish(queue, [message(b'"%s"' % (b"x" * 50_000))], 0, PATIENCE)
+    broker.publish(queue, [message(b'"%s"' % (b"x" * 50_000))], 0, TIMEOUT)
     broker.close()
     with setting(rabbit_node, "max_message_size", 10_000):
 
         async def body(session: RabbitMQSession, recorder: Recorder) -> None:
             session.subscribe(queue, 10)
             await recorder.until(lambda: len(recorder.deliveries) == 1)
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 assert await session.reschedule(recorder.deliveries[0], {}, 1)
 
         consuming(broker, body)
@@ -108,8 +108,8 @@ def test_messages_beyond_the_servers_limit_are_refused_or_buried(
         assert "RabbitMQ takes 10,000 at most" in caplog.text
         for _ in range(2):
             with pytest.raises(NotPublished, match="RabbitMQ takes 10,000 at most"):
-                broker.publish(queue, [message(b'"%s"' % (b"x" * 20_000))], 0, PATIENCE)
-        broker.publish(queue, [message()], 0, PATIENCE)
+                broker.publish(queue, [message(b'"%s"' % (b"x" * 20_000))], 0, TIMEOUT)
+        broker.publish(queue, [message()], 0, TIMEOUT)
         broker.close()
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
         connection.channel().queue_purge(queue)

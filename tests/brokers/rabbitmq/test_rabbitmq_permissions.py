@@ -30,7 +30,7 @@ from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.brokers.session import KeyDemand
 from postroom.errors import BrokerError, NoReply, NotPublished, PublishUnknown, Unsupported
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests import forked
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.rabbitmq.sessions import Recorder, consuming
@@ -167,7 +167,7 @@ def test_a_restricted_account_leaves_freeing_the_delay_queues_to_others(
         await (await connection.channel()).call("exchange_delete", exchange=delays.FREED.name)
 
     async def free(connection: AMQPConnection) -> bool:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await unroutable.free_stuck(worker._connect)
         return await delays.is_free(connection)
 
@@ -223,7 +223,7 @@ def test_a_restricted_account_uses_the_declarations_of_an_older_version(accounts
 def ask(broker: Broker, queue: str) -> Reply:
     reply: Future[Reply] = Future()
     broker.request(queue, message(), 30, reply)
-    return reply.result(PATIENCE)
+    return reply.result(TIMEOUT)
 
 
 @pytest.mark.slow
@@ -310,7 +310,7 @@ def test_the_publishing_account_cannot_consume(accounts: Accounts, caplog: pytes
         broker = RabbitMQBroker(accounts.url("shop-web"), None)
         hold = broker.session(asyncio.get_running_loop(), None, "intruder")  # type: ignore[arg-type]
         opening = asyncio.create_task(hold.open())
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while "refused for user 'shop-web'" not in caplog.text:
                 await asyncio.sleep(0.02)
         assert not opening.done(), "it tries again, as the permission may be given"
@@ -344,13 +344,13 @@ def test_a_worker_runs_without_the_permission_for_passive_declarations(
     for queue in queues:
         deploy.declare(queue, keys=queue == "unasked-ordered")
     deploy.pause("unasked-paused")
-    web.publish("unasked-ordered", [Message(new_id(), b"{}", {h.KEY: "a"}, time.time())], 0, PATIENCE)
+    web.publish("unasked-ordered", [Message(new_id(), b"{}", {h.KEY: "a"}, time.time())], 0, TIMEOUT)
     for queue in queues:
-        web.publish(queue, [message()], 0, PATIENCE)
+        web.publish(queue, [message()], 0, TIMEOUT)
     deploy.newest(CANCELLED)
     gone = message()
     assert deploy.cancel("unasked", gone.id, running=False).answer is None
-    web.publish("unasked", [gone], 0, PATIENCE)
+    web.publish("unasked", [gone], 0, TIMEOUT)
     ask = Channel.call
 
     async def strictly(channel: Channel, name: str, **arguments: Any) -> Any:
@@ -388,7 +388,7 @@ def test_live_events_work_with_these_accounts(accounts: Accounts) -> None:
 
     async def read() -> list[str]:
         reader = worker.reader("live.stream", first.offset + 1)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             stored_ids = [entry.message.id for entry in await reader.read()]
         await reader.close()
         return stored_ids

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.project import Project, eventually
 
 pytestmark = pytest.mark.rabbitmq
@@ -35,7 +35,7 @@ class Shop(Project):
         """One of amqp-tools: its output."""
         where = ["--server", "127.0.0.1", "--port", str(self.node.port), "--authfile", "amqp.auth"]
         done = subprocess.run(
-            [name, *where, *words], cwd=self.folder, input=stdin, capture_output=True, text=True, timeout=PATIENCE
+            [name, *where, *words], cwd=self.folder, input=stdin, capture_output=True, text=True, timeout=TIMEOUT
         )
         assert done.returncode == 0, done.stderr
         return done.stdout
@@ -56,7 +56,7 @@ class Shop(Project):
             [sys.executable, str(script), "--host=127.0.0.1", f"--port={port}", "--format=raw_json", *words],
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
         )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
@@ -104,7 +104,7 @@ def test_a_queue_deleted_under_its_worker_is_made_again(shop: Shop) -> None:
         shop.ok("publish", shop.invites, '{"email": "ada@example.com", "team": 13}')
         eventually(lambda: (now := shop.figures(shop.invites))["ready"] == 0 and now["dead"] == 1, worker)
         worker.terminate()
-        _, stderr = worker.communicate(timeout=PATIENCE)
+        _, stderr = worker.communicate(timeout=TIMEOUT)
     finally:
         worker.kill()
     assert worker.returncode == 0

@@ -23,7 +23,7 @@ from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems.finder import ProblemFinder
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, letters, message, messages, new_queue
 
@@ -86,7 +86,7 @@ def test_more_dead_letters_than_one_consumer_holds_keep_their_order(host: Host) 
 @pytest.mark.medium
 def test_ready_events_outlast_a_delivery_limit(host: Host) -> None:
     host.set_policy(LIMIT)
-    host.broker.publish("mails", sent := messages(3), 0, PATIENCE)
+    host.broker.publish("mails", sent := messages(3), 0, TIMEOUT)
     for _ in range(READS):
         assert sorted(ids(host.broker.peek("mails", 10))) == sorted(ids(sent))
     figures = host.broker.figures("mails")
@@ -100,7 +100,7 @@ def test_a_delayed_event_that_arrives_early_waits_again(host: Host, policy: str)
     with closing(Consumer(host.broker)) as consumer:
         consumer.subscribe("mails", 10)
         due = time.time() + 4
-        host.broker.publish("mails", [sent := message()], 4, PATIENCE)
+        host.broker.publish("mails", [sent := message()], 4, TIMEOUT)
         for _ in range(READS):
             host.broker.peek_delayed("mails", 10)
         (delivery,) = consumer.next("mails", 1)
@@ -110,7 +110,7 @@ def test_a_delayed_event_that_arrives_early_waits_again(host: Host, policy: str)
 
 @pytest.mark.slow
 def test_an_event_that_is_made_due_does_not_wait_again(host: Host) -> None:
-    host.broker.publish("mails", [sent := message()], 600, PATIENCE)
+    host.broker.publish("mails", [sent := message()], 600, TIMEOUT)
     assert host.broker.make_due("mails", lambda _: True) == 1
     with closing(Consumer(host.broker)) as consumer:
         assert ids(consumer.take("mails", 1)) == [sent.id]
@@ -122,7 +122,7 @@ def test_events_without_a_queue_outlast_a_delivery_limit(host: Host) -> None:
         await (await connection.channel()).call("queue_delete", queue="mails")
 
     host.set_policy(LIMIT)
-    host.broker.publish("mails", messages(2), 2, PATIENCE)
+    host.broker.publish("mails", messages(2), 2, TIMEOUT)
     host.broker._request(delete)
     eventually(lambda: host.broker.without_queue() == {"mails": 2})
     with closing(host.read_only()) as monitor:
@@ -202,7 +202,7 @@ def test_events_that_another_reader_holds_are_not_reported_as_absent(
 ) -> None:
     async def hold(connection: AMQPConnection) -> None:
         browser = await QueueBrowser.on(connection, held, 1)
-        assert await browser.page(timeout=PATIENCE)
+        assert await browser.page(timeout=TIMEOUT)
         await browser.stop()  # a cancelled consumer still holds its events
         with pytest.raises(BrokerError, match=f"another program is looking at the RabbitMQ queue '{held}'"):
             act(host.broker)
@@ -210,7 +210,7 @@ def test_events_that_another_reader_holds_are_not_reported_as_absent(
     monkeypatch.setattr(readers, "TIMEOUT", 0.2)
     monkeypatch.setattr(readers, "COUNT_TIMEOUT", 0.2)
     host.bury(1)
-    host.broker.publish("mails", [message()], 600, PATIENCE)
+    host.broker.publish("mails", [message()], 600, TIMEOUT)
     host.broker._request(hold)
 
 
@@ -218,7 +218,7 @@ def test_events_that_another_reader_holds_are_not_reported_as_absent(
 def test_dead_letters_outlast_requeueing_into_a_full_queue(host: Host) -> None:
     def is_full() -> bool:
         try:
-            host.broker.publish("mails", [message()], 0, PATIENCE)
+            host.broker.publish("mails", [message()], 0, TIMEOUT)
         except NotPublished:
             return True
         return False
@@ -281,7 +281,7 @@ def test_a_peek_that_cannot_publish_leaves_dead_letters_alone(host: Host) -> Non
     expected = host.bury()
     with closing(host.read_only()) as monitor:
         for _ in range(2):
-            host.broker.publish("mails", sent := messages(1), 0, PATIENCE)
+            host.broker.publish("mails", sent := messages(1), 0, TIMEOUT)
             expected.extend(ids(sent))
             for _ in range(2):
                 eventually(lambda: host.broker.figures("mails").ready == 1)
@@ -294,7 +294,7 @@ def test_a_peek_that_cannot_publish_leaves_dead_letters_alone(host: Host) -> Non
 def test_an_adopted_queue_is_peeked_during_an_alarm(host: Host) -> None:
     with pika.BlockingConnection(pika.URLParameters(host.url)) as connection:
         connection.channel().queue_declare("mails", durable=True, arguments={"x-queue-type": "quorum"})
-    host.broker.publish("mails", sent := messages(1), 0, PATIENCE)
+    host.broker.publish("mails", sent := messages(1), 0, TIMEOUT)
     host.node.set_memory("{absolute, 1000000}")
     try:
         eventually(lambda: host.broker.risk_of_sweeping("mails"))
@@ -326,7 +326,7 @@ def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
 
     subscribe, messages = QueueBrowser.on, []
     large = Message(new_id(), b'"%s"' % (b"x" * 4_000_000), {}, time.time())  # so it is still on its way at the stall
-    host.broker.publish("mails", [large], 0, PATIENCE)
+    host.broker.publish("mails", [large], 0, TIMEOUT)
     monkeypatch.setattr(QueueBrowser, "on", subscribe_and_stall)
     with closing(Proxy(host.node.port)) as proxy, closing(RabbitMQBroker(proxy.through(host.url), None)) as far:
         if how == "peek":
@@ -340,6 +340,6 @@ def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
 def test_peeking_at_many_suspects_duplicates_none(host: Host) -> None:
     """Each is replaced by a copy, and a quorum queue may drop a burst of acknowledgements before a close."""
     suspects = [Message(new_id(), b"null", {"postroom-suspect": True}, time.time()) for _ in range(500)]
-    host.broker.publish("mails", suspects, 0, PATIENCE)
+    host.broker.publish("mails", suspects, 0, TIMEOUT)
     for _ in range(READS):
         assert sorted(ids(host.broker.peek("mails", 1000))) == sorted(ids(suspects))

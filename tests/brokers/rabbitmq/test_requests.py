@@ -18,7 +18,7 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import NoReply, NotPublished
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import message, new_queue
 from tests.core.consumer.stage import Stage
@@ -69,7 +69,7 @@ class Foreign:
 
     def reply(self) -> tuple[Any, Any]:
         """The properties and the body."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while not self._got:
             assert time.monotonic() < deadline, "no reply"
             self._connection.process_data_events(1)
@@ -121,7 +121,7 @@ def test_a_foreign_program_answers(broker: RabbitMQBroker, rabbit_node: RabbitNo
         channel.basic_publish("", str(properties.reply_to), b"42", echoed)
         channel.basic_ack(method.delivery_tag or 0)
         break
-    assert reply.result(PATIENCE) == Reply({}, b"42")
+    assert reply.result(TIMEOUT) == Reply({}, b"42")
     connection.close()
 
 
@@ -137,13 +137,13 @@ def test_a_lost_connection_is_reported_at_once_and_the_next_request_reconnects(
     (delivery,) = consumer.take(queue, 1, prefetch=5)
     proxy.cut()
     with pytest.raises(NoReply, match="which may have run: the channel to RabbitMQ is gone"):
-        lost.result(PATIENCE)
+        lost.result(TIMEOUT)
     consumer.reply(delivery, Reply({}, b"1"))  # to nobody
     consumer.ack([delivery])
     again = ask(through, queue)
     (delivery,) = consumer.next(queue, 1)
     consumer.reply(delivery, Reply({}, b"2"))
-    assert again.result(PATIENCE).body == b"2"
+    assert again.result(TIMEOUT).body == b"2"
     through.close()
     consumer.close()
     proxy.close()
@@ -157,21 +157,21 @@ def test_a_request_that_a_dead_connection_did_not_take_goes_out_by_the_next(brok
     io_service = broker._requests._io.service
     busy, go_on = threading.Event(), threading.Event()
     io_service._loop.call_soon_threadsafe(busy.set)
-    io_service._loop.call_soon_threadsafe(go_on.wait, PATIENCE)
-    assert busy.wait(PATIENCE)
+    io_service._loop.call_soon_threadsafe(go_on.wait, TIMEOUT)
+    assert busy.wait(TIMEOUT)
     io_service._connection._transport._sock.shutdown(socket.SHUT_RDWR)
     reply: Future[Reply] = Future()
-    asking = threading.Thread(target=broker.request, args=(queue, message(), PATIENCE, reply))
+    asking = threading.Thread(target=broker.request, args=(queue, message(), TIMEOUT, reply))
     asking.start()
     try:
         eventually(lambda: io_service._queues[queue].waiting)
     finally:
         go_on.set()
-    asking.join(PATIENCE)
+    asking.join(TIMEOUT)
     consumer = Consumer(broker)
     delivery = consumer.take(queue, 2)[1]
     consumer.reply(delivery, Reply({}, b"2"))
-    assert reply.result(PATIENCE).body == b"2"
+    assert reply.result(TIMEOUT).body == b"2"
     consumer.close()
 
 
@@ -183,7 +183,7 @@ def test_a_deleted_queue_is_declared_again(broker: RabbitMQBroker, rabbit_node: 
     (delivery,) = consumer.take(queue, 1, prefetch=5)
     consumer.reply(delivery, Reply({}, b"1"))
     consumer.ack([delivery])
-    first.result(PATIENCE)
+    first.result(TIMEOUT)
     consumer.close()
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
         connection.channel().queue_delete(queue)
@@ -191,7 +191,7 @@ def test_a_deleted_queue_is_declared_again(broker: RabbitMQBroker, rabbit_node: 
     consumer = Consumer(broker)
     (delivery,) = consumer.take(queue, 1)
     consumer.reply(delivery, Reply({}, b"2"))
-    assert second.result(PATIENCE).body == b"2"
+    assert second.result(TIMEOUT).body == b"2"
     consumer.close()
 
 
@@ -199,7 +199,7 @@ def test_a_deleted_queue_is_declared_again(broker: RabbitMQBroker, rabbit_node: 
 def test_where_nothing_listens_it_is_not_published() -> None:
     broker = RabbitMQBroker("amqp://guest:guest@127.0.0.1:1/%2F", None)
     with pytest.raises(NotPublished, match=r"did not take it within 2 seconds \(cannot connect to RabbitMQ at 127"):
-        ask(broker, "q", timeout=2.0).result(PATIENCE)
+        ask(broker, "q", timeout=2.0).result(TIMEOUT)
     broker.close()
 
 
@@ -207,7 +207,7 @@ def test_where_nothing_listens_it_is_not_published() -> None:
 def test_a_wrong_password_is_reported_at_once(rabbit_node: RabbitNode) -> None:
     broker = RabbitMQBroker(rabbit_node.url.replace("guest:guest", "guest:wrong"), None)
     with pytest.raises(NotPublished, match="the login of user 'guest' was refused"):
-        ask(broker, "q", timeout=30.0).result(PATIENCE)
+        ask(broker, "q", timeout=30.0).result(TIMEOUT)
     broker.close()
 
 
@@ -223,7 +223,7 @@ def test_an_alarm_is_reported(broker: RabbitMQBroker, rabbit_node: RabbitNode) -
         (delivery,) = consumer.next(queue, 1)
         consumer.reply(delivery, Reply({}, delivery.message.body))
         consumer.ack([delivery])
-        return reply.result(PATIENCE).body
+        return reply.result(TIMEOUT).body
 
     answered()
     rabbit_node.set_memory("{absolute, 1000000}")

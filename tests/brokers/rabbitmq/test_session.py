@@ -7,7 +7,7 @@ import pytest
 from postroom.brokers.rabbitmq import session, topology
 from postroom.brokers.rabbitmq.amqp.connection import Channel
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, messages, new_queue
 
@@ -54,7 +54,7 @@ def test_a_queue_that_answers_late_is_tried_again_alone(
 ):
     healthy = new_queue()
     late = new_queue()
-    broker.publish(healthy, messages(1), 0, PATIENCE)
+    broker.publish(healthy, messages(1), 0, TIMEOUT)
     (held,) = consumer.take(healthy, 1)
     broker.declare(late)
     if is_subscribed:
@@ -76,7 +76,7 @@ def test_a_queue_that_answers_late_is_tried_again_alone(
     consumer.subscribe(late, 5)
     eventually(lambda: "did not answer basic_consume" in caplog.text, "the request times out")
     sent = messages(3)
-    broker.publish(late, sent, 0, PATIENCE)
+    broker.publish(late, sent, 0, TIMEOUT)
     assert sorted(ids(consumer.next(late, 3))) == sorted(ids(sent))
     assert "connection to RabbitMQ was lost" not in caplog.text
     assert consumer.bury(held, {}), "the delivery from the other queue is still valid"

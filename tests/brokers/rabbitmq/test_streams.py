@@ -15,7 +15,7 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitCluster, RabbitNode
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.brokers.conformance.site import new_queue
 from tests.brokers.conformance.stream_entries import messages, read
 from tests.brokers.rabbitmq.sessions import Recorder, consuming
@@ -137,11 +137,11 @@ def test_a_reader_outlasts_a_refused_login(rabbit_node: RabbitNode, caplog: pyte
         set_password("new")
         rabbit_node.evaluate('[rabbit_networking:close_connection(P, "") || P <- rabbit_networking:connections()]')
         reading = asyncio.create_task(read(reader, 1))
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while "the login of user 'rotating' was refused" not in caplog.text:
                 await asyncio.sleep(0.02)
         set_password("old")
-        await asyncio.to_thread(broker.publish, name, messages(1), 0, PATIENCE)
+        await asyncio.to_thread(broker.publish, name, messages(1), 0, TIMEOUT)
         await reading
         await reader.close()
 
@@ -155,7 +155,7 @@ def test_a_node_without_replicas_gets_no_cancelled_events(rabbit_installed: None
     with RabbitCluster() as cluster:
         everywhere = RabbitMQBroker(cluster.url, None)
         here, there = (RabbitMQBroker(node.url, None) for node in cluster.nodes[:2])
-        everywhere.publish("q", sent := messages(2), 0, PATIENCE)
+        everywhere.publish("q", sent := messages(2), 0, TIMEOUT)
         assert everywhere.cancel("q", sent[0].id, running=False).answer is None
         first, second = cluster.nodes[:2]
         deleted = f'rabbit_stream_queue:delete_replica(<<"/">>, <<"{CANCELLED}">>, \'{second.name}\')'

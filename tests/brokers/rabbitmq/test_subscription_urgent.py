@@ -8,7 +8,7 @@ from postroom.base.wire.headers import URGENT
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import topology
 from postroom.brokers.rabbitmq.amqp.connection import AMQPConnection
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, message, new_queue
 
@@ -25,7 +25,7 @@ def counted(monkeypatch):
         return await counts(connection, name)
 
     monkeypatch.setattr(AMQPConnection, "counts", record_count)
-    monkeypatch.setattr(topology, "CREATION_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(topology, "CREATION_TIMEOUT", TIMEOUT)
     return counted
 
 

@@ -10,7 +10,7 @@ from postroom.base.wire.message import Message
 from postroom.brokers.connect import connect
 from postroom.brokers.sqlite import cleanup
 from postroom.extensions.results.cleanup import BATCH_SIZE, delete_expired
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 MEGABYTE = 1 << 20
 
@@ -19,7 +19,7 @@ MEGABYTE = 1 << 20
 def broker(tmp_path, monkeypatch):
     monkeypatch.setattr(cleanup, "SPARE_BYTES", MEGABYTE // 2)
     with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as opened:
-        opened.publish("kept", [Message("first", b"1", {}, time.time())], 0, PATIENCE)
+        opened.publish("kept", [Message("first", b"1", {}, time.time())], 0, TIMEOUT)
         yield opened
 
 
@@ -94,7 +94,7 @@ def test_a_file_of_an_earlier_release_is_rewritten_once_it_holds_little(broker, 
     assert disk_use(broker) < MEGABYTE
     assert value(file, "PRAGMA integrity_check") == "ok"
     assert value(file, "PRAGMA auto_vacuum") == 2
-    broker.publish("kept", [Message("second", b"2", {}, time.time())], 0, PATIENCE)
+    broker.publish("kept", [Message("second", b"2", {}, time.time())], 0, TIMEOUT)
     assert broker.figures("kept").ready == 2
 
 

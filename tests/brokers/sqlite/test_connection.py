@@ -24,7 +24,7 @@ from postroom.brokers.sqlite import liveness, wake
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.sqlite.connection import FORK_TIMEOUT
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests import long_runs
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.fork import in_fork
@@ -101,7 +101,7 @@ print("done", flush=True)
     child = subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert child.stdin is not None
     assert child.stdout is not None
-    child.wait(PATIENCE)
+    child.wait(TIMEOUT)
     eventually(lambda: broker.figures("q").ready == 2, "parent and child have published")
     broker.close()  # the last one to close would reset the log
     child.stdin.write(b"!")
@@ -149,7 +149,7 @@ def test_a_fork_survives_a_signal_handler_that_raises(broker: SQLiteBroker, time
 
         signal.signal(signal.SIGALRM, interrupt)
         sys.unraisablehook = lambda _: None  # Python tells there what a fork's hooks raise
-        deadline = time.monotonic() + PATIENCE / 2  # A large process on a busy machine forks slowly.
+        deadline = time.monotonic() + TIMEOUT / 2  # A large process on a busy machine forks slowly.
         while interrupted < times and time.monotonic() < deadline:
             # So that there is a connection to close. In time: it must not wait for a fork that is over.
             broker.publish("q", [message()], 0, FORK_TIMEOUT)
@@ -267,7 +267,7 @@ for name in sys.stdin:
     )
     assert child.stdin is not None
     assert child.stdout is not None
-    child.wait(PATIENCE)  # for the parent
+    child.wait(TIMEOUT)  # for the parent
     sent = ["parent"]
     for name in ("first", "second", "third"):
         assert seen_elsewhere(path) == sent
@@ -307,7 +307,7 @@ with broker._handle.transaction():
 os._exit(0)
 """
     child = subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    child.wait(PATIENCE)  # for the parent
+    child.wait(TIMEOUT)  # for the parent
     if parent != "pass":  # the last reader deletes the log's index, in some versions of SQLite
         assert seen_elsewhere(path) == []
     output, _ = child.communicate()

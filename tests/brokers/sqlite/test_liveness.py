@@ -10,7 +10,7 @@ import pytest
 from postroom.brokers.sqlite import liveness
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.tables.claims import LEASE
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.remote import RemoteConsumer
 from tests.brokers.conformance.site import ids, messages
@@ -103,5 +103,5 @@ async def main():
     hold.subscribe("q", 5)
 asyncio.run(main())
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=TIMEOUT)
     assert broker.figures("q").consumers == 0

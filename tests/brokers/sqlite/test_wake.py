@@ -18,7 +18,7 @@ from postroom.base.policy.report import ConsumerReport
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.sqlite import questions, wake
 from postroom.brokers.sqlite.liveness import SQLiteRegistration
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def test_a_consumer_of_many_queues_reports_all(database) -> None:
 
 @pytest.mark.medium
 def test_an_answer_that_exceeds_the_buffer_arrives_whole(database, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(questions, "SEND_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(questions, "SEND_TIMEOUT", TIMEOUT)
     reports = [ConsumerReport("c", f"q{number}", 1.0, 1, None, 0.0, 0, 0, None, None) for number in range(5000)]
     with (
         contextlib.closing(wake.WakeSocket(database)) as asker,
@@ -56,7 +56,7 @@ def test_an_answer_that_exceeds_the_buffer_arrives_whole(database, monkeypatch: 
         listener = SimpleNamespace(on_question=lambda question: reports)
         answering = threading.Thread(target=questions.answer, args=(consumer, asker.address, None, listener))
         answering.start()
-        asker.socket.settimeout(PATIENCE)
+        asker.socket.settimeout(TIMEOUT)
         received: list[ConsumerReport] = []
         while len(received) < len(reports):
             received += msgspec.json.Decoder(ConsumerReport).decode_lines(
@@ -128,7 +128,7 @@ def test_consumers_that_answer_from_sockets_without_a_name_are_counted_apart(dat
     expected = [ConsumerReport(name, "q", 1.0, 1, None, 0.0, 0, 0, None, None) for name in ("first", "second")]
 
     def answer() -> None:
-        assert select.select([consumer.socket], [], [], PATIENCE)[0]
+        assert select.select([consumer.socket], [], [], TIMEOUT)[0]
         ((asker, _),) = questions.decoded(consumer.receive()[1])
         for report in expected:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as nameless:
@@ -143,7 +143,7 @@ def test_consumers_that_answer_from_sockets_without_a_name_are_counted_apart(dat
     with contextlib.closing(wake.WakeSocket(database)) as consumer:
         answering = threading.Thread(target=answer)
         answering.start()
-        assert Asking("memory://nameless").reports({"q": 2}, PATIENCE) == expected
+        assert Asking("memory://nameless").reports({"q": 2}, TIMEOUT) == expected
         answering.join()
 
 
@@ -170,7 +170,7 @@ class MacSocket(socket.socket):
 @pytest.mark.parametrize("refusals", [0, 3], ids=["with room", "while the asker has no room"])
 def test_large_reports_arrive_on_macos(database: str, refusals: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "socket", MacSocket)
-    monkeypatch.setattr(questions, "SEND_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(questions, "SEND_TIMEOUT", TIMEOUT)
     reports = [ConsumerReport("c" * 40_000, queue, 1.0, 1, None, 0.0, 0, 0, None, None) for queue in ("one", "two")]
     with (
         contextlib.closing(wake.WakeSocket(database)) as asker,

@@ -6,7 +6,7 @@ import sys
 import time
 from pathlib import Path
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.project import Project
 
 SETTINGS = """
@@ -38,7 +38,7 @@ class Running:
     def printed(self) -> str:
         return self._output.read_text(errors="replace")
 
-    def until(self, pattern: str, seconds: float = PATIENCE) -> "re.Match[str]":
+    def until(self, pattern: str, seconds: float = TIMEOUT) -> "re.Match[str]":
         """Waits until it has printed this."""
         deadline = time.monotonic() + seconds
         while (match := re.search(pattern, self.printed(), re.MULTILINE)) is None:
@@ -49,7 +49,7 @@ class Running:
     def end(self) -> int:
         """SIGTERM; the exit status."""
         self.process.terminate()
-        return self.process.wait(PATIENCE)
+        return self.process.wait(TIMEOUT)
 
 
 def gone(pid: int) -> bool:
@@ -62,7 +62,7 @@ def gone(pid: int) -> bool:
 
 def all_gone(pids: list[int]) -> bool:
     """All have ended, or do soon."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while not all(gone(pid) for pid in pids):
         if time.monotonic() > deadline:
             return False

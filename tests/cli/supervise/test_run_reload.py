@@ -10,7 +10,7 @@ import pytest
 
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from testbed.written import whole_lines
 from tests.project import Project
 
@@ -62,7 +62,7 @@ class Shop:
 
     def publish(self) -> str:
         message = Message(new_id(), GUEST, {}, time.time())
-        self.broker.publish(self.project.invites, [message], 0, PATIENCE)
+        self.broker.publish(self.project.invites, [message], 0, TIMEOUT)
         return message.id
 
     def done(self) -> list[tuple[str, str]]:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.cli.supervise.supervised_processes import SETTINGS, Running, all_gone, descendants
 from tests.core.consumer.stage import children
 from tests.project import Project
@@ -180,7 +180,7 @@ def test_ctrl_c_during_the_import_of_the_application_prints_no_traceback(
     running = run("--app", "slow")
     importer = int(running.until(r"importing in (\d+)\n")[1])
     send(running.process.pid, signal.SIGINT)
-    running.process.wait(PATIENCE)
+    running.process.wait(TIMEOUT)
     assert all_gone([importer])
     assert "Traceback" not in running.printed()
 

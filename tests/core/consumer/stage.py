@@ -17,7 +17,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.executor.fork import TEMPLATE_NAME
-from testbed.waiting import PATIENCE, PATIENT_SETTINGS, eventually
+from testbed.waiting import CHILD_ENVIRONMENT, TIMEOUT, eventually
 from testbed.written import whole_lines
 from tests.forked import Process
 
@@ -43,7 +43,7 @@ class Stage:
             Message(new_id(), p if isinstance(p, bytes) else json.dumps(p).encode(), dict(headers or {}), time.time())
             for p in payloads
         ]
-        self.broker.publish(queue, messages, 0, PATIENCE)
+        self.broker.publish(queue, messages, 0, TIMEOUT)
         return [message.id for message in messages]
 
     def start(self, *arguments: str, **environment: str) -> "subprocess.Popen[bytes]":
@@ -75,7 +75,7 @@ class Stage:
 
     def _environment(self, more: dict[str, str]) -> dict[str, str]:
         ours = {"STAGE_FOLDER": str(self.folder), "POSTROOM_BROKER": self.url, "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
-        return {**os.environ, **PATIENT_SETTINGS, **ours, **more}
+        return {**os.environ, **CHILD_ENVIRONMENT, **ours, **more}
 
     def _started(self, process: Any) -> Any:
         self._logs[process.pid] = self._new_log()
@@ -116,7 +116,7 @@ class Stage:
         paths = [self._logs[process.pid]] if process is not None else list(self._logs.values())
         return "".join(path.read_text(errors="replace") for path in paths)
 
-    def until(self, condition: Callable[[], Any], seconds: float = PATIENCE) -> None:
+    def until(self, condition: Callable[[], Any], seconds: float = TIMEOUT) -> None:
         """Waits for the condition. Fails with all logs when it does not come."""
         eventually(condition, self._told, seconds)
 
@@ -130,7 +130,7 @@ class Stage:
     def stop(self, process: Process) -> int:
         """SIGTERM; the exit status."""
         process.terminate()
-        return process.wait(PATIENCE)
+        return process.wait(TIMEOUT)
 
     def open_gate(self, name: str = "gate") -> None:
         """Lets the workers on that wait at it."""

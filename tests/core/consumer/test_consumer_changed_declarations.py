@@ -11,7 +11,7 @@ import pytest
 from postroom import Queue, assign_queue
 from postroom.base.wire import headers as h
 from postroom.core.runtime import runtime
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 APP = "tests.apps.acts"
@@ -116,7 +116,7 @@ def test_a_shutdown_during_the_wait_starts_no_job(simulated):
     worker.terminate()
     simulated.until(lambda: "stopping: 2 running" in simulated.log())
     simulated.open_gate()
-    assert worker.wait(PATIENCE) == 0
+    assert worker.wait(TIMEOUT) == 0
     assert simulated.ns("begin") == simulated.ns() == ["old", "other"]
 
 

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from postroom.base.wire import headers as h
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.simulated import SimulatedStage, under_both_commands
 from tests.core.consumer.stage import Stage, children, kill
 
@@ -165,7 +165,7 @@ def test_an_executor_that_dies_without_an_event_is_restarted_with_backoff(simula
     simulated.publish("brittle", {"n": 1})
     simulated.until(lambda: simulated.ns() == [1] and simulated.empty("brittle"))
     consumer.send_signal(signal.SIGTERM)
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
 
 
 @pytest.mark.medium
@@ -206,7 +206,7 @@ os._exit(0)
 def test_a_suspect_that_comes_back_without_having_started_is_not_blamed(anywhere: Stage) -> None:
     stage = anywhere
     stage.publish("plain", {"n": 1}, headers={h.CRASHES: 1})  # one more crash would bury it
-    assert stage.start("-c", TAKE_AND_DIE).wait(PATIENCE) == 0
+    assert stage.start("-c", TAKE_AND_DIE).wait(TIMEOUT) == 0
     stage.consumer("--queue", "plain")
     stage.until(lambda: stage.ns() or stage.dead("plain"))
     assert (stage.ns(), stage.dead("plain")) == ([1], [])

@@ -12,7 +12,7 @@ from postroom import EventStatus, Progress, Queue, aevent_status, assign_queue, 
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import override
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 from tests.project import Project
 
@@ -62,7 +62,7 @@ def test_rabbitmq_reports_the_status_but_refuses_to_keep_results(tmp_path: Path,
     """Without Django it has no place for results, and says so before an event is lost."""
     stage = Stage(tmp_path, rabbit_node.url)
     snapshot = runtime.swap(runtime.current().copy())
-    override(broker=rabbit_node.url, publish_timeout=PATIENCE)
+    override(broker=rabbit_node.url, publish_timeout=TIMEOUT)
     Queue("plain")
     assign_queue("kept", keep_results=60)(lambda event: None)
     try:

@@ -8,7 +8,7 @@ import pytest
 
 from postroom import RetryRule, Run, flow, job
 from postroom.errors import DeclarationError
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 APP = "tests.apps.grouped"
 THREE_THREADS = ("--processes", "1", "--threads", "3")
@@ -176,7 +176,7 @@ def test_a_worker_serves_what_it_names(simulated, flags, queues):
 )
 def test_a_worker_refuses_a_wrong_choice(simulated, flags, message):
     declare_shop()
-    assert worker(simulated, *flags.split()).wait(PATIENCE)
+    assert worker(simulated, *flags.split()).wait(TIMEOUT)
     assert message in simulated.log()
 
 

@@ -13,7 +13,7 @@ from postroom.base.wire import headers as h
 from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.queue_checks import check_queues
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.limited_events import publish_pages
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, kill
@@ -92,9 +92,7 @@ def test_an_event_starts_when_the_old_code_frees_its_limit(simulated: SimulatedS
     if do == "gate":
         simulated.open_gate()
     else:  # its executor must be killed
-        (running,) = (
-            event for report in simulated.broker.reports({"pages": 0}, PATIENCE) for event in report.running
-        )
+        (running,) = (event for report in simulated.broker.reports({"pages": 0}, TIMEOUT) for event in report.running)
         assert simulated.broker.cancel("pages", running.event, running=True)
     simulated.until(lambda: 1 in simulated.ns())
 
@@ -108,7 +106,7 @@ def test_a_reload_adds_and_removes_a_rate_beside_an_order_and_removes_the_order(
         stage.until(lambda: stage.log().count(expected) > count)
 
     def limits():
-        (report,) = stage.broker.reports({"changing": 0}, PATIENCE)
+        (report,) = stage.broker.reports({"changing": 0}, TIMEOUT)
         return report.limited
 
     (stage.folder / "options.json").write_text(json.dumps({"order_by": "n"}))

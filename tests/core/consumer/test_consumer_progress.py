@@ -6,7 +6,7 @@ from postroom.base.policy.report import RunningEventReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
 
@@ -59,7 +59,7 @@ def test_a_child_that_a_worker_forks_reports_nothing_and_lives(stage: Stage) -> 
 def test_the_next_attempt_begins_without_progress(simulated: SimulatedStage) -> None:
     """Also if the event never leaves its consumer, because others of its key wait behind it."""
     message = Message(new_id(), b'{"do": "report at first"}', {h.KEY: "a"}, 0.0)
-    simulated.broker.publish("ordered", [message], 0, PATIENCE)
+    simulated.broker.publish("ordered", [message], 0, TIMEOUT)
     simulated.consumer("--queue", "ordered", app="tests.apps.ordered")
     simulated.until(lambda: any(running_event.progress for running_event in running(simulated, "ordered")))
     simulated.until(lambda: [running_event.progress for running_event in running(simulated, "ordered")] == [None])

@@ -13,7 +13,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.limited_events import publish_pages
 from tests.core.consumer.stage import Stage, alive, children, kill
 
@@ -64,7 +64,7 @@ def test_a_shutdown_returns_the_waiting_events(stage: Stage) -> None:
     consumer.terminate()
     stage.until(lambda: stage.broker.figures("plain").ready == 4)
     stage.open_gate()
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert stage.ns() == [0]
     assert [len(stage.dead("plain")), stage.broker.figures("plain").ready] == [0, 4]
 
@@ -165,7 +165,7 @@ def test_a_shutdown_redelivers_a_waiting_event_at_most_once(stage: Stage) -> Non
     consumer.terminate()
     stage.until(lambda: stage.broker.figures("plain").ready == 49)
     stage.open_gate()
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert max(returns(stage.url, "plain", 49)) <= 1
 
 

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.simulated import under_both_commands
 
 pytestmark = under_both_commands
@@ -39,7 +39,7 @@ def test_a_shutdown_waits_for_a_job_of_the_old_code(simulated):
     consumer.terminate()
     simulated.until(lambda: "stopping: 1 running" in simulated.log())
     simulated.open_gate()
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert simulated.ns("begin") == simulated.ns("end") == ["old"]
     assert simulated.empty("threads")
 
@@ -53,7 +53,7 @@ def test_a_reload_during_a_shutdown_starts_no_job(simulated):
     simulated.until(lambda: "stopping: 1 running" in simulated.log())
     consumer.send_signal(signal.SIGHUP)
     simulated.publish("threads", {"n": "new"})
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert simulated.ns("begin") == ["old"]
 
 

@@ -22,7 +22,7 @@ from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import override
 from postroom.errors import NoReply, PostroomError, RequestFailed, WrongPayload
 from testbed.rabbit import RabbitNode
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import long_runs
 from tests.core.consumer.stage import Stage, children
 from tests.forked import Process
@@ -60,7 +60,7 @@ def consumer(stage: Stage, *queues: str) -> Process:
     return stage.consumer(*flags, app=APP)
 
 
-def ask(do: str, queue: str = "asks", timeout: float = PATIENCE, **more: Any) -> Any:
+def ask(do: str, queue: str = "asks", timeout: float = TIMEOUT, **more: Any) -> Any:
     return queue_json_request(queue, {"do": do, **more}, timeout=timeout)
 
 
@@ -212,9 +212,9 @@ def test_a_request_waits_while_the_workers_are_restarted(stage: Stage) -> None:
     first.send_signal(signal.SIGTERM)
     consumer(stage)
     for thread in asking:
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT)
     assert sorted(answer["n"] for answer in answers) == list(range(30))
-    assert first.wait(PATIENCE) == 0
+    assert first.wait(TIMEOUT) == 0
 
 
 @pytest.mark.medium

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from postroom.core.executor.protocol import PROTOCOL
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.simulated import SimulatedStage, under_both_commands
 from tests.core.consumer.stage import ROOT, Stage, alive, children
 
@@ -26,7 +26,7 @@ def test_a_stop_finishes_what_is_in_hand_and_gives_back_the_rest(stage: Stage, q
     stage.until(lambda: stage.broker.figures(queue).ready == 30 - most)
     assert consumer.poll() is None
     stage.open_gate()
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert stage.log().endswith("info stopped\n")
     assert len(stage.ns()) == most
     assert stage.broker.figures(queue).ready == 30 - most
@@ -50,7 +50,7 @@ def test_a_second_signal_or_sigquit_skips_the_grace_period(stage: Stage, ask: tu
     for number in ask:
         consumer.send_signal(number)
         time.sleep(0.05)
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert time.monotonic() - began < GRACE
     figures = stage.broker.figures("other")
     assert (figures.ready, figures.in_hand, figures.delayed, figures.dead) == (1, 0, 0, 0)
@@ -67,7 +67,7 @@ def test_a_shutdown_finishes_the_running_jobs_and_starts_no_other(simulated: Sim
     simulated.until(lambda: simulated.broker.figures(queue).in_hand == len(simulated.ns("begin")))
     running = simulated.ns("begin")
     simulated.open_gate()
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert sorted(simulated.ns("end")) == sorted(simulated.ns("begin")) == sorted(running)
     assert simulated.broker.figures(queue).ready == 100 - len(running)
 
@@ -136,7 +136,7 @@ def test_a_consumer_ends_if_it_needs_an_executor_after_an_update_of_postroom(sta
         consumer.send_signal(signal.SIGHUP)
     stage.until(lambda: "stopping: 1 running" in stage.log())
     stage.open_gate()
-    assert consumer.wait(PATIENCE) == 1
+    assert consumer.wait(TIMEOUT) == 1
     assert stage.ns() == [0]
     assert stage.log().count("Postroom itself has been updated") == 1
     assert "the old code keeps running" not in stage.log()

@@ -11,7 +11,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.core.outbox.database import OutboxDatabase
 from testbed.proxy import Proxy
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 APP = "tests.apps.one_off"
 MODES = pytest.mark.parametrize("mode", [[], ["--in-process"]], ids=["executors", "in-process"])
@@ -46,7 +46,7 @@ def test_until_empty_runs_everything_that_is_ready_or_becomes_so_and_nothing_els
         outbox.create_tables()
     stage.publish("chain", {"n": "first"})
     stage.publish("plain", {"do": "fail", "n": "fails"})
-    stage.broker.publish("plain", [Message(new_id(), b'{"n": "later"}', {}, time.time())], 3000, PATIENCE)
+    stage.broker.publish("plain", [Message(new_id(), b'{"n": "later"}', {}, time.time())], 3000, TIMEOUT)
     assert run(stage, ["chain", "plain"], *mode) == 0, stage.log()
     assert stage.ns() == ["first", "directly", "through the outbox"]
     assert stage.broker.delayed() == 2
@@ -116,7 +116,7 @@ def test_until_empty_says_why_it_goes_on_and_does_not_give_up_on_a_running_event
     consumer = start(simulated, ["plain"])
     simulated.until(lambda: simulated.log().count("not finished yet: jobs of plain are running") == 2, seconds=125)
     assert time.monotonic() - simulated.effects("begin")[0]["at"] == pytest.approx(120, abs=1)
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert simulated.ns() == [1]
 
 

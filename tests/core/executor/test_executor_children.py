@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from postroom.core.executor.report import peak
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage, children
 
 
@@ -70,8 +70,6 @@ def test_the_memory_of_a_parent_does_not_count() -> None:
     held = bytearray(b"x") * 200_000_000
     del held
     assert peak() > 200_000_000
-    output = subprocess.run(
-        [sys.executable, "-c", GROWS], stdout=subprocess.PIPE, check=True, timeout=PATIENCE
-    ).stdout
+    output = subprocess.run([sys.executable, "-c", GROWS], stdout=subprocess.PIPE, check=True, timeout=TIMEOUT).stdout
     small, grown = map(int, output.split())
     assert small < 80_000_000 < grown < 180_000_000

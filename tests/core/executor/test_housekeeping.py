@@ -21,7 +21,7 @@ from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import ResultState
 from postroom.extensions.retention import Retention
 from testbed.scene import until
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.brokers.conformance.fork import in_fork
 from tests.core.consumer.conftest import stage
 
@@ -31,12 +31,12 @@ APP = "tests.apps.left_in_outbox"
 
 
 def count(stage, table):
-    with closing(sqlite3.connect(stage.folder / "shop.db", timeout=PATIENCE)) as connection:
+    with closing(sqlite3.connect(stage.folder / "shop.db", timeout=TIMEOUT)) as connection:
         return connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
 
 
 def opened(file):
-    return OutboxDatabase.open("shop", lambda: sqlite3.connect(file, timeout=PATIENCE))
+    return OutboxDatabase.open("shop", lambda: sqlite3.connect(file, timeout=TIMEOUT))
 
 
 def relays(stage):
@@ -110,7 +110,7 @@ def cleans_up(housekeeping):
         housekeeping.clean_up(lambda: finishing_threads.append(threading.current_thread()))
         return False
 
-    until(has_finished, PATIENCE / 4, pause=0.01)
+    until(has_finished, TIMEOUT / 4, pause=0.01)
     for thread in finishing_threads:
         thread.join()  # While it lives, a fork has further steps, which would shift the numbers of the last ones.
     return bool(finishing_threads)
@@ -132,7 +132,7 @@ def test_a_time_limit_during_a_fork_stops_neither_later_forks_nor_the_cleanup(tm
 
 
 def commit_and_die(stage, number):
-    assert stage.fork("-m", APP, str(number)).wait(PATIENCE) == -signal.SIGKILL
+    assert stage.fork("-m", APP, str(number)).wait(TIMEOUT) == -signal.SIGKILL
 
 
 @pytest.mark.medium

@@ -9,7 +9,7 @@ import pytest
 from postroom.base.text.log_lines import LogStyle
 from postroom.core.executor.protocol import READ_AT_ONCE, Frames, StartFailed, Up, frame
 from postroom.core.executor.scoreboard import new_scoreboard_file
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 FLAGS_OF_0_7 = {"processes": None, "threads": None, "concurrency": None, "cores": 2, "adapts": True}
 START_OF_0_1 = [1, "shop", {}, [], False]
@@ -25,13 +25,13 @@ def test_an_executor_refuses_a_consumer_of_another_version(start):
     command = [sys.executable, "-m", "postroom.core.executor", *map(str, fds)]
     with consumer, subprocess.Popen(command, pass_fds=fds) as executor:
         inherited.close()
-        consumer.settimeout(PATIENCE)
+        consumer.settimeout(TIMEOUT)
         consumer.sendall(frame(start))
         (answer,) = Frames(Up).feed(consumer.recv(READ_AT_ONCE))
         assert isinstance(answer, StartFailed)
         assert answer.outdated
         assert "restart the worker" in answer.reason
-        assert executor.wait(PATIENCE) == 0
+        assert executor.wait(TIMEOUT) == 0
 
 
 def test_an_executor_ends_quietly_if_its_consumer_is_killed():
@@ -40,5 +40,5 @@ def test_an_executor_ends_quietly_if_its_consumer_is_killed():
     consumer.close()
     fds = (inherited.fileno(), new_scoreboard_file())
     command = [sys.executable, "-m", "postroom.core.executor", *map(str, fds)]
-    executor = subprocess.run(command, pass_fds=fds, stderr=subprocess.PIPE, text=True, timeout=PATIENCE)
+    executor = subprocess.run(command, pass_fds=fds, stderr=subprocess.PIPE, text=True, timeout=TIMEOUT)
     assert (executor.returncode, executor.stderr) == (1, "")

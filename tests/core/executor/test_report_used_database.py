@@ -13,7 +13,7 @@ from postroom.core.executor.report import _has_used_database
 from postroom.core.runtime.statements import StatementScope
 from postroom.sqlalchemy.connection_owners import watch_connections
 from testbed.database import sqlite_database
-from testbed.waiting import STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, eventually
 from tests.django.database_project import project
 from tests.django.sites import PROJECT
 
@@ -100,7 +100,9 @@ def test_a_worker_overlaps_djangos_jobs_that_read_but_not_those_that_write(tmp_p
     site.manage("shell", "-c", "from shop.jobs import *; [each.enqueue_many([()] * 20) for each in (read, write)]")
     notes = [tmp_path / "read", tmp_path / "write"]
     with site.running(sys.executable, str(PROJECT / "manage.py"), "postroom", "worker", cwd=tmp_path):
-        eventually(lambda: all(each.exists() and each.read_text().count("-") == 20 for each in notes), STARTING)
+        eventually(
+            lambda: all(each.exists() and each.read_text().count("-") == 20 for each in notes), STARTUP_TIMEOUT
+        )
     assert ["++" in each.read_text() for each in notes] == [True, False]
 
 
@@ -142,5 +144,5 @@ def test_a_slow_job_is_overtaken_on_sqlite_only_if_that_is_safe(tmp_path, mode, 
     site.manage("shell", "-c", f"from shop.jobs import preview; preview.enqueue({slow_call}); preview.enqueue(0)")
     notes = tmp_path / "notes"
     with site.running(sys.executable, str(PROJECT / "manage.py"), "postroom", "worker", cwd=tmp_path):
-        eventually(lambda: notes.exists() and len(notes.read_text()) == 4, STARTING)
+        eventually(lambda: notes.exists() and len(notes.read_text()) == 4, STARTUP_TIMEOUT)
     assert notes.read_text() == expected

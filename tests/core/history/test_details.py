@@ -16,7 +16,7 @@ from postroom.errors import SettingsError
 from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from postroom.operate.events.search_history import RECENT
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.conftest import anywhere, stage
 
 __all__ = ["anywhere", "stage"]
@@ -49,7 +49,7 @@ def record(stage, level, ids, *queues):
 def command(stage, *words):
     """Runs a command that does not have the setting, and returns its output."""
     process = stage.fork("-m", "postroom", *words, **KEY)
-    assert process.wait(PATIENCE) == 0, stage.log(process)
+    assert process.wait(TIMEOUT) == 0, stage.log(process)
     return stage.log(process)
 
 
@@ -151,7 +151,7 @@ def test_an_old_job_is_found_by_a_field_that_this_process_does_not_know(stage, o
     stage.broker.declare("tasks")
     store_at(stage).add(attempts)
     for text, ids in (("4711", ["job1", "job0"]), ("customer_id=4711", ["job0"])):
-        assert [hit.id for hit in search_events(stage.broker, SearchQuery(text=text), 10, PATIENCE).hits] == ids
+        assert [hit.id for hit in search_events(stage.broker, SearchQuery(text=text), 10, TIMEOUT).hits] == ids
 
 
 def test_a_log_of_long_lines_keeps_its_latest():

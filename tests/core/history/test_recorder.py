@@ -16,7 +16,7 @@ from postroom.core.history.attempt import CUT_OFF
 from postroom.core.history.store import HistoryStore
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, DeclarationError, SettingsError
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.core.consumer.conftest import anywhere, stage  # noqa: F401
 from tests.project import MAIN, PATIENT_FLUSH
 
@@ -118,7 +118,7 @@ def test_consumers_that_are_killed_or_record_nothing_leave_a_gap(stage):  # noqa
     consumer = stage.consumer("--queue", "mails", app=APP)
     stage.until(store.find)
     consumer.kill()
-    consumer.wait(PATIENCE)
+    consumer.wait(TIMEOUT)
     assert [gap.kind for gap in store.gaps(["mails"], time.time() - 0.001)] == ["pending"]
     stage.publish("batches", 1)
     consumer = stage.consumer("--queue", "batches", app=APP, POSTROOM_HISTORY="off")
@@ -143,13 +143,13 @@ def test_a_store_that_is_away_blocks_nothing_and_the_overflow_is_a_gap(stage, mo
 
     def append_unless_away(*write):
         tried.release()
-        if not back.wait(PATIENCE if limit == "MAX_BUFFERED" else 0):
+        if not back.wait(TIMEOUT if limit == "MAX_BUFFERED" else 0):
             raise BrokerError("it is away")
         return append(*write)
 
     monkeypatch.setattr(store, "append", append_unless_away)
     history_recorder = recorder.HistoryRecorder(store, {"mails": recorder.RecordOptions()}, "")
-    assert tried.acquire(timeout=PATIENCE)
+    assert tried.acquire(timeout=TIMEOUT)
     times = {}
     for n in range(50):
         before = time.time()
@@ -158,9 +158,9 @@ def test_a_store_that_is_away_blocks_nothing_and_the_overflow_is_a_gap(stage, mo
         if limit == "MAX_UNWRITTEN":
             while tried.acquire(blocking=False):
                 pass
-            assert tried.acquire(timeout=PATIENCE)
+            assert tried.acquire(timeout=TIMEOUT)
     back.set()
-    history_recorder.close(PATIENCE)
+    history_recorder.close(TIMEOUT)
     missing = times.keys() - {each.id for each in store.find()}
     gaps = store.gaps()
     assert 0 < len(missing) < 50
@@ -179,7 +179,7 @@ def test_writes_that_the_database_has_lost_are_a_gap(stage, monkeypatch):  # noq
     eventually(store.find, "it is written")
     (lost,) = store.find()
     Path(backup).replace(store.where)
-    history_recorder.close(PATIENCE)
+    history_recorder.close(TIMEOUT)
     assert store.find() == []
     assert [gap.kind for gap in store.gaps() if gap.since <= lost.ended <= gap.until] == ["overflow"]
 

@@ -19,7 +19,7 @@ from postroom.core.history import store as store_module
 from postroom.core.history.attempt import LogLine, RecordedAttempt
 from postroom.core.history.store import UNRECORDED, HistoryStore
 from postroom.errors import BrokerError
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 TABLES = ["sqlite", pytest.param("postgres", marks=pytest.mark.postgres)]
 STREAMS = ["memory", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)]
@@ -115,7 +115,7 @@ def test_gaps_say_what_is_not_known(broker, store, monkeypatch):
         later.setattr(store_module.time, "time", lambda: now + 60)
         assert [gap.kind for gap in store.gaps(["mails"], now)] == ["killed"]
         assert store.gaps(["mails"], now + 50) == []
-    broker.publish(UNRECORDED, [Message(new_id(), b"{}", {}, time.time())], 0, PATIENCE)  # as older versions do
+    broker.publish(UNRECORDED, [Message(new_id(), b"{}", {}, time.time())], 0, TIMEOUT)  # as older versions do
     assert [gap.kind for gap in HistoryStore(broker, HistoryOptions()).gaps(["other"], now)] == ["unrecorded"]
     assert [gap.kind for gap in HistoryStore(broker, HistoryOptions("off")).gaps(since=now)] == ["off"]
 
@@ -147,7 +147,7 @@ def test_the_history_stays_within_its_size_and_admits_what_it_has_deleted(broker
     assert kept[0].id == "99"
     assert 15 < len(kept) < 50
     (gap,) = store.gaps()
-    assert kept[-1].ended - PATIENCE < gap.until < kept[-1].ended
+    assert kept[-1].ended - TIMEOUT < gap.until < kept[-1].ended
 
 
 @in_tables
@@ -192,7 +192,7 @@ def test_a_reader_of_a_stream_pages_backwards_and_admits_what_it_has_not_loaded(
         hurried.setattr("postroom.core.history.stream.LOAD_SECONDS", 0)
         reader = HistoryStore(broker, HistoryOptions())
         loaded, (gap,) = reader.find(), reader.gaps()
-    monkeypatch.setattr("postroom.core.history.stream.LOAD_SECONDS", PATIENCE)
+    monkeypatch.setattr("postroom.core.history.stream.LOAD_SECONDS", TIMEOUT)
     everything = store.find()
     assert len(everything) == 15 > len(loaded)
     assert all(each.ended <= gap.until for each in everything if each not in loaded)
@@ -257,7 +257,7 @@ def test_queues_work_without_the_tables_until_a_role_may_create_them(postgres_se
     for statement in (schema.upgrade("postroom"), older, *schema.grants("postroom", name)):
         postgres_server.execute(statement, name)
     with closing(connect(postgres_server.address(name, name))) as limited:
-        limited.publish("mails", [Message(new_id(), b"1", {}, time.time())], 0, PATIENCE)
+        limited.publish("mails", [Message(new_id(), b"1", {}, time.time())], 0, TIMEOUT)
         store = HistoryStore(limited, HistoryOptions())
         with pytest.raises(BrokerError, match="postroom sql"):
             write(store, attempt("a"))

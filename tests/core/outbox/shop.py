@@ -13,7 +13,7 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from testbed import drivers
 from testbed.database import Database
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 
 PACKAGE = """
@@ -101,14 +101,14 @@ class Shop:
         try:
             yield
             relay.send_signal(signal.SIGTERM)
-            assert relay.wait(PATIENCE) == 0, (self.folder / "log").read_text()
+            assert relay.wait(TIMEOUT) == 0, (self.folder / "log").read_text()
         finally:
             relay.kill()
             relay.wait()
 
     def arrived(self, queue: str, count: int, delayed: int = 0) -> list[Message]:
         """The events of a queue, in order, once there are so many, and so many delayed. Raises TimeoutError."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while (figures := self.broker.figures(queue)).ready < count or (figures.delayed or 0) < delayed:
             if time.monotonic() > deadline:
                 raise TimeoutError((self.folder / "log").read_text())

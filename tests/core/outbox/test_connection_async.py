@@ -27,7 +27,7 @@ from postroom.core.runtime import runtime
 from postroom.errors import OutboxError, PostroomError
 from postroom.sqlalchemy import bind
 from testbed.database import Database
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.sqlalchemy.shop import Shop, on_postgres, opened
 
 
@@ -120,7 +120,7 @@ def test_consumers_are_woken_after_the_commit(shop: Shop, kind: str) -> None:
                 await aqueue_json_publish(shop.jobs, 1, connection=its)
                 assert [each async for each in listener.notifies(timeout=0.1)] == []
             # A Connection wakes them twice: after its commit, and when it returns to its pool.
-            heard, *_ = [each async for each in listener.notifies(timeout=PATIENCE, stop_after=1)]
+            heard, *_ = [each async for each in listener.notifies(timeout=TIMEOUT, stop_after=1)]
             return heard.payload
 
     assert asyncio.run(main()).split()[0] == "jobs"
@@ -163,7 +163,7 @@ def test_a_publish_that_waits_blocks_no_other_task_and_can_be_cancelled(shop: Sh
         async with transaction(shop, "asyncpg") as other:
             await other.execute("LOCK postroom.events")
             task = asyncio.create_task(publish())
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while not await other.fetchval("SELECT count(*) FROM pg_locks WHERE NOT granted"):
                     await asyncio.sleep(0.01)
             task.cancel()

@@ -22,7 +22,7 @@ from postroom.core.runtime import runtime
 from postroom.errors import BrokerError, OutboxError
 from testbed.database import Database
 from testbed.postgres import Postgres
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.outbox.database_broker import broker, jobs, pytestmark, waiting
 
 from .connection_kinds import connection_kinds
@@ -71,10 +71,10 @@ def test_consumers_are_woken_where_the_commit_can_be_seen(
                 queue_json_publish(jobs, number, connection=session)
                 assert heard(0.1) == []
                 session.commit()
-                assert heard(PATIENCE) == ["jobs"]
+                assert heard(TIMEOUT) == ["jobs"]
         with psycopg.connect(postgres_server.address(str(database.django["NAME"])), autocommit=True) as at_once:
             queue_json_publish(jobs, 3, connection=at_once)
-            assert heard(PATIENCE) == ["jobs"]
+            assert heard(TIMEOUT) == ["jobs"]
     engine.dispose()
 
 

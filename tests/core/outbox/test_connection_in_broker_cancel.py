@@ -15,7 +15,7 @@ from postroom import Queue, cancel_event, configure, queue_json_publish, queue_j
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from testbed.database import Database
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 from .connection_kinds import connection_kinds
 from .database_broker import broker, jobs, pytestmark, waiting
@@ -80,7 +80,7 @@ class App:
             try:
                 yield
                 consumer.terminate()
-                assert consumer.wait(PATIENCE) == 0
+                assert consumer.wait(TIMEOUT) == 0
             finally:
                 consumer.kill()
 

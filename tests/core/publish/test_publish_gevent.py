@@ -15,7 +15,7 @@ from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids
 from tests.core.publish.conftest import Place
@@ -46,7 +46,7 @@ def get(place: Place, broker: Broker, request: pytest.FixtureRequest, tmp_path: 
         )
 
     def get(path: str) -> object:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=PATIENCE) as answer:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT) as answer:
             return json.load(answer)
 
     def answers() -> bool:
@@ -62,7 +62,7 @@ def get(place: Place, broker: Broker, request: pytest.FixtureRequest, tmp_path: 
         yield get
     finally:
         server.terminate()
-        server.wait(PATIENCE)
+        server.wait(TIMEOUT)
 
 
 @pytest.mark.slow

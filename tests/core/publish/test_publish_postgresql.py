@@ -18,7 +18,7 @@ from postroom.errors import NotPublished, PublishError, PublishUnknown
 from testbed.database import Database
 from testbed.postgres import Postgres
 from testbed.proxy import Proxy
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests import forked
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import ids, message, messages
@@ -52,9 +52,9 @@ WAITING_TO_WRITE = "SELECT pid FROM pg_locks WHERE NOT granted AND mode = 'RowEx
 def test_a_restart_of_the_server_is_not_noticed(
     postgres_server: Postgres, database: Database, broker: Broker
 ) -> None:
-    broker.publish("mails", sent := messages(3), 0, PATIENCE)
+    broker.publish("mails", sent := messages(3), 0, TIMEOUT)
     postgres_server.restart()
-    broker.publish("mails", [first := message()], 0, PATIENCE)
+    broker.publish("mails", [first := message()], 0, TIMEOUT)
     assert rows(database, IN_ORDER) == ids([*sent, first])
 
 
@@ -69,7 +69,7 @@ def test_nothing_that_is_confirmed_is_lost_with_the_server(
         while not over.is_set():
             event = message()
             try:
-                broker.publish("mails", [event], 0, PATIENCE)
+                broker.publish("mails", [event], 0, TIMEOUT)
                 confirmed.append(event.id)
             except PublishError as error:
                 (refused if isinstance(error, NotPublished) else unknown).extend(error.unpublished)
@@ -100,10 +100,10 @@ def test_the_outcome_is_unknown_if_the_answer_to_the_commit_is_lost(
         closing(connect(proxy.through(postgres_server.address("publishing")))) as broker,
         ThreadPoolExecutor() as pool,
     ):
-        broker.publish("mails", [message()], 0, PATIENCE)
+        broker.publish("mails", [message()], 0, TIMEOUT)
         with psycopg.connect(database.url.replace("+psycopg", "")) as locks:
             locks.execute("LOCK postroom.events IN ACCESS EXCLUSIVE MODE")
-            publishing = pool.submit(broker.publish, "mails", [sent := message()], 0, PATIENCE)
+            publishing = pool.submit(broker.publish, "mails", [sent := message()], 0, TIMEOUT)
             eventually(lambda: rows(database, WAITING_TO_WRITE), "the server has the insert")
             proxy.down.held = True
         eventually(lambda: sent.id in rows(database, IN_ORDER), "it is committed")
@@ -113,24 +113,24 @@ def test_the_outcome_is_unknown_if_the_answer_to_the_commit_is_lost(
 
 @pytest.mark.medium
 def test_a_silent_server_raises_publish_unknown_in_time(database: Database, broker: Broker) -> None:
-    broker.publish("mails", [message()], 0, PATIENCE)
+    broker.publish("mails", [message()], 0, TIMEOUT)
     with psycopg.connect(database.url.replace("+psycopg", "")) as locks:
         locks.execute("LOCK postroom.events IN ACCESS EXCLUSIVE MODE")
         began = time.monotonic()
         with pytest.raises(PublishUnknown, match="may or may not be enqueued"):
             broker.publish("mails", [message()], 0, 0.5)
-        assert time.monotonic() - began < PATIENCE, "it would wait for ever"
-    broker.publish("mails", [message()], 0, PATIENCE)
+        assert time.monotonic() - began < TIMEOUT, "it would wait for ever"
+    broker.publish("mails", [message()], 0, TIMEOUT)
 
 
 @pytest.mark.slow
 def test_a_timeout_names_why_the_earlier_attempts_have_failed(
     postgres_server: Postgres, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    broker.publish("mails", [message()], 0, PATIENCE)
+    broker.publish("mails", [message()], 0, TIMEOUT)
     postgres_server.execute("ALTER DATABASE publishing SET default_transaction_read_only = on")
     timed_out = threading.Event()
-    monkeypatch.setattr("postroom.brokers.postgresql.publish.sleep", lambda _: timed_out.wait(PATIENCE))
+    monkeypatch.setattr("postroom.brokers.postgresql.publish.sleep", lambda _: timed_out.wait(TIMEOUT))
     with closing(connect(postgres_server.address("publishing"))) as other:
         with pytest.raises(NotPublished, match="is read-only"):
             other.publish("mails", [message()], 0, 3)
@@ -145,7 +145,7 @@ def test_a_missing_server_raises_not_published(postgres_server: Postgres, databa
             broker.publish("mails", [message()], 0, 2)
         later = threading.Timer(0.5, postgres_server.start)
         later.start()
-        broker.publish("mails", [event := message()], 0, PATIENCE)
+        broker.publish("mails", [event := message()], 0, TIMEOUT)
         later.join()
     finally:
         if postgres_server._server is None:
@@ -155,14 +155,14 @@ def test_a_missing_server_raises_not_published(postgres_server: Postgres, databa
 
 @pytest.mark.medium
 def test_an_event_that_cannot_be_kept_fails_alone(database: Database, broker: Broker) -> None:
-    broker.publish("mails", [message()], 0, PATIENCE)
+    broker.publish("mails", [message()], 0, TIMEOUT)
     bad = message()
     bad.id = "\ud800"
     outcomes: dict[str, Exception | None] = {}
 
     def publish(event: Any) -> None:
         try:
-            broker.publish("mails", [event], 0, PATIENCE)
+            broker.publish("mails", [event], 0, TIMEOUT)
             outcomes[event.id] = None
         except NotPublished as error:
             outcomes[event.id] = error
@@ -181,25 +181,25 @@ def test_an_event_that_cannot_be_kept_fails_alone(database: Database, broker: Br
 
 @pytest.mark.medium
 def test_tables_that_are_gone_are_made_again(database: Database, broker: Broker) -> None:
-    broker.publish("mails", [message()], 0, PATIENCE)
+    broker.publish("mails", [message()], 0, TIMEOUT)
     with psycopg.connect(database.url.replace("+psycopg", "")) as connection:
         connection.execute("DROP SCHEMA postroom CASCADE")
-    broker.publish("mails", [event := message()], 0, PATIENCE)
+    broker.publish("mails", [event := message()], 0, TIMEOUT)
     assert rows(database, IN_ORDER) == [event.id]
     assert rows(database, "SELECT name FROM postroom.queues") == ["mails"]
 
 
 @pytest.mark.medium
 def test_parent_and_child_can_both_publish_after_a_fork(database: Database, broker: Broker) -> None:
-    broker.publish("mails", [first := message()], 0, PATIENCE)
+    broker.publish("mails", [first := message()], 0, TIMEOUT)
 
     def publish() -> None:
-        broker.publish("mails", [message()], 0, PATIENCE)
+        broker.publish("mails", [message()], 0, TIMEOUT)
         broker.close()
 
     with in_fork(publish):
-        broker.publish("mails", [message()], 0, PATIENCE)
-    broker.publish("mails", [last := message()], 0, PATIENCE)
+        broker.publish("mails", [message()], 0, TIMEOUT)
+    broker.publish("mails", [last := message()], 0, TIMEOUT)
     there = rows(database, IN_ORDER)
     assert (len(there), there[0], there[-1]) == (4, first.id, last.id)
 
@@ -215,5 +215,5 @@ def test_a_process_that_ends_at_once_has_still_woken_the_consumers(
         for _ in range(3):
             environment = {**os.environ, "POSTROOM_BROKER": postgres_server.address("publishing")}
             assert forked.run(["-c", script], Path.cwd(), environment).returncode == 0
-            (heard,) = listener.notifies(timeout=PATIENCE, stop_after=1)
+            (heard,) = listener.notifies(timeout=TIMEOUT, stop_after=1)
             assert heard.payload.split()[0] == "mails"

@@ -10,7 +10,7 @@ from postroom.core.queues import discovery, registry
 from postroom.core.queues.queue import Queue
 from postroom.core.runtime import runtime
 from postroom.errors import UnknownQueue
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +28,7 @@ def test_a_thread_that_asks_during_the_import_gets_the_queue_too() -> None:
         with pytest.raises(UnknownQueue):
             registry.find_queue("that-nobody-declares")
         importing.set()
-        assert go_on.wait(PATIENCE)
+        assert go_on.wait(TIMEOUT)
         imports.append(Queue("late-one"))
 
     runtime.current().registry.find_handlers_with(load)
@@ -39,11 +39,11 @@ def test_a_thread_that_asks_during_the_import_gets_the_queue_too() -> None:
 
     first, second = threading.Thread(target=ask), threading.Thread(target=ask)
     first.start()
-    assert importing.wait(PATIENCE)
+    assert importing.wait(TIMEOUT)
     second.start()
     go_on.set()
-    first.join(PATIENCE)
-    second.join(PATIENCE)
+    first.join(TIMEOUT)
+    second.join(TIMEOUT)
     assert queue_names == ["late-one", "late-one"]
     assert len(imports) == 1
 

@@ -22,7 +22,7 @@ from postroom.core.relay import background_relay
 from postroom.core.relay.background_relay import BackgroundRelay
 from postroom.errors import NotPublished
 from testbed.database import Database
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.fork import in_fork
 
 from .conftest import opened
@@ -34,7 +34,7 @@ def its(broker: MemoryBroker, database: Database, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(background_relay, "IDLE_TIMEOUT", 0.1)
     courier_ = BackgroundRelay(lambda name: opened(database))
     yield courier_
-    courier_.finish(PATIENCE)
+    courier_.finish(TIMEOUT)
     assert not courier_._dirty
 
 
@@ -46,7 +46,7 @@ def mended(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
 
     def hesitate(its: MemoryBroker, queue: str, messages: Any, delay: float, timeout: float) -> None:
         if queue == "sick" and not mended.is_set():
-            mended.wait(2 * PATIENCE)
+            mended.wait(2 * TIMEOUT)
             raise NotPublished("not confirmed", [message.id for message in messages])
         if queue == "slow":
             mended.wait(0.6 * background_relay.STUCK_AFTER)
@@ -71,10 +71,10 @@ def test_a_queue_that_does_not_confirm_keeps_no_other(
     commit(its, session, "sick")
     for number in range(20):
         commit(its, session, f"well{number}")
-        its.settle(f"well{number}", PATIENCE)
+        its.settle(f"well{number}", TIMEOUT)
     assert not its.settle("sick", 0.1)
     mended.set()
-    assert its.settle("sick", PATIENCE)
+    assert its.settle("sick", TIMEOUT)
     assert [message.body for message in broker.peek("sick", 10)] == [b"1"]
 
 
@@ -84,10 +84,10 @@ def test_a_waiting_caller_notices_a_relay_that_gets_stuck_during_the_wait(
     its: BackgroundRelay, broker: MemoryBroker, outbox: OutboxDatabase, session: Any, mended: threading.Event
 ) -> None:
     commit(its, session, "slow", "sick", "well")
-    its.settle("well", PATIENCE)
+    its.settle("well", TIMEOUT)
     assert outbox.queues() == ["sick"]
     mended.set()
-    its.settle("sick", PATIENCE)
+    its.settle("sick", TIMEOUT)
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
@@ -96,9 +96,9 @@ def test_a_lock_that_is_held_for_long_keeps_no_other(
 ) -> None:
     with outbox.locked("held", wait=False, silence=60):
         commit(its, session, "held", "free")
-        its.settle("free", PATIENCE)
+        its.settle("free", TIMEOUT)
         assert outbox.queues() == ["held"]
-    its.settle("held", PATIENCE)
+    its.settle("held", TIMEOUT)
 
 
 @pytest.mark.medium
@@ -110,7 +110,7 @@ def test_all_of_two_threads_leaves_once_and_in_order(
     for number in range(200):
         commit(its, session, f"other{number % 3}")
         commit(its, session, "jobs", number=number)
-    its.settle("jobs", PATIENCE)
+    its.settle("jobs", TIMEOUT)
     assert [int(message.body) for message in broker.peek("jobs", 1000)] == list(range(200))
 
 
@@ -163,7 +163,7 @@ def test_nothing_waits_in_tables_that_are_gone(
     session.execute("DROP TABLE postroom_outbox")
     session.commit()
     mended.set()
-    its.settle("sick", PATIENCE)
+    its.settle("sick", TIMEOUT)
     assert "the committed jobs for sick stay in the outbox" in caplog.text
     assert "published again" not in caplog.text
 
@@ -186,7 +186,7 @@ def test_a_signal_handler_interrupts_a_commit_anywhere(
             nonlocal interrupted
             interrupted += 1
             commit_relay.put("shop", "jobs")
-            commit_relay.settle("jobs", PATIENCE)
+            commit_relay.settle("jobs", TIMEOUT)
             if may_raise:  # otherwise the signal has come too late, and nothing would catch it
                 raise Interrupted
 
@@ -198,11 +198,11 @@ def test_a_signal_handler_interrupts_a_commit_anywhere(
                 may_raise = True
                 signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, 1e-3))
                 commit_relay.put("shop", "jobs")
-                commit_relay.settle("jobs", PATIENCE)
+                commit_relay.settle("jobs", TIMEOUT)
                 may_raise = False
             signal.setitimer(signal.ITIMER_REAL, 0)
         commit_relay.put("shop", "jobs")
-        commit_relay.settle("jobs", PATIENCE)
+        commit_relay.settle("jobs", TIMEOUT)
         assert outbox_is_empty(session)
 
     with in_fork(commit_amid_signals):
@@ -216,4 +216,4 @@ def outbox_is_empty(session: Any) -> bool:
 @pytest.mark.slow
 def test_the_background_relay_publishes_what_greenlets_commit(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.core.relay.greenlets", str(tmp_path / "shop.db")]
-    subprocess.run(command, check=True, timeout=PATIENCE)
+    subprocess.run(command, check=True, timeout=TIMEOUT)

@@ -16,7 +16,7 @@ from postroom.core.relay import relay
 from postroom.core.relay.sources import OutboxSource
 from postroom.errors import NotPublished, OutboxError
 from testbed.database import Database, DatabaseServer
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 from .conftest import opened
 
@@ -39,7 +39,7 @@ def relaying(*sources: OutboxSource) -> Iterator[None]:
         yield
     finally:
         end.set()
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT)
     assert not thread.is_alive()
     assert not raised, raised
 
@@ -144,8 +144,8 @@ def test_one_that_takes_its_time_to_fail_keeps_no_other(
     queue_json_publish(sick, 1, connection=session)
     session.commit()
     with relaying(source(database)):
-        assert tried.acquire(timeout=PATIENCE)
-        assert tried.acquire(timeout=PATIENCE), "again, and there it stays"
+        assert tried.acquire(timeout=TIMEOUT)
+        assert tried.acquire(timeout=TIMEOUT), "again, and there it stays"
         queue_json_publish(well, 1, connection=session)
         session.commit()
         eventually(lambda: bodies(broker, "b"))

@@ -40,7 +40,7 @@ from postroom.extensions.results.states import StepState
 from postroom.testing import faults
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.cleaning import clean_up
 
 DAY = 86400
@@ -373,7 +373,7 @@ def test_ids_count_as_new_if_their_worker_commits_by_itself_and_then_fails(
 
     with pytest.raises(ValueError, match=r"\[0, 1\]"):
         record(app, inbox, "AB", commit_and_fail)
-    assert beside(app, inbox, "AB").result(PATIENCE) == [1]
+    assert beside(app, inbox, "AB").result(TIMEOUT) == [1]
     assert "q: the job is once=True, but it committed its transaction itself" in caplog.text
 
 
@@ -383,7 +383,7 @@ def test_ids_count_as_new_if_their_worker_commits_by_itself_and_then_fails(
 def test_a_concurrent_duplicate_waits_for_the_first(
     app: Application, ids: str, left: list[int], commits: bool
 ) -> None:
-    assert beside(app, inbox_of(), ids, commits).result(PATIENCE) == (left if commits else list(range(len(ids))))
+    assert beside(app, inbox_of(), ids, commits).result(TIMEOUT) == (left if commits else list(range(len(ids))))
 
 
 def test_batches_that_share_events_wait_for_one_another(app: Application) -> None:
@@ -391,7 +391,7 @@ def test_batches_that_share_events_wait_for_one_another(app: Application) -> Non
     inbox, ids = inbox_of(), [f"A{number:03}" for number in range(300)]
     batches = ids, ids[::-1], ids[150:] + ids[:150]
     futures = [in_thread(app, partial(record, app, inbox, each)) for each in batches]
-    took = [each[place] for each, future in zip(batches, futures, strict=True) for place in future.result(PATIENCE)]
+    took = [each[place] for each, future in zip(batches, futures, strict=True) for place in future.result(TIMEOUT)]
     assert sorted(took) == ids
 
 
@@ -408,7 +408,7 @@ def test_two_that_have_one_event_at_once_at_any_level(app: Application, ids: str
     """The second waits, and cannot see what the first has committed: then it comes again."""
     inbox = inbox_of()
     try:
-        fresh = beside(app, inbox, ids).result(PATIENCE)
+        fresh = beside(app, inbox, ids).result(TIMEOUT)
     except Retry:
         fresh = record(app, inbox, ids)
     assert (fresh, len(recorded(app))) == (list(range(len(ids) - 1)), len(ids))
@@ -438,15 +438,15 @@ def test_a_transaction_that_only_has_to_be_run_again_costs_no_attempt(app: Appli
             app.sql("SELECT number FROM ledger_entry WHERE id = 100002")
         if not others:
             others.append(in_thread(app, partial(record, app, inbox_of("other"), "X", of_another)))
-            assert locked.wait(PATIENCE)
+            assert locked.wait(TIMEOUT)
             if app.vendor != "mysql":
-                others[0].result(PATIENCE)
+                others[0].result(TIMEOUT)
         app.sql(f"UPDATE ledger_entry SET number = number + {number} WHERE id = 100002")
 
     assign_queue(Queue("totals", int, max_attempts=1), once=True)(app.function(add))
     queue_json_publish("totals", 1)
     assert postroom.drain() == Drained(done=1, retried=1)
-    others[0].result(PATIENCE)
+    others[0].result(TIMEOUT)
     assert (app.sql("SELECT number FROM ledger_entry WHERE id = 100002"), runs) == ([(11,)], [1, 1])
 
 
@@ -465,7 +465,7 @@ def test_a_duplicate_that_may_wait_no_longer_is_put_off(app: Application, ids: s
         with pytest.raises(Retry, match="is locked by another transaction"):
             record(app, inbox, ids)
 
-    record(app, inbox, "A", lambda _: in_thread(app, second).result(PATIENCE))
+    record(app, inbox, "A", lambda _: in_thread(app, second).result(TIMEOUT))
 
 
 @pytest.mark.medium

@@ -5,7 +5,7 @@ import threading
 
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.handler_loop import HandlerLoop
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 def test_a_queue_with_many_calls_does_not_starve_another():
@@ -16,7 +16,7 @@ def test_a_queue_with_many_calls_does_not_starve_another():
         return asyncio.get_running_loop().run_in_executor(None, function, *arguments)
 
     async def main():
-        waiting = [call_for("crawl", released.wait, PATIENCE) for _ in range(40)]
+        waiting = [call_for("crawl", released.wait, TIMEOUT) for _ in range(40)]
         await call_for("lookup", released.set)
         return await asyncio.gather(*waiting)
 

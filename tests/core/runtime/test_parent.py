@@ -12,7 +12,7 @@ import pytest
 from postroom import configure
 from postroom.brokers.connect import connect
 from postroom.core.runtime import runtime
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 WITH_PASSWORD = "postgresql://shop:made-up-password@127.0.0.1:1/shop"
 
@@ -84,7 +84,7 @@ class Shop:
     def python(self, *words: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, *words]
         return subprocess.run(
-            command, cwd=self.folder, env=self.environment, text=True, capture_output=True, timeout=PATIENCE
+            command, cwd=self.folder, env=self.environment, text=True, capture_output=True, timeout=TIMEOUT
         )
 
     def in_executor(self, *flags: str) -> list[str]:

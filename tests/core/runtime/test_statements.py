@@ -16,7 +16,7 @@ from postroom.brokers.connect import connect
 from testbed.database import Database
 from testbed.drivers import named
 from testbed.pgbouncer import PgBouncer
-from testbed.waiting import STARTING, eventually
+from testbed.waiting import STARTUP_TIMEOUT, eventually
 from tests.django.database_project import project
 from tests.django.sites import PROJECT
 
@@ -232,7 +232,7 @@ class Shop:
         return (self.folder / "notes").read_text().splitlines()
 
     def wait_for(self, *notes: str) -> None:
-        eventually(lambda: {*notes} <= {*self.notes()}, lambda: {*notes} - {*self.notes()}, STARTING)
+        eventually(lambda: {*notes} <= {*self.notes()}, lambda: {*notes} - {*self.notes()}, STARTUP_TIMEOUT)
 
     def running(self) -> int:
         """Returns the number of slow statements that the server is running."""
@@ -304,7 +304,7 @@ def test_cancelling_a_running_event_ends_its_statement(tmp_path: Path, database:
     shop = Shop(tmp_path, "django", database)
     shop.publish("unwanted", {})
     with shop.consuming("unwanted", "cancel"):
-        eventually(shop.running, seconds=STARTING)
+        eventually(shop.running, timeout=STARTUP_TIMEOUT)
         shop.publish("cancel", {"event_id": shop.notes()[0]})
         shop.wait_for("ended unwanted execute")
         eventually(lambda: shop.running() == 0)
@@ -349,7 +349,7 @@ def test_postgresql_ends_the_statement_of_a_killed_executor(
     for sql in ["SELECT 1"] * earlier + [SLOW["postgres"]]:
         shop.publish("unlimited", {"sql": sql})
     with shop.consuming("unlimited"):
-        eventually(shop.running, seconds=STARTING)
+        eventually(shop.running, timeout=STARTUP_TIMEOUT)
         (tmp_path / "killed").touch()
         os.kill(int(shop.notes()[-1].removeprefix("pid ")), signal.SIGKILL)
         eventually(lambda: shop.running() == 0)
@@ -378,7 +378,7 @@ def test_the_next_step_does_not_find_a_statement_that_is_slow_to_cancel(tmp_path
     shop = Shop(tmp_path, "django", database, SLOW_TO_CANCEL)
     shop.publish("slow_to_cancel", None)
     with shop.consuming("slow_to_cancel"):
-        eventually(shop.notes, seconds=STARTING)
+        eventually(shop.notes, timeout=STARTUP_TIMEOUT)
     assert shop.notes() == ["next step 1"]
 
 
@@ -422,7 +422,7 @@ def test_an_event_that_gives_up_on_a_call_keeps_its_tenant_and_its_transaction(
     shop.publish("tenant", {})
     shop.publish("atomic", {})
     with shop.consuming("tenant", "atomic"):
-        eventually(lambda: len(shop.notes()) == 2, seconds=STARTING)
+        eventually(lambda: len(shop.notes()) == 2, timeout=STARTUP_TIMEOUT)
     assert sorted(shop.notes()) == ["atomic True", "tenant acme"]
 
 
@@ -505,7 +505,7 @@ def test_a_step_of_once_that_is_over_its_time_limit_fails_only_if_it_does_not_co
             shop.wait_for("tables")
             for queue in queues:
                 shop.publish(queue, None)
-            eventually(lambda: len({*shop.notes()}) == 6, shop.notes, STARTING)
+            eventually(lambda: len({*shop.notes()}) == 6, shop.notes, STARTUP_TIMEOUT)
         cursor.execute("SELECT name FROM entries ORDER BY name")
         entries = [name for (name,) in cursor.fetchall()]
     assert entries == ["async", "async item", "item", "step"]

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from postroom.django.dashboard import background
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 @pytest.mark.parametrize(("idle", "shown"), [(3, "no problems"), (30, "a problem")])
@@ -18,7 +18,7 @@ def test_only_a_recent_value_stands_in_for_a_slow_read(
     answers, values = threading.Event(), ["a problem", "no problems"]
 
     def read() -> str:
-        answers.wait(PATIENCE)
+        answers.wait(TIMEOUT)
         return values.pop()
 
     cached = background.BackgroundCache(read, 2, timeout=0)

@@ -13,7 +13,7 @@ from playwright.sync_api import Page, Route
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 from tests.django.dashboard.server import Dashboard, dashboard, page, stage
 
@@ -105,7 +105,7 @@ def test_an_update_keeps_the_focus_and_says_nothing_without_need(page: Page) -> 
 def test_a_chart_is_read_with_the_keyboard_and_the_pointer(stage: Stage, dashboard: Dashboard, page: Page) -> None:
     """Under a strict Content-Security-Policy."""
     record = MetricsRecord("host-1", 1, time.time() - 600, {"plain": Counts(7, 2)})
-    stage.broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, PATIENCE)
+    stage.broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, TIMEOUT)
 
     def add_policy(route: Route) -> None:
         answer = route.fetch()
@@ -168,10 +168,10 @@ def test_a_queues_page_says_what_holds_its_backlog_back(tmp_path: Path) -> None:
         stage.until(lambda: stage.ns("begin"))
         opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
         shown = Dashboard(stage)
-        opener.open(shown.login_url, timeout=PATIENCE).close()
+        opener.open(shown.login_url, timeout=TIMEOUT).close()
 
         def page() -> str:
-            with opener.open(shown.url + "queue/plain/", timeout=PATIENCE) as answer:
+            with opener.open(shown.url + "queue/plain/", timeout=TIMEOUT) as answer:
                 return answer.read().decode()
 
         stage.until(lambda: 'id="held-back">It has 1 slot, as declared' in page())

@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 from postroom.base.wire.message import Message, new_id
 from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.operate.health.periods import DAY, HOUR
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 from tests.django.dashboard.server import Dashboard, page
 
@@ -19,7 +19,7 @@ __all__ = ["page"]
 
 APP = "tests.apps.costly"
 LAST_WEEK = time.time() - 6.5 * DAY
-TIMEOUT = PATIENCE * 1000
+TIMEOUT_MS = TIMEOUT * 1000
 
 
 @pytest.fixture(scope="module")
@@ -28,13 +28,13 @@ def dashboard(tmp_path_factory):
     stage = Stage(folder, f"sqlite:///{folder}/postroom.db")
     stage.command = "worker"
     record = MetricsRecord("host", 1, LAST_WEEK, {"compute_and_fail": Counts(7, 2, seconds=600)})
-    stage.broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, LAST_WEEK)], 0, PATIENCE)
+    stage.broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, LAST_WEEK)], 0, TIMEOUT)
     stage.publish("allocate", {"size": 50_000_000})
-    assert stage.consumer("--until-empty", app=APP).wait(PATIENCE) == 0
+    assert stage.consumer("--until-empty", app=APP).wait(TIMEOUT) == 0
     stage.publish("compute", {"seconds": 0.5})
     stage.publish("wait", *[{"seconds": 1}] * 8)
     stage.publish("compute_and_fail", {"seconds": 0})
-    assert stage.consumer("--until-empty", app=APP).wait(PATIENCE) == 0
+    assert stage.consumer("--until-empty", app=APP).wait(TIMEOUT) == 0
     yield Dashboard(stage, "--app", APP)
     stage.end()
 
@@ -56,11 +56,11 @@ def test_the_job_that_costs_most_is_one_click_away(page):
     first_row = page.locator(".queues tbody tr").first
     for figure, queue in [("CPU time", "compute"), ("Memory", "allocate"), ("Run time", "wait")]:
         page.get_by_label("Order of the queues").get_by_role("link", name=figure).click()
-        expect(first_row).to_have_id(f"queue-{queue}", timeout=TIMEOUT)
+        expect(first_row).to_have_id(f"queue-{queue}", timeout=TIMEOUT_MS)
         expect(page.locator("[aria-sort]")).to_contain_text(figure)
     expect(page.locator("#cost-note")).to_contain_text("in the last hour")
     page.get_by_role("link", name="7 days").click()
-    expect(first_row.locator("[data-name='Run time']")).to_have_text("≥ 10 min", timeout=TIMEOUT)
+    expect(first_row.locator("[data-name='Run time']")).to_have_text("≥ 10 min", timeout=TIMEOUT_MS)
     expect(page.locator("#cost-note")).to_contain_text("in the last 7 days")
     page.set_viewport_size({"width": 320, "height": 700})
     assert page.evaluate("document.documentElement.scrollWidth") <= 320
@@ -69,7 +69,7 @@ def test_the_job_that_costs_most_is_one_click_away(page):
 def test_a_click_on_a_bar_lists_its_jobs(page):
     page.mouse.click(*locate_bar(page, "Failures", "1 failed"))
     assert read_filters(page)["outcome"] == "failed"
-    expect(page.locator(".results tbody tr")).to_have_count(1, timeout=TIMEOUT)
+    expect(page.locator(".results tbody tr")).to_have_count(1, timeout=TIMEOUT_MS)
     expect(page.locator(".results tbody tr")).to_contain_text("in vain")
 
 
@@ -95,4 +95,4 @@ def test_a_tap_shows_the_values_of_a_bar_which_link_to_its_jobs(dashboard, brows
         page.touchscreen.tap(*locate_bar(page, "Failures", "1 failed"))
         page.locator(".tip", has_text="1 failed").tap()
         read_filters(page)
-        expect(page.locator(".results tbody tr")).to_contain_text("in vain", timeout=TIMEOUT)
+        expect(page.locator(".results tbody tr")).to_contain_text("in vain", timeout=TIMEOUT_MS)

@@ -5,7 +5,7 @@ from playwright.sync_api import expect
 
 from postroom.core.history.store import store_of
 from postroom.operate.events.audit import audit_entries
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 from tests.django.dashboard.server import Dashboard, page
 
@@ -34,7 +34,7 @@ def dashboard(stage):
 def finish(stage, queue, call):
     """Enqueues a call for the tenant acme, and returns its id when the history has it."""
     process = stage.start("-c", f"from tests.apps.exports import *; print({call})", TENANT="acme")
-    assert process.wait(PATIENCE) == 0, stage.log(process)
+    assert process.wait(TIMEOUT) == 0, stage.log(process)
     return recorded(stage, queue, stage.log(process).split()[-1])
 
 
@@ -51,7 +51,7 @@ def effect_of(stage, what, job_id):
 
 def command(stage, *words):
     process = stage.fork("-m", "postroom", *words, *APP)
-    return process.wait(PATIENCE), stage.log(process).strip()
+    return process.wait(TIMEOUT), stage.log(process).strip()
 
 
 def id_of_new_job(page):

@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.conftest import stage
 
 __all__ = ["stage"]
@@ -26,12 +26,12 @@ def test_the_busiest_keys_are_listed_with_their_reason(stage):
     (stage.folder / "tenants.py").write_text(APP)
     path = {"PYTHONPATH": str(stage.folder)}
     enqueue = "from tenants import export; export.enqueue_many([('<acme>',)] * 30 + [('glo\\x1bbex',)] * 3)"
-    assert stage.start("-c", enqueue, **path).wait(PATIENCE) == 0
+    assert stage.start("-c", enqueue, **path).wait(TIMEOUT) == 0
     stage.start("-m", "postroom", "worker", "--app", "tenants", **path)
     port = str(free_ports(1)[0])
     server = stage.start("-m", "postroom", "dashboard", "--app", "tenants", "--listen", port, **path)
     stage.until(lambda: "http://" in stage.log(server))
-    with httpx.Client(base_url=f"http://127.0.0.1:{port}", follow_redirects=True, timeout=PATIENCE) as client:
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", follow_redirects=True, timeout=TIMEOUT) as client:
         client.get(re.search(r"http://\S+", stage.log(server))[0])
 
         def rows():

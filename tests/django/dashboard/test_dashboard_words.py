@@ -14,7 +14,7 @@ from postroom.brokers.segments import GapRow
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.operate.events.state_filter import ATTEMPT_OUTCOMES
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.django.dashboard.server import APP, Dashboard, stage
 
 __all__ = ["stage"]
@@ -36,17 +36,17 @@ def pages(stage):
     for queue in ("shop.steps", "shop.signals"):
         stage.broker.declare(queue)
     later = [Message("later", b"{}", {}, now), Message("again", b"{}", {h.ATTEMPTS: 1}, now)]
-    stage.broker.publish("plain", later, 3600, PATIENCE)
+    stage.broker.publish("plain", later, 3600, TIMEOUT)
     attempts = [RecordedAttempt("plain", f"past-{n}", now, 1, each) for n, each in enumerate(ATTEMPT_OUTCOMES)]
     attempts.append(RecordedAttempt("shop", "order-s", now, 1, "consumed", step="sleep"))
     attempts.append(RecordedAttempt("shop", "order-c", now, 1, "consumed", ending="cancelled"))
     attempts.append(RecordedAttempt("shop", "order-caught", now, 1, "failed", ending="done"))
     store.append(store.pack(attempts), [GapRow("consumer", now, now, "pending", "plain")])
     dashboard, opener = Dashboard(stage, *APP), urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
-    opener.open(dashboard.login_url, timeout=PATIENCE).close()
+    opener.open(dashboard.login_url, timeout=TIMEOUT).close()
     texts, addresses, kinds = {}, ["/", "/search/", "/search/?state=finished"], set()
     for address in addresses:
-        with opener.open(urljoin(dashboard.url, address), timeout=PATIENCE) as answer:
+        with opener.open(urljoin(dashboard.url, address), timeout=TIMEOUT) as answer:
             page = answer.read().decode()
         labels = " ".join(re.findall('(?:aria-label|data-name|title)="([^"]*)"', page))
         texts[address] = " ".join(re.sub("<[^>]*>", " ", re.sub(NOT_OUR_WORDS, "", page) + labels).split())

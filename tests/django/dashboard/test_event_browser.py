@@ -2,7 +2,7 @@
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 from tests.django.dashboard.server import Dashboard, page
 
@@ -85,7 +85,7 @@ def test_a_page_that_is_opened_too_early_gets_its_call_and_its_output(stage, das
     page.goto(f"{dashboard.url}event/describe/?id=early")
     page.get_by_text("Not known", exact=True).wait_for()
     publish = ("publish", "--app", APP, "describe", f'{{"text": "{MARKUP}"}}', "--job-id", "early")
-    assert stage.fork("-m", "postroom", *publish).wait(PATIENCE) == 0, stage.log()
+    assert stage.fork("-m", "postroom", *publish).wait(TIMEOUT) == 0, stage.log()
     stage.consumer(app=APP)
     output = page.locator("#output pre")
     output.get_by_text(MARKUP).wait_for()
@@ -120,6 +120,6 @@ def test_the_slowest_parallel_step_is_named_and_drawn(stage, dashboard, page):
     page.get_by_role("heading", name="ship: book").wait_for()
 
     command = stage.fork("-m", "postroom", "flows", "--app", APP, "ship", flow_id)
-    assert command.wait(PATIENCE) == 0
+    assert command.wait(TIMEOUT) == 0
     for text in ('ship("Ada")', "slowest: book", "slowest: item 3,", "shipped to Ada"):
         assert text in stage.log(command)

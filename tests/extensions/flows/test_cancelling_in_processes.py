@@ -12,7 +12,7 @@ import pytest
 from postroom import Queue, cancel_event, event_status, list_flows, queue_json_publish
 from postroom.brokers.interface.inspection import EventState
 from postroom.core.runtime.runtime import override
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 APP = "tests.apps.late_flow"
@@ -44,7 +44,7 @@ def has_stopped(process):
 def freeze_until_its_lease_expires(stage, consumer):
     """Stops a consumer, but not its executor. The lock keeps the consumer from being stopped in a transaction."""
     if stage.url.startswith("sqlite"):
-        connection, table = sqlite3.connect(stage.folder / "postroom.db", timeout=PATIENCE), "holds"
+        connection, table = sqlite3.connect(stage.folder / "postroom.db", timeout=TIMEOUT), "holds"
     else:
         connection, table = psycopg.connect(stage.url), "postroom.sessions"
     with closing(connection):

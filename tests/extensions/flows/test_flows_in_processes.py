@@ -10,7 +10,7 @@ import pytest
 from postroom import Progress, cancel_event, event_status, list_flows, notify_flow, queue_json_publish
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import override
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 APP = "tests.apps.flows"
@@ -43,7 +43,7 @@ def test_a_stop_leaves_a_flow_between_two_steps(stage, queue):
     consumer = stage.consumer("--queue", queue, app=APP)
     stage.until(lambda: stage.ns("begin"))
     consumer.terminate()
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert stage.ns("begin") == ["first"]
     stage.consumer("--queue", queue, app=APP)
     result(stage, queue, event)
@@ -106,7 +106,7 @@ def test_a_notification_that_waits_in_the_outbox_beats_the_timeout(stage):
     with closing(sources()[0].open()) as outbox:
         (queue,) = outbox.queues()
         # As a publisher that hangs does, so that the worker skips it.
-        with outbox.locked(queue, wait=True, silence=PATIENCE):
+        with outbox.locked(queue, wait=True, silence=TIMEOUT):
             stage.consumer("--queue", "orders", app=APP)
             stage.until(timers_were_postponed)
     assert [result(stage, "orders", event) for event in ("paid", "unpaid")] == [20, "too late"]

@@ -14,7 +14,7 @@ from postroom.core.runtime.runtime import broker, override
 from postroom.extensions.results.results import require_results
 from postroom.operate.events.flow_details import inspect_flow
 from postroom.operate.health.metrics import MetricsReader
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 APP = "tests.apps.orders"
@@ -44,7 +44,7 @@ def run(tmp_path, monkeypatch):
             )
         )
         consumer.terminate()
-        assert consumer.wait(PATIENCE) == 0
+        assert consumer.wait(TIMEOUT) == 0
 
     yield run
     stage.end()
@@ -60,7 +60,7 @@ def states(rows):
 
 @pytest.mark.medium
 def test_caught_failures_are_failures(run):
-    broker().publish("orders", [Message("late", b'"late"', {"postroom-deadline": 1.0}, 0.0)], 0, PATIENCE)
+    broker().publish("orders", [Message("late", b'"late"', {"postroom-deadline": 1.0}, 0.0)], 0, TIMEOUT)
     run("inline", "retried", "parallel")
     failed = store_of(broker()).find(outcome="failed")
     assert sorted((each.step, each.attempt, each.error) for each in failed) == [
@@ -71,7 +71,7 @@ def test_caught_failures_are_failures(run):
     ]
     assert [each.outcome for each in store_of(broker()).find(id="inline")] == ["failed"]
     with closing(MetricsReader(broker())) as metrics:
-        assert metrics.wait(PATIENCE)
+        assert metrics.wait(TIMEOUT)
         flows, items = metrics.today()["orders"], metrics.today()["orders.steps"]
     assert (flows.failed, flows.flows_ended, flows.dropped) == (3, 3, 1)
     assert (items.failed, items.consumed) == (1, 1)

@@ -18,7 +18,7 @@ from postroom import (
 )
 from postroom.errors import DeclarationError, JobFailed, PostroomError, ResultTimeout, WrongPayload
 from postroom.sqlalchemy import bind, current_session
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.conftest import anywhere, stage
 
 __all__ = ["anywhere", "stage"]
@@ -206,7 +206,7 @@ def test_a_name_cannot_stand_for_the_queue_of_another_module(tmp_path, monkeypat
 
 
 def enqueue(stage, code):
-    assert stage.fork("-c", f"from {APP} import *; {code}", DEPLOYED="yes").wait(PATIENCE) == 0, stage.log()
+    assert stage.fork("-c", f"from {APP} import *; {code}", DEPLOYED="yes").wait(TIMEOUT) == 0, stage.log()
 
 
 @pytest.mark.slow
@@ -216,7 +216,7 @@ def test_what_the_code_does_not_know_waits_and_blocks_nothing(stage):
     stage.until(lambda: "does not know the job 'added'" in stage.log() and stage.log().count("knows version 1") >= 2)
     stage.until(lambda: stage.ns() == [4])
     old.terminate()
-    assert old.wait(PATIENCE) == 0
+    assert old.wait(TIMEOUT) == 0
     assert stage.ns() == [4]
     stage.consumer("--all", app=APP, DEPLOYED="yes")
     stage.until(lambda: sorted(stage.ns()) == [1, 2, 3, 4])
@@ -244,7 +244,7 @@ def test_commands_find_the_id_that_enqueue_returns(stage):
 @pytest.mark.medium
 @pytest.mark.parametrize("arguments", [("event", "known", "any"), ("process_queue", "--queue", "known")])
 def test_a_command_that_is_given_a_job_names_its_queue(stage, arguments):
-    assert stage.fork("-m", "postroom", *arguments, "--app", APP).wait(PATIENCE) != 0
+    assert stage.fork("-m", "postroom", *arguments, "--app", APP).wait(TIMEOUT) != 0
     assert "the job 'known' is on the queue 'github'" in stage.log()
 
 
@@ -258,7 +258,7 @@ def test_each_job_has_its_own_time_limit_and_name(stage):
 
 
 def send_without_importing(stage, code):
-    assert stage.fork("-c", f"from postroom import *; {code}").wait(PATIENCE) == 0, stage.log()
+    assert stage.fork("-c", f"from postroom import *; {code}").wait(TIMEOUT) == 0, stage.log()
 
 
 @pytest.mark.medium
@@ -276,7 +276,7 @@ def test_a_call_by_the_jobs_name_reaches_its_queue_once(anywhere):
 
 def test_a_call_by_name_runs_before_the_queues_count_as_empty(stage):
     send_without_importing(stage, "queue_json_publish(Queue('known'), {'n': 1})")
-    assert stage.fork("-m", "postroom", "worker", "--until-empty", "--app", APP).wait(PATIENCE) == 0
+    assert stage.fork("-m", "postroom", "worker", "--until-empty", "--app", APP).wait(TIMEOUT) == 0
     assert stage.ns() == [1]
 
 
@@ -290,5 +290,5 @@ def test_a_call_of_a_job_with_its_own_queue_in_other_code_is_only_reported(stage
 
 def command(stage, *arguments):
     before = len(stage.log())
-    assert stage.fork("-m", "postroom", *arguments, "--app", APP).wait(PATIENCE) in (0, 1)
+    assert stage.fork("-m", "postroom", *arguments, "--app", APP).wait(TIMEOUT) in (0, 1)
     return stage.log()[before:]

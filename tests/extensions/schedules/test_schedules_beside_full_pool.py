@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from testbed.written import whole_lines
 from tests import forked
 
@@ -69,7 +69,7 @@ def test_schedules_enqueue_their_jobs_while_the_pool_is_full(tmp_path: Path, com
 
     def run(code: str) -> None:
         words = ["-c", f"import django\ndjango.setup()\nfrom shop import jobs\n{code}"]
-        done = forked.run(words, tmp_path, environment, timeout=PATIENCE)
+        done = forked.run(words, tmp_path, environment, timeout=TIMEOUT)
         assert done.returncode == 0, done.stderr
 
     def notes() -> list[str]:
@@ -86,4 +86,4 @@ def test_schedules_enqueue_their_jobs_while_the_pool_is_full(tmp_path: Path, com
     finally:
         (tmp_path / "released").touch()
         worker.terminate()
-        print(*worker.communicate(PATIENCE))
+        print(*worker.communicate(TIMEOUT))

@@ -18,7 +18,7 @@ from postroom.cli.explain import paragraph
 from testbed.installed import require_program
 from testbed.nagios import nagios_folder, shows
 from testbed.supervisord import Supervisord
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.core.consumer.stage import children
 from tests.forked import Process
 from tests.project import Project
@@ -325,7 +325,7 @@ def test_systemd_accepts_the_printed_units(local: Project, systemd: None, tmp_pa
 def test_a_consumer_tells_systemd_that_it_consumes(local: Project, tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0postroom-test-{os.getpid()}")
-        systemd.settimeout(PATIENCE)
+        systemd.settimeout(TIMEOUT)
         passed_on(local, NOTIFY_SOCKET=f"@postroom-test-{os.getpid()}", WATCHDOG_USEC="300000")
         heard: list[bytes] = []
 
@@ -341,11 +341,11 @@ def test_a_consumer_tells_systemd_that_it_consumes(local: Project, tmp_path: Pat
             eventually(lambda: len(heard) >= 4)
             assert local.figures(local.invites)["consumers"] == 1
             process.terminate()
-            assert process.wait(PATIENCE) == 0
+            assert process.wait(TIMEOUT) == 0
         finally:
             process.kill()
             process.communicate()
-            hearing.join(2 * PATIENCE)
+            hearing.join(2 * TIMEOUT)
         assert [heard[0], heard[-1], *set(heard[1:-1])] == [b"READY=1", b"STOPPING=1", b"WATCHDOG=1"]
 
 
@@ -422,4 +422,4 @@ def test_a_running_nagios_shows_the_states(local: Project, nagios: None, tmp_pat
         for each in (consumer, process):
             if each is not None:
                 each.terminate()
-                each.communicate(timeout=PATIENCE)
+                each.communicate(timeout=TIMEOUT)

@@ -17,7 +17,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.live.server import _listen
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.site import new_queue
 from tests.project import Project
 
@@ -125,7 +125,7 @@ def follows_the_backlog(shop: Project, queue: str, backlog) -> None:
     broker = connect(shop.broker)
 
     def publish(delay: float = 0, name: str = queue, **headers) -> None:
-        broker.publish(name, [Message(new_id(), b"1", headers, time.time())], delay, PATIENCE)
+        broker.publish(name, [Message(new_id(), b"1", headers, time.time())], delay, TIMEOUT)
 
     try:
         broker.declare(queue, keys=True)
@@ -150,7 +150,7 @@ def follows_the_backlog(shop: Project, queue: str, backlog) -> None:
             eventually(lambda: backlog() == 0)
         finally:
             consumer.terminate()
-            consumer.communicate(timeout=PATIENCE)
+            consumer.communicate(timeout=TIMEOUT)
     finally:
         broker.close()
 
@@ -183,7 +183,7 @@ def test_on_rabbitmq_the_scaler_asks_the_exporter(rabbit_node, tmp_path: Path) -
 
     def backlog() -> int | None:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/backlog", timeout=PATIENCE) as answer:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/backlog", timeout=TIMEOUT) as answer:
                 return json.load(answer)[metadata["valueLocation"]]
         except OSError:  # it is starting
             return None
@@ -193,7 +193,7 @@ def test_on_rabbitmq_the_scaler_asks_the_exporter(rabbit_node, tmp_path: Path) -
         follows_the_backlog(shop, queue, backlog)
     finally:
         exporter.terminate()
-        exporter.communicate(timeout=PATIENCE)
+        exporter.communicate(timeout=TIMEOUT)
 
 
 def test_the_address_of_the_pods_has_both_families(monkeypatch) -> None:

@@ -12,7 +12,7 @@ import pytest
 from postroom.cli import deploy
 from postroom.cli.main import add_common_arguments
 from testbed.supervisord import Supervisord
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.project import Project
 
 MANUAL = Path(__file__).resolve().parents[3] / "docs" / "operations.md"
@@ -99,7 +99,7 @@ def run_printed(supervisord: Supervisord, printed: str, purpose: str) -> None:
 
 def run_supervisorctl(supervisord: Supervisord, command: str) -> None:
     command = command.replace("supervisorctl", f"supervisorctl -c {supervisord.folder}/own.conf")
-    subprocess.run(["sh", "-c", command], check=True, timeout=PATIENCE)
+    subprocess.run(["sh", "-c", command], check=True, timeout=TIMEOUT)
 
 
 @pytest.mark.slow

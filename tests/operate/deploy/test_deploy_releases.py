@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from testbed.linked_releases import Releases
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 SLOW_IMPORT = """
 import sys
@@ -37,7 +37,7 @@ def running(site):
         yield worker, log.read_text
     finally:
         worker.send_signal(signal.SIGQUIT)
-        worker.wait(PATIENCE)
+        worker.wait(TIMEOUT)
 
 
 def reload(worker, log, expected="loaded the new code"):

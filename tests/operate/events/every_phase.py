@@ -12,7 +12,7 @@ from postroom.core.history.store import store_of
 from postroom.extensions.flows.machine import DeliveryInput, SuspendInput
 from postroom.extensions.flows.record import Suspension
 from postroom.extensions.flows.store import FlowStore
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 QUEUE = "phases"
 WORKER_PHASES = (Phase.RUNNING, Phase.PREFETCHED)
@@ -31,13 +31,13 @@ ATTEMPTS = {
 
 def store_every_phase(broker: Broker) -> None:
     broker.declare(f"{QUEUE}.signals")
-    broker.publish(QUEUE, [_message("ready", {})], 0, PATIENCE)
+    broker.publish(QUEUE, [_message("ready", {})], 0, TIMEOUT)
     delayed = [
         _message("scheduled", {}),
         _message("retrying", {h.ATTEMPTS: 1}),
         _message("sleeping", {h.RUNNER: "lease"}),
     ]
-    broker.publish(QUEUE, delayed, 3600, PATIENCE)
+    broker.publish(QUEUE, delayed, 3600, TIMEOUT)
     if broker.other_processes:  # The broker in memory cannot import dead letters.
         broker.add_dead(QUEUE, [_message("dead", {})])
     _suspend_flow(broker, _message("sleeping", {}), Suspension("sleep", until=time.time() + 3600))

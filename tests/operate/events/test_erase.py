@@ -33,7 +33,7 @@ from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from postroom.operate.events.words import hit_phase
 from postroom.testing.room import Room
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.project import PATIENT_FLUSH, Project
 
 from .outbox_application import Shop
@@ -51,8 +51,8 @@ def test_one_person_is_erased_from_all_queues_and_nobody_else(project: Project, 
         project.broker = project.environment["POSTROOM_BROKER"] = request.getfixturevalue("rabbit_vhost")
     queue = project.idle
     with closing(connect(project.broker)) as its:
-        its.publish(queue, events(), 0, PATIENCE)
-        its.publish(queue, events(), 3600, PATIENCE)
+        its.publish(queue, events(), 0, TIMEOUT)
+        its.publish(queue, events(), 3600, TIMEOUT)
         in_error = Message(new_id(), b"7", {h.REASON: "it failed: no mailbox <Ada@example.com>"}, 1.0)
         its.add_dead(queue, [*events(), in_error])
     expected = {f"ready events of {queue}": 1, f"delayed events of {queue}": 1, f"dead letters of {queue}": 2}
@@ -77,7 +77,7 @@ def test_other_events_on_rabbitmq_are_read_only_once(own_registry: None, rabbit_
     """An event that was delivered twice would run in isolation."""
     with closing(connect(rabbit_vhost)) as its:
         Queue("read_once")
-        its.publish("read_once", sent := events(), 0, PATIENCE)
+        its.publish("read_once", sent := events(), 0, TIMEOUT)
         assert erase_value(its, Value(PEOPLE[0]), delete=True).counts == {"ready events of read_once": 1}
     with pika.BlockingConnection(pika.URLParameters(rabbit_vhost)) as connection:
         channel = connection.channel()
@@ -209,7 +209,7 @@ def test_an_event_whose_attempt_fails_during_the_search_is_erased(
 
         def after_a_failure(queue, state, visit):
             if queue == "mails" and state is EventState.READY:
-                its.publish("mails", events(), 3600, PATIENCE)
+                its.publish("mails", events(), 3600, TIMEOUT)
             browse(queue, state, visit)
 
         monkeypatch.setattr(its, "all_figures", with_consumer)
@@ -239,7 +239,7 @@ def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None
         for dies in (0, 1):
             queue_json_publish("shop", [customer, dies], event_id=f"order-{customer}-{dies}")
     postroom.drain(raises=False)
-    hits = search_events(broker(), SearchQuery(PEOPLE[0]), 9, PATIENCE).hits
+    hits = search_events(broker(), SearchQuery(PEOPLE[0]), 9, TIMEOUT).hits
     assert [(hit.id, hit_phase(hit)) for hit in hits] == [("order-0-1", "dead"), ("order-0-0", "waiting")]
     report = erase_value(broker(), Value(PEOPLE[0]), delete=True)
     assert report.counts == {"results and checkpoints of lookups": 1, "unfinished flows of shop": 2}
@@ -286,7 +286,7 @@ def test_erase_says_that_a_field_does_not_match_a_positional_argument(tmp_path: 
     shop = Shop(tmp_path)
     shop.ok("relay", "--create-tables")
     with closing(connect(shop.broker)) as its:
-        its.publish(shop.invites, [Message(new_id(), b'{"args":[4711],"kwargs":{}}', {}, time.time())], 0, PATIENCE)
+        its.publish(shop.invites, [Message(new_id(), b'{"args":[4711],"kwargs":{}}', {}, time.time())], 0, TIMEOUT)
     assert "Positional arguments" in shop.ok("erase", "user_id=4711", "--yes")
     assert sum(json.loads(shop.ok("erase", "args=4711", "--yes", "--json"))["erased"].values()) == 1
 
@@ -297,7 +297,7 @@ def test_a_field_is_erased_from_a_payload_that_the_history_has_truncated(local: 
     queues.write_text(queues.read_text().replace("max_attempts=1", "keep_details=True"))
     with closing(connect(local.broker)) as its:
         bodies = [json.dumps({"team": team, "email": "x" * MAX_PAYLOAD_BYTES}).encode() for team in (7, 78)]
-        its.publish(local.invites, [Message(new_id(), body, {}, time.time()) for body in bodies], 0, PATIENCE)
+        its.publish(local.invites, [Message(new_id(), body, {}, time.time()) for body in bodies], 0, TIMEOUT)
         local.prelude = PATIENT_FLUSH
         local.consume_until(lambda: local.empty(local.invites))
         local.ok("erase", "team=7", "--yes")

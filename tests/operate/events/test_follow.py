@@ -10,7 +10,7 @@ from postroom.brokers.questions import DetailsQuestion
 from postroom.cli.main import main
 from postroom.core.runtime.runtime import override
 from postroom.operate.events.follow import StoryFollower
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 pytestmark = pytest.mark.slow
@@ -51,7 +51,7 @@ def count_costly_calls(broker, follower):
 
 def test_a_job_is_followed_to_its_end_with_one_question_per_update(stage, capsys):
     (job_id,) = stage.publish("rebuild", {"table": "orders\x1b[2J"})
-    follower = StoryFollower(stage.broker, "rebuild", job_id, PATIENCE)
+    follower = StoryFollower(stage.broker, "rebuild", job_id, TIMEOUT)
     assert follower.read().now.state == "ready"
     assert count_costly_calls(stage.broker, follower) == {"ask": 10}
 
@@ -80,7 +80,7 @@ def test_a_worker_that_does_not_know_the_question_still_shows_its_progress(stage
     monkeypatch.setattr(DetailsQuestion, "how", "unknown to the worker")
     (job_id,) = stage.publish("rebuild", {"table": "orders"})
     stage.consumer(app=APP)
-    follower = StoryFollower(stage.broker, "rebuild", job_id, PATIENCE)
+    follower = StoryFollower(stage.broker, "rebuild", job_id, TIMEOUT)
     stage.until(lambda: (held := follower.update().held) and held.progress and held.execution)
     assert str(follower.read().describe_call(with_payload=True)) == 'rebuild(table="orders")'
 
@@ -89,7 +89,7 @@ def test_a_worker_that_does_not_know_the_question_still_shows_its_progress(stage
 def test_a_log_that_exceeds_a_datagram_keeps_its_latest_lines(stage):
     (job_id,) = stage.publish("rebuild", {"table": "\x01" * 1000, "lines": 15})
     stage.consumer(app=APP)
-    follower = StoryFollower(stage.broker, "rebuild", job_id, PATIENCE)
+    follower = StoryFollower(stage.broker, "rebuild", job_id, TIMEOUT)
     stage.until(lambda: any(line.text.startswith("line 14 ") for line in follower.update().running_log))
 
 
@@ -97,7 +97,7 @@ def test_a_log_that_exceeds_a_datagram_keeps_its_latest_lines(stage):
 def test_the_command_shows_the_output_that_counts(stage, capsys):
     (job_id,) = stage.publish("describe", {"text": "a box\x1b"})
     stage.consumer(app=APP)
-    follower = StoryFollower(stage.broker, "describe", job_id, PATIENCE)
+    follower = StoryFollower(stage.broker, "describe", job_id, TIMEOUT)
     stage.until(lambda: "a box" in follower.update().output.text)
     assert main(["job", job_id]) == 0
     assert "\noutput\n  a box\\x1b\n" in capsys.readouterr().out

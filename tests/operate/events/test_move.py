@@ -17,7 +17,7 @@ from postroom.core.runtime import runtime
 from postroom.extensions.results.results import require_results
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate.events.move import move_events
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import messages
 from tests.project import Project
@@ -68,13 +68,13 @@ def test_waiting_delayed_and_dead_events_are_moved_as_they_are(brokers: tuple[Br
     keyed = [event(n, key=f"k{n % 3}") for n in range(60)]
     dead = [event(n, attempts=5, died=7, reason="why", traceback="t" * 3000) for n in range(700)]
     old.declare("orders", keys=True)
-    old.publish("plain", waiting, 0, PATIENCE)
-    old.publish("orders", keyed, 0, PATIENCE)
-    old.publish("plain", [event(9000)], 600, PATIENCE)
-    old.publish("other", [event(9001)], 600, PATIENCE)
+    old.publish("plain", waiting, 0, TIMEOUT)
+    old.publish("orders", keyed, 0, TIMEOUT)
+    old.publish("plain", [event(9000)], 600, TIMEOUT)
+    old.publish("other", [event(9001)], 600, TIMEOUT)
     old.add_dead("plain", dead)
 
-    moved = list(move_events(old, new, ["plain", "orders"], PATIENCE, lambda _: None))
+    moved = list(move_events(old, new, ["plain", "orders"], TIMEOUT, lambda _: None))
     assert [(each.queue, each.events, each.letters) for each in moved] == [("plain", 1201, 700), ("orders", 60, 0)]
     assert (old.figures("plain").ready, old.figures("plain").dead, old.delayed()) == (0, 0, 1)
     assert (new.figures("plain").ready, new.figures("plain").dead, new.delayed()) == (1200, 700, 1)
@@ -91,21 +91,21 @@ def test_waiting_delayed_and_dead_events_are_moved_as_they_are(brokers: tuple[Br
     delays: list[float] = []
     new.move_out("plain", lambda messages, delay, dead: delays.extend([delay] * (delay > 0)))
     assert len(delays) == 1
-    assert 600 - PATIENCE < delays[0] <= 601
+    assert 600 - TIMEOUT < delays[0] <= 601
 
 
 @pytest.mark.parametrize("brokers", WAYS, indirect=True)
 def test_an_interrupted_move_loses_nothing_and_can_be_resumed(brokers: tuple[Broker, Broker]) -> None:
     old, new = brokers
-    old.publish("plain", [event(n) for n in range(1500)], 0, PATIENCE)
+    old.publish("plain", [event(n) for n in range(1500)], 0, TIMEOUT)
 
     def interrupt(moved: int) -> None:
         if moved >= 1000:
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        list(move_events(old, new, ["plain"], PATIENCE, interrupt))
-    list(move_events(old, new, ["plain"], PATIENCE, lambda _: None))
+        list(move_events(old, new, ["plain"], TIMEOUT, interrupt))
+    list(move_events(old, new, ["plain"], TIMEOUT, lambda _: None))
     ids = [each.id for each in new.peek("plain", 3000)]
     assert {int(each[1:]) for each in ids} == set(range(1500))
     assert len(ids) <= 2000
@@ -123,7 +123,7 @@ def test_flows_go_on_after_their_finished_steps(brokers: tuple[Broker, Broker]) 
     require_results(brokers[0], "empty").set_own("other", FlowState.DONE, "", b"1")
     brokers[0].declare("orders", keys=False)
 
-    (moved,) = move_events(*brokers, ["orders"], PATIENCE, lambda _: None)
+    (moved,) = move_events(*brokers, ["orders"], TIMEOUT, lambda _: None)
 
     assert (moved.events, moved.results) == (0, 3)
     assert not old.has_any()
@@ -149,7 +149,7 @@ def test_a_move_keeps_the_rows_in_the_applications_database(
         patched.setattr("postroom.operate.events.move.stores_outcomes", lambda queue: True)
         for broker in brokers:
             patched.setattr(broker, "results", None)
-        assert [each.results for each in move_events(*brokers, ["orders"], PATIENCE, lambda _: None)] == [0]
+        assert [each.results for each in move_events(*brokers, ["orders"], TIMEOUT, lambda _: None)] == [0]
 
 
 @pytest.mark.medium
@@ -173,7 +173,7 @@ def test_the_doctor_finds_what_was_left_and_the_command_moves_it(local: Project)
 def test_a_file_that_another_application_consumes_is_not_left_behind(local: Project) -> None:
     other = connect(f"sqlite:///{local.folder / 'other.db'}")
     consumer = Consumer(other)
-    other.publish("theirs", messages(2), 3600, PATIENCE)
+    other.publish("theirs", messages(2), 3600, TIMEOUT)
     assert "are left in" in local.command("doctor").out
     consumer.subscribe("theirs", 1)
     eventually(lambda: other.figures("theirs").consumers == 1)

@@ -14,7 +14,7 @@ import pytest
 
 from testbed.nagios import nagios_folder
 from testbed.supervisord import Supervisord
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from testbed.waiting import eventually as wait_until
 from tests.operate.events.outbox_application import Shop
 from tests.operate.health.monitored_queues import check
@@ -61,7 +61,7 @@ def test_the_check_notices_when_a_relay_starts_and_stops(shop: Shop) -> None:
         assert shop.figures(shop.invites)["ready"] == 2
     finally:
         relay.terminate()
-        relay.communicate(timeout=PATIENCE)
+        relay.communicate(timeout=TIMEOUT)
     assert sees(shop).status == 1
 
 
@@ -104,7 +104,7 @@ def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
     assert "ghost" in shop.ok("queues", "ghost")
     figures = shop.figures(shop.invites)
     assert (figures["outbox"], figures["ready"]) == (2, 1)
-    assert 45 <= figures["outbox_oldest"] < 45 + PATIENCE
+    assert 45 <= figures["outbox_oldest"] < 45 + TIMEOUT
     assert (shop.figures(shop.idle)["outbox"], shop.figures(shop.idle)["outbox_oldest"]) == (0, None)
 
     shop.environment["POSTROOM_BROKER"] = "amqp://guest@127.0.0.1:1/"
@@ -138,7 +138,7 @@ def test_the_doctor_checks_the_outbox(shop: Shop) -> None:
         eventually(lambda: fine in shop.command("doctor").out, relay)
     finally:
         relay.terminate()
-        relay.communicate(timeout=PATIENCE)
+        relay.communicate(timeout=TIMEOUT)
     shop.file.unlink()
     assert "to fix it: postroom relay --create-tables" in shop.command("doctor").out
 
@@ -176,7 +176,7 @@ def test_postroom_run_starts_a_relay(shop: Shop) -> None:
         eventually(lambda: sees(shop).status == 0, process)
         eventually(lambda: shop.empty(shop.invites), process)
         process.terminate()
-        out, err = process.communicate(timeout=PATIENCE)
+        out, err = process.communicate(timeout=TIMEOUT)
     finally:
         process.kill()
     assert re.search(r"^relay   \| .*relaying the outbox of shop:connect$", out, re.MULTILINE), out + err
@@ -236,11 +236,11 @@ def test_a_relay_stops_without_waiting_for_a_hanging_publish(shop: Shop) -> None
         shop.environment["POSTROOM_BROKER"] = f"amqp://guest@127.0.0.1:{silent.getsockname()[1]}/"
         shop.environment["POSTROOM_PUBLISH_TIMEOUT"] = "60"
         relay = shop.start("relay")
-        silent.settimeout(PATIENCE)
+        silent.settimeout(TIMEOUT)
         connection, _ = silent.accept()
         started = time.monotonic()
         relay.terminate()
-        relay.communicate(timeout=PATIENCE)
+        relay.communicate(timeout=TIMEOUT)
         connection.close()
     assert relay.returncode == 0
     assert time.monotonic() - started < 30, "it has not waited for the publish"

@@ -23,7 +23,7 @@ from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from postroom.operate.events.story import event_story
 from postroom.operate.events.words import hit_phase
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.project import Project, eventually
 
 APPLICATION = """
@@ -67,8 +67,8 @@ def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project:
     broker = connect(project.broker)
     shows_events = broker.shows_events
     events = [event({"order": 4711, "do": do}) for do in ("mail", "bury", "hang")]
-    broker.publish(orders, [event({"order": 47110, "do": "bury"}), *events], 0, PATIENCE)
-    broker.publish(orders, [event({"order": 4711, "do": "later"})], 3600, PATIENCE)
+    broker.publish(orders, [event({"order": 47110, "do": "bury"}), *events], 0, TIMEOUT)
+    broker.publish(orders, [event({"order": 4711, "do": "later"})], 3600, TIMEOUT)
     broker.close()
 
     def found(text: str) -> list[tuple[str, str]]:
@@ -84,7 +84,7 @@ def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project:
     finally:
         (project.folder / "go").touch()
         consumer.terminate()
-        consumer.communicate(timeout=PATIENCE)
+        consumer.communicate(timeout=TIMEOUT)
     report = json.loads(project.ok("event", events[0].id, "--json"))
     assert [each["outcome"] for each in report["attempts"]] == ["consumed"]
     if shows_events:
@@ -110,15 +110,15 @@ def test_an_action_leaves_alone_what_has_arrived_since_its_preview(broker: Broke
     def arrive() -> list[Message]:
         events = [event({"order": 7}, headers) for headers in ({h.DIED: time.time()}, {h.ATTEMPTS: 1}, {}, {})]
         broker.add_dead("orders", events[:1])
-        broker.publish("orders", events[1:3], 3600, PATIENCE)
-        broker.publish("orders", events[3:], 0, PATIENCE)
+        broker.publish("orders", events[1:3], 3600, TIMEOUT)
+        broker.publish("orders", events[3:], 0, TIMEOUT)
         return events
 
     def states() -> dict[str, str]:
-        return {hit.id: hit.state for hit in search_events(broker, SearchQuery("7"), 99, PATIENCE).hits}
+        return {hit.id: hit.state for hit in search_events(broker, SearchQuery("7"), 99, TIMEOUT).hits}
 
     before = arrive()
-    selection = actions.select_events(broker, action, SearchQuery("7"), 9, PATIENCE, 99)
+    selection = actions.select_events(broker, action, SearchQuery("7"), 9, TIMEOUT, 99)
     later = arrive()
     assert actions.apply_action(broker, action, "orders", selection.marks["orders"]) == selection.total
     expected = {
@@ -132,7 +132,7 @@ def test_an_action_leaves_alone_what_has_arrived_since_its_preview(broker: Broke
 
 
 def test_a_search_that_runs_out_of_time_says_so_and_an_id_is_still_found(broker: Broker) -> None:
-    broker.publish("orders", [*map(event, range(100)), last := event({"order": 7})], 0, PATIENCE)
+    broker.publish("orders", [*map(event, range(100)), last := event({"order": 7})], 0, TIMEOUT)
     result = search_events(broker, SearchQuery("7", states=("ready",)), 9, 0)
     assert (result.hits, result.timed_out) == ([], True)
     assert result.gaps == ["Only the first 0 of the 101 ready jobs of orders were searched."]
@@ -145,7 +145,7 @@ def test_a_hidden_payload_does_not_influence_the_result(broker: Broker) -> None:
     broker.add_dead("orders", [letter := event("secret", {h.REASON: "no secret", "mine": "secret"})])
 
     def result(text: str) -> object:
-        return search_events(broker, SearchQuery(text, states=("dead",), readable=lambda queue: False), 9, PATIENCE)
+        return search_events(broker, SearchQuery(text, states=("dead",), readable=lambda queue: False), 9, TIMEOUT)
 
     assert result("secret") == result("other")
     assert result(letter.id) != result("other")
@@ -162,7 +162,7 @@ def record(broker: Broker, event_id: str, *outcomes: str, order: str = "") -> No
 
 
 def labels(broker: Broker, text: str) -> list[str]:
-    return [hit_phase(hit) for hit in search_events(broker, SearchQuery(text), 9, PATIENCE).hits]
+    return [hit_phase(hit) for hit in search_events(broker, SearchQuery(text), 9, TIMEOUT).hits]
 
 
 @pytest.mark.parametrize("stored", ["4711", "#4711"])
@@ -170,7 +170,7 @@ def labels(broker: Broker, text: str) -> list[str]:
 def test_a_number_is_found_as_people_write_it(broker: Broker, form: str, stored: str, monkeypatch) -> None:
     # So that only the index finds the older attempt.
     monkeypatch.setattr("postroom.operate.events.search_history.RECENT", 1)
-    broker.publish("orders", [event({"order": stored}), event({"order": stored + "0"})], 0, PATIENCE)
+    broker.publish("orders", [event({"order": stored}), event({"order": stored + "0"})], 0, TIMEOUT)
     record(broker, "earlier", "consumed", order=stored)
     record(broker, "later", "consumed", order=stored + "0")
     assert labels(broker, form.format(stored)) == ["ready", "succeeded"]
@@ -187,7 +187,7 @@ def test_an_unfinished_flow_is_not_also_listed_as_consumed(broker: Broker) -> No
     dead, woken = event({}), event({})
     broker.declare("orders.signals")
     broker.add_dead("orders", [dead])
-    broker.publish("orders", [woken], 0, PATIENCE)
+    broker.publish("orders", [woken], 0, TIMEOUT)
     record(broker, dead.id, "consumed", "buried")
     record(broker, woken.id, "consumed")
     record(broker, "dropped", "consumed", "buried")
@@ -257,11 +257,11 @@ async def work(event: dict) -> None:
 def test_running_events_that_a_consumer_does_not_name_are_listed_with_a_note(local: Project) -> None:
     (local.folder / "shop" / "workers.py").write_text(CROWDED)
     broker = connect(local.broker)
-    broker.publish("crowded", [event({"number": number}) for number in range(120)], 0, PATIENCE)
+    broker.publish("crowded", [event({"number": number}) for number in range(120)], 0, TIMEOUT)
     consumer = local.start("process_queue", "--queue", "crowded", "--grace", "1")
 
     def found(state: str) -> tuple[list[str], bool]:
-        result = search_events(broker, SearchQuery(queue="crowded", states=(state,)), 200, PATIENCE)
+        result = search_events(broker, SearchQuery(queue="crowded", states=(state,)), 200, TIMEOUT)
         return sorted(hit_phase(hit) for hit in result.hits), "at most 100" in "".join(result.gaps)
 
     try:
@@ -272,12 +272,12 @@ def test_running_events_that_a_consumer_does_not_name_are_listed_with_a_note(loc
     finally:
         broker.close()
         consumer.terminate()
-        consumer.communicate(timeout=PATIENCE)
+        consumer.communicate(timeout=TIMEOUT)
 
 
 def test_a_story_that_has_its_first_attempt_lacks_nothing_from_before_the_history(broker: Broker) -> None:
     waiting = event({})
-    broker.publish("orders", [waiting], 0, PATIENCE)
+    broker.publish("orders", [waiting], 0, TIMEOUT)
     store = store_of(broker)
     attempts = [
         RecordedAttempt("orders", f"from-{number}", time.time(), 0.1, "consumed", number) for number in (1, 2)
@@ -285,7 +285,7 @@ def test_a_story_that_has_its_first_attempt_lacks_nothing_from_before_the_histor
     store.append(store.pack(attempts), [GapRow("consumer", time.time(), time.time(), "", "orders")])
 
     def lacks_its_start(event_id):
-        return any("does not reach back" in gap for gap in event_story(broker, "orders", event_id, PATIENCE).gaps)
+        return any("does not reach back" in gap for gap in event_story(broker, "orders", event_id, TIMEOUT).gaps)
 
     assert [lacks_its_start(event_id) for event_id in (waiting.id, "from-1", "from-2")] == [False, False, True]
 

@@ -13,7 +13,7 @@ from postroom.brokers.connect import connect
 from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from testbed.postgres_proxy import PostgresProxy
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("own_registry")]
 
@@ -25,8 +25,8 @@ def order(headers=()):
 
 
 def fill_each_state(broker, queue):
-    broker.publish(queue, [order()], 0, PATIENCE)
-    broker.publish(queue, [order()], 3600, PATIENCE)
+    broker.publish(queue, [order()], 0, TIMEOUT)
+    broker.publish(queue, [order()], 3600, TIMEOUT)
     broker.add_dead(queue, [order()])
 
 
@@ -47,7 +47,7 @@ def test_more_small_queues_take_no_more_statements(project, postgres_server):
             for number in range(25):
                 fill_each_state(publisher, f"orders-{number}")
         proxy.take()
-        result = search_events(broker, SearchQuery("4711", states=STATES), 9, PATIENCE)
+        result = search_events(broker, SearchQuery("4711", states=STATES), 9, TIMEOUT)
         assert result.counts == dict.fromkeys(STATES, 25)
         assert sum(len(trip.statements) for trip in proxy.take()) <= 8
 
@@ -60,9 +60,7 @@ def test_queues_that_are_read_together_are_complete_or_left_out(project):
     with closing(connect(project.broker)) as broker:
         for size, queue in enumerate(queues):
             for _ in range(size):
-                broker.publish(
-                    queue, [order(generator.choice(kinds))], generator.choice([0, 0, 1e-6, 3600]), PATIENCE
-                )
+                broker.publish(queue, [order(generator.choice(kinds))], generator.choice([0, 0, 1e-6, 3600]), TIMEOUT)
                 broker.add_dead(queue, [order()])
         for state in STATES:
             events_by_queue = broker.read_small_queues(queues, state, limit=3)

@@ -16,7 +16,7 @@ from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from postroom.operate.events.state_filter import STATE_CHOICES
 from postroom.operate.events.words import hit_phase
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.operate.events.every_phase import ATTEMPTS, QUEUE, STORED_PHASES, store_every_phase
 
 
@@ -32,7 +32,7 @@ def stored_jobs(own_registry, tmp_path, monkeypatch):
 
 
 def search(*states, text="", limit=100):
-    return search_events(broker(), SearchQuery(text, QUEUE, states), limit, PATIENCE).hits
+    return search_events(broker(), SearchQuery(text, QUEUE, states), limit, TIMEOUT).hits
 
 
 def printed_ids(capsys, *flags):
@@ -135,5 +135,5 @@ def test_the_timer_of_a_waiting_flow_is_not_sleeping(own_registry, postroom):
     postroom.drain(timeouts=False)
     timer = (flow_id, "waiting")
     for state, expected_timers in {"sleeping": [], "waiting": [timer], "delayed": [timer]}.items():
-        hits = search_events(broker(), SearchQuery(states=(state,)), 100, PATIENCE).hits
+        hits = search_events(broker(), SearchQuery(states=(state,)), 100, TIMEOUT).hits
         assert [(hit.timer_of, hit_phase(hit)) for hit in hits if hit.timer_of] == expected_timers

@@ -17,7 +17,7 @@ from postroom.core.history.store import store_of
 from postroom.operate.events.query import SearchQuery
 from postroom.operate.events.search import search_events
 from postroom.operate.events.time_range import InvalidTimeRange, TimeRange, parse_time_range
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 HOUR = 3600
 
@@ -78,15 +78,15 @@ def test_a_search_finds_exactly_the_jobs_of_a_half_open_range(project, broker):
     broker.add_dead(queue, [Message("undated", b"{}", {}, times[2])])
     for at in times:
         broker.add_dead(queue, [letter(f"dead-{at}", at)])
-        broker.publish(queue, [Message(f"ready-{at}", b"{}", {}, at)], 0, PATIENCE)
+        broker.publish(queue, [Message(f"ready-{at}", b"{}", {}, at)], 0, TIMEOUT)
         retry = Message(f"retrying-{at}", b"{}", {h.ATTEMPTS: 1, h.FIRST_FAILED: at}, 1.0)
-        broker.publish(queue, [retry, Message(f"scheduled-{at}", b"{}", {}, at)], HOUR, PATIENCE)
+        broker.publish(queue, [retry, Message(f"scheduled-{at}", b"{}", {}, at)], HOUR, TIMEOUT)
     store_of(broker).add([RecordedAttempt(queue, f"ended-{at}", at, 0.0, "consumed") for at in times])
     generator = random.Random(1)
     for _ in range(3):
         start, end = sorted(generator.sample(range(len(times)), 2))
         query = SearchQuery(queue=queue, time_range=TimeRange(times[start], times[end]))
-        result = search_events(broker, query, 99, PATIENCE)
+        result = search_events(broker, query, 99, TIMEOUT)
         kinds = "dead", "ready", "retrying", "scheduled", "ended"
         assert {hit.id for hit in result.hits} == {f"{kind}-{at}" for kind in kinds for at in times[start:end]}
         assert f"Some dead jobs of {queue} were left out, because their time is not known." in result.gaps
@@ -109,7 +109,7 @@ def test_an_early_range_is_found_without_reading_the_newer_history(project, brok
     unpacked = []
     unpack = packing.unpack
     monkeypatch.setattr(packing, "unpack", lambda body, hint: unpacked.append(body) or unpack(body, hint))
-    result = search_events(broker, SearchQuery(states=("finished",), time_range=time_range), 9, PATIENCE)
+    result = search_events(broker, SearchQuery(states=("finished",), time_range=time_range), 9, TIMEOUT)
     assert [hit.id for hit in result.hits] == ["early"]
     assert len(unpacked) == 1
     assert any("as after an outage" in gap for gap in result.gaps) == project.broker.startswith("amqp")

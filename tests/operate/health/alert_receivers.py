@@ -12,7 +12,7 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.operate.health.alert_incidents import Alert
 from postroom.operate.health.alert_messages import AlertMessage
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 HASTY = """
 import os, sys
@@ -43,7 +43,7 @@ class Webhook:
                 is_down = receiver.is_down  # A test may change it as soon as ``refused`` has grown.
                 if is_down:
                     receiver.refused += 1
-                    receiver.answers.wait(PATIENCE)
+                    receiver.answers.wait(TIMEOUT)
                 else:
                     receiver.bodies.append(body)
                     receiver.problems += [(entry["queue"], entry["state"]) for entry in body["problems"]]

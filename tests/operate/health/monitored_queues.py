@@ -6,7 +6,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.forked import Process
 from tests.project import Project, Result, eventually
 
@@ -36,7 +36,7 @@ def consuming(project: Project) -> Iterator[Process]:
     finally:
         process.send_signal(signal.SIGCONT)
         process.terminate()
-        process.communicate(timeout=PATIENCE)
+        process.communicate(timeout=TIMEOUT)
 
 
 def publish(project: Project, *teams: int) -> None:

@@ -36,7 +36,7 @@ from postroom.operate.health.alert_incidents import (
 from postroom.operate.health.alert_messages import AlertMessage
 from postroom.operate.health.problems import ProblemFinder
 from testbed.smtp import MailServer
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 from tests.core.consumer.stage import ROOT, Stage
 from tests.operate.health.alert_receivers import DEAD, HASTY, MESSAGE, STUCK, Webhook, webhook
 
@@ -109,7 +109,7 @@ def test_a_broker_that_refuses_writes_causes_one_alert_per_host(stage: Stage, we
     for _ in range(3):
         start_consumer(stage, webhook)
     stage.until(lambda: webhook.problems)
-    with closing(sqlite3.connect(stage.folder / "postroom.db", timeout=PATIENCE, isolation_level=None)) as database:
+    with closing(sqlite3.connect(stage.folder / "postroom.db", timeout=TIMEOUT, isolation_level=None)) as database:
         for table in ("events", "streams"):
             database.execute(
                 f"CREATE TRIGGER no_{table} BEFORE INSERT ON {table} BEGIN SELECT RAISE(ABORT, 'no room'); END"
@@ -179,7 +179,7 @@ def running_senders(broker: Broker, webhook: Webhook) -> Iterator[Callable[[], a
             for sender in futures:
                 sender.stop()
             for future in futures.values():
-                future.result(PATIENCE)
+                future.result(TIMEOUT)
 
 
 @pytest.mark.slow
@@ -233,7 +233,7 @@ def test_a_leader_that_is_replaced_during_its_check_sends_nothing(
     def check(checker: AlertChecker) -> Findings:
         checkers.append(checker)
         if checker is checkers[0]:
-            slow_check_may_end.wait(PATIENCE)
+            slow_check_may_end.wait(TIMEOUT)
         return Findings([DEAD])
 
     monkeypatch.setattr(AlertChecker, "check", check)

@@ -11,7 +11,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.core.consumer.recording.metrics_records import METRICS, Cost, Counts, MetricsRecord
 from postroom.operate.health.costs import CostReader
 from postroom.operate.health.periods import DAY, PERIODS
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 in_both_pools = pytest.mark.parametrize(
@@ -29,20 +29,20 @@ def stage(tmp_path):
 
 def run_queues(stage, *flags, status=0):
     process = stage.fork("-m", "postroom", "queues", *flags)
-    assert process.wait(PATIENCE) == status, stage.log(process)
+    assert process.wait(TIMEOUT) == status, stage.log(process)
     return stage.log(process)
 
 
 def measure(stage, flags):
     """Runs all jobs, and returns the costs by queue, the highest CPU time first."""
-    assert stage.consumer("--until-empty", *flags, app="tests.apps.costly").wait(PATIENCE) == 0
+    assert stage.consumer("--until-empty", *flags, app="tests.apps.costly").wait(TIMEOUT) == 0
     queues = json.loads(run_queues(stage, "--sort", "cpu", "--json"))["queues"]
     return {queue["queue"]: queue["cost"] for queue in queues}
 
 
 def append_record(stage, counts, costs=None, *, age=0):
     record = MetricsRecord("host", 1, time.time() - age, counts, costs=costs)
-    stage.broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, PATIENCE)
+    stage.broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, TIMEOUT)
 
 
 @pytest.mark.slow

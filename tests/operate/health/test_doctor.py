@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.project import Project, eventually
 
 TEAM_7 = '{"email":"ada@example.com","team":7}'
@@ -34,7 +34,7 @@ def test_a_healthy_set_up_passes(project: Project) -> None:
         eventually(lambda: '"consumers":1' in project.command("queues", project.invites, "--json").out, process)
         findings = _run_doctor(project, status=0)
         process.terminate()
-        process.communicate(timeout=PATIENCE)
+        process.communicate(timeout=TIMEOUT)
     finally:
         process.kill()
     assert _finding_with(findings, project.invites)["level"] == "ok"
@@ -250,7 +250,7 @@ def export():
     finally:
         (local.folder / "end").touch()
         worker.terminate()
-        worker.communicate(timeout=PATIENCE)
+        worker.communicate(timeout=TIMEOUT)
 
 
 @pytest.mark.slow
@@ -264,6 +264,6 @@ def test_the_release_of_another_project_is_not_compared(local: Project) -> None:
         findings = _run_doctor(local, status=0)
     finally:
         worker.terminate()
-        worker.communicate(timeout=PATIENCE)
+        worker.communicate(timeout=TIMEOUT)
     assert _finding_with(findings, "another project's workers")
     assert "of the blog" not in str(findings)

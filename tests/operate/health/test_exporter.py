@@ -20,7 +20,7 @@ from postroom.operate.health.exporter import Exporter
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.prometheus import format_broker_up, prometheus_text
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 @pytest.fixture
@@ -34,17 +34,17 @@ def broker(tmp_path):
 def test_a_slow_collection_is_distinguished_from_a_silent_broker(broker, monkeypatch):
     answers, may_finish, calls = threading.Event(), threading.Semaphore(0), []
     monkeypatch.setattr(exporter, "SCRAPE_TIMEOUT", 0.1)
-    monkeypatch.setattr(broker, "delayed", lambda: answers.wait(PATIENCE))
+    monkeypatch.setattr(broker, "delayed", lambda: answers.wait(TIMEOUT))
 
     def collect():
         calls.append(None)
-        may_finish.acquire(timeout=PATIENCE)
+        may_finish.acquire(timeout=TIMEOUT)
         return f"{format_broker_up(up=True)}complete"
 
     scrape = Exporter(broker, collect).scrape
 
     async def until(text):
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while text not in await scrape():
                 pass
 
@@ -78,10 +78,10 @@ def test_counters_begin_at_zero(broker, monkeypatch):
     extension.declare("celery.exports")
     named = {"reports": {"yesterday": Outcomes(buried=1)}}
     record = MetricsRecord("host", 1, time.time() // 86400 * 86400 - 0.001, {"reports": Counts(buried=1)}, named)
-    broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, PATIENCE)
-    broker.publish(METRICS, [Message(new_id(), b"null", {}, time.time())], 0, PATIENCE)
+    broker.publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, TIMEOUT)
+    broker.publish(METRICS, [Message(new_id(), b"null", {}, time.time())], 0, TIMEOUT)
     with closing(MetricsReader(broker)) as history:
-        assert history.wait(PATIENCE)
+        assert history.wait(TIMEOUT)
         text = prometheus_text(broker, history, ProblemFinder(broker))
         monkeypatch.setattr(history, "wait", lambda _: False)
         assert "attempts_total" not in prometheus_text(broker, history, ProblemFinder(broker)), "unknown is not zero"

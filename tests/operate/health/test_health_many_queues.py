@@ -12,7 +12,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.operate.events.erase import erase_value
 from postroom.operate.health.problems import ProblemFinder
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -52,6 +52,6 @@ def test_idle_queues_cost_no_statements(operation, tmp_path, monkeypatch):
     with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as broker:
         # No worker runs, so nobody need be awaited.
         monkeypatch.setattr(type(broker), "reports", lambda *_, **__: [])
-        broker.publish("job0", [Message(new_id(), b"{}", {}, 0.0)], 3600, PATIENCE)
+        broker.publish("job0", [Message(new_id(), b"{}", {}, 0.0)], 3600, TIMEOUT)
         few = cost(range(10))
         assert 0 < cost(range(10, 100)) <= 1.5 * few

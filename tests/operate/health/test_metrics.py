@@ -18,7 +18,7 @@ from postroom.core.consumer.recording import metrics, metrics_records
 from postroom.errors import NotPublished
 from postroom.operate.health.metrics import ALL_QUEUES, Interval, MetricsReader, percentile
 from postroom.operate.health.periods import PERIODS
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.stage import Stage
 
 
@@ -40,7 +40,7 @@ def start_reader(stage: Stage) -> Iterator[Callable[[], MetricsReader]]:
 
     def read() -> MetricsReader:
         readers.append(MetricsReader(connect(stage.url)))
-        assert readers[-1].wait(PATIENCE)
+        assert readers[-1].wait(TIMEOUT)
         return readers[-1]
 
     yield read
@@ -69,7 +69,7 @@ def test_every_attempt_counts_once_over_two_consumers(
     assert (counts.consumed, counts.failed, counts.buried, counts.dropped, counts.died) == (40, 2, 2, 1, 0)
     assert counts.started >= 2
     assert sum(counts.durations) == 40
-    assert 0 < counts.seconds < PATIENCE
+    assert 0 < counts.seconds < TIMEOUT
     stage.until(lambda: early.today() == later.today())
     assert sum(step.consumed for step in later.last_hour("plain")) == 40
     assert sum(step.buried for step in later.intervals("plain", PERIODS["day"])) == 2
@@ -84,7 +84,7 @@ def test_unreadable_and_outdated_records_are_not_counted(
 ) -> None:
     record = metrics_records.MetricsRecord("host", 1, time.time(), {"plain": metrics_records.Counts(5)})
     for body in (b'{"from": "the future"}', msgspec.json.encode(record)):
-        stage.broker.publish(metrics_records.METRICS, [Message(new_id(), body, {}, time.time())], 0, PATIENCE)
+        stage.broker.publish(metrics_records.METRICS, [Message(new_id(), body, {}, time.time())], 0, TIMEOUT)
     history = start_reader()
     assert sum(step.consumed for step in history.intervals("plain", PERIODS["day"])) == 5
     assert "metrics.stream has entries that this version of Postroom cannot read" in caplog.text
@@ -136,7 +136,7 @@ def test_a_consumer_that_ends_no_event_records_its_backlog(
         writer_task = asyncio.create_task(
             metrics.MetricsWriter(stage.broker, metrics.Metrics(), lambda: [stuck]).run()
         )
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not any(history.backlog("plain", PERIODS["hour"])):
                 await asyncio.sleep(0.01)
         writer_task.cancel()
@@ -188,7 +188,7 @@ def test_nothing_is_lost_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatc
     async def consume() -> None:
         writer = metrics.MetricsWriter(broker, collector)
         writer_task = asyncio.create_task(writer.run())
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             collector.consumed(events[:1], 0.002)
             while collector.counts:
                 await asyncio.sleep(0.01)
@@ -212,7 +212,7 @@ def test_an_idle_worker_reports_that_it_lives_and_that_it_stops(monkeypatch):
     async def idle():
         writer = metrics.MetricsWriter(broker, metrics.Metrics())
         writer_task = asyncio.create_task(writer.run())
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not broker.records:
                 await asyncio.sleep(0.01)
         writer_task.cancel()
@@ -262,7 +262,7 @@ def test_a_large_record_does_not_delay_the_next(monkeypatch):
 
     async def consume():
         writer_task = asyncio.create_task(metrics.MetricsWriter(broker, collector).run())
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             for minute in range(2):
                 collector.minute = 0  # The next minute has begun.
                 for number in range(300):
@@ -287,7 +287,7 @@ def test_records_with_and_without_timings_add_up(stage, start_reader):
             if pid == 1:
                 record.timings = {}
             messages.append(Message(new_id(), msgspec.json.encode(record), {}, now))
-    stage.broker.publish(metrics_records.METRICS, messages, 0, PATIENCE)
+    stage.broker.publish(metrics_records.METRICS, messages, 0, TIMEOUT)
     history = start_reader()
     for queue in ("q", ALL_QUEUES):
         day = Interval.combined(history.intervals(queue, PERIODS["day"]))

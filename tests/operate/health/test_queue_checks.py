@@ -17,7 +17,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.cli.explain import paragraph
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.operate.health.monitored_queues import check, consuming, publish
 from tests.project import Project, eventually
 
@@ -95,7 +95,7 @@ def hang():
     workers.write_text(hangs + text + "    if event.team == 15:\n        hang()\n")
     invites = project.invites
     event = project.ok("publish", invites, '{"email": "a@example.com", "team": 15}').strip()
-    consumer = project.start("process_queue", "--queue", invites, "--grace", str(PATIENCE), "--kill-after", "600")
+    consumer = project.start("process_queue", "--queue", invites, "--grace", str(TIMEOUT), "--kill-after", "600")
     try:
         eventually(lambda: check(project, "worker").status == 1, consumer)
         output = check(project, "worker").out
@@ -115,7 +115,7 @@ def hang():
         assert check(project, "consumers").status < 2
         eventually(lambda: "its worker is stopping" in project.ok("doctor"), consumer)
         consumer.terminate()
-        assert consumer.wait(PATIENCE) == 0
+        assert consumer.wait(TIMEOUT) == 0
     finally:
         consumer.kill()
         consumer.communicate()
@@ -150,7 +150,7 @@ def test_events_that_need_newer_code_are_a_warning(local: Project) -> None:
     invites = local.invites
     with consuming(local) as consumer:
         newer = Message(new_id(), b'{"address": "a@example.com"}', {h.VERSION: 2}, time.time())
-        connect(local.broker).publish(invites, [newer], 0, PATIENCE)
+        connect(local.broker).publish(invites, [newer], 0, TIMEOUT)
         eventually(lambda: local.look(invites).delayed == 1, consumer)
         for check_name in ("queues", "worker"):
             result = check(local, check_name)
@@ -235,7 +235,7 @@ def test_cron_read_repeats_the_result_that_cron_has_written(local: Project, tmp_
     result = check(local, "consumers", "--cron", str(file))
     assert result.status == 2
     stamp, status, state, text = file.read_text().rstrip("\n").split("|")
-    assert abs(int(stamp) - time.time()) < PATIENCE
+    assert abs(int(stamp) - time.time()) < TIMEOUT
     assert (status, state) == ("2", "CRITICAL")
     assert local.invites in text
     assert [path.name for path in tmp_path.iterdir() if "state" in path.name] == ["state"]

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from postroom.base.wire import headers as h
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, kill
 
@@ -90,7 +90,7 @@ def test_a_hanging_on_buried_hook_blocks_no_event(simulated: SimulatedStage) -> 
     simulated.until(lambda: simulated.ns() == [1])
     assert simulated.effects("told") == []
     assert simulated.dead("plain") == []
-    simulated.until(lambda: {letter.id for letter in simulated.dead("plain")} == {hangs, next_one}, PATIENCE)
+    simulated.until(lambda: {letter.id for letter in simulated.dead("plain")} == {hangs, next_one}, TIMEOUT)
     simulated.until(lambda: [letter["n"] for letter in simulated.effects("told")] == [next_one])
     assert f"plain {hangs}: on_buried has run for 10 s, so it is killed" in simulated.log(consumer)
     assert simulated.stop(consumer) == 0
@@ -106,7 +106,7 @@ def test_an_event_that_fails_during_a_shutdown_is_buried_with_its_hook_or_stays_
     os.kill(consumer.pid, signal.SIGTERM)
     simulated.until(lambda: "stopping: 1 running" in simulated.log(consumer))
     simulated.open_gate()
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     dead = [letter.id for letter in simulated.dead("last")]
     assert (
         dead == [letter["n"] for letter in simulated.effects("told")] == [event]

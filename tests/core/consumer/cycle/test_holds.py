@@ -6,7 +6,7 @@ from postroom.base.policy.checks import CheckThresholds
 from postroom.base.wire import headers as h
 from postroom.operate.health.listing import list_queues_in_broker
 from postroom.operate.health.queue_state import judge_queue, status_without_problem
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 APP = "tests.apps.refused"
 HOUR = 3600
@@ -65,7 +65,7 @@ def test_the_hold_of_a_queue_is_not_a_problem_and_outlives_its_consumer_until_a_
     assert judge_queue(listed, CheckThresholds()) == []
     assert "Retry holds the queue" in status_without_problem(listed, CheckThresholds()).what
     if stage.broker.keeps_lines:
-        assert stage.fork("-m", "postroom", "queues", "--app", APP, queue).wait(PATIENCE) == 0
+        assert stage.fork("-m", "postroom", "queues", "--app", APP, queue).wait(TIMEOUT) == 0
         assert "HELD BY A RETRY FOR" in stage.log()
     assert stage.stop(first) == 0
     assert len(stage.ns("begin")) == 1

@@ -10,7 +10,7 @@ from postroom import Tick
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.tick_ids import tick_id
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.brokers.conformance.site import new_queue
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
@@ -53,7 +53,7 @@ def test_only_ticks_that_never_started_and_are_replaced_are_dropped(simulated: S
 
     def publish(queue: str, due: datetime, id: str = "", headers: dict | None = None) -> str:
         message = Message(id or tick_id(queue, due), msgspec.json.encode(Tick(due)), headers or {}, time.time())
-        simulated.broker.publish(queue, [message], 0, PATIENCE)
+        simulated.broker.publish(queue, [message], 0, TIMEOUT)
         return message.id
 
     replaced = [publish("p-daily", today - timedelta(days=days)) for days in (3, 2)]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.gates.ordered_events import publish
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, children, kill
@@ -136,7 +136,7 @@ def test_events_that_a_shutdown_returns_keep_their_order(stage: Stage) -> None:
     consumer.terminate()
     heir = stage.consumer("--queue", "ordered", app=APP)
     stage.open_gate()
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     stage.until(lambda: ends(stage, "a") == list(range(10)))
     assert stage.stop(heir) == 0
     left = stage.broker.figures("ordered")

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, children
 
@@ -22,18 +22,18 @@ assign_queue(queue)(act)
 @pytest.mark.medium
 def test_an_application_that_cannot_be_imported_ends_the_worker(stage: Stage) -> None:
     consumer = stage.consumer("--all", app="tests.apps.broken")
-    assert consumer.wait(PATIENCE) == 1
+    assert consumer.wait(TIMEOUT) == 1
     assert "tests.apps.broken cannot be started" in stage.log()
     assert "ZeroDivisionError" in stage.log()
     exiting_consumer = stage.consumer("--all", app="tests.apps.exits")
-    assert exiting_consumer.wait(PATIENCE) == 1
+    assert exiting_consumer.wait(TIMEOUT) == 1
     assert "tests.apps.exits cannot be started" in stage.log(exiting_consumer)
     assert "SystemExit: 3" in stage.log(exiting_consumer)
 
 
 def test_declarations_that_cannot_be_decoded_fail_the_start(stage: Stage) -> None:
     (stage.folder / "mistyped.py").write_text(f"{WORKING_APP}queue.max_crashes = '3'")
-    assert stage.consumer("--all", app="mistyped", PYTHONPATH=f"{stage.folder}:src:.").wait(PATIENCE) == 1
+    assert stage.consumer("--all", app="mistyped", PYTHONPATH=f"{stage.folder}:src:.").wait(TIMEOUT) == 1
     assert "mistyped cannot be started" in stage.log()
     assert "has a value of the wrong type: Expected `int`, got `str`" in stage.log()
 
@@ -43,7 +43,7 @@ def test_gevents_threads_are_refused(stage: Stage) -> None:
     (stage.folder / "greenlets.py").write_text(f"from gevent import monkey\nmonkey.patch_all()\n{WORKING_APP}")
     for flags in ((), ("--in-process",)):
         consumer = stage.consumer("--all", *flags, app="greenlets", PYTHONPATH=f"{stage.folder}:src:.")
-        assert consumer.wait(PATIENCE) == 1
+        assert consumer.wait(TIMEOUT) == 1
         assert "workers need real threads, and gevent's monkey.patch_all() has replaced them" in stage.log(consumer)
         assert "Traceback" not in stage.log(consumer)
 
@@ -53,26 +53,26 @@ def test_once_without_a_database_fails_the_start(stage: Stage) -> None:
         "from postroom import assign_queue\n@assign_queue('once', once=True)\ndef book(event): ...\n"
     )
     consumer = stage.consumer("--all", app="once_app", PYTHONPATH=f"{stage.folder}:src:.")
-    assert consumer.wait(PATIENCE) == 1
+    assert consumer.wait(TIMEOUT) == 1
     assert "queue 'once' is declared once=True, which needs the application's database" in stage.log()
     assert "Traceback" not in stage.log()
 
 
 def test_an_unknown_queue_is_refused_with_a_suggestion(stage: Stage) -> None:
     consumer = stage.consumer("--queue", "plane")
-    assert consumer.wait(PATIENCE) == 1
+    assert consumer.wait(TIMEOUT) == 1
     assert stage.log() == "postroom: no handler is assigned to a queue 'plane'; did you mean 'plain'?\n"
 
 
 def test_celerys_flag_refuses_the_queue_of_a_job(stage: Stage) -> None:
     consumer = stage.consumer("-Q", "plain")
-    assert consumer.wait(PATIENCE) == 1
+    assert consumer.wait(TIMEOUT) == 1
     assert stage.log() == "postroom: 'plain' is not one of Celery's queues, as -Q expects: use --queue plain\n"
 
 
 def test_a_broker_in_memory_is_refused(stage: Stage) -> None:
     consumer = stage.consumer("--all", app="tests.apps.in_memory", POSTROOM_BROKER="")
-    assert consumer.wait(PATIENCE) == 1
+    assert consumer.wait(TIMEOUT) == 1
     assert "memory:// lives in one process" in stage.log()
 
 
@@ -206,6 +206,6 @@ def test_an_in_process_worker_finishes_only_its_running_event_at_shutdown(stage:
     stage.until(lambda: 6 in stage.ns("begin"))
     consumer.terminate()
     stage.open_gate()
-    assert consumer.wait(PATIENCE) == 0
+    assert consumer.wait(TIMEOUT) == 0
     assert 6 in stage.ns()
     assert stage.broker.figures("plain").ready == 1

@@ -6,7 +6,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.core.runtime.runtime import current
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage, kill
 from tests.forked import Process
@@ -32,7 +32,7 @@ def count_starts(stage: Stage, queue: str) -> int:
 
 
 def problems(stage: Stage) -> dict[str, str]:
-    reports = stage.broker.reports(dict.fromkeys(QUEUES, 0), PATIENCE)
+    reports = stage.broker.reports(dict.fromkeys(QUEUES, 0), TIMEOUT)
     return {report.queue: report.problem for report in reports if report.problem}
 
 
@@ -85,7 +85,7 @@ def test_checks_report_only_the_queue_that_cannot_start(stage: Stage) -> None:
     assert problems(stage) == {"mail": reason}
     for words in (("check", "consumers"), ("check", "worker", "mail"), ("doctor",)):
         command = stage.fork("-m", "postroom", *words, "--app", APP)
-        assert command.wait(PATIENCE) == (1 if words == ("doctor",) else 2)
+        assert command.wait(TIMEOUT) == (1 if words == ("doctor",) else 2)
         lines = [line for line in stage.log(command).splitlines() if "cannot run jobs" in line]
         assert lines
         assert all("mail: " in line and reason in line for line in lines), lines
@@ -263,5 +263,5 @@ def test_a_queue_that_a_reload_drops_is_logged_and_no_longer_reported(simulated:
     del current().registry.assignments["sms"]  # The simulated processes share one import.
     consumer.send_signal(signal.SIGHUP)
     simulated.until(lambda: "this worker no longer serves sms" in simulated.log())
-    reports = simulated.broker.reports(dict.fromkeys(QUEUES, 0), PATIENCE)
+    reports = simulated.broker.reports(dict.fromkeys(QUEUES, 0), TIMEOUT)
     assert {report.queue for report in reports} == {"sound", "mail", "letters"}

@@ -2,11 +2,11 @@
 
 import http.client
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 def status(port: int, path: str = "/healthz") -> int:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
     try:
         connection.request("GET", path)
         return connection.getresponse().status

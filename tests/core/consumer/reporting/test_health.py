@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from testbed.rabbit import free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.core.consumer.reporting.health_client import status
 from tests.core.consumer.stage import ROOT, Stage
@@ -63,7 +63,7 @@ def test_a_draining_consumer_is_healthy_and_its_job_is_listed(anywhere: Stage) -
     stage.until(lambda: "consuming" in stage.log(new))
     stage.until(lambda: running() == [(event, True)])
     stage.open_gate()
-    assert (old.wait(PATIENCE), stage.stop(new)) == (0, 0)
+    assert (old.wait(TIMEOUT), stage.stop(new)) == (0, 0)
 
 
 FAILING_LIFESPAN = """

@@ -14,7 +14,7 @@ import pytest
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.simulator.broker import SimulatedSession
 from testbed.swallow import Swallower
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.core.consumer.reporting.health_client import status
 from tests.core.consumer.simulated import SimulatedStage
 from tests.core.consumer.stage import Stage
@@ -35,7 +35,7 @@ def hurried(stage: Stage, *words: str, url: str | None = None, notify: str = "")
 def test_a_consumer_whose_session_is_broken_ends(stage: Stage) -> None:
     stage.publish("plain", {"n": 1})
     consumer = hurried(stage, "thread")
-    assert consumer.wait(PATIENCE) == 1
+    assert consumer.wait(TIMEOUT) == 1
     assert "broken by a test" in stage.log(consumer)
     stage.meant_to_stumble(consumer)
 
@@ -81,7 +81,7 @@ def test_a_stalled_subscription_fails_the_health_endpoint_and_the_checks(
     rabbit_stage.until(lambda: status(port) == 200)
     assert status(port, "/") == 404
     rabbit_stage.until(lambda: rabbit_stage.broker.figures("plain").consumers == 1)
-    (report,) = rabbit_stage.broker.reports({"plain": 1}, PATIENCE)
+    (report,) = rabbit_stage.broker.reports({"plain": 1}, TIMEOUT)
     assert (report.problem, report.done) == ("", 0)
     swallower.swallowing = True
     rabbit_stage.publish("plain", {"n": 1}, {"n": 2})
@@ -95,7 +95,7 @@ def test_idle_connections_keep_no_probe_out(stage: Stage) -> None:
     stage.until(lambda: status(port) == 200)
     with contextlib.ExitStack() as idle:
         for _ in range(40):
-            idle.enter_context(socket.create_connection(("127.0.0.1", port), timeout=PATIENCE))
+            idle.enter_context(socket.create_connection(("127.0.0.1", port), timeout=TIMEOUT))
         assert [status(port) for _ in range(5)] == [200] * 5
     assert stage.stop(consumer) == 0
 
@@ -155,7 +155,7 @@ def test_systemd_gets_no_heartbeat_while_a_subscription_is_stalled(rabbit_stage:
     name = f"postroom-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0{name}")
-        systemd.settimeout(PATIENCE)
+        systemd.settimeout(TIMEOUT)
         swallower.swallowing = True
         rabbit_stage.publish("plain", *({"n": n} for n in range(5)))
         consumer = hurried(rabbit_stage, url=swallower.through(rabbit_stage.url), notify=f"@{name}")
@@ -163,7 +163,7 @@ def test_systemd_gets_no_heartbeat_while_a_subscription_is_stalled(rabbit_stage:
         while heard[-1][0] != b"STOPPING=1":
             heard.append((systemd.recv(100), time.monotonic()))
             assert len(heard) < 500, rabbit_stage.log(consumer)
-    assert consumer.wait(PATIENCE) == 1
+    assert consumer.wait(TIMEOUT) == 1
     assert ENDS in rabbit_stage.log(consumer)
     assert heard[1][0] == b"READY=1"
     alive = [at for state, at in heard if state == b"WATCHDOG=1"]

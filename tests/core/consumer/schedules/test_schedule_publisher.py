@@ -18,7 +18,7 @@ from postroom.core.consumer.schedules.schedule_publisher import (
     ScheduleRecordKind,
     schedule_stream_name,
 )
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.brokers.conformance.site import messages
 
 
@@ -74,7 +74,7 @@ async def _disagree(caplog: pytest.LogCaptureFixture) -> None:
     running = asyncio.create_task(ScheduledQueue(broker, "report", ScheduleTimes(seconds=0.2)).run())
     await _until_published(broker)
     other = asyncio.create_task(ScheduledQueue(broker, "report", ScheduleTimes(seconds=0.3)).run())
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while "has the schedule 'every 0.3s'" not in caplog.text:
             await _until_published(broker)
     for _ in range(4):
@@ -87,7 +87,7 @@ async def _disagree(caplog: pytest.LogCaptureFixture) -> None:
 def test_a_schedule_begins_in_a_broker_that_has_been_used_for_long() -> None:
     """SQLite numbers the entries of all streams together, as this one does."""
     broker = MemoryBroker("memory://used")
-    broker.publish("other.stream", messages(500), 0, PATIENCE)
+    broker.publish("other.stream", messages(500), 0, TIMEOUT)
     asyncio.run(_publish_with(broker, ScheduleTimes(seconds=0.2)))
 
 
@@ -101,7 +101,7 @@ async def _publish_with(broker: MemoryBroker, schedule: ScheduleTimes) -> None:
 
 async def _until_published(broker: MemoryBroker) -> None:
     before = broker.figures("report").ready
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while broker.figures("report").ready == before:
             await asyncio.sleep(0.05)
 
@@ -135,14 +135,14 @@ def test_a_schedule_that_is_not_due_does_not_read_its_stream(monkeypatch):
     # Another consumer has published the latest event, so this one stands by.
     stream = TypedStream(broker, schedule_stream_name("rare"), ScheduleRecord)
     now = datetime.now(UTC)
-    stream.append(ScheduleRecord(ScheduleRecordKind.BEGIN, str(schedule), now - timedelta(days=365)), PATIENCE)
-    claim = stream.append(ScheduleRecord(ScheduleRecordKind.CLAIM, str(schedule), now), PATIENCE)
-    stream.append(ScheduleRecord(ScheduleRecordKind.DONE, str(schedule), now, of=claim), PATIENCE)
+    stream.append(ScheduleRecord(ScheduleRecordKind.BEGIN, str(schedule), now - timedelta(days=365)), TIMEOUT)
+    claim = stream.append(ScheduleRecord(ScheduleRecordKind.CLAIM, str(schedule), now), TIMEOUT)
+    stream.append(ScheduleRecord(ScheduleRecordKind.DONE, str(schedule), now, of=claim), TIMEOUT)
 
     async def wait_beside_a_frequent_schedule():
         rare = ScheduledQueue(broker, "rare", schedule)
         running = asyncio.create_task(rare.run())
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not rare.has_caught_up:
                 await asyncio.sleep(0.01)
         before = broker.reads

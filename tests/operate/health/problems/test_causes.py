@@ -21,7 +21,7 @@ from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import MANY_QUEUES, ProblemFinder, combine_by_cause
 from postroom.operate.health.prometheus import prometheus_text
 from postroom.operate.health.queue_checks import check_queues
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.base.policy.sample_reports import make_report
 
 pytestmark = pytest.mark.usefixtures("own_registry")
@@ -110,7 +110,7 @@ def test_alerts_follow_a_cause_as_it_spreads():
 def test_jobs_that_never_ran_add_no_histogram_and_no_problem(broker):
     assign(broker)
     with closing(MetricsReader(broker, only_today=True)) as history:
-        assert history.wait(PATIENCE)
+        assert history.wait(TIMEOUT)
         text = prometheus_text(broker, history, ProblemFinder(broker))
     assert 'postroom_attempts_total{queue="job29",outcome="buried"} 0' in text
     assert "_bucket" not in text

@@ -30,7 +30,7 @@ from postroom.operate.events import audit
 from postroom.operate.health.listing import ListedQueue, QueueListing
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.problems.failures import find_frequent_failures
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.base.policy.sample_reports import make_report
 
 pytestmark = pytest.mark.usefixtures("own_registry")
@@ -54,7 +54,7 @@ def find_problems(broker: Broker, *queues: str, **report: Any) -> list[Problem]:
 
 
 def append(broker: Broker, stream: str, record: object) -> None:
-    broker.publish(stream, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, PATIENCE)
+    broker.publish(stream, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, TIMEOUT)
 
 
 def test_an_old_pause_says_who_and_why(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,13 +101,13 @@ def test_a_backlog_names_the_release_since_which_events_are_slower(broker: Broke
             "metrics.stream",
             {"host": "a", "pid": 1, "at": time.time() - ago, "queues": queues, "release": release},
         )
-    broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(100)], 0, PATIENCE)
+    broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(100)], 0, TIMEOUT)
     (backlog,) = find_problems(broker, mean=5.0, rate=0.2, emptied=100.0, release="v2")
     assert backlog.what.endswith("slower since release v2: its jobs take 5.0 s each, 50 times as long as usual")
 
 
 def test_a_backlog_compares_rates_in_one_unit(broker: Broker) -> None:
-    broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(200)], 0, PATIENCE)
+    broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(200)], 0, TIMEOUT)
     (backlog,) = find_problems(broker, mean=5.0, rate=0.2, emptied=100.0)
     assert backlog.what.endswith("(an estimated 132/min on average) than its workers finish (12/min)")
 

@@ -21,7 +21,7 @@ from postroom.operate.health.problems import infrastructure
 from postroom.operate.health.problems.infrastructure import find_infrastructure_problems
 from testbed.postgres import Postgres
 from testbed.rabbit import RabbitNode, free_ports
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -139,7 +139,7 @@ def test_a_live_server_is_a_problem_before_it_starts_and_after_it_stops(
         await asyncio.to_thread(eventually, lambda: not find_infrastructure_problems(broker), "a heartbeat")
         serving.cancel()
         with suppress(asyncio.CancelledError):
-            await asyncio.wait_for(serving, PATIENCE)
+            await asyncio.wait_for(serving, TIMEOUT)
 
     asyncio.run(serve())
     monkeypatch.setattr(infrastructure, "LIVE_SILENCE", 0.0)

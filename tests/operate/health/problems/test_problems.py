@@ -12,7 +12,7 @@ import pytest
 
 from postroom.brokers.connect import connect
 from testbed.rabbit import RabbitNode, free_ports
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests import forked
 from tests.forked import Process
 from tests.operate.health.alert_receivers import HASTY, Webhook, webhook  # noqa: F401
@@ -33,7 +33,7 @@ def running(project: Project, *words: str) -> Iterator[Process]:
         yield process
     finally:
         process.terminate()
-        process.communicate(timeout=PATIENCE)
+        process.communicate(timeout=TIMEOUT)
 
 
 def first_page(project: Project) -> str:
@@ -46,10 +46,10 @@ def first_page(project: Project) -> str:
         try:
             eventually(lambda: "token=" in Path(log.name).read_text(), server)
             address = re.findall(r"http\S+token=\S+", Path(log.name).read_text())[0]
-            return str(build_opener(HTTPCookieProcessor()).open(address, timeout=PATIENCE).read().decode())
+            return str(build_opener(HTTPCookieProcessor()).open(address, timeout=TIMEOUT).read().decode())
         finally:
             server.terminate()
-            server.wait(PATIENCE)
+            server.wait(TIMEOUT)
 
 
 @pytest.mark.medium

@@ -19,7 +19,7 @@ from playwright.sync_api import Route, sync_playwright
 from postroom.processors.errors import collect
 from postroom.processors.errors.models import ErrorSample, SourceMap
 from postroom.processors.errors.queues import Report
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 pytestmark = pytest.mark.browser
 
@@ -69,7 +69,7 @@ def failing_lines(
             page.route("**/built/**", fulfill)
             with page.expect_response(
                 lambda response: "/envelope/" in response.url and next(left) == len(scripts) - 1,
-                timeout=PATIENCE * 1000,
+                timeout=TIMEOUT * 1000,
             ):
                 page.goto(f"{live_server.url}/built/")
             browser.close()

@@ -47,7 +47,7 @@ from postroom.processors.errors.signals import errors_reported
 from postroom.processors.errors.source_maps import MAX_SCRIPTS, Script, with_sources
 from postroom.processors.errors.transport import QueueTransport
 from postroom.testing import faults
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.cleaning import delete_expired_rows
 
 KEY = "the-key"
@@ -263,7 +263,7 @@ def test_a_web_server_reads_envelopes_in_chunks() -> None:
             pass_fds=[listening.fileno()],
         )
         try:
-            connection = http.client.HTTPConnection("127.0.0.1", listening.getsockname()[1], timeout=PATIENCE)
+            connection = http.client.HTTPConnection("127.0.0.1", listening.getsockname()[1], timeout=TIMEOUT)
             data = envelope(("session", {}), event_id="e" * 32)
             connection.request(
                 "POST", f"{URL}?sentry_key={KEY}", (data[at : at + 9] for at in range(0, len(data), 9))
@@ -271,7 +271,7 @@ def test_a_web_server_reads_envelopes_in_chunks() -> None:
             assert json.load(connection.getresponse()) == {"id": "e" * 32}
         finally:
             server.terminate()
-            server.wait(PATIENCE)
+            server.wait(TIMEOUT)
 
 
 SCREENSHOT = b'{"type":"attachment","length":20000000}\n' + b"\n\x00\xff{}" * 4_000_000 + b"\n"

@@ -24,7 +24,7 @@ from postroom import Bury, EventStatus, Progress, Queue, assign_queue, job, queu
 from postroom.base.wire.message import new_id
 from postroom.django.event_progress import shown
 from postroom.errors import PostroomError, UnknownQueue
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 STATIC = Path(str(postroom.django.__file__)).parent / "static" / "postroom"
 PAGE = """{% load postroom %}<!doctype html><html lang="en"><title>Exports</title><main><h1>Exports</h1>
@@ -138,7 +138,7 @@ def test_the_page_follows_the_event(live_server: Any, postroom: Any) -> None:
         with sync_playwright() as playwright:
             browser = playwright.chromium.launch(executable_path=shutil.which("chromium-headless-shell"))
             tab = browser.new_page()
-            tab.set_default_timeout(PATIENCE * 1000)
+            tab.set_default_timeout(TIMEOUT * 1000)
             # The project has no app for static files.
             tab.route(
                 "**/static/postroom/*", lambda route: route.fulfill(path=STATIC / route.request.url.split("/")[-1])

@@ -32,7 +32,7 @@ from postroom.extensions.results.states import FlowState
 from postroom.extensions.schedules import handler, periodic_flows
 from postroom.extensions.schedules.previous_runs import PreviousRuns
 from postroom.extensions.schedules.store import ScheduleStore, StoredSchedule
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 from tests.brokers.conformance.consumer import Consumer
 
 TIMES = ScheduleTimes(seconds=30)
@@ -44,8 +44,8 @@ class InCode:
         self.is_flow = is_flow
         self.previous_id = tick_id(queue, latest)
         stream = TypedStream(broker(), schedule_stream_name(queue), ScheduleRecord)
-        claim = stream.append(ScheduleRecord(ScheduleRecordKind.CLAIM, str(TIMES), latest, [latest]), PATIENCE)
-        stream.append(ScheduleRecord(ScheduleRecordKind.DONE, str(TIMES), latest, of=claim), PATIENCE)
+        claim = stream.append(ScheduleRecord(ScheduleRecordKind.CLAIM, str(TIMES), latest, [latest]), TIMEOUT)
+        stream.append(ScheduleRecord(ScheduleRecordKind.DONE, str(TIMES), latest, of=claim), TIMEOUT)
         self.due = TIMES.after(latest)
 
     def starts_a_run(self):
@@ -111,14 +111,14 @@ class Previous:
         self.body = b"{}"
 
     def ready(self, delay=0):
-        broker().publish(self.queue, [Message(self.id, self.body, {}, time.time())], delay, PATIENCE)
+        broker().publish(self.queue, [Message(self.id, self.body, {}, time.time())], delay, TIMEOUT)
 
     def paused(self):
         self.ready()
         broker().pause(self.queue)
 
     def prefetched_or_running(self, others=0):
-        broker().publish(self.queue, [Message(new_id(), b"{}", {}, time.time()) for _ in range(others)], 0, PATIENCE)
+        broker().publish(self.queue, [Message(new_id(), b"{}", {}, time.time()) for _ in range(others)], 0, TIMEOUT)
         self.ready()
         self.consumer = self.stack.enter_context(closing(Consumer(broker())))
         return self.consumer.take(self.queue, others + 1)[-1]

@@ -21,7 +21,7 @@ from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.interface.inspection import Figures
 from postroom.core.consumer.recording.metrics_records import METRICS, BacklogSample, Counts, MetricsRecord
 from postroom.core.runtime.runtime import broker
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 __all__ = ["dashboard_site", "offered", "root", "staff"]
 
@@ -40,7 +40,7 @@ def read_row(client: Client, queue: str) -> dict[str, str]:
 
 
 def delay(queue: str, number: int, seconds: float, headers: Headers, body: bytes = b"{}") -> None:
-    broker().publish(queue, [Message(new_id(), body, headers, time.time()) for _ in range(number)], seconds, PATIENCE)
+    broker().publish(queue, [Message(new_id(), body, headers, time.time()) for _ in range(number)], seconds, TIMEOUT)
 
 
 @pytest.mark.medium
@@ -122,7 +122,7 @@ def test_the_metrics_of_two_workers_give_one_backlog_and_separate_failures(staff
     at = time.time() - 300
     for host, counts in (("good", Counts(9)), ("bad", Counts(1, 3))):
         record = MetricsRecord(host, 1, at, {"orders": counts}, backlog={"orders": BacklogSample(100, 10)})
-        broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, PATIENCE)
+        broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, TIMEOUT)
     eventually(lambda: "Failures by worker" in get_html(staff, "/queues/queue/orders/"))
     page = get_html(staff, "/queues/queue/orders/?period=15min")
     assert re.findall(r"(\d+) ready or prefetched</title>", page) == ["120", "0"]

@@ -33,7 +33,7 @@ from postroom.django.dashboard.monitor import get_monitor
 from postroom.django.schedules.models import Schedule
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 __all__ = ["dashboard_site", "parcel", "root", "staff"]
 
@@ -168,11 +168,11 @@ def test_a_worker_that_has_died_is_remembered(staff: Client, monkeypatch: pytest
     for pid, ago, stopped in ((4001, 7200, False), (4002, 90, False), (4003, 60, True), (4004, 30, False)):
         at = time.time() - ago
         record = MetricsRecord("web-1", pid, at, {"orders": Counts(1)}, stopped=stopped)
-        broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, PATIENCE)
+        broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, TIMEOUT)
     alive = ConsumerReport("consumer all (pid 4004) on web-1", "orders", 99, 1, None, 0, 0, 0, None, None)
     # It is stopping, so only a question that waits for everyone finds it.
     monkeypatch.setattr(type(broker()), "reports", lambda *_, everyone=False: [alive] if everyone else [])
-    assert get_monitor().metrics.wait(PATIENCE)
+    assert get_monitor().metrics.wait(TIMEOUT)
     former = get_html(staff, "/queues/consumers/").partition("Former workers")[2]
     rows = re.findall(r"web-1 <span[^>]*>(\w+)</span><small>pid (\d+)", former)
     assert rows == [("lost", "4002"), ("lost", "4001"), ("stopped", "4003")]

@@ -29,7 +29,7 @@ from postroom.core.consumer.recording.metrics_records import (
 from postroom.core.runtime.runtime import broker, current
 from postroom.django.dashboard.monitor import get_monitor
 from postroom.operate.events.dead import apply_to_dead_letters
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import TIMEOUT, eventually
 
 __all__ = ["dashboard_site", "root", "staff"]
 
@@ -148,7 +148,7 @@ def test_many_letters_are_moved_after_the_answer(
     answered = threading.Event()
     monkeypatch.setattr(
         "postroom.operate.events.dead.apply_to_dead_letters",
-        lambda *which: answered.wait(PATIENCE) and apply_to_dead_letters(*which),
+        lambda *which: answered.wait(TIMEOUT) and apply_to_dead_letters(*which),
     )
     monkeypatch.setattr("postroom.django.dashboard.dead_letter_pages.MOVE_TIMEOUT", 0)
     assert "The rest are still being processed" in root.post(error, {"requeue": "all"}, follow=True).content.decode()
@@ -269,7 +269,7 @@ def test_waiting_events_are_shown_and_delayed_ones_cancelled(root: Client, staff
     assert "for bob" not in page
     assert staff.post("/queues/queue/orders/waiting/", {"cancel": event}).status_code == 403
     failed = Message(new_id(), b'"for eve"', {h.ATTEMPTS: 1, h.TRACEBACK: "in order"}, time.time())
-    broker().publish("orders", [failed], 3600, PATIENCE)
+    broker().publish("orders", [failed], 3600, TIMEOUT)
     assert "<code>in order</code>" in get_html(root, "/queues/queue/orders/waiting/")
     assert "in order" not in get_html(staff, "/queues/queue/orders/waiting/")
     root.post("/queues/queue/orders/waiting/", {"cancel": event})
@@ -321,7 +321,7 @@ def test_a_queue_that_is_slower_than_usual_is_named(staff: Client) -> None:
     for ago, events, seconds in ((6 * 3600, 10_000_000, 100_000.0), (1, 20, 40.0)):
         counts = {"orders": Counts(consumed=events, seconds=seconds)}
         record = MetricsRecord("host-1", int(ago), now - ago, counts)
-        broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, now - ago)], 0, PATIENCE)
+        broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, now - ago)], 0, TIMEOUT)
     says = "its jobs take 2.0 s each, 200 times as long as usual"
     eventually(lambda: says in get_html(staff, "/queues/queue/orders/"))
 
@@ -380,7 +380,7 @@ def test_events_are_shown_by_name(root: Client, postroom: Any) -> None:
     root.post(first, {"requeue": "all"})
     assert len(broker().peek("orders", 9)) == 1
     record = MetricsRecord("h", 1, time.time(), {"orders": Counts(7)}, {"orders": {"shop.mail": Outcomes(7)}})
-    broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, PATIENCE)
+    broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, TIMEOUT)
     eventually(lambda: 'name=shop.mail">7</a>' in get_html(root, urls.reverse("postroom:queue", args=["orders"])))
 
 

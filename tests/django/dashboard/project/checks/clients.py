@@ -6,7 +6,7 @@ import pytest
 from django.contrib.auth.models import User
 from django.test import Client
 
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 @pytest.fixture(autouse=True)
@@ -14,7 +14,7 @@ def dashboard_site(postroom: Any, settings: Any, db: None, monkeypatch: pytest.M
     settings.EMAIL_BACKEND = "postroom.processors.email.EmailBackend"
     # These pages show what they have found after a fraction of a second, which on a busy machine may be nothing.
     for limit in ("search.TIMEOUT", "waiting.TIMEOUT", "event.TIMEOUT", "dead_letter_cache.PAGE_TIMEOUT"):
-        monkeypatch.setattr(f"postroom.django.dashboard.{limit}", PATIENCE)
+        monkeypatch.setattr(f"postroom.django.dashboard.{limit}", TIMEOUT)
 
 
 @pytest.fixture

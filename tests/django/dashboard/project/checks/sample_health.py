@@ -9,7 +9,7 @@ from postroom.base.problem import Problem
 from postroom.base.wire.message import Message, new_id
 from postroom.core.consumer.recording.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.core.runtime.runtime import broker
-from testbed.waiting import PATIENCE
+from testbed.waiting import TIMEOUT
 
 
 def publish_metrics(ago: float, release: str = "", **queues: Counts) -> None:
@@ -18,7 +18,7 @@ def publish_metrics(ago: float, release: str = "", **queues: Counts) -> None:
     for queue in queues:
         broker().declare(queue)
     record = MetricsRecord("host-1", int(ago), at, queues, release=release)
-    broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, PATIENCE)
+    broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, TIMEOUT)
 
 
 def set_problems(monkeypatch: pytest.MonkeyPatch, *problems: Problem) -> None:
