@@ -132,6 +132,13 @@ def test_each_group_of_a_queues_state_has_one_writer(group, owner):
     assert writers == {owner}
 
 
+def test_only_the_outbox_and_the_orm_adapters_read_the_test_relay():
+    package = ROOT / "src/postroom"
+    owners = ("core/runtime/runtime.py", "core/outbox/", "core/relay/", "django/outbox.py", "sqlalchemy/", "testing/")
+    readers = [file for file in package.rglob("*.py") if "test_relay" in file.read_text("utf-8")]
+    assert [file for file in readers if not file.relative_to(package).as_posix().startswith(owners)] == []
+
+
 def test_dir_lists_the_names_that_are_imported_late():
     code = "import postroom; assert 'flow' not in vars(postroom); assert {*postroom.__all__} <= {*dir(postroom)}"
     subprocess.run([sys.executable, "-c", code], check=True)

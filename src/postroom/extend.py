@@ -44,7 +44,7 @@ To use the broker
 To connect an ORM
     Implement ``ApplicationDatabase``, with its ``InboxStore``, ``AsyncBridge`` and ``UncommittedPublish``. A
     ``QueueOperation`` is a publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that
-    for a connection. Each outbox is an ``OutboxSource`` that opens an ``OutboxDatabase``, and ``sources`` lists them.
+    for a connection. Each outbox is an ``OutboxSource`` that opens an ``OutboxDatabase``: see ``relayed_sources``.
     ``relay_of_process`` and ``wake_after_session`` relay what was committed. ``StatementScope`` and
     ``StatementWatch`` let a time limit cancel a statement.
 To work in batches
@@ -173,6 +173,7 @@ __all__ = [
     "refuse_declaration",
     "register",
     "relay_of_process",
+    "relayed_sources",
     "resolve_queue",
     "role_of",
     "running",
@@ -180,7 +181,6 @@ __all__ = [
     "send_messages",
     "settings",
     "settings_without_broker",
-    "sources",
     "start_waker",
     "store_of",
     "uncommitted",
@@ -262,7 +262,7 @@ if TYPE_CHECKING:
     from postroom.core.queues.unimported import find_unimported
     from postroom.core.relay.background_relay import relay_of_process
     from postroom.core.relay.operations import QueueOperation
-    from postroom.core.relay.sources import OutboxSource, sources
+    from postroom.core.relay.sources import OutboxSource, relayed_sources
     from postroom.core.relay.stray_calls import forward_events, unserved_queues
     from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, queues_by_code, running
     from postroom.core.runtime.database import ApplicationDatabase, AsyncBridge, InboxStore, UncommittedPublish
@@ -366,7 +366,7 @@ else:
             ".core.queues.roles": ("has_flows", "owning_queue", "role_of"),
             ".core.relay.background_relay": ("relay_of_process",),
             ".core.relay.operations": ("QueueOperation",),
-            ".core.relay.sources": ("OutboxSource", "sources"),
+            ".core.relay.sources": ("OutboxSource", "relayed_sources"),
             ".core.relay.stray_calls": ("forward_events", "unserved_queues"),
             ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "queues_by_code", "running"),
             ".core.runtime.database": ("ApplicationDatabase", "AsyncBridge", "InboxStore", "UncommittedPublish"),

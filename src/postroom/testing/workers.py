@@ -1,6 +1,7 @@
 """Takes the place of the workers in a test: decides when its jobs run without a call of ``drain``."""
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -8,8 +9,11 @@ from contextlib import closing, contextmanager, nullcontext
 from contextvars import copy_context
 from typing import TypeVar
 
+from postroom.base.settings import HistoryOptions
 from postroom.base.system.libraries import imported
+from postroom.core.queues.project import is_own_package
 from postroom.core.runtime.attempt import running
+from postroom.core.runtime.configuration import Configuration
 from postroom.core.runtime.handler_loop import HandlerLoop, awaited_here, current_loop
 from postroom.core.runtime.workers import Workers
 
@@ -26,6 +30,8 @@ class InlineWorkers(Workers):
     ``drain`` runs them for a caller that waits, and ``drain_eagerly`` in an eager test. ``commit`` publishes what has
     been committed. Whoever publishes a job sets ``has_new_jobs``."""
 
+    streams_output = False
+
     def __init__(
         self, *, drain: Callable[[], object], drain_eagerly: Callable[[], object], commit: Callable[[], None]
     ) -> None:
@@ -36,6 +42,18 @@ class InlineWorkers(Workers):
         self._commit = commit
         self._running_jobs = threading.RLock()
         self._drains: list[None] = []  # an item for each drain in progress
+
+    def history_options(self, configuration: Configuration) -> HistoryOptions:
+        return HistoryOptions()
+
+    def find_import_path(self, function: object) -> str:
+        """Returns the path of the application's function that the test has replaced by this mock, if any."""
+        for name, module in sys.modules.copy().items():
+            if is_own_package(name.partition(".")[0]):
+                for attribute, value in getattr(module, "__dict__", {}).copy().items():
+                    if value is function:
+                        return f"{name}:{attribute}"
+        return ""
 
     @contextmanager
     def draining(self) -> Iterator[None]:

@@ -22,7 +22,7 @@ from postroom.base.wire.steps import RecordedStep
 from postroom.base.wire.stream import RECENT_SUFFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import GapRow, Segment, SegmentTables
-from postroom.core.runtime.runtime import current, new_broker, settings
+from postroom.core.runtime.runtime import current, new_broker
 from postroom.errors import BrokerError
 
 from . import packing
@@ -307,8 +307,8 @@ class HistoryStore:
 
 def store_of(broker: Broker) -> HistoryStore:
     """Returns the history of this broker's consumers, where the settings say that it is. Raises SettingsError."""
-    is_test = current().test_relay is not None
-    return _cached_store(broker, HistoryOptions() if is_test else settings().history_options)
+    runtime = current()
+    return _cached_store(broker, runtime.workers.history_options(runtime.configuration))
 
 
 _cached_store: Final = lru_cache(maxsize=4)(HistoryStore)  # a store may have loaded a stream

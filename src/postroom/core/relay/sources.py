@@ -33,6 +33,17 @@ def sources() -> list[OutboxSource]:
     return [*framework_sources, _of_setting(setting)]
 
 
+def relayed_sources() -> list[OutboxSource]:
+    """Returns the outboxes in which committed events may wait for a relay. A test has none."""
+    return sources() if current().test_relay is None else []
+
+
+def publish_unrelayed() -> None:
+    """Publishes the committed events that no relay will forward. Only a test has such events."""
+    if (test_relay := current().test_relay) is not None:
+        test_relay.commit()
+
+
 def _of_setting(setting: str) -> OutboxSource:
     module, colon, function = setting.partition(":")
     if not (colon and function.isidentifier()):

@@ -46,8 +46,9 @@ class Runtime:
     it is first needed.
 
     ``clock`` tells handlers the time, in seconds since the epoch. ``test_relay`` is set only in a test, where no
-    relay runs, and a commit in Django publishes on its own thread. A flow calls ``before_checkpoint`` with the name
-    of a step whose function has returned. A test replaces it to simulate a crash there.
+    relay runs, and only the outbox and the ORM adapters read it. Other code asks ``workers``, which a test replaces.
+    A flow calls ``before_checkpoint`` with the name of a step whose function has returned. A test replaces that too,
+    to simulate a crash there.
     """
 
     def __init__(

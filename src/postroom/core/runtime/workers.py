@@ -3,12 +3,27 @@
 from collections.abc import Callable
 from typing import TypeVar
 
+from postroom.base.settings import HistoryOptions
+
+from .configuration import Configuration
+
 T = TypeVar("T")
 
 
 class Workers:
     """Workers are other processes, which need no help from the caller. ``postroom.testing`` replaces this object,
     because a test has to run its jobs itself."""
+
+    streams_output = True
+    """Whether a job's output is stored while the job runs, because somebody may be reading it meanwhile."""
+
+    def history_options(self, configuration: Configuration) -> HistoryOptions:
+        """Returns where the workers record their attempts. Raises SettingsError."""
+        return configuration.settings().history_options
+
+    def find_import_path(self, function: object) -> str:
+        """Returns the path at which the workers find a function that is not at its own, or an empty string."""
+        return ""
 
     def after_enqueue(self) -> None:
         """Is called when jobs have been enqueued, perhaps in a transaction. In an eager test it runs them, and raises

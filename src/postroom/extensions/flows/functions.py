@@ -116,17 +116,7 @@ def reference(function: Callable[..., Any]) -> str:
     path = location_of(function)
     if _import_or_none(path) is function:
         return path
-    return _place_of_mock(function) if current().test_relay is not None else ""
-
-
-def _place_of_mock(mock: object) -> str:
-    """Returns the path of the application's function that a test has replaced by this object, or an empty string."""
-    for name, module in sys.modules.copy().items():
-        if is_own_package(name.partition(".")[0]):
-            for attribute, value in getattr(module, "__dict__", {}).copy().items():
-                if value is mock:
-                    return f"{name}:{attribute}"
-    return ""
+    return current().workers.find_import_path(function)
 
 
 def function_at(path: str) -> Callable[..., Any]:

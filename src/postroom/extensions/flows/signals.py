@@ -28,8 +28,8 @@ from postroom.extend import (
     joins_at_call,
     queue_json_publish,
     refuse_async,
+    relayed_sources,
     role_of,
-    sources,
 )
 from postroom.extensions.former_names import given_twice
 from postroom.extensions.results.states import ENDED, FlowState, StepState
@@ -210,9 +210,7 @@ def _store_notification(
 
 def _waits_in_outbox(store: FlowStore, deadline: float) -> bool:
     """Returns whether a signal that was committed before the deadline has not reached the broker yet."""
-    if current().test_relay is not None:
-        return False
-    for source in sources():
+    for source in relayed_sources():
         try:
             if source.used:
                 with closing(source.open()) as database:

@@ -205,7 +205,7 @@ class OutputWriter:
         self._pending: _PendingBatch | None = None
         self._flushing = new_lock()
         self._is_scheduled = False
-        self._thread = None if current().test_relay is not None else next(_threads)
+        self._thread = next(_threads) if current().workers.streams_output else None
 
     @property
     def is_flushed(self) -> bool:

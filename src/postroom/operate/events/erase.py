@@ -31,7 +31,7 @@ from postroom.core.history.store import store_of
 from postroom.core.publish.cancel import cancel
 from postroom.core.queues import roles
 from postroom.core.queues.deleted_events import DeletedEvents
-from postroom.core.relay.sources import OutboxSource, sources
+from postroom.core.relay.sources import OutboxSource, publish_unrelayed, relayed_sources
 from postroom.core.runtime import runtime
 from postroom.core.runtime.attempt import running
 from postroom.core.runtime.erasure import Erasure
@@ -131,9 +131,8 @@ def erase_value(broker: Broker, value: Value, delete: bool, *, is_in_application
     callers = find_callers(broker)
     erasure = Erasure(broker, value, delete, callers=frozenset((queue, message.id) for queue, message in callers))
     erasure.left += describe_later_records(callers, value)
-    test_relay = current().test_relay
-    if test_relay is not None and not callers:
-        test_relay.commit()
+    if not callers:
+        publish_unrelayed()
     has_workers = not current().workers.release_held()
     queues = known_queues(broker)
     eraser = _CoreEraser(erasure)
@@ -142,7 +141,7 @@ def erase_value(broker: Broker, value: Value, delete: bool, *, is_in_application
             "The application's database and, on RabbitMQ, its queues are not known: name it with --app MODULE."
         )
     # The places are in the order in which an event passes them, so that it cannot slip into one that is done.
-    for source in sources() if test_relay is None else ():  # A test has no outbox.
+    for source in relayed_sources():
         with erasure.place(f"The outbox in {source.name}"):
             eraser.erase_from_outbox(source)
     any_delayed = broker.delayed() > 0

@@ -14,6 +14,7 @@ from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.states import EventState, Phase
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike, Route
+from postroom.core.relay.sources import publish_unrelayed, relayed_sources
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
 
@@ -188,11 +189,8 @@ class _JobFinder:
         return FoundJobs(list(self._jobs.values()), gaps)
 
     def _outbox_gaps(self) -> list[str]:
-        test_relay = runtime.current().test_relay
-        if test_relay is not None:
-            test_relay.commit()
-            return []
-        if self._states == {Phase.DEAD}:
+        publish_unrelayed()
+        if self._states == {Phase.DEAD} or not relayed_sources():
             return []
         return outbox_gaps(self._queue.name)
 
