@@ -7,6 +7,7 @@ import pytest
 
 from postroom.base.policy.report import HeldEventReport
 from postroom.brokers.postgresql import session_thread as postgresql
+from postroom.brokers.questions import ReportQuestion
 from postroom.brokers.sqlite import liveness
 from postroom.brokers.sqlite import session_thread as sqlite
 from testbed.waiting import eventually
@@ -104,7 +105,7 @@ def fleet(site, calls, monkeypatch):
 def settle(broker):
     """Returns when each session has handled the notifications so far, because it has answered a later one."""
     for _ in range(2):
-        broker.ask([], 30, lambda *_: False)
+        broker.ask(ReportQuestion([]), 30, lambda *_: False)
 
 
 def test_a_question_about_an_event_wakes_only_its_holder(site, calls, fleet):

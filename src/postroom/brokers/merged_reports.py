@@ -10,9 +10,6 @@ from msgspec import structs
 
 from postroom.base.policy.report import ConsumerReport
 
-ACCEPTS_MERGED: Final = "#merged"
-"""Stands among the queues of a question if its answer may be merged. Release 0.5 neither sends it nor knows a queue
-of that name."""
 MAX_MERGED: Final = 200
 """The most further queues in one report, so that it fits into a datagram."""
 

@@ -2,7 +2,7 @@
 
 import enum
 from collections.abc import Callable
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from msgspec import Struct
 
@@ -12,8 +12,9 @@ from postroom.errors import BrokerError
 
 ANSWER_TIMEOUT = 2.0
 """Seconds that a consumer may take to answer a question about one event."""
-WANTS_IDS = "#ids"
-"""Stands among the queues of a question if the reports must have the field ``unfinished``."""
+
+_ACCEPTS_MERGED = "#merged"
+_WANTS_IDS = "#ids"
 
 
 class CancelUnconfirmed(BrokerError):
@@ -62,6 +63,25 @@ class DetailsQuestion(StatusQuestion, frozen=True):
     how: ClassVar[str] = "details"
 
 
+class ReportQuestion(NamedTuple):
+    """Asks consumers for their reports on these ``queues``, or on all if there are none. With ``accepts_merged``, one
+    report may stand for several queues. With ``wants_ids``, the reports have the field ``unfinished``."""
+
+    queues: list[str]
+    accepts_merged: bool = False
+    wants_ids: bool = False
+
+    def to_words(self) -> list[str]:
+        """Returns the form in which it is sent. An older release takes a flag for a queue that it does not serve."""
+        flags = {_ACCEPTS_MERGED: self.accepts_merged, _WANTS_IDS: self.wants_ids}
+        return [flag for flag, is_set in flags.items() if is_set] + self.queues
+
+    @classmethod
+    def from_words(cls, words: list[str]) -> "ReportQuestion":
+        queues = [word for word in words if word not in (_ACCEPTS_MERGED, _WANTS_IDS)]
+        return cls(queues, accepts_merged=_ACCEPTS_MERGED in words, wants_ids=_WANTS_IDS in words)
+
+
 def event_question(queue: str, event: str, how: str) -> CancelQuestion | StatusQuestion:
     """Returns the question that was sent or stored with these fields."""
     if how == DetailsQuestion.how:
@@ -77,12 +97,11 @@ def is_for_holder(question: CancelQuestion | StatusQuestion) -> bool:
     return question.how not in (CancelMode.ANY, CancelMode.BURY) or not records_starts(question.queue)
 
 
-Question = CancelQuestion | StatusQuestion | list[str]
-"""A list asks for the state of the handlers of these queues, or of all queues if it is empty."""
+Question = CancelQuestion | StatusQuestion | ReportQuestion
 
 Answer = list[ConsumerReport] | bool | HeldEventReport | None
-"""A consumer's answer: reports for a list of queues, whether it has cancelled the event for a ``CancelQuestion``, and
-the progress for a ``StatusQuestion``. None means that the consumer does not hold the event."""
+"""A consumer's answer: its reports, whether it has cancelled the event for a ``CancelQuestion``, or the progress for
+a ``StatusQuestion``. None means that the consumer does not hold the event."""
 
 AnswerCallback = Callable[[str, Answer], bool]
 """Receives each answer to a question, after a name that identifies the consumer. Returns true to stop waiting."""

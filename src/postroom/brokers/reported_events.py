@@ -8,7 +8,7 @@ from postroom.base.policy.report import ConsumerReport, have_all_answered
 
 from .base import Broker
 from .interface.inspection import Figures, MissingQueue
-from .questions import ANSWER_TIMEOUT, WANTS_IDS, Answer
+from .questions import ANSWER_TIMEOUT, Answer, ReportQuestion
 
 STOPPING_TIMEOUT: Final = 0.3
 """Seconds in which stopping consumers may answer. The broker does not count them, so this time is always waited."""
@@ -62,11 +62,11 @@ def _ask(broker: Broker, consumers: Mapping[str, int]) -> dict[str, list[Consume
         collect(consumer, answer)
         return not incomplete()
 
-    broker.ask([WANTS_IDS, *consumers], STOPPING_TIMEOUT, collect)
+    broker.ask(ReportQuestion(list(consumers), wants_ids=True), STOPPING_TIMEOUT, collect)
     if queues := incomplete():
         for queue in queues:
             reports[queue] = [report for report in reports[queue] if report.stopping]  # The others answer again.
-        broker.ask([WANTS_IDS, *queues], ANSWER_TIMEOUT, collect_until_complete)
+        broker.ask(ReportQuestion(list(queues), wants_ids=True), ANSWER_TIMEOUT, collect_until_complete)
     return reports
 
 

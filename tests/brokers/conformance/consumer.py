@@ -12,7 +12,7 @@ from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemorySession
-from postroom.brokers.questions import Answer, Question
+from postroom.brokers.questions import Answer, Question, ReportQuestion
 from postroom.brokers.session import Delivery, KeyDemand, Session
 from testbed.waiting import TIMEOUT
 
@@ -239,7 +239,7 @@ class _Listener:
 
     def on_question(self, question: Question) -> Answer:
         with self._noted() as consumer:
-            if isinstance(question, list):
+            if isinstance(question, ReportQuestion):
                 return consumer.reports
             consumer.cancelled.append((question.queue, question.event, question.how))
             return consumer.answers.get((question.queue, question.event))

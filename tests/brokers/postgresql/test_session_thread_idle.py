@@ -9,6 +9,7 @@ import pytest
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import session_thread
+from postroom.brokers.questions import ReportQuestion
 from testbed.pgbouncer import PgBouncer
 from testbed.proxy import Proxy
 from testbed.waiting import eventually
@@ -86,5 +87,5 @@ def test_an_idle_consumer_behind_a_pooler_gets_time_to_answer(
     pooled.subscribe(queue, 10)
     eventually(lambda: polls and polls[-1] > 0.8, lambda: polls)
     answers: list[object] = []
-    broker.ask([queue], 0.4, lambda _, answer: bool(answers.append(answer)))
+    broker.ask(ReportQuestion([queue]), 0.4, lambda _, answer: bool(answers.append(answer)))
     assert answers == [[]]

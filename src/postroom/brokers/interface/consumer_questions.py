@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from postroom.base.policy.report import ConsumerReport, HeldEventReport, have_all_answered
 from postroom.base.wire.states import CancelOutcome
-from postroom.brokers.merged_reports import ACCEPTS_MERGED, expanded
+from postroom.brokers.merged_reports import expanded
 from postroom.brokers.questions import (
     ANSWER_TIMEOUT,
     Answer,
@@ -14,6 +14,7 @@ from postroom.brokers.questions import (
     CancelMode,
     CancelQuestion,
     Question,
+    ReportQuestion,
     StatusQuestion,
 )
 
@@ -49,7 +50,7 @@ class ConsumerQuestions(ABC):
             return not everyone and have_all_answered(list(reports.values()), expected)
 
         if expected:
-            self.ask([ACCEPTS_MERGED, *expected], seconds, take)
+            self.ask(ReportQuestion(list(expected), accepts_merged=True), seconds, take)
         return list(reports.values())
 
     def look_in_hand(self, queue: str, event_id: str) -> HeldEventReport | None:

@@ -13,7 +13,7 @@ from postroom.base.wire.states import CancelOutcome
 from postroom.base.wire.step_key import end_of_prefix
 from postroom.base.wire.stream import Entry, StreamReader
 from postroom.brokers.interface.administration import DeletedCallback, ignore_deleted
-from postroom.brokers.questions import AnswerCallback, Question, is_for_holder
+from postroom.brokers.questions import AnswerCallback, Question, ReportQuestion, is_for_holder
 from postroom.brokers.segments import SegmentTables
 from postroom.brokers.session import Listener, Session
 from postroom.brokers.tables.broker import DISCARD_BATCH_SIZE, MOVE_BATCH_SIZE, Stored, TableBroker
@@ -130,7 +130,7 @@ class PostgreSQLBroker(TableBroker):
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Sends a question about an event to the sessions that hold it, or a request for reports to all live
         sessions, and passes their answers to ``take``."""
-        if not isinstance(question, list) and is_for_holder(question):
+        if not isinstance(question, ReportQuestion) and is_for_holder(question):
             sessions = self._rows(HOLDERS, question.queue, question.event)
         else:
             sessions = self._rows(liveness.LIVE)

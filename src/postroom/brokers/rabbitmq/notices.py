@@ -12,7 +12,14 @@ from typing import Final
 import msgspec
 
 from postroom.base.wire import headers as h
-from postroom.brokers.questions import Answer, AnswerCallback, CancelQuestion, Question, event_question
+from postroom.brokers.questions import (
+    Answer,
+    AnswerCallback,
+    CancelQuestion,
+    Question,
+    ReportQuestion,
+    event_question,
+)
 from postroom.errors import BrokerError
 
 from . import absences, messages, topology
@@ -64,13 +71,15 @@ async def set_paused(connection: AMQPConnection, queue: str, paused: bool) -> No
 
 
 async def ask(connection: AMQPConnection, question: Question, seconds: float, take: AnswerCallback) -> None:
+    """Broadcasts a question, and passes each answer to ``take``. Returns when that returns true, when all consumers
+    of an event's queue have answered, or after ``seconds``. Raises BrokerError if the consumers cannot be asked."""
     consumers = None  # how many will answer, if known
-    if not isinstance(question, list):  # all consumers of its queue answer
+    if not isinstance(question, ReportQuestion):  # all consumers of its queue answer
         _, consumers = await topology.counts(connection, question.queue)
     if consumers == 0:
         return
     answers = await QueueBrowser.on(connection, REPLIES, 0, no_ack=True)
-    _publish(answers.channel, question, "report" if isinstance(question, list) else "cancel", reply_to=REPLIES)
+    _publish(answers.channel, question, reply_to=REPLIES)
     deadline = time.monotonic() + seconds
     answer_count = 0
     try:
@@ -98,13 +107,16 @@ async def ask(connection: AMQPConnection, question: Question, seconds: float, ta
 async def publish_cancelled(connection: AMQPConnection, queue: str, event_id: str) -> None:
     """Tells all consumers to delete this event when it arrives."""
     async with await connection.channel() as channel:
-        _publish(channel, CancelQuestion(queue, event_id, WHEN_IT_ARRIVES), "cancel")
+        _publish(channel, CancelQuestion(queue, event_id, WHEN_IT_ARRIVES))
 
 
-def _publish(channel: Channel, question: Question, kind: str, reply_to: str | None = None) -> None:
-    body = msgspec.json.encode(
-        question if isinstance(question, list) else {**msgspec.structs.asdict(question), "how": question.how}
-    )
+def _publish(channel: Channel, question: Question, reply_to: str | None = None) -> None:
+    if isinstance(question, ReportQuestion):
+        kind = "report"
+        body = msgspec.json.encode(question.to_words())
+    else:
+        kind = "cancel"
+        body = msgspec.json.encode({**msgspec.structs.asdict(question), "how": question.how})
     channel.publish(topology.CONTROL, "", body, content_type="application/json", type=kind, reply_to=reply_to)
 
 
@@ -141,7 +153,9 @@ async def listen(
 
 def _decode_notice(body: bytes) -> Notice:
     try:
-        question = _question_decoder.decode(body)
+        fields = _question_decoder.decode(body)
     except msgspec.MsgspecError:
         return body.decode("utf-8", "replace")
-    return question if isinstance(question, list) else event_question(question.queue, question.event, question.how)
+    if isinstance(fields, list):
+        return ReportQuestion.from_words(fields)
+    return event_question(fields.queue, fields.event, fields.how)

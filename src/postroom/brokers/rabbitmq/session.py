@@ -18,7 +18,7 @@ from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
 from postroom.base.wire.reserved_names import records_starts
 from postroom.brokers.interface.publishing import ValueRefused
-from postroom.brokers.questions import CancelMode, CancelQuestion
+from postroom.brokers.questions import CancelMode, CancelQuestion, ReportQuestion
 from postroom.brokers.session import Delivery, InHandLimit, KeyDemand, Listener, Session
 from postroom.errors import BrokerError, SettingsError
 
@@ -615,7 +615,7 @@ class RabbitMQSession(Session):
             if notice in self._subscriptions:
                 self.realign(self._subscriptions[notice], fresh=True)
             return
-        queues = notice if isinstance(notice, list) else [notice.queue]
+        queues = notice.queues if isinstance(notice, ReportQuestion) else [notice.queue]
         if self._subscriptions.keys().isdisjoint(queues):
             return
         if isinstance(notice, CancelQuestion) and notice.how == notices.WHEN_IT_ARRIVES:

@@ -17,7 +17,7 @@ from postroom.base.wire.step_key import end_of_prefix
 from postroom.base.wire.stream import Entry, PageCallback, StreamReader
 from postroom.brokers.interface.administration import DeletedCallback, ignore_deleted
 from postroom.brokers.polling import READ_BATCH_SIZE, PollingReader
-from postroom.brokers.questions import AnswerCallback, Question, is_for_holder
+from postroom.brokers.questions import AnswerCallback, Question, ReportQuestion, is_for_holder
 from postroom.brokers.segments import SegmentTables
 from postroom.brokers.session import Listener, Session
 from postroom.brokers.tables.broker import DISCARD_BATCH_SIZE, MOVE_BATCH_SIZE, Stored, TableBroker
@@ -136,7 +136,7 @@ class SQLiteBroker(TableBroker):
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Sends a question about an event to the consumers that hold it, or a request for reports to all, and passes
         their answers to ``take``. Every user who may write the file can reach their sockets."""
-        if not isinstance(question, list) and is_for_holder(question):
+        if not isinstance(question, ReportQuestion) and is_for_holder(question):
             rows = self._rows(HOLDERS, question.queue, question.event)
         else:
             rows = self._rows("SELECT socket FROM holds WHERE socket IS NOT NULL")

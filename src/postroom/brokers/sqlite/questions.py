@@ -9,7 +9,7 @@ import msgspec
 from msgspec import structs
 
 from postroom.base.policy.report import ConsumerReport
-from postroom.brokers.questions import AnswerCallback, Question
+from postroom.brokers.questions import AnswerCallback, Question, ReportQuestion
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
 from postroom.errors import BrokerError
@@ -50,7 +50,7 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
                 answered.add(sender)
                 if data.endswith(LAST):
                     awaited = {address for address in awaited if _name(address) != _name(sender)}
-                done = not isinstance(question, list) and len(answered) == len(sockets)
+                done = not isinstance(question, ReportQuestion) and len(answered) == len(sockets)
                 if take(sender, answers.decoded(question, data)) or done:
                     return
     finally:

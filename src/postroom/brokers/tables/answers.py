@@ -7,8 +7,7 @@ from typing import Final
 import msgspec
 
 from postroom.base.policy.report import ConsumerReport, HeldEventReport
-from postroom.brokers.merged_reports import ACCEPTS_MERGED
-from postroom.brokers.questions import Answer, Question, event_question
+from postroom.brokers.questions import Answer, Question, ReportQuestion, event_question
 
 MAX_LIST_LENGTH: Final = 300
 """A question whose list of queues has more characters asks about all queues instead."""
@@ -21,17 +20,17 @@ _event_answer_decoder: "Final[msgspec.json.Decoder[bool | HeldEventReport | None
 
 def fields(question: Question) -> tuple[str, str, str]:
     """Returns a question's queue, event and kind. For a list of queues, the first has their names."""
-    if not isinstance(question, list):
+    if not isinstance(question, ReportQuestion):
         return question.queue, question.event, question.how
-    names = " ".join(question)
+    names = " ".join(question.to_words())
     if len(names) > MAX_LIST_LENGTH or not names.isascii():
-        names = ACCEPTS_MERGED if ACCEPTS_MERGED in question else ""
+        names = " ".join(ReportQuestion([], accepts_merged=question.accepts_merged).to_words())
     return names, "", ""
 
 
 def question_of(queue: str, event: str, how: str) -> Question:
     """Returns the question that has these ``fields``."""
-    return event_question(queue, event, how) if how else queue.split()
+    return event_question(queue, event, how) if how else ReportQuestion.from_words(queue.split())
 
 
 def lines(answer: Answer) -> list[bytes]:
@@ -44,5 +43,7 @@ def lines(answer: Answer) -> list[bytes]:
 def decoded(question: Question, data: bytes) -> Answer:
     """Decodes an answer to ``question``. Returns None if it is unreadable, as that of another version may be."""
     with suppress(msgspec.MsgspecError):
-        return _reports.decode_lines(data) if isinstance(question, list) else _event_answer_decoder.decode(data)
+        if isinstance(question, ReportQuestion):
+            return _reports.decode_lines(data)
+        return _event_answer_decoder.decode(data)
     return None

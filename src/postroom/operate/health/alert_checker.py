@@ -14,6 +14,7 @@ from postroom.base.exception_text import describe_import_error
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.base.settings import describe_app
+from postroom.brokers.questions import ReportQuestion
 from postroom.core.consumer.application_process import ApplicationProcess, NoAnswer, serve
 from postroom.core.consumer.state.start_errors import summarize_start_error
 from postroom.core.executor.protocol import Start
@@ -116,7 +117,7 @@ def _count_consumers() -> int:
         return False  # Keep waiting for further answers.
 
     with suppress(BrokerError):  # the list of problems says why they cannot be asked
-        runtime.broker().ask(list(registry.assignments()), COUNT_TIMEOUT, record_answer)
+        runtime.broker().ask(ReportQuestion(list(registry.assignments())), COUNT_TIMEOUT, record_answer)
     return len(names)
 
 

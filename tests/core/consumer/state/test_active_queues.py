@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from postroom.brokers.merged_reports import ACCEPTS_MERGED
+from postroom.brokers.questions import ReportQuestion
 from tests.executed_lines import ExecutedLines
 
 
@@ -54,8 +54,12 @@ def test_one_report_stands_for_the_queues_that_have_done_nothing(simulated):
     time.sleep(3)
     queues = [f"job{number}" for number in range(100)]
     answers = []
-    simulated.broker.ask([ACCEPTS_MERGED, *queues], 1, lambda _, answer: bool(answers.append(answer)))
-    simulated.broker.ask(queues, 1, lambda _, answer: bool(answers.append(answer)))  # as release 0.5 asks
+    simulated.broker.ask(
+        ReportQuestion(queues, accepts_merged=True), 1, lambda _, answer: bool(answers.append(answer))
+    )
+    simulated.broker.ask(
+        ReportQuestion(queues), 1, lambda _, answer: bool(answers.append(answer))
+    )  # as release 0.5 asks
     assert list(map(len, answers)) == [2, 100]
     reports = simulated.broker.reports(dict.fromkeys(queues, 1), 1)
     assert {report.queue: report.done for report in reports} == dict.fromkeys(queues, 0) | {"job7": 1}

@@ -19,6 +19,7 @@ from postroom.base.wire import headers as h
 from postroom.brokers.memory import MemorySession
 from postroom.brokers.memory.events import QueuedEvent
 from postroom.brokers.memory.queue import copy_message
+from postroom.brokers.questions import ReportQuestion
 from postroom.core.consumer.inline import InlineConsumer
 from postroom.core.consumer.recording.log import ConsumerLog
 from postroom.core.executor.executor import declaration_of
@@ -121,7 +122,9 @@ class WatchedSession(Session):
     def ask(self, question):
         """Answers at once, because the world may have stopped the consumer's process."""
         answer = Future()
-        answer.set_result(self._reports() if isinstance(question, list) else self._listener.on_question(question))
+        answer.set_result(
+            self._reports() if isinstance(question, ReportQuestion) else self._listener.on_question(question)
+        )
         return answer
 
     def _reports(self):

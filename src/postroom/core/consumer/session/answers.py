@@ -10,9 +10,8 @@ from msgspec import json, structs
 from postroom.base.policy.report import ConsumerReport, HeldEventReport, RunningEventReport
 from postroom.base.wire import headers as h
 from postroom.base.wire.encryption import masked_json
-from postroom.brokers.merged_reports import ACCEPTS_MERGED, merged
+from postroom.brokers.merged_reports import merged
 from postroom.brokers.questions import (
-    WANTS_IDS,
     Answer,
     CancelMode,
     CancelQuestion,
@@ -67,11 +66,10 @@ class QuestionResponder:
             if question.how == CancelMode.ITEMS:
                 return self._discard_items(question.queue, question.event)
             return self._cancel(question.queue, question.event, CancelMode(question.how))
-        queues = [name for name in question if name not in (ACCEPTS_MERGED, WANTS_IDS)]
-        reports = self._report(queues or self._queues)
-        if WANTS_IDS in question:
+        reports = self._report(question.queues or self._queues)
+        if question.wants_ids:
             reports = [structs.replace(report, unfinished=self._list_unfinished(report.queue)) for report in reports]
-        return merged(reports) if ACCEPTS_MERGED in question else reports
+        return merged(reports) if question.accepts_merged else reports
 
     def _list_unfinished(self, queue: str) -> list[str]:
         return self._in_flight.ids_in(queue) + self._settlement.delayed_ticks.ids_in(queue)
