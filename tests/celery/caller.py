@@ -20,16 +20,18 @@ APP = "tests.celery.published:app"
 class Caller(Stage):
     app: Celery = published.app
 
-    def command(self, *words: str, **environment: str) -> Process:
-        return self.fork("-m", "postroom", *words, POSTROOM_CELERY=APP, **environment)
+    def command(self, *arguments: str, **environment: str) -> Process:
+        return self.fork("-m", "postroom", *arguments, POSTROOM_CELERY=APP, **environment)
 
     def ran(self) -> list[str]:
+        """Returns the lines that the tasks have recorded."""
         return [line.strip() for line in whole_lines(self.folder / "ran")]
 
 
 @contextmanager
 def calling(folder: Path, url: str) -> Iterator[Caller]:
-    previous = runtime.swap(runtime.current().copy())
+    """Configures this process for the broker at ``url``, and yields a ``Caller``."""
+    previous_runtime = runtime.swap(runtime.current().copy())
     configure(broker=url, celery=APP)
     caller = Caller(folder, url)
     try:
@@ -37,4 +39,4 @@ def calling(folder: Path, url: str) -> Iterator[Caller]:
     finally:
         caller.end()
         runtime.broker().close()
-        runtime.swap(previous)
+        runtime.swap(previous_runtime)

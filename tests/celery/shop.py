@@ -25,17 +25,17 @@ app = Celery("tasks", broker="postroom://", backend="file://results")
 app.conf.task_default_queue = {queue!r}
 QUEUE = {queue!r}
 
-def record(*what):
+def record(*values):
     with open("records", "a") as file:
-        file.write(json.dumps(what) + "\\n")
+        file.write(json.dumps(values) + "\\n")
 
 def wait_for(name):
     while not Path(name).exists():
         time.sleep(0.01)
 
 @app.task
-def note(*what):
-    record(*what)
+def note(*values):
+    record(*values)
 
 """
 
@@ -48,7 +48,7 @@ IMPATIENT = (
 
 
 class Shop:
-    """``queue`` is Celery's name of the default queue. Tasks call ``record``, and ``records`` returns that."""
+    """A Celery project with ``source`` in its module ``tasks``. ``queue`` is Celery's name of the default queue."""
 
     def __init__(self, project: Project, source: str) -> None:
         self.folder, self.broker, self.queue = project.folder, project.broker, project.invites
@@ -63,19 +63,19 @@ class Shop:
         output = self.run("-c", f"from tasks import *\n{dedent(source)}")
         return json.loads(output) if output else None
 
-    def run(self, *words: str) -> str:
-        done = subprocess.run(
-            [sys.executable, *words], cwd=self.folder, env=self.environment, capture_output=True, timeout=TIMEOUT
+    def run(self, *arguments: str) -> str:
+        result = subprocess.run(
+            [sys.executable, *arguments], cwd=self.folder, env=self.environment, capture_output=True, timeout=TIMEOUT
         )
-        assert done.returncode == 0, done.stderr.decode()
-        return done.stdout.decode()
+        assert result.returncode == 0, result.stderr.decode()
+        return result.stdout.decode()
 
     @contextmanager
     def worker(self, *options: str, command: tuple[str, ...] = ("-m", "postroom")) -> Iterator[subprocess.Popen]:
         with (self.folder / "log").open("a") as log:
-            words = [sys.executable, *command, "process_queue", *(options or ["--all", "-c", "1"])]
+            arguments = [sys.executable, *command, "process_queue", *(options or ["--all", "-c", "1"])]
             process = subprocess.Popen(
-                words, cwd=self.folder, env=self.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                arguments, cwd=self.folder, env=self.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         self._worker = process
         try:
@@ -91,40 +91,44 @@ class Shop:
         return (self.folder / "log").read_text()
 
     def records(self, kind: object = None) -> list[list[Any]]:
+        """Returns the arguments of the tasks' calls to ``record``.
+
+        With ``kind``, it returns the remaining arguments of the calls whose first argument is ``kind``.
+        """
         lines = (self.folder / "records").read_text().split("\n")[:-1]
-        new_records = [json.loads(line) for line in lines]
-        return new_records if kind is None else [each[1:] for each in new_records if each[0] == kind]
+        records = [json.loads(line) for line in lines]
+        return records if kind is None else [record[1:] for record in records if record[0] == kind]
 
-    def until(self, true) -> None:
-        """Waits until something is so, as long as the worker lives."""
+    def until(self, condition) -> None:
+        """Polls until ``condition()`` is true, and fails the test if the worker exits first."""
 
-        def so() -> bool:
-            assert self._worker.poll() is None or true(), self.log()
-            return true()
+        def check() -> bool:
+            assert self._worker.poll() is None or condition(), self.log()
+            return condition()
 
-        eventually(so, lambda: f"{self.records()}\n{self.log()}")
+        eventually(check, lambda: f"{self.records()}\n{self.log()}")
 
     def dead(self) -> dict[str, str]:
-        """The reasons of the default queue's dead letters, by their ids."""
+        """Returns the reasons of the default queue's dead letters, by id."""
         reasons = {}
 
-        def look(letter):
+        def collect(letter):
             reasons[letter.id] = h.text(letter.headers, h.REASON)
             return SweepAction.KEEP
 
         with closing(connect(self.broker)) as broker:
-            broker.sweep_dead(f"celery.{self.queue}", look)
+            broker.sweep_dead(f"celery.{self.queue}", collect)
         return reasons
 
     def result(self, task_id: str) -> tuple[str, Any]:
-        """A task's state, and its result or the name of its exception."""
+        """Returns a task's state, and its result or the name of its exception."""
         file = self.folder / "results" / f"celery-task-meta-{task_id}"
         try:
-            stored = json.loads(file.read_text())
+            metadata = json.loads(file.read_text())
         except (FileNotFoundError, ValueError):
             return "PENDING", None
-        result = stored["result"]
-        return stored["status"], result.get("exc_type") if isinstance(result, dict) else result
+        result = metadata["result"]
+        return metadata["status"], result.get("exc_type") if isinstance(result, dict) else result
 
 
 def install_entry_points(folder: Path) -> None:
@@ -133,5 +137,5 @@ def install_entry_points(folder: Path) -> None:
     (metadata := folder / "entry_points-0.dist-info").mkdir()
     (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: entry-points\nVersion: 0\n")
     groups = {name: project["entry-points"][name] for name in ("kombu.serializers", "celery.result_backends")}
-    text = "".join(f"[{name}]\npostroom = {its['postroom']}\n" for name, its in groups.items())
+    text = "".join(f"[{name}]\npostroom = {entries['postroom']}\n" for name, entries in groups.items())
     (metadata / "entry_points.txt").write_text(text)

@@ -19,15 +19,17 @@ class Tasks:
         return self._simulated.consumer("--all", *(flags or ["-c", "1"]), app=APP)
 
     def finish(self, seconds=60):
-        """Waits until the queue is empty, and nothing has followed."""
+        """Waits until the queue is empty, and again two seconds later in case a task has followed."""
         for _ in range(2):
             self._simulated.until(lambda: self._simulated.empty(QUEUE), seconds)
             time.sleep(2)
 
     def story(self, n):
         """Returns the task's runs, stored states, callbacks, errbacks and revocations."""
-        stored = [each for each in self._simulated.effects("stored") if each["n"] == n]
-        runs, *later = (
-            [what] * self._simulated.ns(what).count(n) for what in ("begin", "callback", "errback", "revoked")
+        states = [
+            effect["error"] or effect["state"] for effect in self._simulated.effects("stored") if effect["n"] == n
+        ]
+        runs, callbacks, errbacks, revocations = (
+            [kind] * self._simulated.ns(kind).count(n) for kind in ("begin", "callback", "errback", "revoked")
         )
-        return [*runs, *(each["error"] or each["state"] for each in stored), *(each for its in later for each in its)]
+        return [*runs, *states, *callbacks, *errbacks, *revocations]

@@ -35,25 +35,25 @@ settings.configure(
 app = Celery(
     broker="postroom://", backend="postroom.celery.backend:Backend", task_cls="celery.contrib.django.task:DjangoTask"
 )
-ran = []
+recorded_words = []
 
 
 @app.task
 def record(word):
-    ran.append(word)
+    recorded_words.append(word)
     return word
 
 
 @app.task(outbox=False)
 def report(word):
-    ran.append(word)
+    recorded_words.append(word)
 
 
 def locking_task(module, name, **options):
     """Returns a task whose base has the name of a class of celery-once or celery-singleton."""
 
     def run(word):
-        ran.append(word)
+        recorded_words.append(word)
 
     base = type(name, (Task,), {"__module__": module})
     return app.task(base=base, name=f"{name}{len(options)}", **options)(run)
@@ -83,9 +83,11 @@ def failing():
     raise KeyError
 
 
-def drained():
+def drain():
+    """Runs the waiting tasks, and returns the words that were recorded since the last call."""
     room.drain()
-    words, ran[:] = list(ran), []
+    words = list(recorded_words)
+    recorded_words.clear()
     return words
 
 
@@ -98,14 +100,14 @@ with open_room() as room:
         report.delay("task's way out")
         record.apply_async(["call's way out"], outbox=False)
         raise KeyError
-    assert drained() == ["task's way out", "call's way out"]
+    assert drain() == ["task's way out", "call's way out"]
 
     with suppress(KeyError), transaction.atomic():
         once.delay("once")
         singleton.delay("singleton")
         joining_singleton.delay("rolled back")
         raise KeyError
-    assert drained() == ["once", "singleton"]
+    assert drain() == ["once", "singleton"]
 
     with transaction.atomic():
         result = record.delay("committed")
@@ -113,25 +115,25 @@ with open_room() as room:
         record.apply_async(["revoked"], countdown=7 * 86400).revoke()
         with pytest.raises(PostroomError, match="when this transaction commits"):
             result.get(timeout=5)
-    assert drained() == ["committed", "on commit"]
+    assert drain() == ["committed", "on commit"]
     with transaction.atomic():
         assert result.get(timeout=5) == "committed"
 
     with transaction.atomic():
-        waiting = chord([record.s("header"), record.s("revoked").set(task_id="part")], record.s())()
+        chord_result = chord([record.s("header"), record.s("revoked").set(task_id="part")], record.s())()
         app.control.revoke("part")
-    assert (drained(), waiting.state) == (["header"], "FAILURE")
+    assert (drain(), chord_result.state) == (["header"], "FAILURE")
 
     record.apply_async(["elsewhere"], queue="first-named-here")
-    assert drained() == ["elsewhere"]
+    assert drain() == ["elsewhere"]
     failing.delay()
     with pytest.raises(KeyError):
         room.drain()
 
     retrying.delay()
-    assert drained() == ["try 1"]
+    assert drain() == ["try 1"]
     replacing.delay()
-    assert drained() == ["new 1", "new 2"]
+    assert drain() == ["new 1", "new 2"]
 
     with transaction.atomic(using="replica"):
         record.delay("replica")
@@ -140,9 +142,9 @@ with open_room() as room:
         record.delay("async")
 
     asyncio.run(view())
-    assert drained() == ["replica", "async"]
+    assert drain() == ["replica", "async"]
 
 app.conf.worker_pool = "gevent"
-assert [each.id for each in checks.run_checks(include_deployment_checks=True) if "greenlets" in each.msg] == [
-    "postroom.W014"
-]
+assert [
+    message.id for message in checks.run_checks(include_deployment_checks=True) if "greenlets" in message.msg
+] == ["postroom.W014"]

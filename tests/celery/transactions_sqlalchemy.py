@@ -17,17 +17,17 @@ session = scoped_session(sessionmaker(engine))
 postroom.configure(celery="__main__:app")
 postroom.sqlalchemy.bind(session)
 app = Celery(broker="postroom://", backend="postroom.celery.backend:Backend")
-ran = []
+recorded_words = []
 
 
 @app.task
 def record(word):
-    ran.append(word)
+    recorded_words.append(word)
 
 
 @app.task
 def careless(fails):
-    """Leaves changes in its session, which take the task that it has published with them."""
+    """Publishes a task in a transaction that it never commits."""
     session.execute(text("INSERT INTO orders VALUES (1)"))
     record.delay("never committed")
     if fails:
@@ -48,4 +48,4 @@ with open_room() as room:
     session.commit()
     session.remove()
     room.drain(raises=False)
-    assert sorted(ran) == ["committed", "errback", "next"], ran
+    assert sorted(recorded_words) == ["committed", "errback", "next"], recorded_words

@@ -56,7 +56,7 @@ class Site:
 
     def __init__(self, folder: Path, broker: str) -> None:
         self.folder = folder
-        self._running: list[forked.Process] = []
+        self._processes: list[forked.Process] = []
         root = Path(__file__).parents[2]
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("POSTROOM_")}
         self.environment |= {"POSTROOM_BROKER": broker, "POSTROOM_CELERY": "tasks:app", "COLUMNS": "500"}
@@ -66,23 +66,23 @@ class Site:
     def write(self, code: str = "") -> None:
         (self.folder / "tasks.py").write_text(APP + textwrap.dedent(code))
 
-    def start(self, *words: str) -> forked.Process:
-        self._running.append(forked.start(["-m", *words], self.folder, self.environment))
-        return self._running[-1]
+    def start(self, *arguments: str) -> forked.Process:
+        self._processes.append(forked.start(["-m", *arguments], self.folder, self.environment))
+        return self._processes[-1]
 
     def consume(self, *flags: str) -> forked.Process:
         return self.start("postroom", "process_queue", *(flags or ("--all", "--processes", "2")))
 
-    def command(self, *words: str) -> str:
-        done = forked.run(["-m", "postroom", *words], self.folder, self.environment, timeout=TIMEOUT)
-        return done.stdout + done.stderr
+    def command(self, *arguments: str) -> str:
+        result = forked.run(["-m", "postroom", *arguments], self.folder, self.environment, timeout=TIMEOUT)
+        return result.stdout + result.stderr
 
     def client(self, code: str) -> str:
         """Runs code that has the names of ``tasks``, and returns its output."""
-        words = ["-c", "from tasks import *\n" + textwrap.dedent(code)]
-        done = forked.run(words, self.folder, self.environment, timeout=2 * TIMEOUT)
-        assert done.returncode == 0, done.stderr + self.stop()
-        return done.stdout.strip()
+        arguments = ["-c", "from tasks import *\n" + textwrap.dedent(code)]
+        result = forked.run(arguments, self.folder, self.environment, timeout=2 * TIMEOUT)
+        assert result.returncode == 0, result.stderr + self.stop()
+        return result.stdout.strip()
 
     def notes(self) -> list[str]:
         return whole_lines(self.folder / "notes")
@@ -92,10 +92,10 @@ class Site:
 
     def stop(self) -> str:
         """Stops the processes, and returns their output."""
-        running, self._running = self._running, []
-        for process in running:
+        processes, self._processes = self._processes, []
+        for process in processes:
             process.terminate()
-        return "".join("".join(process.communicate(TIMEOUT)) for process in running)
+        return "".join("".join(process.communicate(TIMEOUT)) for process in processes)
 
 
 _IS_EMPTY = """

@@ -24,7 +24,7 @@ pytestmark = [
 
 
 class Shop(Site):
-    """The project with one setting."""
+    """The test project, configured to use its database as the broker."""
 
     def __init__(self, data: Path, database: Database, server: Postgres) -> None:
         super().__init__(data)
@@ -37,13 +37,13 @@ class Shop(Site):
         self.env["PROJECT_DATABASES"] = json.dumps(databases)
 
     def runs(self, script: str, **env: str) -> str:
-        """A process of the project's, to its end."""
+        """Runs a script in the project, asserts that it succeeds, and returns its output."""
         result = self.python("-c", HEAD + script, env=env)
         assert result.returncode == 0, result.stderr
         return result.stdout
 
     def invited(self) -> list[str]:
-        """Those whose invites wait, in order."""
+        """Returns the email addresses of the waiting invites, in order."""
         return [json.loads(message.body)["email"] for message in self.broker.peek("invites", 10_000)]
 
     def in_outbox(self) -> int:
@@ -54,7 +54,7 @@ class Shop(Site):
 
 @pytest.fixture(scope="module")
 def migrated_database(tmp_path_factory: pytest.TempPathFactory, postgres_server: Postgres) -> Iterator[str]:
-    """Its name. To copy it takes less time than ``manage.py migrate``."""
+    """Provides the name of a migrated template database. Copying it is faster than migrating."""
     shop = Shop(tmp_path_factory.mktemp("migrated"), postgres_server.create("migrated"), postgres_server)
     shop.manage("migrate", "-v0")
     shop.broker.close()

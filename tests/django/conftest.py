@@ -9,7 +9,7 @@ from tests.django.sites import Site
 
 @pytest.fixture(scope="session")
 def migrated_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The project's database after ``manage.py migrate``, which takes longer than a copy. Do not write to it."""
+    """Returns a migrated SQLite file for tests to copy, which is faster than migrating. Do not write to it."""
     site = Site(tmp_path_factory.mktemp("migrated"))
     site.manage("migrate", "-v0")
     return site.data / "default.db"

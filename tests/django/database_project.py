@@ -6,6 +6,7 @@ from tests.django.sites import Site
 
 
 def project(folder: Path, database: dict[str, object], settings: str = "") -> Site:
+    """Returns a site with this default database. ``settings`` is appended to its settings module."""
     (folder / "its_settings.py").write_text(
         f"from conf.settings import *\nDATABASES = {{'default': {database!r}}}\n{settings}"
     )

@@ -24,7 +24,7 @@ from tests.forked import Process
 
 
 class Shop(Site):
-    """The project on a database."""
+    """The test project with the app ``ledger``, on the given database."""
 
     def __init__(self, data: Path, database: Database) -> None:
         super().__init__(data)
@@ -38,21 +38,21 @@ class Shop(Site):
         self.manage("migrate", "-v0", "--database", alias)
 
     def publish(self, queue: str, *events: tuple[str, int, str], timeout: float | None = None) -> None:
-        """Publishes these ids, with what they do, whether known or not."""
+        """Publishes a message for each ``(id, number, action)``, even if its id was published before."""
         headers = {h.TIMEOUT: timeout} if timeout else {}
         messages = [
-            Message(event, json.dumps({"number": number, "do": do}).encode(), dict(headers), time.time())
-            for event, number, do in events
+            Message(event_id, json.dumps({"number": number, "do": action}).encode(), dict(headers), time.time())
+            for event_id, number, action in events
         ]
         self.broker.publish(queue, messages, 0, TIMEOUT)
 
     def consumer(self, *queues: str) -> Process:
         flags = [word for queue in queues for word in ("--queue", queue)]
-        words = ["-m", "postroom", "process_queue", "--app", "django", *flags]  # as manage.py starts it
+        arguments = ["-m", "postroom", "process_queue", "--app", "django", *flags]  # as manage.py starts it
         path = os.pathsep.join(filter(None, [str(PROJECT), self.env.get("PYTHONPATH")]))
         env = self.env | {"DJANGO_SETTINGS_MODULE": "conf.settings", "PYTHONPATH": path}
-        with Path(os.devnull).open() as nothing, (self.data / "log").open("ab") as log:
-            process = Process(words, self.data, env, (nothing, log, log))
+        with Path(os.devnull).open() as stdin, (self.data / "log").open("ab") as log:
+            process = Process(arguments, self.data, env, (stdin, log, log))
         self._consumers.append(process)
         return process
 
@@ -72,40 +72,45 @@ class Shop(Site):
         return (self.data / "log").read_text()
 
     def empty(self, *queues: str) -> bool:
-        """All is done, or dead."""
-        every = [self.broker.figures(queue) for queue in queues]
-        return not any(each.ready or each.in_hand or each.delayed for each in every)
+        """Returns whether the queues have no ready, running or delayed events."""
+        all_figures = [self.broker.figures(queue) for queue in queues]
+        return not any(figures.ready or figures.in_hand or figures.delayed for figures in all_figures)
 
     def done(self, *queues: str) -> None:
+        """Waits until the queues are empty."""
         eventually(lambda: self.empty(*queues), self.log)
 
     def entries(self) -> dict[int, int]:
-        """How often each number was booked."""
-        return _booked(self.database.connect())
+        """Returns the count of ledger entries for each number."""
+        return _count_entries(self.database.connect())
 
     def entries_abroad(self) -> dict[int, int]:
-        return _booked(sqlite3.connect(self.data / "other.db", timeout=20))
+        """Returns the count of ledger entries for each number in the database ``other``."""
+        return _count_entries(sqlite3.connect(self.data / "other.db", timeout=20))
 
     def recorded_long_ago(self, *events: str) -> None:
+        """Inserts expired rows with these event ids into the inbox."""
         with contextlib.closing(self.database.connect()) as connection:
-            for event in events:
+            for event_id in events:
                 connection.cursor().execute(
-                    f"INSERT INTO postroom_inbox (queue, event_id, at) VALUES ('long ago', '{event}', 1.5)"
+                    f"INSERT INTO postroom_inbox (queue, event_id, at) VALUES ('long ago', '{event_id}', 1.5)"
                 )
             connection.commit()
 
     def remembered(self, queue: str) -> list[str]:
-        """The ids in the inbox."""
+        """Returns the ids of the queue's finished events in the inbox."""
         with contextlib.closing(self.database.connect()) as connection:
             cursor = connection.cursor()
             cursor.execute(f"SELECT event_id FROM postroom_inbox WHERE queue = '{queue}'")
-            return [event for (event,) in cursor.fetchall() if event[0] != "?"]  # a run that never finished
+            return [
+                event_id for (event_id,) in cursor.fetchall() if event_id[0] != "?"
+            ]  # "?" marks an unfinished run.
 
     def runs(self) -> Counter[str]:
         return Counter(whole_lines(self.data / "runs"))
 
 
-def _booked(connection: Any) -> dict[int, int]:
+def _count_entries(connection: Any) -> dict[int, int]:
     with contextlib.closing(connection):
         cursor = connection.cursor()
         cursor.execute("SELECT number, count(*) FROM ledger_entry GROUP BY number")
@@ -115,8 +120,8 @@ def _booked(connection: Any) -> dict[int, int]:
 def on(*kinds: str) -> pytest.MarkDecorator:
     """Runs a test on each of these databases."""
     marks = {"sqlite": [], "postgres": [pytest.mark.postgres], "mariadb": [pytest.mark.mariadb]}
-    chosen = [pytest.param(kind, marks=marks[kind]) for kind in kinds]
-    return pytest.mark.parametrize("database", chosen, indirect=True)
+    parameters = [pytest.param(kind, marks=marks[kind]) for kind in kinds]
+    return pytest.mark.parametrize("database", parameters, indirect=True)
 
 
 @pytest.fixture
@@ -128,7 +133,7 @@ def unmigrated(tmp_path: Path, database: Database) -> Iterator[Shop]:
 
 @pytest.fixture(scope="session")
 def migrated_ledger(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An SQLite database after ``manage.py migrate``, which takes longer than a copy. Do not write to it."""
+    """Returns a migrated SQLite file for tests to copy, which is faster than migrating. Do not write to it."""
     folder = tmp_path_factory.mktemp("ledger")
     shop = Shop(folder, sqlite_database(folder / "database.db"))
     shop.migrate()

@@ -19,7 +19,7 @@ CommandResult = subprocess.CompletedProcess[str]
 
 
 class Site:
-    """The project, with data of its own."""
+    """The test project, with its databases and logs in the folder ``data``."""
 
     def __init__(self, data: Path) -> None:
         self.data = data
@@ -31,20 +31,20 @@ class Site:
         self.env |= {"PROJECT_DATA": str(data), "HOME": str(data), "PYTHONDONTWRITEBYTECODE": "1"}
 
     def python(
-        self, *words: str, cwd: Path = PROJECT, env: Mapping[str, str] = NOTHING, lines: str = ""
+        self, *arguments: str, cwd: Path = PROJECT, env: Mapping[str, str] = NOTHING, lines: str = ""
     ) -> CommandResult:
-        """Runs Python to its end, with ``lines`` to read."""
-        return forked.run(words, cwd, self.env | dict(env), lines, 2 * TIMEOUT)
+        """Runs Python with ``lines`` as its standard input, and returns the result."""
+        return forked.run(arguments, cwd, self.env | dict(env), lines, 2 * TIMEOUT)
 
-    def manage(self, *words: str, lines: str = "") -> str:
+    def manage(self, *arguments: str, lines: str = "") -> str:
         """Runs ``manage.py``, which must succeed, from a folder that is not the project's."""
-        result = self.python(str(PROJECT / "manage.py"), *words, cwd=self.data, lines=lines)
+        result = self.python(str(PROJECT / "manage.py"), *arguments, cwd=self.data, lines=lines)
         assert result.returncode == 0, result.stderr
         return result.stdout
 
     @contextlib.contextmanager
     def running(self, *command: str, cwd: Path) -> "Iterator[subprocess.Popen[str]]":
-        """A process that is told to stop at the end, and must with status 0."""
+        """Runs a command during the block. Then it sends SIGTERM, and asserts that the exit status is 0."""
         with (self.data / "log").open("a+") as log:
             process = subprocess.Popen(command, cwd=cwd, env=self.env, stdout=log, stderr=log, text=True)
             try:
@@ -59,11 +59,11 @@ class Site:
                 process.wait()
 
     def guests(self) -> list[tuple[str, bool]]:
-        """Who is in the database: address, greeted."""
+        """Returns the email address of each guest, and whether the guest was greeted."""
         with contextlib.closing(sqlite3.connect(self.data / "default.db", timeout=20)) as database:
             rows = database.execute("SELECT email, greeted FROM guests_guest ORDER BY email").fetchall()
         return [(email, bool(greeted)) for email, greeted in rows]
 
     def ready(self, queue: str) -> int:
-        """How many events wait."""
+        """Returns the number of ready events in the queue."""
         return connect(f"sqlite:///{self.data}/postroom.db").figures(queue).ready

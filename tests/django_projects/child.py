@@ -51,8 +51,8 @@ class Child:
         runtime.current().registry.import_handlers()
         page.WAIT = page.USABLE  # or a busy machine would look like a broker that is down
         for line in self._parent.makefile():
-            test, following = json.loads(line)
-            session.config.hook.pytest_runtest_protocol(item=items[test], nextitem=items.get(following))
+            test, next_test = json.loads(line)
+            session.config.hook.pytest_runtest_protocol(item=items[test], nextitem=items.get(next_test))
             self._send(_outcome(self._reports))
             self._reports.clear()
         return True
@@ -103,10 +103,10 @@ def _describe(item: pytest.Item) -> dict[str, object]:
 
 def _outcome(reports: list[pytest.TestReport]) -> dict[str, object]:
     """Sums up the reports of a test's setup, call, subtests and teardown."""
-    skipped = [each for each in reports if each.skipped]
+    skipped_reports = [report for report in reports if report.skipped]
     return {
-        "failures": [each.longreprtext for each in reports if each.failed],
-        "skipped": _reason(skipped[0]) if skipped else None,
+        "failures": [report.longreprtext for report in reports if report.failed],
+        "skipped": _reason(skipped_reports[0]) if skipped_reports else None,
         "output": reports[-1].sections,
     }
 

@@ -15,8 +15,8 @@ import pytest
 
 from .projects import PROJECTS, ChildDied, ChildProcess, DjangoProject, collect, started
 
-FOLLOWING = pytest.StashKey[pytest.Item | None]()
-RUNNING = pytest.StashKey[tuple[ChildProcess, contextlib.ExitStack]]()
+NEXT_ITEM = pytest.StashKey[pytest.Item | None]()
+RUNNING_CHILD = pytest.StashKey[tuple[ChildProcess, contextlib.ExitStack]]()
 
 
 def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Collector | None:
@@ -42,15 +42,17 @@ def pytest_pycollect_makeitem(collector: pytest.Collector, name: str, obj: objec
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Brings the tests of one project and database together, so that they can share a child."""
-    places = [place for place, item in enumerate(items) if isinstance(item, Check)]
-    checks = sorted((items[place] for place in places), key=lambda it: (PROJECTS.index(it.project), it.database))
-    for place, check in zip(places, checks, strict=True):
-        items[place] = check
+    indexes = [index for index, item in enumerate(items) if isinstance(item, Check)]
+    checks = sorted(
+        (items[index] for index in indexes), key=lambda check: (PROJECTS.index(check.project), check.database)
+    )
+    for index, check in zip(indexes, checks, strict=True):
+        items[index] = check
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    item.stash[FOLLOWING] = nextitem
+    item.stash[NEXT_ITEM] = nextitem
 
 
 class CheckFile(pytest.Module):
@@ -77,28 +79,28 @@ class Group(pytest.Collector):
 
 def _members(parent: pytest.Collector, project: DjangoProject, prefix: str) -> Iterator[Any]:
     try:
-        collected = collect(project, _folder_of_the_run(parent.config))
+        collection = collect(project, _shared_folder(parent.config))
     except ChildDied as error:
         raise parent.CollectError(str(error)) from None
-    for failed, text in collected["errors"].items():
-        if f"{failed}::".startswith(prefix) or prefix.startswith(failed):
+    for node_id, text in collection["errors"].items():
+        if f"{node_id}::".startswith(prefix) or prefix.startswith(node_id):
             raise parent.CollectError(text)
     groups = set()
-    for test in collected["tests"]:
+    for test in collection["tests"]:
         if not test["id"].startswith(prefix):
             continue
         name = test["id"].removeprefix(prefix)
-        group, nested, _ = name.partition("[")[0].partition("::")
-        if not nested:
+        group, separator, _ = name.partition("[")[0].partition("::")
+        if not separator:
             for database in test["databases"] or ["sqlite"]:
-                shown = _with_parameter(name, database) if test["databases"] else name
-                yield Check.from_parent(parent, name=shown, project=project, test=test, database=database)
+                display_name = _with_parameter(name, database) if test["databases"] else name
+                yield Check.from_parent(parent, name=display_name, project=project, test=test, database=database)
         elif group not in groups:
             groups.add(group)
             yield Group.from_parent(parent, name=group, project=project, prefix=f"{prefix}{group}::")
 
 
-def _folder_of_the_run(config: pytest.Config) -> Path | None:
+def _shared_folder(config: pytest.Config) -> Path | None:
     """Returns the new folder in which xdist gives each of its processes a temporary one, or None without xdist."""
     return Path(config.option.basetemp).parent if hasattr(config, "workerinput") else None
 
@@ -122,17 +124,20 @@ class Check(pytest.Function):
 
 def _run(request: pytest.FixtureRequest) -> None:
     check, session = request.node, request.session
-    following = check.stash[FOLLOWING]
-    if not isinstance(following, Check) or (following.project, following.database) != (check.project, check.database):
-        following = None
+    next_check = check.stash[NEXT_ITEM]
+    if not isinstance(next_check, Check) or (next_check.project, next_check.database) != (
+        check.project,
+        check.database,
+    ):
+        next_check = None
     try:
         if check.get_closest_marker("browser"):
             request.getfixturevalue("chromium_installed")
-        outcome = _child(request).run(check.test["id"], following and following.test["id"])
+        outcome = _child(request).run(check.test["id"], next_check and next_check.test["id"])
     except BaseException:
         _end_child(session)  # it may be dead or still in the test, so the following test gets a new one
         raise
-    if following is None:
+    if next_check is None:
         _end_child(session)
     for title, text in outcome["output"]:
         check.add_report_section("call", title.removeprefix("Captured ").removesuffix(" call"), text)
@@ -144,18 +149,18 @@ def _run(request: pytest.FixtureRequest) -> None:
 
 def _child(request: pytest.FixtureRequest) -> ChildProcess:
     check, stash = request.node, request.session.stash
-    if RUNNING not in stash:
+    if RUNNING_CHILD not in stash:
         server = None if check.database == "sqlite" else request.getfixturevalue(f"{check.database}_server")
         stack = contextlib.ExitStack()
         child = stack.enter_context(started(check.project, server))
-        stash[RUNNING] = child, stack
+        stash[RUNNING_CHILD] = child, stack
         request.session.addfinalizer(lambda: _end_child(request.session))  # after --exitfirst no last test ends it
-    return stash[RUNNING][0]
+    return stash[RUNNING_CHILD][0]
 
 
 def _end_child(session: pytest.Session) -> None:
     """Lets the child finish, or kills it if an exception is being handled."""
-    if RUNNING in session.stash:
-        _, stack = session.stash[RUNNING]
-        del session.stash[RUNNING]
+    if RUNNING_CHILD in session.stash:
+        _, stack = session.stash[RUNNING_CHILD]
+        del session.stash[RUNNING_CHILD]
         stack.__exit__(*sys.exc_info())

@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parents[2]
 CHILD = Path(__file__).with_name("child.py")
 
 CHECK_TIMEOUT = 240
-"""For one test. It is below the limit in pyproject.toml, so that the child can report where the test hangs."""
+"""The seconds that one test may take. It is below the limit in pyproject.toml, so that the child reports a hang."""
 
 
 class DjangoProject(Struct, frozen=True):
@@ -56,9 +56,9 @@ class ChildProcess:
         self._output = output
         self.collected = self._receive()
 
-    def run(self, test: str, following: str | None) -> dict[str, Any]:
+    def run(self, test: str, next_test: str | None) -> dict[str, Any]:
         """Runs a test, and keeps the fixtures that it shares with the following one."""
-        self._connection.sendall(json.dumps([test, following]).encode() + b"\n")
+        self._connection.sendall(json.dumps([test, next_test]).encode() + b"\n")
         return self._receive()
 
     def _receive(self) -> dict[str, Any]:
@@ -69,13 +69,15 @@ class ChildProcess:
 
 
 @cache
-def collect(project: DjangoProject, shared: Path | None) -> dict[str, Any]:
-    """Returns the project's tests, and the errors of files that could not be imported. Of the processes that have the
-    same ``shared`` folder, only the first starts a child for that."""
-    if shared is None:
+def collect(project: DjangoProject, shared_folder: Path | None) -> dict[str, Any]:
+    """Returns the project's tests, and the errors of files that could not be imported.
+
+    The result is cached in ``shared_folder``, so that only one of xdist's processes starts a child to collect them.
+    """
+    if shared_folder is None:
         with started(project) as child:
             return child.collected
-    with (shared / f"project-{PROJECTS.index(project)}").open("a+") as file:
+    with (shared_folder / f"project-{PROJECTS.index(project)}").open("a+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         if os.fstat(file.fileno()).st_size == 0:
             json.dump(collect(project, None), file)
@@ -92,34 +94,34 @@ def started(project: DjangoProject, server: DatabaseServer | None = None) -> Ite
         if server is not None:
             databases = {alias: stack.enter_context(_database(server)) for alias in ("default", "other")}
             env["PROJECT_DATABASES"] = json.dumps(databases)
-        ours, theirs = socket.socketpair()
-        stack.enter_context(ours)
-        with theirs, (data / "output").open("w") as output:
+        parent_socket, child_socket = socket.socketpair()
+        stack.enter_context(parent_socket)
+        with child_socket, (data / "output").open("w") as output:
             process = subprocess.Popen(
                 [sys.executable, "-P", CHILD, *_options(project), f"--basetemp={data}/tmp"],
                 cwd=project.folder,
                 env=env | {"PYTHONPATH": _python_path(project)},
-                stdin=theirs,
+                stdin=child_socket,
                 stdout=output,
                 stderr=output,
             )
         try:
-            yield ChildProcess(ours, data / "output")
-            ours.shutdown(socket.SHUT_WR)
+            yield ChildProcess(parent_socket, data / "output")
+            parent_socket.shutdown(socket.SHUT_WR)
             process.wait(TIMEOUT)
         finally:
             process.kill()
             process.wait()
 
 
-def environment(**more: str) -> dict[str, str]:
+def environment(**overrides: str) -> dict[str, str]:
     """Returns this process's environment without the variables that would configure a project."""
-    foreign = ("CHAT_", "DJANGO_", "POSTROOM_", "PROJECT_", "PYTEST_")
+    excluded_prefixes = ("CHAT_", "DJANGO_", "POSTROOM_", "PROJECT_", "PYTEST_")
     return {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith(foreign) or name in ("POSTROOM_TEST_DRIVERS", "POSTROOM_TEST_LONG")
-    } | more
+        if not name.startswith(excluded_prefixes) or name in ("POSTROOM_TEST_DRIVERS", "POSTROOM_TEST_LONG")
+    } | overrides
 
 
 def pytest_options(project: DjangoProject) -> list[str]:

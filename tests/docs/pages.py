@@ -28,39 +28,42 @@ class Block(Struct, frozen=True):
 
 
 def pages() -> list[Path]:
-    """All pages: README, what contributors read, ``docs``, and what ``postroom help`` shows."""
-    inside = ROOT / "src" / "postroom" / "cli" / "troubleshooting.md"
-    top = sorted(ROOT.glob("*.md"))
+    """Returns the paths of all documentation pages, including those for contributors and ``postroom help``."""
+    help_page = ROOT / "src" / "postroom" / "cli" / "troubleshooting.md"
+    root_pages = sorted(ROOT.glob("*.md"))
     return [
-        *top,
+        *root_pages,
         ROOT / "soaks" / "README.md",
         ROOT / "benchmarks" / "README.md",
-        inside,
+        help_page,
         *sorted((ROOT / "docs").rglob("*.md")),
     ]
 
 
 def name(page: Path) -> str:
-    """The page as people call it."""
+    """Returns the page's path relative to the repository's root."""
     return str(page.relative_to(ROOT))
 
 
 def blocks(page: Path) -> Iterator[Block]:
-    """The fenced blocks, in order. ``<!-- not run: why -->`` on the line before one keeps the tests from it, and so
-    does ``<!-- Django >= 6.1 -->`` or ``<!-- Django < 6.1 -->`` on other versions of Django.
-    ``<!-- after Ctrl-C -->`` interrupts the running worker first."""
+    """Yields the page's fenced blocks in order.
+
+    A comment on the line before a block controls how it is tested. ``<!-- not run: why -->`` skips it. ``<!--
+    Django >= 6.1 -->`` and ``<!-- Django < 6.1 -->`` skip it on other versions of Django. ``<!-- after Ctrl-C -->``
+    interrupts the running worker first.
+    """
     text = page.read_text("utf-8")
-    for found in _FENCE.finditer(text):
-        comment = found[1] or ""
-        line = text.count("\n", 0, found.start(2)) + 1
+    for match in _FENCE.finditer(text):
+        comment = match[1] or ""
+        line = text.count("\n", 0, match.start(2)) + 1
         if comment == _AFTER_INTERRUPT:
-            yield Block(found[2], f"^C\n{found[3]}", line, run=True)
+            yield Block(match[2], f"^C\n{match[3]}", line, run=True)
         else:
-            yield Block(found[2], found[3], line, run=_runs(comment))
+            yield Block(match[2], match[3], line, run=_should_run(comment))
 
 
 def steps(page: Path) -> list[Block]:
-    """What the tests do for a page: its blocks. If it says so, a Django project is made first."""
+    """Returns the page's blocks, after those that create a Django project if the page needs one."""
     if begins_in_django(page):
         return [*django_project_steps(), *blocks(page)]
     return list(blocks(page))
@@ -74,29 +77,30 @@ def begins_in_django(page: Path) -> bool:
 def django_project_steps() -> list[Block]:
     """Returns the blocks of the Django guide that create its project."""
     guide = ROOT / "docs" / "how-to" / "django.md"
-    before = guide.read_text("utf-8").partition("\n## Write a job\n")[0].count("\n")
-    return [block for block in blocks(guide) if block.line <= before]
+    last_line = guide.read_text("utf-8").partition("\n## Write a job\n")[0].count("\n")
+    return [block for block in blocks(guide) if block.line <= last_line]
 
 
-def _runs(comment: str) -> bool:
+def _should_run(comment: str) -> bool:
     version = re.search(r"Django (<|>=) (\d+)\.(\d+)", comment)
     if version is None:
         return not comment
-    return ((int(version[2]), int(version[3])) > django.VERSION) == (version[1] == "<")
+    is_older = (int(version[2]), int(version[3])) > django.VERSION
+    return is_older if version[1] == "<" else not is_older
 
 
 def prose(page: Path) -> str:
-    """The page without its blocks."""
+    """Returns the page's text without its fenced blocks."""
     return _FENCE.sub("", page.read_text("utf-8"))
 
 
 def links(page: Path) -> list[str]:
-    """Where its links and images lead."""
+    """Returns the targets of the page's links and images."""
     return [link or image for link, image in _LINK.findall(prose(page))]
 
 
 def anchors(page: Path) -> set[str]:
-    """The anchors of its headings, as GitHub makes them."""
+    """Returns the anchors that GitHub generates for the page's headings."""
     return {_anchor(heading) for heading in _HEADING.findall(prose(page))}
 
 

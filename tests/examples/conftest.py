@@ -16,12 +16,12 @@ CHAT = Path(__file__).parents[2] / "examples" / "chat"
 
 
 class Run:
-    """`run.py`, started with its temporary folder under ``tmp``."""
+    """A process of the chat's ``run.py``, with ``tmp`` as its temporary folder."""
 
     def __init__(self, tmp: Path, *options: str, until: str = "", **environment: str) -> None:
-        """Returns when it says that it has started, or when a file named ``until``… is in ``tmp``."""
-        strange = ("CHAT_", "DJANGO_", "POSTROOM_", "PYTEST_")
-        env = {name: value for name, value in os.environ.items() if not name.startswith(strange)}
+        """Starts the chat and waits until it is ready, or until a file with the prefix ``until`` is in ``tmp``."""
+        excluded_prefixes = ("CHAT_", "DJANGO_", "POSTROOM_", "PYTEST_")
+        env = {name: value for name, value in os.environ.items() if not name.startswith(excluded_prefixes)}
         self.tmp = tmp
         with (tmp.parent / f"{tmp.name}.log").open("w") as log:
             self.log = Path(log.name)
@@ -34,12 +34,12 @@ class Run:
                 start_new_session=True,
             )
         try:
-            eventually(lambda: self.process.poll() is not None or self._is_there(until), timeout=STARTUP_TIMEOUT)
+            eventually(lambda: self.process.poll() is not None or self._is_ready(until), timeout=STARTUP_TIMEOUT)
         except BaseException:
             self.end()
             raise
 
-    def _is_there(self, until: str) -> bool:
+    def _is_ready(self, until: str) -> bool:
         return any(self.tmp.glob(f"{until}*")) if until else "Ctrl-C" in self.said()
 
     def said(self) -> str:
@@ -52,7 +52,7 @@ class Run:
         return match[1]
 
     def end(self) -> None:
-        """Stops it, and prints what it has said."""
+        """Stops the process and prints its output."""
         if self.process.poll() is None:
             self.process.terminate()
             try:
@@ -64,10 +64,10 @@ class Run:
 
     def files(self) -> list[Path]:
         """Returns its temporary files. The folder for sockets stays, because all programs of a user share it."""
-        return [each for each in self.tmp.iterdir() if each.name != f"postroom-{os.getuid()}"]
+        return [path for path in self.tmp.iterdir() if path.name != f"postroom-{os.getuid()}"]
 
     def processes(self) -> dict[int, str]:
-        """All processes of this run, by what their environment says."""
+        """Returns the command line of each process of this run, by process id."""
         command_by_pid = {}
         for folder in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
@@ -80,6 +80,7 @@ class Run:
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., Run]]:
+    """Provides a function that starts the chat, and stops the chat after the test."""
     runs: list[Run] = []
 
     def start(*options: str, until: str = "", **environment: str) -> Run:

@@ -40,57 +40,57 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.d
 """
 
 
-def shop(source):
+def import_shop(source):
     Path("shop.py").write_text(source)
     return import_module("shop")
 
 
-def project(app):
+def set_up_django(app):
     import django
 
-    shop(SETTINGS % app)
+    import_shop(SETTINGS % app)
     os.environ["DJANGO_SETTINGS_MODULE"] = "shop"
     django.setup()
 
 
-def manage(*words):
+def manage(*arguments):
     from django.core.management import call_command
 
-    call_command(*words)
+    call_command(*arguments)
 
 
 def run_until(text, command):
     """Runs a module until it prints the text. Exits with status 1 if it ends before that, or after two minutes."""
-    words = [sys.executable, "-m", *command.split()]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+    arguments = [sys.executable, "-m", *command.split()]
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         timer = threading.Timer(120, process.terminate)
         timer.start()
-        seen = False
+        has_printed = False
         for line in process.stdout:
             print(line, end="")
-            if text in line and not seen:
-                seen = True
+            if text in line and not has_printed:
+                has_printed = True
                 process.terminate()
         timer.cancel()
-    if not seen:
+    if not has_printed:
         sys.exit(1)
 
 
 def job():
-    shop(JOBS).greet.enqueue("Ada")
+    import_shop(JOBS).greet.enqueue("Ada")
     run_until("hello Ada", "postroom process_queue --all --app shop")
 
 
 def reload():
     # The first job edits the module, and the edited module announces itself when the workers import it again.
     edit = """    with open("shop.py", "a") as file: file.write("print('edited', flush=True)")"""
-    shop(f"{JOBS}{edit}\n").greet.enqueue("Ada")
+    import_shop(f"{JOBS}{edit}\n").greet.enqueue("Ada")
     run_until("edited", "postroom run --reload --app shop")
 
 
 def celery_task():
     os.environ["POSTROOM_CELERY"] = "shop:app"
-    shop(TASKS).greet.delay("Ada")
+    import_shop(TASKS).greet.delay("Ada")
     run_until("hello Ada", "postroom process_queue --all --app shop")
 
 
@@ -108,7 +108,7 @@ def async_session():
 
     async def enqueue():
         async with sessions.begin():
-            await shop(JOBS).greet.aenqueue("Ada")
+            await import_shop(JOBS).greet.aenqueue("Ada")
         await engine.dispose()
 
     asyncio.run(enqueue())
@@ -116,16 +116,16 @@ def async_session():
 
 
 def live_server():
-    shop("from postroom import configure; configure(live_secret='x' * 50)")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    import_shop("from postroom import configure; configure(live_secret='x' * 50)")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
     run_until("serving live events", f"postroom live --app shop --listen {port}")
 
 
 def dashboard():
     from postroom.mount import mount_dashboard
 
-    shop(JOBS).greet.enqueue("Ada")
+    import_shop(JOBS).greet.enqueue("Ada")
     app = mount_dashboard(lambda environ, start: [], "/queues", user=lambda environ: {"id": 1, "is_superuser": True})
     environ = {"SCRIPT_NAME": "", "PATH_INFO": "/queues/"}
     setup_testing_defaults(environ)
@@ -136,7 +136,7 @@ def dashboard():
 
 def django_app():
     import_module("postroom.django")
-    project("activity")
+    set_up_django("activity")
     manage("migrate")
 
 
@@ -160,12 +160,12 @@ def markdown():
 
 
 def mail_server():
-    project("inbound_mail")
+    set_up_django("inbound_mail")
     run_until("receiving mails on", "django mail_server 127.0.0.1:0")
 
 
 def sentry_transport():
-    project("errors")
+    set_up_django("errors")
     transport = import_module("postroom.processors.errors.transport").QueueTransport()
     import sentry_sdk
 
@@ -174,7 +174,7 @@ def sentry_transport():
 
 
 def source_maps():
-    project("errors")
+    set_up_django("errors")
     manage("migrate", "--verbosity=0")
     Path("app.js").write_text("run()")
     Path("app.js.map").write_text(json.dumps({"version": 3, "sources": ["app.ts"], "names": [], "mappings": "AAAA"}))
@@ -183,7 +183,7 @@ def source_maps():
 
 def push():
     """Derives the server's key and creates the clients. It sends nothing."""
-    project("push")
+    set_up_django("push")
     assert import_module("postroom.processors.push.signing").public_key()
     import_module("postroom.processors.push.services").Services()
 

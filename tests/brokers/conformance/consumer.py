@@ -3,7 +3,8 @@
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from postroom.base.policy.key_rules import KeyRules, Throttle
@@ -20,32 +21,31 @@ T = TypeVar("T")
 
 
 class Consumer:
-    """Everything that the listener was told is kept: ``lost``, ``regained``, ``paused`` and ``resumed`` are lists
-    of what came; ``delivered`` has the deliveries that no ``take`` has fetched."""
+    """A synchronous wrapper around a session, which records the calls to the session's listener."""
 
     def __init__(self, broker: Broker, name: str = "conformance") -> None:
-        self._told = threading.Condition()
-        self._delivered: list[Delivery] = []
-        self._lost: list[str] = []
-        self._regained = 0
+        self._changed = threading.Condition()
+        self._deliveries: list[Delivery] = []
+        self._disconnect_reasons: list[str] = []
+        self._reconnect_count = 0
         self.rewinds = 0
-        self.reports: list[ConsumerReport] = []  # what it tells when it is asked how it goes
+        self.reports: list[ConsumerReport] = []  # The answer to a request for reports.
         self.cancelled: list[tuple[str, str, str]] = []
-        self.answers: dict[tuple[str, str], bool | HeldEventReport] = {}  # what it says about an event that it has
-        self._paused: list[str] = []
-        self._resumed: list[str] = []
+        self.answers: dict[tuple[str, str], bool | HeldEventReport] = {}  # The keys are a queue and an event's id.
+        self._paused_queues: list[str] = []
+        self._resumed_queues: list[str] = []
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
         self._thread.start()
-        self._open = True
-        self._hold: Session = self._run(self._make(broker, name))
+        self._is_open = True
+        self._session: Session = self._run(self._open_session(broker, name))
 
     def subscribe(self, queue: str, prefetch: int, beyond: int = 0) -> None:
-        self._call(lambda: self._hold.subscribe(queue, prefetch, beyond=beyond))
+        self._call(lambda: self._session.subscribe(queue, prefetch, beyond=beyond))
 
     def subscribe_ordered(self, queue: str, prefetch: int) -> None:
         self._call(
-            lambda: self._hold.subscribe(
+            lambda: self._session.subscribe(
                 queue, prefetch, KeyDemand(KeyRules(ordered=True), prefetch, prefetch, is_strict=True)
             )
         )
@@ -55,138 +55,139 @@ class Consumer:
 
     def subscribe_keyed(self, queue: str, prefetch: int, rules: KeyRules, followers: int = 0) -> None:
         self._call(
-            lambda: self._hold.subscribe(queue, prefetch, KeyDemand(rules, prefetch, followers, is_strict=True))
+            lambda: self._session.subscribe(queue, prefetch, KeyDemand(rules, prefetch, followers, is_strict=True))
         )
 
     def key_backlog(self, queue: str) -> KeyBacklog:
-        return self._call(lambda: self._hold.key_backlog(queue)) or KeyBacklog()
+        return self._call(lambda: self._session.key_backlog(queue)) or KeyBacklog()
 
     def resubscribe(self, queue: str) -> None:
-        self._call(lambda: self._hold.resubscribe(queue))
+        self._call(lambda: self._session.resubscribe(queue))
 
     def owed(self, queue: str) -> int:
-        return self._run(self._hold.owed(queue))
+        return self._run(self._session.owed(queue))
 
     def shared(self, queue: str) -> bool:
-        return self._run(self._hold.shared(queue))
+        return self._run(self._session.shared(queue))
 
     def unsubscribe(self, queue: str) -> None:
-        self._call(lambda: self._hold.unsubscribe(queue))
+        self._call(lambda: self._session.unsubscribe(queue))
 
     def take(self, queue: str, count: int, prefetch: int = 0, timeout: float = TIMEOUT) -> list[Delivery]:
-        """Subscribes with a prefetch of ``count``, unless told otherwise, and returns the first ``count``
-        deliveries of the queue."""
+        """Subscribes to the queue and returns ``count`` deliveries. The prefetch defaults to ``count``."""
         self.subscribe(queue, prefetch or count)
         return self.next(queue, count, timeout)
 
     def next(self, queue: str, count: int, timeout: float = TIMEOUT) -> list[Delivery]:
-        """The next ``count`` deliveries of a queue that has been subscribed to."""
+        """Waits for the next ``count`` deliveries of a subscribed queue, and returns them."""
 
-        def enough() -> bool:
-            return sum(delivery.queue == queue for delivery in self._delivered) >= count
+        def has_enough() -> bool:
+            return sum(delivery.queue == queue for delivery in self._deliveries) >= count
 
-        with self._told:
-            if not self._told.wait_for(enough, timeout):
-                ids = [delivery.message.id for delivery in self._delivered]
+        with self._changed:
+            if not self._changed.wait_for(has_enough, timeout):
+                ids = [delivery.message.id for delivery in self._deliveries]
                 raise AssertionError(f"not {count} deliveries of {queue} within {timeout} s, only {ids}")
-            taken = [delivery for delivery in self._delivered if delivery.queue == queue][:count]
-            gone = {id(delivery) for delivery in taken}
-            self._delivered = [delivery for delivery in self._delivered if id(delivery) not in gone]
-        return taken
+            deliveries = [delivery for delivery in self._deliveries if delivery.queue == queue][:count]
+            taken_ids = {id(delivery) for delivery in deliveries}
+            self._deliveries = [delivery for delivery in self._deliveries if id(delivery) not in taken_ids]
+        return deliveries
 
     def rest(self) -> list[Delivery]:
-        """The deliveries that have come and were not taken, at this moment."""
-        self._call(lambda: None)  # what the session's own thread has handed to the loop by now is counted
-        with self._told:
-            taken, self._delivered = self._delivered, []
-        return taken
+        """Removes and returns the remaining deliveries, without waiting for more."""
+        self._call(lambda: None)  # The loop first runs the callbacks that the session has already scheduled.
+        with self._changed:
+            deliveries, self._deliveries = self._deliveries, []
+        return deliveries
 
     def ack(self, deliveries: Sequence[Delivery]) -> None:
-        self._call(lambda: self._hold.ack(deliveries))
+        self._call(lambda: self._session.ack(deliveries))
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
-        self._call(lambda: self._hold.give_back(deliveries))
+        self._call(lambda: self._session.give_back(deliveries))
 
     def note(self, delivery: Delivery, headers: Headers) -> bool:
-        return self._run(self._call(lambda: self._hold.note(delivery, headers)))
+        return self._run(self._call(lambda: self._session.note(delivery, headers)))
 
     def note_and_give_back(self, delivery: Delivery, headers: Headers) -> bool:
         """Gives the event back before the note is awaited, as a consumer may when its key moves."""
 
-        async def both() -> bool:
-            noted = self._hold.note(delivery, headers)
-            self._hold.give_back([delivery])
-            return await noted
+        async def run() -> bool:
+            pending_note = self._session.note(delivery, headers)
+            self._session.give_back([delivery])
+            return await pending_note
 
-        return self._run(both())
+        return self._run(run())
 
     def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
-        return self._run(self._hold.reschedule(delivery, headers, delay))
+        return self._run(self._session.reschedule(delivery, headers, delay))
 
     def bury(self, delivery: Delivery, headers: Headers) -> bool:
-        return self._run(self._hold.bury(delivery, headers))
+        return self._run(self._session.bury(delivery, headers))
 
     def bury_all(self, deliveries: Sequence[Delivery], headers: Headers) -> None:
-        """Buries all at the same time."""
+        """Buries the deliveries concurrently."""
 
-        async def burying() -> list[bool]:
-            return await asyncio.gather(*(self._hold.bury(delivery, headers) for delivery in deliveries))
+        async def run() -> list[bool]:
+            return await asyncio.gather(*(self._session.bury(delivery, headers) for delivery in deliveries))
 
-        assert all(self._run(burying()))
+        assert all(self._run(run()))
 
     def wait_paused(self, queue: str, times: int = 1) -> None:
-        """Until the listener has been told ``times`` times that the queue is paused."""
-        self._wait(lambda: self._paused.count(queue) >= times, f"told that {queue} is paused")
+        """Waits until the session has reported a pause of the queue ``times`` times."""
+        self._wait(lambda: self._paused_queues.count(queue) >= times, f"a pause of {queue}")
 
     def wait_resumed(self, queue: str, times: int = 1) -> None:
-        self._wait(lambda: self._resumed.count(queue) >= times, f"told that {queue} is resumed")
+        self._wait(lambda: self._resumed_queues.count(queue) >= times, f"the resumption of {queue}")
 
     def wait_lost(self, times: int = 1) -> str:
-        """Until the session has been lost; why."""
-        self._wait(lambda: len(self._lost) >= times, "told that the session is lost")
-        return self._lost[-1]
+        """Waits until the session has disconnected ``times`` times, and returns the latest reason."""
+        self._wait(lambda: len(self._disconnect_reasons) >= times, "a disconnect")
+        return self._disconnect_reasons[-1]
 
     def wait_regained(self, times: int = 1) -> None:
-        self._wait(lambda: self._regained >= times, "told that the session is regained")
+        self._wait(lambda: self._reconnect_count >= times, "a reconnect")
 
     def hold(self, delivery: Delivery, seconds: float) -> None:
-        self._call(lambda: self._hold.hold(delivery, seconds))
+        self._call(lambda: self._session.hold(delivery, seconds))
 
     def reply(self, delivery: Delivery, reply: Reply) -> None:
-        self._run(self._hold.reply(delivery, reply))
+        self._run(self._session.reply(delivery, reply))
 
     def close(self) -> None:
-        if self._open:
-            self._open = False
-            start = time.monotonic()
-            self._run(self._hold.close())
-            assert time.monotonic() - start < 30, "Session.close() has a limit of 5 s"
+        if self._is_open:
+            self._is_open = False
+            started_at = time.monotonic()
+            self._run(self._session.close())
+            assert time.monotonic() - started_at < 30, "Session.close() has a limit of 5 s"
             self._stop()
 
     def crash(self) -> None:
-        """What it holds is lost without a goodbye. Only where the broker is memory; see ``remote`` for others."""
-        assert isinstance(self._hold, MemorySession)
-        self._open = False
-        self._call(self._hold.crash)
+        """Simulates a crash on the memory broker. Other brokers need a ``RemoteConsumer``."""
+        assert isinstance(self._session, MemorySession)
+        self._is_open = False
+        self._call(self._session.crash)
         self._stop()
 
-    async def _make(self, broker: Broker, name: str) -> Session:
-        hold = broker.session(asyncio.get_running_loop(), _Listener(self), name)
-        await hold.open()
-        return hold
+    async def _open_session(self, broker: Broker, name: str) -> Session:
+        session = broker.session(asyncio.get_running_loop(), _Listener(self), name)
+        await session.open()
+        return session
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(TIMEOUT)
 
-    def _call(self, act: Callable[[], T]) -> T:
-        async def acting() -> T:
-            return act()
+    def _call(self, function: Callable[[], T]) -> T:
+        async def run() -> T:
+            return function()
 
-        return self._run(acting())
+        return self._run(run())
 
-    def _wait(self, condition: Callable[[], bool], what: str) -> None:
-        with self._told:
-            assert self._told.wait_for(condition, TIMEOUT), f"not {what} within {TIMEOUT} s"
+    def _wait(self, condition: Callable[[], bool], description: str) -> None:
+        with self._changed:
+            assert self._changed.wait_for(condition, TIMEOUT), (
+                f"the session did not report {description} within {TIMEOUT} s"
+            )
 
     def _stop(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
@@ -195,72 +196,69 @@ class Consumer:
 
 
 class _Listener:
-    """Writes down what it is told, and refuses to be told by the wrong thread."""
+    """A session's listener that records each call in its consumer."""
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
 
     def on_deliveries(self, deliveries: list[Delivery]) -> None:
-        with self._noted() as consumer:
-            consumer._delivered += deliveries
+        with self._recording() as consumer:
+            consumer._deliveries += deliveries
 
     def on_disconnect(self, why: str) -> None:
-        with self._noted() as consumer:
-            consumer._lost.append(why)
-            consumer._delivered.clear()
+        with self._recording() as consumer:
+            consumer._disconnect_reasons.append(why)
+            consumer._deliveries.clear()
 
     def on_lease_extended(self, exclusive_until: float) -> None:
         pass
 
     def on_database_reset(self) -> None:
-        with self._noted() as consumer:
+        with self._recording() as consumer:
             consumer.rewinds += 1
 
     def on_reconnect(self) -> None:
-        with self._noted() as consumer:
-            consumer._regained += 1
+        with self._recording() as consumer:
+            consumer._reconnect_count += 1
 
     def on_subscription_lost(self, queue: str, why: str, outlasted: bool) -> None:
-        with self._noted() as consumer:
-            consumer._delivered = [each for each in consumer._delivered if each.queue != queue]
+        with self._recording() as consumer:
+            consumer._deliveries = [delivery for delivery in consumer._deliveries if delivery.queue != queue]
 
     def on_pause(self, queue: str) -> None:
-        with self._noted() as consumer:
-            consumer._paused.append(queue)
+        with self._recording() as consumer:
+            consumer._paused_queues.append(queue)
 
     def on_hold(self, queue: str, seconds: float) -> None:
         self.on_pause(queue)
 
     def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
-        with self._noted() as consumer:
-            back = [each for each in consumer._delivered if each.queue == queue and which(each)]
-            consumer._delivered = [each for each in consumer._delivered if each not in back]
-            consumer._hold.give_back(back)
+        with self._recording() as consumer:
+            recalled_deliveries = [
+                delivery for delivery in consumer._deliveries if delivery.queue == queue and which(delivery)
+            ]
+            consumer._deliveries = [
+                delivery for delivery in consumer._deliveries if delivery not in recalled_deliveries
+            ]
+            consumer._session.give_back(recalled_deliveries)
 
     def on_question(self, question: Question) -> Answer:
-        with self._noted() as consumer:
+        with self._recording() as consumer:
             if isinstance(question, ReportQuestion):
                 return consumer.reports
             consumer.cancelled.append((question.queue, question.event, question.how))
             return consumer.answers.get((question.queue, question.event))
 
     def on_resume(self, queue: str) -> None:
-        with self._noted() as consumer:
-            consumer._resumed.append(queue)
+        with self._recording() as consumer:
+            consumer._resumed_queues.append(queue)
 
-    def _noted(self) -> "_Note":
+    @contextmanager
+    def _recording(self) -> Iterator[Consumer]:
+        """Locks the consumer's records and wakes its waiters afterwards. Fails outside the loop's thread."""
         assert threading.current_thread() is self._consumer._thread, "a listener was called outside its loop"
-        return _Note(self._consumer)
-
-
-class _Note:
-    def __init__(self, consumer: Consumer) -> None:
-        self._consumer = consumer
-
-    def __enter__(self) -> Consumer:
-        self._consumer._told.acquire()
-        return self._consumer
-
-    def __exit__(self, *_: object) -> None:
-        self._consumer._told.notify_all()
-        self._consumer._told.release()
+        with self._consumer._changed:
+            try:
+                yield self._consumer
+            finally:
+                self._consumer._changed.notify_all()

@@ -14,34 +14,34 @@ from testbed.waiting import TIMEOUT
 
 
 @contextmanager
-def in_fork(work: Callable[[], None]) -> Iterator[None]:
-    """Runs ``work`` in a fork of this process beside the body; afterwards, raises what went wrong in it."""
+def in_fork(function: Callable[[], None]) -> Iterator[None]:
+    """Calls ``function`` in a forked child while the block runs, and fails the test if the function raises."""
     with TemporaryDirectory() as folder:
-        trouble = Path(folder, "trouble")
-        stacks = Path(folder, "stacks")
-        stacks.touch()
+        error_file = Path(folder, "error")
+        stacks_file = Path(folder, "stacks")
+        stacks_file.touch()
         pid = os.fork()
         if pid == 0:
             try:
-                faulthandler.register(signal.SIGUSR2, os.open(stacks, os.O_WRONLY))
-                work()
+                faulthandler.register(signal.SIGUSR2, os.open(stacks_file, os.O_WRONLY))
+                function()
             except BaseException:  # noqa: BLE001 - the parent raises it
-                trouble.write_text(traceback.format_exc())
+                error_file.write_text(traceback.format_exc())
             os._exit(0)
         try:
             yield
         finally:
-            _reap(pid, stacks)
-        assert not trouble.exists(), trouble.read_text()
+            _reap(pid, stacks_file)
+        assert not error_file.exists(), error_file.read_text()
 
 
-def _reap(pid: int, stacks: Path) -> None:
+def _reap(pid: int, stacks_file: Path) -> None:
     deadline = time.monotonic() + TIMEOUT
     while os.waitpid(pid, os.WNOHANG) == (0, 0):
         if time.monotonic() > deadline:
             os.kill(pid, signal.SIGUSR2)
             time.sleep(1)  # It writes the stacks of its threads, unless it hangs in the fork itself.
-            os.kill(pid, 9)
+            os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
-            raise AssertionError(f"the forked child did not end within {TIMEOUT} s:\n{stacks.read_text()}")
+            raise AssertionError(f"the forked child did not end within {TIMEOUT} s:\n{stacks_file.read_text()}")
         time.sleep(0.01)

@@ -13,21 +13,24 @@ WAITING = "waiting"  # ready or delayed
 IN_HAND = "in hand"
 DEAD = "dead"
 GONE = "gone"
-MAYBE = "gone, or back with a crash that its acknowledgement had not outrun"
+MAYBE_GONE = "acknowledged just before a crash"
 
-UNDERWAY = 0.5
+ACK_LATENCY = 0.5
 """Seconds after which an acknowledgement has reached the broker, on a busy machine too."""
 
 
 class Event(Struct):
-    """``place`` orders the queue, None where the order is not certain; ``due`` is not before that time;
-    ``crashes`` counts since its latest publish, and so does ``unseen_returns`` (see ``Model.unsubscribed``)."""
+    """The expected state of one event.
+
+    ``position`` orders the queue, and is None if the order is uncertain. ``due`` is the earliest time of delivery.
+    ``crashes`` and ``unseen_returns`` (see ``Model.unsubscribed``) count from the latest publish.
+    """
 
     headers: Headers
     state: str
     due: float
     delayed: bool
-    place: int | None
+    position: int | None
     crashes: int = 0
     unseen_returns: int = 0
     given_back: bool = False
@@ -40,21 +43,25 @@ class Model:
     def __init__(self, site: Site) -> None:
         self._site = site
         self._events: dict[str, Event] = {}
-        self._place = 0
+        self._last_position = 0
         self.dead: list[str] = []
 
     def published(self, messages: list[Message], delay: float, now: float) -> None:
         for message in messages:
             self._events[message.id] = Event(
-                message.headers, WAITING, now + delay, delayed=delay > 0, place=None if delay else self._next()
+                message.headers,
+                WAITING,
+                now + delay,
+                delayed=delay > 0,
+                position=None if delay else self._next_position(),
             )
 
     def delivered(self, delivery: Delivery, now: float) -> None:
         assert delivery.message.id in self._events, "an event that was never published, or was dropped"
         event = self._events[delivery.message.id]
-        if event.state == MAYBE:
+        if event.state == MAYBE_GONE:
             event.crashes += 1
-        assert event.state in (WAITING, MAYBE), f"delivered while it was {event.state}"
+        assert event.state in (WAITING, MAYBE_GONE), f"delivered while it was {event.state}"
         assert delivery.message.headers == event.headers
         assert now >= event.due - 0.01, "too early"
         if event.state == WAITING:
@@ -73,14 +80,14 @@ class Model:
         self.published([Message(delivery.message.id, b"", headers, 0)], delay, now)
 
     def buried(self, delivery: Delivery, headers: Headers) -> None:
-        self._events[delivery.message.id] = Event(headers, DEAD, 0, delayed=False, place=None)
+        self._events[delivery.message.id] = Event(headers, DEAD, 0, delayed=False, position=None)
         self.dead.append(delivery.message.id)
 
     def given_back(self, deliveries: list[Delivery]) -> None:
         for delivery in deliveries:
             event = self._events[delivery.message.id]
             event.given_back = True
-            self._returned(event)
+            self._requeue(event)
 
     def unsubscribed(self, room: int, now: float) -> None:
         """An event that was in flight to the consumer goes back unseen, and RabbitMQ counts that as a return.
@@ -89,84 +96,88 @@ class Model:
         only if it was due, and if the events ahead of it did not fill that room."""
         if self._site.can.keeps_positions:
             return
-        for event in self._of(WAITING):
+        for event in self._in_state(WAITING):
             if event.due <= now and len(self._ahead_of(event)) < room:
                 event.unseen_returns += 1
 
     def crashed(self, now: float) -> None:
-        for event in self._of(IN_HAND):
+        for event in self._in_state(IN_HAND):
             event.crashes += 1
-            self._returned(event)
-        for event in self._of(GONE):
-            if now - event.acknowledged < UNDERWAY:
-                event.state = MAYBE
+            self._requeue(event)
+        for event in self._in_state(GONE):
+            if now - event.acknowledged < ACK_LATENCY:
+                event.state = MAYBE_GONE
 
     def closed(self) -> None:
-        """The consumer has given back what it held."""
-        for event in self._of(IN_HAND):
+        """Records that the consumer has closed and given back its events."""
+        for event in self._in_state(IN_HAND):
             event.given_back = True
-            self._returned(event)
+            self._requeue(event)
 
     def peeked(self, ids: list[str], limit: int) -> None:
         assert len(ids) >= min(limit, self.certainly_ready())
         assert len(set(ids)) == len(ids) <= limit
-        places = []
-        for id in ids:
-            event = self._events[id]
-            assert event.state in (WAITING, MAYBE), f"peek shows what is {event.state}"
-            places.append(event.place)
-        certain = [place for place in places if place is not None]
-        assert certain == sorted(certain), "peek shows them in another order"
+        positions = []
+        for event_id in ids:
+            event = self._events[event_id]
+            assert event.state in (WAITING, MAYBE_GONE), f"peek shows what is {event.state}"
+            positions.append(event.position)
+        known_positions = [position for position in positions if position is not None]
+        assert known_positions == sorted(known_positions), "peek shows them in another order"
         if not self._site.can.shows_events:
-            # What RabbitMQ's peek has looked at was given back: counted, and behind what was given back before.
-            for event in self._of(WAITING):
+            # RabbitMQ peeks by taking events and giving them back, which counts as a return and may reorder them.
+            for event in self._in_state(WAITING):
                 if event.given_back:
-                    event.place = None
-            for id in ids:
-                self._events[id].given_back = True
+                    event.position = None
+            for event_id in ids:
+                self._events[event_id].given_back = True
 
     def purged(self) -> None:
-        for event in self._of(WAITING):
+        for event in self._in_state(WAITING):
             event.state, event.acknowledged = GONE, 0.0
 
-    def swept(self, letter: Message, fate: SweepAction) -> None:
+    def swept(self, letter: Message, action: SweepAction) -> None:
         assert letter.headers == self._events[letter.id].headers
-        if fate is SweepAction.KEEP:
+        if action is SweepAction.KEEP:
             return
         self.dead.remove(letter.id)
-        if fate is SweepAction.DROP:
+        if action is SweepAction.DROP:
             del self._events[letter.id]
         else:
             self.published([Message(letter.id, b"", wire_headers.for_requeue(letter.headers), 0)], 0, 0)
 
     def waiting(self) -> int:
-        return len(self._of(WAITING))
+        return len(self._in_state(WAITING))
 
     def most_waiting(self) -> int:
-        return len(self._of(WAITING)) + len(self._of(MAYBE))
+        return len(self._in_state(WAITING)) + len(self._in_state(MAYBE_GONE))
 
     def certainly_ready(self) -> int:
-        """How many wait that have never been delayed, or have been seen since."""
-        return sum(not event.delayed for event in self._of(WAITING))
+        """Returns the number of waiting events that had no delay, or have been delivered since their delay."""
+        return sum(not event.delayed for event in self._in_state(WAITING))
 
     def check_all_met(self) -> None:
-        lost = [id for id, event in self._events.items() if event.state == WAITING]
-        assert not lost, f"lost: {lost}"
+        lost_ids = [event_id for event_id, event in self._events.items() if event.state == WAITING]
+        assert not lost_ids, f"lost: {lost_ids}"
 
-    def _of(self, state: str) -> list[Event]:
+    def _in_state(self, state: str) -> list[Event]:
         return [event for event in self._events.values() if event.state == state]
 
     def _ahead_of(self, event: Event) -> list[Event]:
         """Returns the waiting events that are certain to be delivered before this one."""
-        if event.place is None:
+        if event.position is None:
             return []
-        return [other for other in self._of(WAITING) if other.place is not None and other.place < event.place]
+        return [
+            other
+            for other in self._in_state(WAITING)
+            if other.position is not None and other.position < event.position
+        ]
 
-    def _returned(self, event: Event) -> None:
+    def _requeue(self, event: Event) -> None:
         event.state = WAITING
         if not self._site.can.keeps_positions:
-            event.place = None
+            event.position = None
 
-    def _next(self) -> int:
-        self._place += 1
-        return self._place
+    def _next_position(self) -> int:
+        self._last_position += 1
+        return self._last_position

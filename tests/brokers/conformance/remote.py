@@ -24,13 +24,16 @@ FORKS.set_forkserver_preload(
 
 
 class RemoteConsumer:
-    """The verbs of ``Consumer``, and ``publish``, in a child process. Deliveries carry a number as their tag."""
+    """A proxy for a ``Consumer`` in a child process, which can also publish and peek.
+
+    The tag of a delivery is its index in the child's list of deliveries.
+    """
 
     def __init__(self, url: str) -> None:
-        self._pipe, theirs = FORKS.Pipe()
-        self._process = FORKS.Process(target=serve, args=(url, theirs), daemon=True)
+        self._pipe, child_pipe = FORKS.Pipe()
+        self._process = FORKS.Process(target=serve, args=(url, child_pipe), daemon=True)
         self._process.start()
-        theirs.close()
+        child_pipe.close()
         self.name = f"conformance-{self._process.pid}"
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float = 0, timeout: float = 30) -> None:
@@ -82,18 +85,18 @@ class RemoteConsumer:
         self._call("wait_resumed", queue, times)
 
     def crash(self) -> None:
-        """SIGKILL."""
+        """Kills the process with SIGKILL."""
         self._process.kill()
         self._process.join()
         self._pipe.close()
 
     def freeze(self) -> None:
-        """SIGSTOP: it holds what it has and does nothing."""
+        """Suspends the process with SIGSTOP. Its connections stay open."""
         assert self._process.pid is not None
         os.kill(self._process.pid, signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Ends ``freeze``."""
+        """Resumes the process after ``freeze``."""
         assert self._process.pid is not None
         os.kill(self._process.pid, signal.SIGCONT)
 
@@ -104,11 +107,11 @@ class RemoteConsumer:
                 self._pipe.close()
                 self._process.join(TIMEOUT)
         finally:
-            self._process.kill()  # Python would wait for it at its end
+            self._process.kill()  # Otherwise Python would wait for it at exit.
 
-    def _call(self, verb: str, *arguments: object) -> Any:
-        self._pipe.send((verb, arguments))
-        assert self._pipe.poll(TIMEOUT * 2), f"the child process does not answer {verb}"
+    def _call(self, method: str, *arguments: object) -> Any:
+        self._pipe.send((method, arguments))
+        assert self._pipe.poll(TIMEOUT * 2), f"the child process does not answer {method}"
         failure, result = self._pipe.recv()
         if failure:
             raise AssertionError(f"in the child process: {failure}")
@@ -116,39 +119,40 @@ class RemoteConsumer:
 
 
 def serve(url: str, pipe: Connection) -> None:
-    """The child: does as it is told until it is told to close, or until its parent has gone."""
+    """Runs the parent's calls in the child, until the parent calls ``close`` or exits."""
     broker: Broker = connect(url)
     consumer = Consumer(broker, name=f"conformance-{os.getpid()}")
-    in_hand: list[Delivery] = []
+    deliveries: list[Delivery] = []
 
-    def inward(value: Any) -> Any:
+    def from_parent(value: Any) -> Any:
         if isinstance(value, list):
-            return [inward(each) for each in value]
-        return in_hand[value.tag] if isinstance(value, Delivery) else value
+            return [from_parent(item) for item in value]
+        return deliveries[value.tag] if isinstance(value, Delivery) else value
 
-    def outward(value: Any) -> Any:
+    def to_parent(value: Any) -> Any:
         if isinstance(value, list) and value and isinstance(value[0], Delivery):
-            in_hand.extend(value)
-            start = len(in_hand) - len(value)
+            deliveries.extend(value)
+            start = len(deliveries) - len(value)
             return [
-                Delivery(each.queue, each.message, each.returns, start + place) for place, each in enumerate(value)
+                Delivery(delivery.queue, delivery.message, delivery.returns, start + index)
+                for index, delivery in enumerate(value)
             ]
         return value
 
-    verb = ""
-    while verb != "close":
+    method = ""
+    while method != "close":
         try:
-            verb, arguments = pipe.recv()
+            method, arguments = pipe.recv()
         except EOFError:
             os._exit(1)
         try:
-            if verb == "publish":
+            if method == "publish":
                 broker.publish(*arguments)
                 result: Any = None
-            elif verb == "peek":
+            elif method == "peek":
                 result = broker.peek(*arguments)
             else:
-                result = outward(getattr(consumer, verb)(*inward(list(arguments))))
+                result = to_parent(getattr(consumer, method)(*from_parent(list(arguments))))
             pipe.send((None, result))
         except (Exception, pickle.PicklingError) as error:  # noqa: BLE001 - it is raised again in the parent
             pipe.send((f"{type(error).__name__}: {error}", None))

@@ -22,30 +22,33 @@ from .remote import RemoteConsumer
 _numbers = itertools.count(1)
 
 
-class _Closes(Protocol):
+class _Closable(Protocol):
     def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=_Closes)
+C = TypeVar("C", bound=_Closable)
 
 
 class Site:
-    """A broker's address. ``back_within``: seconds until another consumer can take a dead one's events."""
+    """A broker under test, which opens clients and consumers and closes them after each test.
+
+    ``back_within`` is the number of seconds within which the events of a crashed consumer are redelivered.
+    """
 
     name: str
     url: str
     back_within = 1.0
     unreachable: str | None = None
-    """A URL of this kind where nothing can be reached."""
+    """A URL for this kind of broker to which connecting fails."""
     names_unreachable = ""
-    """What the error about ``unreachable`` must name."""
+    """The text that the error for that URL must contain."""
 
     def __init__(self) -> None:
-        self._opened: list[_Closes] = []
+        self._resources: list[_Closable] = []
         self.sever: Callable[[], None] | None = None
-        """Cuts the connections of holds from ``severable``, where there is a connection that can be cut."""
+        """Cuts the connections of ``severable`` consumers. It is None if the broker has no server."""
         self.kill_server: Callable[[], None] | None = None
-        """SIGKILL to the server and a new start, where there is a server."""
+        """Kills the server with SIGKILL and restarts it. It is None if the broker has no server."""
 
     @property
     def other_processes(self) -> bool:
@@ -57,40 +60,40 @@ class Site:
         return connect(self.url)
 
     def broker(self) -> Broker:
-        """A broker object of its own, closed after the test."""
-        return self._opening(connect(self.url))
+        """Returns a new broker object, which is closed after the test."""
+        return self._close_later(connect(self.url))
 
     def consumer(self, broker: Broker | None = None) -> Consumer:
-        return self._opening(Consumer(broker or self.broker()))
+        return self._close_later(Consumer(broker or self.broker()))
 
     def mortal(self) -> Consumer | RemoteConsumer:
-        """A consumer that can be killed."""
-        return self._opening(RemoteConsumer(self.url)) if self.other_processes else self.consumer()
+        """Returns a consumer that supports ``crash``."""
+        return self._close_later(RemoteConsumer(self.url)) if self.other_processes else self.consumer()
 
     def skip_lease(self, crashed: Consumer | RemoteConsumer) -> None:
         """Ends the lease of a crashed consumer, if the broker has no other way to notice the crash."""
 
     def severable_broker(self) -> Broker:
-        """A broker object whose connections ``sever`` cuts."""
+        """Returns a broker object whose connections ``sever`` cuts."""
         return self.broker()
 
     def severable(self) -> Consumer:
-        """A consumer of such a broker object."""
+        """Returns a consumer whose connections ``sever`` cuts."""
         return self.consumer(self.severable_broker())
 
     def close(self) -> None:
-        """Closes what the test has opened, the latest first."""
-        opened, self._opened = self._opened, []
-        for each in reversed(opened):
-            each.close()
+        """Closes the test's broker objects and consumers, newest first."""
+        resources, self._resources = self._resources, []
+        for resource in reversed(resources):
+            resource.close()
 
     def end(self) -> None:
-        """After the last test."""
+        """Releases the site's resources after its last test."""
         self.close()
 
-    def _opening(self, opened: C) -> C:
-        self._opened.append(opened)
-        return opened
+    def _close_later(self, resource: C) -> C:
+        self._resources.append(resource)
+        return resource
 
 
 class Memory(Site):
@@ -108,9 +111,9 @@ class SQLite(Site):
         super().__init__()
         self._folder = tempfile.TemporaryDirectory(prefix="postroom-conformance-")
         self.url = f"sqlite:///{Path(self._folder.name).resolve()}/postroom.db"
-        missing = Path(self._folder.name).resolve() / "missing"
-        self.unreachable = f"sqlite:///{missing}/postroom.db"
-        self.names_unreachable = str(missing)
+        missing_folder = Path(self._folder.name).resolve() / "missing"
+        self.unreachable = f"sqlite:///{missing_folder}/postroom.db"
+        self.names_unreachable = str(missing_folder)
 
     def end(self) -> None:
         super().end()
@@ -126,9 +129,9 @@ class RabbitMQ(Site):
         self.url = f"{node.url}?namespace=conformance"  # other tests run without a namespace
         self._proxy = Proxy(node.port)
         self.sever = self._proxy.cut
-        self.unreachable = "amqp://guest:hushhush@127.0.0.1:1/%2F"  # a port that nobody can have
+        self.unreachable = "amqp://guest:hushhush@127.0.0.1:1/%2F"  # Nothing listens there.
         self.names_unreachable = "127.0.0.1:1"
-        self._through_proxy = self._proxy.through(self.url)
+        self._proxy_url = self._proxy.through(self.url)
 
         def kill_server() -> None:
             # It would lose its first stream if that is younger than a second: see docs/reference/brokers.md.
@@ -139,7 +142,7 @@ class RabbitMQ(Site):
         self.kill_server = kill_server
 
     def severable_broker(self) -> Broker:
-        return self._opening(connect(self._through_proxy))
+        return self._close_later(connect(self._proxy_url))
 
     def end(self) -> None:
         super().end()
@@ -147,8 +150,11 @@ class RabbitMQ(Site):
 
 
 class PostgreSQL(Site):
-    """As strict as any installation: the role owns nothing but the schema of the queues, its settings would fail
-    whoever relied on the usual ones, and all tables are in a publication, as where another system copies them."""
+    """A database with a restrictive configuration.
+
+    The role owns only the schema of the queues, and its settings break code that relies on PostgreSQL's defaults.
+    All tables are in a publication, as they are with logical replication.
+    """
 
     name = "postgresql"
     settings: ClassVar = {
@@ -173,7 +179,7 @@ class PostgreSQL(Site):
         self.url = server.address(self.database, self.database)
         self._proxy = Proxy(server.port)
         self.sever = self._proxy.cut
-        self.unreachable = "postgresql://postroom:hushhush@127.0.0.1:1/postroom"  # a port that nobody can have
+        self.unreachable = "postgresql://postroom:hushhush@127.0.0.1:1/postroom"  # Nothing listens there.
         self.names_unreachable = "127.0.0.1:1"
 
         def kill_server() -> None:
@@ -183,7 +189,7 @@ class PostgreSQL(Site):
         self.kill_server = kill_server
 
     def severable_broker(self) -> Broker:
-        return self._opening(connect(self._proxy.through(self.url)))
+        return self._close_later(connect(self._proxy.through(self.url)))
 
     def end(self) -> None:
         super().end()
@@ -193,12 +199,14 @@ class PostgreSQL(Site):
 
 
 class PooledPostgreSQL(PostgreSQL):
-    """Behind a pooler: each transaction may run in another session of the server. Nothing tells that a consumer is
-    dead but that it does not renew its lease."""
+    """A database behind PgBouncer, where each transaction may run in another session of the server.
+
+    A consumer's crash is noticed only when its lease expires.
+    """
 
     name = "pgbouncer"
     back_within = 31.0
-    settings: ClassVar = PostgreSQL.settings | {"idle_session_timeout": "0"}  # it would end the pooler's own
+    settings: ClassVar = PostgreSQL.settings | {"idle_session_timeout": "0"}  # The pooler keeps idle sessions.
 
     def skip_lease(self, crashed: Consumer | RemoteConsumer) -> None:
         assert isinstance(crashed, RemoteConsumer)
@@ -209,7 +217,7 @@ SITES = {site.name: site for site in (Memory, SQLite, RabbitMQ, PostgreSQL, Pool
 
 
 def message(number: int = 0, **headers: str | int | float | bool) -> Message:
-    """A small event. ``number`` is its payload."""
+    """Returns a small message with ``number`` in its payload."""
     return Message(new_id(), b'{"number": %d}' % number, headers, 1_700_000_000.25 + number)
 
 
@@ -222,17 +230,17 @@ def ids(events: list[Message] | list[Delivery]) -> list[str]:
 
 
 def letters(broker: Broker, queue: str) -> list[Message]:
-    """The queue's dead letters, oldest first, which stay."""
+    """Returns the queue's dead letters, oldest first, without removing them."""
     messages: list[Message] = []
 
-    def judge(letter: Message) -> SweepAction:
+    def collect(letter: Message) -> SweepAction:
         messages.append(letter)
         return SweepAction.KEEP
 
-    assert broker.sweep_dead(queue, judge)[SweepAction.KEEP] == len(messages)
+    assert broker.sweep_dead(queue, collect)[SweepAction.KEEP] == len(messages)
     return messages
 
 
 def new_queue() -> str:
-    """A name that no test has used on this machine."""
+    """Returns a unique queue name."""
     return f"q{os.getpid()}.{new_id()[-10:].lower()}"

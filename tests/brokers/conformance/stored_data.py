@@ -12,7 +12,7 @@ CONTROLS = {Setting.LIMIT: 7, Setting.PAUSED: True}
 
 
 class StoredData:
-    """One event in each state, a pause and controls, of two queues; ``check`` finds them again."""
+    """Stores an event in each state in one queue, and a pause and controls in another."""
 
     def __init__(self, site: Site, broker: Broker, queue: str) -> None:
         self.site, self.queue, self.idle = site, queue, queue + ".idle"
@@ -28,9 +28,10 @@ class StoredData:
         self.consumer = site.mortal()
         first, _ = self.consumer.take(queue, 2)
         assert self.consumer.bury(first, {"reason": "test"})
-        self.consumer.next(queue, 1)  # it came into the room of the buried one, which thus has left the queue
+        self.consumer.next(queue, 1)  # This delivery shows that the buried event has left the queue.
 
     def check(self, broker: Broker) -> None:
+        """Asserts that the broker still has all of the data."""
         self.site.skip_lease(self.consumer)
         assert broker.figures(self.idle).paused
         assert not broker.figures(self.queue).paused
@@ -41,5 +42,5 @@ class StoredData:
         delivered_ids = ids(consumer.take(self.queue, 4, prefetch=10))
         assert time.time() >= self.due
         assert sorted(delivered_ids) == sorted(ids([self.held, *self.ready, self.delayed]))
-        dead = [(letter.id, letter.headers) for letter in letters(broker, self.queue)]
-        assert dead == [(self.buried.id, {"reason": "test"})]
+        dead_letters = [(letter.id, letter.headers) for letter in letters(broker, self.queue)]
+        assert dead_letters == [(self.buried.id, {"reason": "test"})]

@@ -9,12 +9,12 @@ from tests.brokers.conformance.site import new_queue
 
 
 def messages(count: int) -> list[Message]:
-    """Published now: a stream deletes what is old."""
+    """Returns messages with the current time, because a stream deletes old entries."""
     return [Message(new_id(), b"%d" % number, {"number": number}, time.time()) for number in range(count)]
 
 
 async def read(reader: StreamReader, count: int) -> list[Entry]:
-    """At least so many entries."""
+    """Reads and returns at least ``count`` entries."""
     entries: list[Entry] = []
     async with asyncio.timeout(30):
         while len(entries) < count:
@@ -27,4 +27,5 @@ def ids(entries: list[Entry]) -> list[str]:
 
 
 def stream() -> str:
+    """Returns a unique stream name."""
     return f"{new_queue()}.stream"

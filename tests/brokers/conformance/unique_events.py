@@ -8,10 +8,12 @@ from testbed.waiting import eventually
 
 
 def unique(**options):
+    """Returns the key rules of a queue with ``unique_by``."""
     return KeyRules(Throttle(at_once=1, by_key=True, unique=True), unique={"": Uniqueness(**options)})
 
 
 def subscribed(site, queue, rules, prefetch=5):
+    """Returns a new consumer that is subscribed to the queue with these key rules."""
     consumer = site.consumer()
     consumer.subscribe_keyed(queue, prefetch, rules)
     return consumer

@@ -13,8 +13,11 @@ QUEUE = ("queue", None)
 
 @dataclass(frozen=True)
 class Options:
-    """``key`` is "order" for order_by, and the ``keep`` for unique_by. ``counted`` is the kind of scope to which
-    ``limit`` and ``interval`` apply."""
+    """The keyed options of a queue.
+
+    ``key`` is "order" for ``order_by``, and the value of ``keep`` for ``unique_by``. ``counted`` is the kind of
+    scope to which ``limit`` and ``interval`` apply.
+    """
 
     key: str | None = None
     is_fair: bool = False
@@ -82,6 +85,8 @@ class RateWait:
 
 
 class Model:
+    """The expected state of a queue's jobs, rates and controls at the time ``now``."""
+
     def __init__(self, options, now):
         self.options = options
         self.now = now
@@ -161,9 +166,10 @@ class Model:
         return self.options.merges(job) and self.now < job.expires
 
     def _rival(self, job):
+        """Returns the job with which this job would be merged, or None."""
         owners = [other for other in self.running if not other.overtaken_by]
-        others = owners + self.waiting if self.options.key == "first" else self.waiting
-        return next((other for other in others if other.key == job.key and self._competes(other)), None)
+        candidates = owners + self.waiting if self.options.key == "first" else self.waiting
+        return next((other for other in candidates if other.key == job.key and self._competes(other)), None)
 
     def _debounce(self, job):
         rival = self._rival(job)
@@ -179,15 +185,15 @@ class Model:
         if rival is None:
             return
         older, newer = sorted([job, rival], key=attrgetter("number"))
-        kept, dropped = (rival, job) if self.options.key == "first" else (newer, older)
+        survivor, duplicate = (rival, job) if self.options.key == "first" else (newer, older)
         self.raises += job.priority > rival.priority
-        kept.priority = max(kept.priority, dropped.priority)
-        self.waiting.remove(dropped)
-        self._replace(dropped, kept)
+        survivor.priority = max(survivor.priority, duplicate.priority)
+        self.waiting.remove(duplicate)
+        self._replace(duplicate, survivor)
 
-    def _replace(self, dropped, kept):
-        self.duplicates.append(dropped)
-        self.replaced_by[dropped] = kept
+    def _replace(self, duplicate, survivor):
+        self.duplicates.append(duplicate)
+        self.replaced_by[duplicate] = survivor
 
     # What happens to jobs
 
@@ -221,8 +227,10 @@ class Model:
             self.rate_waits[scope] = RateWait(job, self.now, self.in_force(scope, "interval"))
 
     def undo_start(self, job, *, is_stopping=False):
-        """The job has not run, so it has used no rate, unless another start has followed. If its worker is stopping,
-        another one may release the job first, which cannot know that. The start may then count."""
+        """Refunds the rate of a job that has not run, unless another start has followed.
+
+        If the job's worker is stopping, another worker may release the job first, so the refund is optional.
+        """
         for wait in self.rate_waits.values():
             if wait.job is job and is_stopping:
                 wait.is_optional = True
@@ -230,7 +238,7 @@ class Model:
                 wait.interval = 0
 
     def remove(self, job):
-        """The job has ended, has expired or was cancelled."""
+        """Forgets a job that has ended, has expired or was cancelled."""
         for jobs in (self.delayed, self.arrived, self.returned, self.waiting, self.running, self.duplicates):
             if job in jobs:
                 jobs.remove(job)
@@ -240,7 +248,7 @@ class Model:
         self.returned.append(job)
 
     def retry(self, job, delay, options):
-        """``options`` are those of the job's worker, which may be from before a deploy."""
+        """Schedules a retry. ``options`` are those of the job's worker, which may be from before a deploy."""
         job.due = self.now + delay
         job.is_retry = True
         if options.waits_in_place(job):
@@ -268,13 +276,13 @@ class Model:
         self._rescale(self.options)
 
     def _rescale(self, options):
-        """A new rate changes only the waits that are still pending."""
+        """Applies the current rates to the waits that are still pending."""
         for scope, wait in self.rate_waits.items():
             if self.now < wait.since + wait.interval:
                 wait.interval = self.in_force(scope, "interval", options)
 
     def change(self, options):
-        """A deploy applies other options to the jobs that wait or run."""
+        """Applies new options to the waiting and running jobs, as a deploy does."""
         self._rescale(options)
         for scope in {job.scope(kind) for job in self.running for kind in options.kinds}:
             # Nobody knows when the running jobs have started, so a new rate assumes that it was just now.
@@ -282,10 +290,12 @@ class Model:
                 self.rate_waits[scope] = RateWait(None, self.now, self.in_force(scope, "interval", options))
         self.holds = {scope: end for scope, end in self.holds.items() if scope[0] in ("queue", options.key_kind)}
         # Of the running jobs of a unique key, the newest owns it.
-        newest = {job.key: job for job in sorted(filter(options.merges, self.running), key=attrgetter("number"))}
+        newest_by_key = {
+            job.key: job for job in sorted(filter(options.merges, self.running), key=attrgetter("number"))
+        }
         for job in self.running + self.returned:
-            is_overtaken = job in self.running and options.merges(job) and newest[job.key] is not job
-            job.overtaken_by = newest[job.key] if is_overtaken else None
+            is_overtaken = job in self.running and options.merges(job) and newest_by_key[job.key] is not job
+            job.overtaken_by = newest_by_key[job.key] if is_overtaken else None
         self.quiet_at.clear()
         for job in self.running:
             job.since = self.now

@@ -1,5 +1,7 @@
-"""Lets a history run on real SQLite and PostgreSQL: the database reads the history's clock, and the history does the
-work of each session's thread, so that no step depends on timing."""
+"""Runs a generated history on SQLite or PostgreSQL deterministically.
+
+The database reads the test's clock, and the test does the work of each session's thread.
+"""
 
 import time
 from contextlib import contextmanager
@@ -26,7 +28,10 @@ ALTER DATABASE "{database}" SET search_path = public, pg_catalog
 
 
 class Tables:
-    """The sessions poll by the monotonic clock, which runs ahead here while the broker's time stands still."""
+    """Steps the sessions' threads by hand.
+
+    To make the sessions poll, it advances the monotonic clock while the broker's time stands still.
+    """
 
     def __init__(self, url):
         self.url = url

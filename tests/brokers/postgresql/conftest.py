@@ -11,7 +11,7 @@ from tests.brokers.conformance.site import PostgreSQL, new_queue
 
 @pytest.fixture
 def site(postgres_server: Postgres) -> Iterator[PostgreSQL]:
-    """As the conformance suite has it. ``site.consumer()`` and the like are closed after the test."""
+    """Provides a site of the conformance suite, and closes its consumers after the test."""
     site = PostgreSQL(postgres_server)
     yield site
     site.end()

@@ -12,13 +12,13 @@ DO $$ BEGIN
     END LOOP;
 END $$
 """
-"""Each is a subtransaction with a number of its own."""
+"""A script that uses up 20,000 transaction ids, one for each subtransaction."""
 
 
 def run_program(program: str, *arguments: str, stdin: str = "") -> str:
     """Runs one of the server's programs, and returns its output."""
     folder = programs()
     assert folder is not None
-    done = subprocess.run([folder / program, *arguments], input=stdin, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = subprocess.run([folder / program, *arguments], input=stdin, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout

@@ -8,7 +8,7 @@ from testbed.rabbit import RabbitNode
 
 
 def declare(node: RabbitNode, name: str, arguments: dict[str, Any] | None = None) -> None:
-    """A durable queue, as somebody else declares it, instead of one that may be there."""
+    """Declares a durable queue with pika, replacing any queue of that name."""
     with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
         connection.channel().queue_delete(name)
         connection.channel().queue_declare(name, durable=True, arguments=arguments)

@@ -17,42 +17,42 @@ def message(body: bytes = b"{}", **headers: Any) -> Message:
 
 
 class Recorder:
-    """A listener that keeps what it is told; ``act`` is called with each list of deliveries."""
+    """A listener that records its calls, and calls ``act`` with each list of deliveries."""
 
     def __init__(self) -> None:
         self.deliveries: list[Delivery] = []
         self.events: list[tuple[str, str]] = []
         self.act: Callable[[list[Delivery]], None] = lambda _: None
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
 
     def on_deliveries(self, deliveries: list[Delivery]) -> None:
         self.deliveries += deliveries
         self.act(deliveries)
-        self._news.set()
+        self._changed.set()
 
     def on_disconnect(self, why: str) -> None:
-        self._note("lost", why)
+        self._record("lost", why)
 
     def on_reconnect(self) -> None:
-        self._note("regained", "")
+        self._record("regained", "")
 
     def on_subscription_lost(self, queue: str, why: str, outlasted: bool) -> None:
-        self._note("voided", queue)
+        self._record("voided", queue)
 
     def on_pause(self, queue: str) -> None:
-        self._note("paused", queue)
+        self._record("paused", queue)
 
     def on_recall(self, queue: str, which: Callable[[Delivery], bool]) -> None:
-        self._note("recalled", queue)
+        self._record("recalled", queue)
 
     def on_question(self, question: object) -> None: ...
 
     def on_resume(self, queue: str) -> None:
-        self._note("resumed", queue)
+        self._record("resumed", queue)
 
-    def _note(self, kind: str, text: str) -> None:
+    def _record(self, kind: str, text: str) -> None:
         self.events.append((kind, text))
-        self._news.set()
+        self._changed.set()
 
     def kinds(self) -> list[str]:
         return [kind for kind, _ in self.events]
@@ -60,22 +60,22 @@ class Recorder:
     async def until(self, condition: Callable[[], bool], timeout: float = TIMEOUT) -> None:
         async with asyncio.timeout(timeout):
             while not condition():
-                self._news.clear()
-                await self._news.wait()
+                self._changed.clear()
+                await self._changed.wait()
 
 
 def consuming(broker: RabbitMQBroker, body: Callable[[RabbitMQSession, Recorder], Awaitable[None]]) -> None:
-    """Runs ``body`` with an open hold and its listener."""
+    """Opens a session, awaits ``body(session, recorder)`` and closes the session."""
 
     async def run() -> None:
         recorder = Recorder()
-        hold = broker.session(asyncio.get_running_loop(), recorder, "tester")
-        await hold.open()
+        session = broker.session(asyncio.get_running_loop(), recorder, "tester")
+        await session.open()
         try:
-            await body(hold, recorder)  # type: ignore[arg-type]
+            await body(session, recorder)  # type: ignore[arg-type]
         finally:
-            started = time.monotonic()
-            await hold.close()
-            assert time.monotonic() - started < 30, "Session.close() has a limit of 5 s"
+            started_at = time.monotonic()
+            await session.close()
+            assert time.monotonic() - started_at < 30, "Session.close() has a limit of 5 s"
 
     asyncio.run(run())

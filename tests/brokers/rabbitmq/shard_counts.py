@@ -5,6 +5,6 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 
 
 def ready_in_shards(broker: RabbitMQBroker, queue: str) -> int:
-    """How many ready events wait where only workers of a queue with ``order_by`` or limits take them."""
-    places = broker._request(control.targets, queue)
-    return sum(ready for name, (ready, _) in places.items() if name not in (queue, topology.urgent(queue)))
+    """Returns the number of ready events in the shards of a queue with ``order_by`` or limits."""
+    targets = broker._request(control.targets, queue)
+    return sum(ready for name, (ready, _) in targets.items() if name not in (queue, topology.urgent(queue)))

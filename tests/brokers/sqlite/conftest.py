@@ -24,20 +24,21 @@ def broker(path: Path) -> Iterator[SQLiteBroker]:
 
 @pytest.fixture
 def opened() -> Iterator[Callable[[Any], Any]]:
-    """Closes at the end what the test has opened."""
-    to_close: list[Any] = []
+    """Provides a function that returns its argument and closes it after the test."""
+    resources: list[Any] = []
 
-    def opening(each: Any) -> Any:
-        to_close.append(each)
-        return each
+    def close_later(resource: Any) -> Any:
+        resources.append(resource)
+        return resource
 
-    yield opening
-    for each in reversed(to_close):
-        each.close()
+    yield close_later
+    for resource in reversed(resources):
+        resource.close()
 
 
 Opened = Callable[[Any], Any]
 
 
 def other_program(path: Path) -> sqlite3.Connection:
+    """Returns a plain connection to the broker's file, as another program would open it."""
     return sqlite3.connect(path, isolation_level=None)

@@ -27,8 +27,7 @@ class Dashboard:
 
 @pytest.fixture(scope="module")
 def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
-    """With something on each page: two errors, an event that hangs, one that says how far it is, and one that
-    waits."""
+    """Provides a stage with flows, two dead letters, and events that hang, report progress and wait."""
     folder: Path = tmp_path_factory.mktemp("stage")
     stage = Stage(folder, f"sqlite:///{folder}/postroom.db")
     stage.publish("other", {"do": "bury", "n": 1}, {"do": "bury", "n": 2})

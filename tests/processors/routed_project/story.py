@@ -57,6 +57,7 @@ MODELS = [model for model in apps.get_models() if model._meta.app_config.name in
 
 
 def stored(model):
+    """Returns the model's rows in the database to which it is written."""
     return model.objects.using(router.db_for_write(model))
 
 
@@ -65,12 +66,12 @@ class Story(PostroomMixin, unittest.TestCase):
         self.migrate()
         filled_tables = set()
 
-        def note_insert(execute, sql, params, many, context):
+        def record_insert(execute, sql, params, many, context):
             filled_tables.update(re.findall(r'^INSERT (?:OR IGNORE )?INTO "?(\w+)', sql))
             return execute(sql, params, many, context)
 
         for alias in {router.db_for_write(model) for model in MODELS}:
-            connections[alias].execute_wrappers.append(note_insert)
+            connections[alias].execute_wrappers.append(record_insert)
         mail.outbox = []
         self.ada = User.objects.create(username="ada", email=ADA, is_staff=True)
         self.session = SessionStore()
@@ -82,8 +83,8 @@ class Story(PostroomMixin, unittest.TestCase):
             if name.startswith("use_"):
                 with self.subTest(name):
                     getattr(self, name)()
-        unused = {model._meta.db_table for model in MODELS} - filled_tables
-        assert not unused, f"add a step to this story that fills {unused}"
+        unused_tables = {model._meta.db_table for model in MODELS} - filled_tables
+        assert not unused_tables, f"add a step to this story that fills {unused_tables}"
         self.erase_and_clean_up()
 
     def migrate(self):
@@ -219,9 +220,9 @@ class Story(PostroomMixin, unittest.TestCase):
         assert bounces(ADA)
 
     def erase_and_clean_up(self):
-        places = erase_value(broker(), Value(ADA), delete=True).counts
+        counts = erase_value(broker(), Value(ADA), delete=True).counts
         app_names = {model._meta.app_config.name for model in MODELS} - {"postroom.django.schedules"}
-        assert {f"rows of {name}" for name in app_names} <= places.keys(), places
+        assert {f"rows of {name}" for name in app_names} <= counts.keys(), counts
         assert not erase_value(broker(), Value(ADA), delete=False).counts
         stored(SlowQuery).update(last_seen=0)
         for name in app_names:

@@ -9,7 +9,7 @@ from postroom.django import connections as postroom_connections
 
 
 def run_as_executor(main: Coroutine[Any, Any, None]) -> None:
-    """Runs it on a thread of its own, where an executor's loop is."""
+    """Runs a coroutine on an event loop in a new thread, as an executor does."""
     postroom_connections._idle.clear()
     with ThreadPoolExecutor(1) as thread:
         thread.submit(asyncio.run, main).result()

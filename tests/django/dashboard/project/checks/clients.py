@@ -19,19 +19,20 @@ def dashboard_site(postroom: Any, settings: Any, db: None, monkeypatch: pytest.M
 
 @pytest.fixture
 def root(client: Client) -> Client:
+    """Returns a client that is logged in as a superuser."""
     client.force_login(User.objects.create_superuser("grace"))
     return client
 
 
 @pytest.fixture
 def staff() -> Client:
-    """May look, and nothing else."""
+    """Returns a client whose user may view the dashboard but change nothing."""
     client = Client()
     client.force_login(User.objects.create_user("ada", is_staff=True))
     return client
 
 
 def get_html(client: Client, path: str) -> str:
-    answer = client.get(path)
-    assert answer.status_code == 200, answer.content.decode()
-    return answer.content.decode()
+    response = client.get(path)
+    assert response.status_code == 200, response.content.decode()
+    return response.content.decode()

@@ -13,12 +13,12 @@ from testbed.waiting import TIMEOUT
 
 
 def publish_metrics(ago: float, release: str = "", **queues: Counts) -> None:
-    """Appends what a consumer has counted in one minute."""
-    at = time.time() - ago
+    """Publishes one minute of a consumer's metrics, dated ``ago`` seconds in the past."""
+    timestamp = time.time() - ago
     for queue in queues:
         broker().declare(queue)
-    record = MetricsRecord("host-1", int(ago), at, queues, release=release)
-    broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, at)], 0, TIMEOUT)
+    record = MetricsRecord("host-1", int(ago), timestamp, queues, release=release)
+    broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, timestamp)], 0, TIMEOUT)
 
 
 def set_problems(monkeypatch: pytest.MonkeyPatch, *problems: Problem) -> None:

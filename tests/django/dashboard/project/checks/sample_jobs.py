@@ -49,7 +49,7 @@ def offer(run: Run, order: str) -> None:
 
 @pytest.fixture
 def offered(postroom: Any) -> str:
-    """The address of a flow that waits for one of two notifications."""
+    """Starts a flow that waits for one of two notifications, and returns the URL of its page."""
     sent.clear()
     queue_json_publish("offers", "ada", event_id="offer-1")
     postroom.drain(timeouts=False)
@@ -58,8 +58,8 @@ def offered(postroom: Any) -> str:
 
 @pytest.fixture
 def parcel(postroom: Any) -> str:
-    """A flow that waits, and whose last step will fail."""
+    """Starts a flow that waits for a notification and then fails, and returns its id."""
     failing[:] = ["no parcel <b> for ada"]
-    event = queue_json_publish("parcels", "ada", event_id="parcel/7&8")
+    event_id = queue_json_publish("parcels", "ada", event_id="parcel/7&8")
     postroom.drain()
-    return event
+    return event_id
