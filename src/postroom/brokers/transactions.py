@@ -30,8 +30,5 @@ class Transactions(Protocol):
         """Cancels the event as part of the open transaction; with ``running``, also if it has started. Returns how
         many events have this id, or None if the cancellation belongs in the outbox."""
 
-    def reaches(self, place: "ConnectionTarget", execute: "Execute") -> bool:
-        """Returns whether ``insert`` would write to the broker on this connection."""
-
     def is_at(self, place: "ConnectionTarget") -> bool:
         """Returns whether the broker's URL names the server and database of ``place``, without connecting."""

@@ -175,9 +175,6 @@ class PostgreSQLTransactions:
         wanted = " ".join(lanes(queue)), event_id
         return execute(within(cancellations.REQUEST, self._server.schema), [how.value, *wanted, *wanted])
 
-    def reaches(self, place: ConnectionTarget, execute: Execute) -> bool:
-        return self._if_here(place, execute, None, _IS_SAME_DATABASE, [])
-
     def is_at(self, place: ConnectionTarget) -> bool:
         hosts = str(self._address.get("host") or "").split(",")
         ports = [port or "5432" for port in str(self._address.get("port") or "").split(",")]

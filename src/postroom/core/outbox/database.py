@@ -14,14 +14,13 @@ from typing import Any, Self
 
 from msgspec import Struct
 
-from postroom.base.databases.connections import ConnectionTarget, override_attributes, row_count
+from postroom.base.databases.connections import override_attributes, row_count
 from postroom.base.databases.dialect import NOW, Dialect, dialect_of
 from postroom.base.databases.tables import OUTBOX, RELAY, MissingTables
 from postroom.base.system.threads import sleep
 from postroom.base.system.windows import register_at_fork
 from postroom.brokers.mounts import find_location_problem
 from postroom.brokers.sqlite.sidecar_files import share
-from postroom.brokers.transactions import Transactions
 from postroom.errors import OutboxError
 
 from .heartbeat_files import HeartbeatFiles
@@ -136,12 +135,6 @@ class OutboxDatabase:
         if self.dialect.vendor == "mysql":
             return str(self.one("SELECT @@global.read_only")).upper() in ("0", "OFF")  # a word from MariaDB 12 on
         return True
-
-    def has_broker(self, transactions: Transactions) -> bool:
-        """Returns whether the broker's tables are in this database. Raises BrokerError."""
-        return self.dialect.vendor == "postgresql" and transactions.reaches(
-            ConnectionTarget.of(self._connection), lambda statement, values: len(self.do(statement, values))
-        )
 
     def backend_pid(self) -> int | None:
         """Returns the process id that PostgreSQL or a pooler has announced, or None if the driver does not tell."""

@@ -29,6 +29,14 @@ from .executor_pool import CreatePool, ExecutorPool
 log = logging.getLogger("postroom")
 
 
+class _Generation:
+    """The pools that run one import of the application, and the template from which their executors are forked."""
+
+    def __init__(self) -> None:
+        self.pools: list[ExecutorPool] = []
+        self.template = Template()
+
+
 class Placement:
     """Carries out the plan for the command's ``flags`` and ``preset``, and asks the planner again whenever a queue
     has to leave its pool.
@@ -47,7 +55,7 @@ class Placement:
         choose: Callable[[Declared], list[QueueDeclaration]],
         served: Callable[[list[QueueDeclaration]], None],
     ) -> None:
-        self._serving_pools: list[ExecutorPool] = []
+        self._serving_generation = _Generation()
         self._executors = executors
         self._queues = queues
         self._served_queues = served_queues
@@ -63,52 +71,37 @@ class Placement:
 
     def start(self, first_executor: ExecutorProcess, declared: Declared, queues: list[QueueDeclaration]) -> None:
         """Serves these queues. ``first_executor`` has already imported the application."""
-        template = Template()
-        self._take_over(self._start_pools(queues, first_executor, declared, template), template)
+        generation = _Generation()
+        self._start_pools(generation, queues, first_executor, declared)
+        self._take_over(generation)
 
     def stop(self) -> None:
         """Stops taking events and starting executors, and cancels a reload in progress."""
         self._reload_tasks.cancel()
-        for pool in self._serving_pools:
+        for pool in self._serving_generation.pools:
             pool.stop()
         if not self._executors.template.has_main:  # otherwise a process for hooks would repeat the startup
             self._executors.discard(self._executors.template)
 
     def _start_pools(
-        self, queues: list[QueueDeclaration], first_executor: ExecutorProcess, declared: Declared, template: Template
-    ) -> list[ExecutorPool]:
-        """Creates, starts and returns the pools for these queues.
+        self,
+        generation: _Generation,
+        queues: list[QueueDeclaration],
+        first_executor: ExecutorProcess,
+        declared: Declared,
+    ) -> None:
+        """Creates and starts the generation's pools for these queues.
 
         The first pool adopts ``first_executor``, unless that becomes the main process. If further executors will be
-        needed, ``template`` is forked from it beforehand.
+        needed, the template is forked from it beforehand.
         """
         if not queues:
             first_executor.kill()
-            return []
-        pools: list[ExecutorPool] = []
+            return
         self._resources.use_database(declared.database)
-
-        def add_pool(plan: PoolPlan) -> ExecutorPool:
-            pool = self._create_pool(self._create_size(plan), split, self._size_for_main_thread, template)
-            pools.append(pool)
-            if pools is self._serving_pools:
-                pool.serve()
-            return pool
-
-        def split(leaving_queues: list[QueueDeclaration], moves: dict[str, Move]) -> None:
-            """Starts new pools for queues that have left a pool."""
-            for reason in MoveReason:
-                group = [queue for queue in leaving_queues if moves[queue.name].reason is reason]
-                if reason is MoveReason.NEEDS_MAIN_THREAD:
-                    self._remember_main_thread(group)
-                for plan in plan_move(group, reason, self._flags, self._preset):
-                    pool = add_pool(plan)
-                    if reason is MoveReason.CANNOT_START:
-                        pool.starts.record_failures({name: moves[name].error for name in plan.queues})
-                    pool.start()
-
-        for plan in plan_queues(queues, self._flags, self._preset, need_main_thread=self._main_thread_queues):
-            add_pool(plan)
+        plans = plan_queues(queues, self._flags, self._preset, need_main_thread=self._main_thread_queues)
+        pools = [self._add_pool(generation, plan) for plan in plans]
+        template = generation.template
         template.has_main = declared.startup.main_process is not None
         is_main_process = self._executors.make_main(first_executor, declared, template)
         runs_hooks = declared.startup.announces or template.has_main  # A new import would repeat the startup.
@@ -120,7 +113,26 @@ class Placement:
             pools[0].start(first_executor)
         for pool in pools[1:]:
             pool.start()
-        return pools
+
+    def _add_pool(self, generation: _Generation, plan: PoolPlan) -> ExecutorPool:
+        split = partial(self._split, generation)
+        pool = self._create_pool(self._create_size(plan), split, self._size_for_main_thread, generation.template)
+        generation.pools.append(pool)
+        if generation is self._serving_generation:
+            pool.serve()
+        return pool
+
+    def _split(self, generation: _Generation, leaving_queues: list[QueueDeclaration], moves: dict[str, Move]) -> None:
+        """Starts new pools for queues that have left a pool."""
+        for reason in MoveReason:
+            group = [queue for queue in leaving_queues if moves[queue.name].reason is reason]
+            if reason is MoveReason.NEEDS_MAIN_THREAD:
+                self._remember_main_thread(group)
+            for plan in plan_move(group, reason, self._flags, self._preset):
+                pool = self._add_pool(generation, plan)
+                if reason is MoveReason.CANNOT_START:
+                    pool.starts.record_failures({name: moves[name].error for name in plan.queues})
+                pool.start()
 
     def _create_size(self, plan: PoolPlan) -> PoolSize:
         for name, queue in plan.queues.items():
@@ -143,21 +155,20 @@ class Placement:
             log.info("%s gets an executor of its own, because its handler needs the main thread", queue.name)
             self._main_thread_queues.add(queue.name)
 
-    def _take_over(self, new_pools: list[ExecutorPool], template: Template) -> None:
-        """Makes the ``new_pools`` serve their queues, and ``template`` the one to fork from. The old executors
-        finish their running events and exit."""
-        old_pools = self._serving_pools
-        self._serving_pools = new_pools
+    def _take_over(self, generation: _Generation) -> None:
+        """Makes this generation serve the queues. The old executors finish their running events and exit."""
+        old_pools = self._serving_generation.pools
+        self._serving_generation = generation
         for pool in old_pools:
             for executor in pool.stop():
                 executor.end()
         self._executors.discard(self._executors.template)
-        self._executors.template = template
+        self._executors.template = generation.template
         declarations = []
-        for pool in new_pools:
+        for pool in generation.pools:
             declarations += pool.declarations
         self._served_queues.serve(declarations)
-        for pool in new_pools:
+        for pool in generation.pools:
             pool.serve()
         self._on_serve(declarations)
 
@@ -174,22 +185,21 @@ class Placement:
 
     async def _reload(self) -> None:
         started_at = time.monotonic()
-        new_pools: list[ExecutorPool] = []
-        template = Template()
+        generation = _Generation()
         try:
             self._executors.release.follow()
             first_executor, declared = await self._executors.import_application()
             try:
-                new_pools = self._start_pools(self._choose_queues(declared), first_executor, declared, template)
+                self._start_pools(generation, self._choose_queues(declared), first_executor, declared)
             except Exception:
                 first_executor.kill()
                 raise
-            await self._wait_until_started(new_pools)
+            await self._wait_until_started(generation)
         except (Exception, asyncio.CancelledError) as error:
-            for pool in new_pools:
+            for pool in generation.pools:
                 for executor in pool.stop():
                     executor.kill()
-            self._executors.discard(template)
+            self._executors.discard(generation.template)
             if isinstance(error, asyncio.CancelledError):
                 raise
             self._executors.release.go_back()
@@ -199,19 +209,19 @@ class Placement:
                 log.error(text, error, exc_info=not isinstance(error, PostroomError | OSError))
             return
         self._executors.release.keep()
-        self._take_over(new_pools, template)
+        self._take_over(generation)
         self.reload_state.succeed()
-        names = ", ".join(sorted(chain.from_iterable(pool.names for pool in new_pools)))
+        names = ", ".join(sorted(chain.from_iterable(pool.names for pool in generation.pools)))
         log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - started_at, names or "nothing")
 
-    async def _wait_until_started(self, new_pools: list[ExecutorPool]) -> None:
+    async def _wait_until_started(self, generation: _Generation) -> None:
         """Waits until the new pools have started, and raises DeclarationError if a queue cannot start. Queues that
         already failed with the old code may fail again, unless all queues did."""
         queues = [queue for queue in self._queues.values() if not queue.subscription.is_dropped]
         already_failing_names = {queue.name for queue in queues if not queue.subscription.executors}
         if len(already_failing_names) == len(queues):
             already_failing_names = set()
-        for pool in new_pools:  # This list grows when a queue gets a pool of its own.
+        for pool in generation.pools:  # This list grows when a queue gets a pool of its own.
             reasons = await pool.starts.first_result
             if reasons.keys() - already_failing_names:
                 raise DeclarationError("\n".join(f"{name}: {reason}" for name, reason in reasons.items()))

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from postroom.base.policy import budgets
 from postroom.core.consumer.processes.executor_process import ExecutorProcess
@@ -12,6 +13,14 @@ from .reserve import PATIENCE, is_next_job_urgent
 from .resources import Resources
 from .size import ExecutorCandidate
 from .workload_class import WorkloadClass
+
+
+class _Preference(NamedTuple):
+    """Ranks an executor. One that is in use comes first, so that the others stay empty."""
+
+    has_cpu_room: bool = False
+    is_in_use: bool = False
+    tie_breaker: float = 0.0
 
 
 class ExecutorChooser:
@@ -99,11 +108,13 @@ class ExecutorChooser:
             own_loads = [load for load in loads if load.slots.keys() == {profile.queue.name}]
             # These jobs take the last executors and the others the first, so that each keeps its kind of work.
             candidates = [
-                ExecutorCandidate(load.executor, free_slots=1, preference=(load.executor.index,))
+                ExecutorCandidate(
+                    load.executor, free_slots=1, preference=_Preference(tie_breaker=load.executor.index)
+                )
                 for load in empty_loads
             ]
             return candidates + [
-                ExecutorCandidate(load.executor, free_slots=0, preference=(0,)) for load in own_loads
+                ExecutorCandidate(load.executor, free_slots=0, preference=_Preference()) for load in own_loads
             ]
         matching_loads = [load for load in loads if load.workload_class is profile.workload_class]
         if self._may_spread(profile, matching_loads):
@@ -122,15 +133,16 @@ class ExecutorChooser:
         )
 
     def _rate_executor(self, load: ExecutorLoad, profile: QueueProfile) -> ExecutorCandidate:
-        """Returns a candidate that ranks high if the GIL has room, then if the executor is in use, so others stay
-        empty, and then if it is little used."""
+        """Returns a candidate. A tie goes to the busy executor with the least CPU load, or the first empty one."""
         free_slots: float = max(0, profile.ceiling.per_executor - load.slots.get(profile.queue.name, 0))
         cpu_room = load.room_by_cpu(profile)
         if not profile.is_exempt:
             minimum = 0 if profile.account.held_slots else 1
             free_slots = min(free_slots, load.room_by_pools(profile), max(cpu_room, minimum))
-        usage = load.cpu if load.slots else load.executor.index
-        preference = (cpu_room > 0, bool(load.slots), -usage)
+        if load.slots:
+            preference = _Preference(has_cpu_room=cpu_room > 0, is_in_use=True, tie_breaker=-load.cpu)
+        else:
+            preference = _Preference(has_cpu_room=cpu_room > 0, tie_breaker=-load.executor.index)
         return ExecutorCandidate(load.executor, int(free_slots), preference)
 
     def _may_mix_classes(self, profile: QueueProfile, shortage_since: float) -> bool:
