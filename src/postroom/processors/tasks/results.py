@@ -109,35 +109,37 @@ def save(result: "TaskResult[Any, Any]", keep: float) -> None:
         StoredResult(**columns).save()
 
 
-def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
-    """Stores a running result without reading its row first, and gives it the row's ``enqueued_at``. Returns False
-    and stores nothing if the row is not as ``enqueue`` has left it, or the database is not PostgreSQL.
+class FirstStart:
+    """Stores a running result without reading its row first, and gives it the row's ``enqueued_at``. Both ways to
+    save it return False, and store nothing, if the row is not as ``enqueue`` has left it.
 
     The statement does not wait for the disk. If the server crashes before its next commit, the task is READY again,
     and its event is still in the queue."""
-    database = _database()
-    if not _can_start_unread(database):
-        return False
-    columns = _start_columns(result, keep)
-    enqueued_at = _shared_connection.run(statements.start, database, columns["task"], result.id, columns)
-    if enqueued_at is None:
-        return False
-    set_fields(result, enqueued_at=enqueued_at)
-    return True
 
+    def __init__(self, result: "TaskResult[Any, Any]", keep: float) -> None:
+        self.result = result
+        columns = _columns(result, keep) | {"enqueued_data": _encode_data(result, [])}
+        self._request = statements.start, _database(), columns["task"], result.id, columns
 
-async def try_first_start_on_loop(result: "TaskResult[Any, Any]", keep: float) -> bool:
-    """Like ``save_first_start``, without a thread. It also returns False if the shared connection cannot do it."""
-    if router.routers or not _can_start_unread(_database()):  # A router may block.
-        return False
-    columns = _start_columns(result, keep)
-    enqueued_at = await _shared_connection.try_on_loop(
-        statements.start, _database(), columns["task"], result.id, columns
-    )
-    if enqueued_at is None:
-        return False
-    set_fields(result, enqueued_at=enqueued_at)
-    return True
+    @staticmethod
+    def is_possible(*, on_loop: bool) -> bool:
+        if on_loop and router.routers:  # A router may block.
+            return False
+        database = _database()
+        # In a transaction, the statement's setting would apply to what the task writes too.
+        return database.vendor == "postgresql" and _has_autocommit(database)
+
+    def save(self) -> bool:
+        return self._accept(_shared_connection.run(*self._request))
+
+    async def try_save_on_loop(self) -> bool:
+        """Also returns False if the shared connection cannot do it."""
+        return self._accept(await _shared_connection.try_on_loop(*self._request))
+
+    def _accept(self, enqueued_at: datetime | None) -> bool:
+        if enqueued_at is not None:
+            set_fields(self.result, enqueued_at=enqueued_at)
+        return enqueued_at is not None
 
 
 async def try_save_on_loop(result: "TaskResult[Any, Any]", keep: float) -> bool:
@@ -150,15 +152,6 @@ async def try_save_on_loop(result: "TaskResult[Any, Any]", keep: float) -> bool:
     return bool(
         await _shared_connection.try_on_loop(statements.update, _database(), columns["task"], result.id, columns)
     )
-
-
-def _can_start_unread(database: Any) -> bool:
-    # In a transaction, the statement's setting would apply to what the task writes too.
-    return database.vendor == "postgresql" and _has_autocommit(database)
-
-
-def _start_columns(result: "TaskResult[Any, Any]", keep: float) -> dict[str, Any]:
-    return _columns(result, keep) | {"enqueued_data": _encode_data(result, [])}
 
 
 def _database() -> Any:

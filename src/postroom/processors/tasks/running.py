@@ -38,16 +38,15 @@ from .coroutines import call_cancellably
 from .options import TaskRetryRules, running_task
 from .queues import TaskQueue, task_queues
 from .results import (
+    FirstStart,
     check_arguments,
     find_row,
     import_task,
     load,
     new_result,
     save,
-    save_first_start,
     set_fields,
     to_task_error,
-    try_first_start_on_loop,
     try_save_on_loop,
     with_options,
 )
@@ -110,11 +109,12 @@ async def run_async_task(event: TaskCall) -> None:
 async def _start_async_attempt(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any]":
     from postroom.django.connections import borrowing_thread, has_event_thread  # The system checks do not need them.
 
-    keep = task_queue.backend.keep
-    if keep > 0 and meta.attempt == 1 and not has_event_thread():
-        result = _mark_running(_result_from_event(event, meta, task_queue), meta.attempt)
-        if await try_first_start_on_loop(result, keep):
-            return result
+    if task_queue.backend.keep <= 0:  # Nothing is read or stored.
+        return _start_attempt(event, meta, task_queue)
+    if not has_event_thread():
+        first_start = _prepare_first_start(event, meta, task_queue, on_loop=True)
+        if first_start is not None and await first_start.try_save_on_loop():
+            return first_start.result
     with borrowing_thread():
         return await _write(partial(_start_attempt, event, meta, task_queue))
 
@@ -176,16 +176,19 @@ def _check_runnable(event: TaskCall) -> None:
 
 def _start_attempt(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any]":
     """Stores that the task is running, and returns its result. Raises Drop if it has already succeeded."""
-    keep = task_queue.backend.keep
-    if keep > 0 and meta.attempt == 1:
-        result = _mark_running(_result_from_event(event, meta, task_queue), meta.attempt)
-        if save_first_start(result, keep):
-            return result
-    result = _mark_running(
-        _load_result(event, meta, task_queue) or _result_from_event(event, meta, task_queue), meta.attempt
-    )
-    save(result, keep)
+    first_start = _prepare_first_start(event, meta, task_queue, on_loop=False)
+    if first_start is not None and first_start.save():
+        return first_start.result
+    result = _load_result(event, meta, task_queue) or _result_from_event(event, meta, task_queue)
+    save(_mark_running(result, meta.attempt), task_queue.backend.keep)
     return result
+
+
+def _prepare_first_start(event: TaskCall, meta: Event, task_queue: TaskQueue, *, on_loop: bool) -> FirstStart | None:
+    keep = task_queue.backend.keep
+    if keep <= 0 or meta.attempt > 1 or not FirstStart.is_possible(on_loop=on_loop):
+        return None
+    return FirstStart(_mark_running(_result_from_event(event, meta, task_queue), meta.attempt), keep)
 
 
 def _load_result(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any] | None":

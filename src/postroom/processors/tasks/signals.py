@@ -29,12 +29,14 @@ def needs_thread(signal: Signal) -> bool:
 
 def _has_custom_log_handler() -> bool:
     """Returns whether Django's lines about tasks go anywhere else than to a stream or a file."""
+    if not _TASKS_LOGGER.isEnabledFor(logging.INFO):
+        return False
     logger: logging.Logger | None = _TASKS_LOGGER
     while logger is not None:
         for handler in logger.handlers:
             if handler.level <= logging.INFO and not isinstance(handler, logging.StreamHandler):
                 return True
-        logger = logger.parent
+        logger = logger.parent if logger.propagate else None
     return False
 
 
