@@ -12,7 +12,7 @@ from checks.sample_jobs import offered
 from django.core.management import call_command
 from django.test import Client
 
-from postroom import Run, flow, queue_json_publish
+from postroom import Retry, Run, flow, queue_json_publish
 from postroom.base.formatting import UNKNOWN
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
@@ -26,8 +26,10 @@ from testbed.waiting import TIMEOUT, eventually
 __all__ = ["dashboard_site", "offered", "root", "staff"]
 
 
-@flow("naps", max_attempts=1)  # A retry has a random delay, so it could become ready at any moment of a test.
+@flow("naps", max_attempts=1)  # An automatic retry has a random delay, so it could become ready during a test.
 def nap(run: Run, seconds: int) -> None:
+    if seconds < 0:
+        raise Retry("not tired", after=600, max_attempts=2)
     if not seconds:
         raise ValueError("no time")
     run.sleep(seconds)
@@ -91,6 +93,7 @@ def test_a_sleeping_flow_is_not_scheduled(staff: Client, postroom: Any) -> None:
 @pytest.mark.parametrize(("scheduled", "expected"), [(5, "5"), (600, "≤600")], ids=["exact", "sample"])
 def test_the_command_and_the_dashboard_show_the_same_numbers(staff, postroom, capsys, scheduled, expected):
     queue_json_publish("naps", 3600)  # Its timer is due last, so a sample does not have it.
+    queue_json_publish("naps", -1)  # This flow waits for its own retry.
     queue_json_publish("naps", 0, delay=60)
     with pytest.raises(ValueError, match="no time"):
         postroom.drain()
@@ -105,7 +108,7 @@ def test_the_command_and_the_dashboard_show_the_same_numbers(staff, postroom, ca
     for column in ("Ready", "Running", "Retrying", "Scheduled", "Dead", "Workers"):
         assert printed_row[column.upper()] == dashboard_row[column].replace(" ", ""), column
     assert printed_row["READY"] == "4"
-    assert printed_row["RETRYING"].removeprefix("≥") == "2"
+    assert printed_row["RETRYING"].removeprefix("≥") == "3"
     assert printed_row["SCHEDULED"] == expected
 
 
