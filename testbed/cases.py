@@ -11,7 +11,7 @@ BROKERS = ("sqlite", "rabbitmq", "postgresql")
 
 
 class CaseParser(argparse.ArgumentParser):
-    """``cases`` maps the name of each case to its description."""
+    """Parses the choice of a case and a broker. ``cases`` maps the name of each case to its description."""
 
     def __init__(self, package: str, cases: Mapping[str, str]) -> None:
         super().__init__(prog=f"python -m {package}", description="Runs a case, or lists the cases.")
@@ -34,14 +34,14 @@ class CaseParser(argparse.ArgumentParser):
 
     def runs(self, args: argparse.Namespace, module: ModuleType, brokers: Sequence[str]) -> list[dict[str, Any]]:
         """Returns the arguments of each call of ``module.run``: one call for each chosen broker."""
-        common: dict[str, Any] = {"short": args.short}
+        common_options: dict[str, Any] = {"short": args.short}
         if args.row is not None:
             if args.row not in getattr(module, "ROWS", {}):
                 self.error(f"the case {args.case} has no row {args.row!r}")
-            common["row"] = args.row
+            common_options["row"] = args.row
         if args.broker is not None:
             if args.broker not in brokers:
                 self.error(f"the case {args.case} does not run on {args.broker}")
-            return [{**common, "broker": args.broker}]
-        installed = [broker for broker in brokers if broker != "postgresql" or postgres.installed()]
-        return [{**common, "broker": broker} for broker in installed] or [common]
+            return [{**common_options, "broker": args.broker}]
+        installed_brokers = [broker for broker in brokers if broker != "postgresql" or postgres.installed()]
+        return [{**common_options, "broker": broker} for broker in installed_brokers] or [common_options]

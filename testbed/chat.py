@@ -1,4 +1,4 @@
-"""The example chat: a team of many people, and its programs, each of which a case can start and kill."""
+"""Sets up the example chat with a large team, and starts its processes for a soak or a benchmark."""
 
 import secrets
 import sqlite3
@@ -15,55 +15,55 @@ QUEUE: Final = "message_sender"
 
 
 class Chat:
-    """Its data are in the scene's folder. ``people`` are the ids of users, and ``channel`` is that of the channel in
-    which they write."""
+    """An installation of the chat in the scene's folder. The attribute ``people`` lists the ids of its users, and
+    ``channel`` is the id of the channel in which they write."""
 
-    def __init__(self, here: Scene, people: int) -> None:
-        self._here = here
+    def __init__(self, scene: Scene, people: int) -> None:
+        self._scene = scene
         self._secret = secrets.token_urlsafe(50)
-        (here.folder / "secret_key").write_text(self._secret)
-        (self._web,) = free_ports(1)
-        self.url = f"http://127.0.0.1:{self._web}/"
-        made = self._start("-m", "testbed.apps.chat_people", str(people))
-        if made.wait(STARTUP_TIMEOUT) != 0:
-            raise RuntimeError(here.log())
-        (line,) = [line for line in here.log().splitlines() if line.startswith("people: ")]
+        (scene.folder / "secret_key").write_text(self._secret)
+        (self._web_port,) = free_ports(1)
+        self.url = f"http://127.0.0.1:{self._web_port}/"
+        setup_process = self._start("-m", "testbed.apps.chat_people", str(people))
+        if setup_process.wait(STARTUP_TIMEOUT) != 0:
+            raise RuntimeError(scene.log())
+        (line,) = [line for line in scene.log().splitlines() if line.startswith("people: ")]
         self.channel, *self.people = map(int, line.split()[1:])
 
     def token(self, user: int, *audiences: str) -> str:
-        """Lets this user write."""
+        """Returns a live token with which the user can listen to the audiences and send messages."""
         return issue(self._secret, user, audiences, publish=[QUEUE])
 
     def web_server(self, live: int) -> "subprocess.Popen[bytes]":
-        """At ``url``. Its pages connect to the live server at this port."""
-        address = f"127.0.0.1:{self._web}"
+        """Starts the web server at ``url``. Its pages connect to the live server on the port ``live``."""
+        address = f"127.0.0.1:{self._web_port}"
         return self._start(
             *("-m", "django", "runserver", "--noreload", "--skip-checks", address),
             CHAT_LIVE_PORT=str(live),
-            DJANGO_SETTINGS_MODULE="chat.settings",  # DEBUG has the static files
+            DJANGO_SETTINGS_MODULE="chat.settings",  # Static files are served only with DEBUG.
         )
 
     def live_server(self, port: int) -> "subprocess.Popen[bytes]":
         return self._start("-m", "postroom", "live", "--app", "django", "--listen", str(port))
 
-    def consumer(self, *which: str) -> "subprocess.Popen[bytes]":
-        """A ``process_queue`` for these queues."""
-        return self._start("-m", "postroom", "process_queue", "--app", "django", *which)
+    def consumer(self, *arguments: str) -> "subprocess.Popen[bytes]":
+        """Starts ``postroom process_queue`` with these arguments, which select the queues."""
+        return self._start("-m", "postroom", "process_queue", "--app", "django", *arguments)
 
     def relay(self) -> "subprocess.Popen[bytes]":
-        """Publishes what killed workers have left in the outbox."""
+        """Starts a relay, which publishes the jobs that killed workers have left in the outbox."""
         return self._start("-m", "postroom", "relay", "--app", "django")
 
     def messages(self) -> list[str]:
-        """The texts of all messages, in order."""
-        with closing(sqlite3.connect(self._here.folder / "chat.sqlite3", timeout=STARTUP_TIMEOUT)) as database:
+        """Returns the texts of all messages, oldest first."""
+        with closing(sqlite3.connect(self._scene.folder / "chat.sqlite3", timeout=STARTUP_TIMEOUT)) as database:
             return [text for (text,) in database.execute("SELECT text FROM teams_message ORDER BY id")]
 
     def _start(self, *arguments: str, **environment: str) -> "subprocess.Popen[bytes]":
-        own = {
+        defaults = {
             "DJANGO_SETTINGS_MODULE": "testbed.apps.chat_settings",
-            "CHAT_DIR": str(self._here.folder),
+            "CHAT_DIR": str(self._scene.folder),
             "CHAT_URL": self.url,
             "PYTHONPATH": f"{ROOT}/src:{ROOT}:{ROOT}/examples/chat",
         }
-        return self._here.start(*arguments, **own | environment)
+        return self._scene.start(*arguments, **defaults | environment)

@@ -1,11 +1,11 @@
-"""``python -m testbed.crowd PORT SECRET COUNT [PATH HELLO]``: so many WebSocket clients that cost next to nothing.
+"""``python -m testbed.crowd PORT SECRET COUNT [PATH HELLO]`` opens COUNT lightweight WebSocket clients.
 
-They are plain sockets, read by one loop. Each is a user of its own, and listens to ``all`` and ``user:N``. ``HELLO``
-is what each sends first; an answer to it is awaited. Reads commands from its standard input, and answers each with a
-line:
+The clients are plain sockets that one loop reads. Each is a different user, and listens to ``all`` and ``user:N``.
+With ``HELLO``, each client first sends that text and waits for its echo. The program then reads commands from
+standard input, and prints one line for each:
 
-``until MARK``: the moment, by ``time.monotonic``, at which the last client had received this text
-``delays COUNT``: reads so many events that contain ``"sent":MOMENT``; the seconds since then of each, as JSON
+- ``until MARK`` prints the ``time.monotonic()`` at which the last client received the text MARK.
+- ``delays COUNT`` reads COUNT events that contain ``"sent":TIME``, and prints their latencies in seconds as JSON.
 """
 
 import json
@@ -19,25 +19,25 @@ from base64 import b64encode
 from postroom.live.token import issue
 
 SENT = re.compile(rb'"sent":([0-9.]+)')
-AT_ONCE = 200  # connections that are opened together
-PORTS = 5000  # connections from each loopback address
+BATCH_SIZE = 200  # connections that are opened together
+CONNECTIONS_PER_ADDRESS = 5000
 
 
 def main() -> None:
     port, secret, count = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
     path, hello = sys.argv[4:] or ("/live/", "")
     clients: dict[int, socket.socket] = {}
-    for first in range(0, count, AT_ONCE):
-        opened = [_connect(port, secret, number, path) for number in range(first, min(first + AT_ONCE, count))]
-        for client in opened:
-            received = b""
-            while b"\r\n\r\n" not in received:
-                received += client.recv(65536)
-            assert received.startswith(b"HTTP/1.1 101 "), received
+    for first in range(0, count, BATCH_SIZE):
+        batch = [_connect(port, secret, number, path) for number in range(first, min(first + BATCH_SIZE, count))]
+        for client in batch:
+            response = b""
+            while b"\r\n\r\n" not in response:
+                response += client.recv(65536)
+            assert response.startswith(b"HTTP/1.1 101 "), response
             if hello:
                 client.sendall(b"\x81" + bytes((0x80 | len(hello), 0, 0, 0, 0)) + hello.encode())
-                while hello.encode() not in received.partition(b"\r\n\r\n")[2]:
-                    received += client.recv(65536)
+                while hello.encode() not in response.partition(b"\r\n\r\n")[2]:
+                    response += client.recv(65536)
             client.setblocking(False)
             clients[client.fileno()] = client
     poll = select.epoll(count)
@@ -47,13 +47,15 @@ def main() -> None:
     for line in sys.stdin:
         command, _, value = line.strip().partition(" ")
         if command == "until":
-            print(_until(poll, clients, value.encode()), flush=True)
+            print(_wait_for_mark(poll, clients, value.encode()), flush=True)
         else:
-            print(json.dumps(_delays(poll, clients, int(value))), flush=True)
+            print(json.dumps(_measure_delays(poll, clients, int(value))), flush=True)
 
 
 def _connect(port: int, secret: str, number: int, path: str) -> socket.socket:
-    client = socket.create_connection(("127.0.0.1", port), source_address=(f"127.0.0.{1 + number // PORTS}", 0))
+    client = socket.create_connection(
+        ("127.0.0.1", port), source_address=(f"127.0.0.{1 + number // CONNECTIONS_PER_ADDRESS}", 0)
+    )
     token = issue(secret, number, ["all", f"user:{number}"])
     query = f"{'&' if '?' in path else '?'}user={number}"
     client.sendall(
@@ -64,30 +66,30 @@ def _connect(port: int, secret: str, number: int, path: str) -> socket.socket:
     return client
 
 
-def _until(poll: select.epoll, clients: dict[int, socket.socket], mark: bytes) -> float:
-    waiting = dict.fromkeys(clients, b"")  # the end of what each has received: the mark may come in two parts
-    while waiting:
-        for number, _ in poll.poll():
-            data = clients[number].recv(262_144)
+def _wait_for_mark(poll: select.epoll, clients: dict[int, socket.socket], mark: bytes) -> float:
+    tails = dict.fromkeys(clients, b"")  # The mark may be split between two reads.
+    while tails:
+        for descriptor, _ in poll.poll():
+            data = clients[descriptor].recv(262_144)
             assert data, "the server has closed a connection"
-            if number in waiting:
-                data = waiting[number] + data
+            if descriptor in tails:
+                data = tails[descriptor] + data
                 if mark in data:
-                    del waiting[number]
+                    del tails[descriptor]
                 else:
-                    waiting[number] = data[-len(mark) :]
+                    tails[descriptor] = data[-len(mark) :]
     return time.monotonic()
 
 
-def _delays(poll: select.epoll, clients: dict[int, socket.socket], count: int) -> list[float]:
-    found: list[float] = []
-    while len(found) < count:
-        for number, _ in poll.poll():
-            data = clients[number].recv(262_144)
+def _measure_delays(poll: select.epoll, clients: dict[int, socket.socket], count: int) -> list[float]:
+    delays: list[float] = []
+    while len(delays) < count:
+        for descriptor, _ in poll.poll():
+            data = clients[descriptor].recv(262_144)
             now = time.monotonic()
             assert data, "the server has closed a connection"
-            found += [now - float(sent) for sent in SENT.findall(data)]
-    return found
+            delays += [now - float(sent_at) for sent_at in SENT.findall(data)]
+    return delays
 
 
 if __name__ == "__main__":

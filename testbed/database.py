@@ -1,4 +1,4 @@
-"""The common part of private database servers, and a database in one of them. See postgres.py and mariadb.py."""
+"""The base class of the private database servers, such as those in postgres.py and mariadb.py."""
 
 import contextlib
 import os
@@ -19,8 +19,8 @@ from msgspec import Struct
 from testbed.rabbit import free_ports
 from testbed.waiting import STARTUP_TIMEOUT, TIMEOUT
 
-# Reads until its standard input closes, which it does when the process that holds the other end is gone. The gentler
-# signal first: PostgreSQL then removes its shared memory.
+# The watchdog's standard input closes when the test process exits. It then sends SIGQUIT before SIGKILL, so that
+# PostgreSQL can remove its shared memory.
 WATCHDOG = """
 trap '' INT TERM HUP
 cat >/dev/null
@@ -36,16 +36,16 @@ rm -rf "$1"
 
 
 class Database(Struct):
-    """An empty database of a test's own."""
+    """The connection details of a database that was created for one test."""
 
     kind: str  # "sqlite", "postgres" or "mariadb"
-    django: dict[str, Any]  # an entry of Django's DATABASES; as JSON too
-    connect: Callable[[], Any]  # a new DB-API connection, of sqlite3 or what drivers.py says, with its defaults
+    django: dict[str, Any]  # an entry of Django's DATABASES, which can be serialised as JSON
+    connect: Callable[[], Any]  # opens a DB-API connection with the driver's defaults
     url: str  # for SQLAlchemy's create_engine
 
 
 def sqlite_database(path: Path) -> Database:
-    """The one in this file, which need not exist."""
+    """Returns the SQLite database at this path. The file need not exist."""
     django = {
         "ENGINE": "django.db.backends.sqlite3",
         "NAME": str(path),
@@ -56,17 +56,16 @@ def sqlite_database(path: Path) -> Database:
 
 
 class DatabaseServer:
-    """One server. It is not started until ``start``; its port is fixed from the beginning.
+    """A server with a temporary folder and a fixed port. Call ``start``, or use it as a context manager.
 
-    ``fsync``: that a commit is on disk when it returns, which tests without crashes of the machine need not wait for.
-    ``kill`` loses nothing either way: the system has what the server wrote.
-    """
+    With ``fsync``, each commit waits for the disk. Commits survive ``kill`` even without it, because they are in the
+    operating system's cache."""
 
     kind = ""
-    _stop = signal.SIGTERM  # ends it in order, without waiting for those who are connected
-    _quit = signal.SIGKILL  # ends it at once, and leaves nothing outside its folder
+    _stop_signal = signal.SIGTERM  # shuts down cleanly, without waiting for clients
+    _quit_signal = signal.SIGKILL  # exits at once, and leaves nothing outside the folder
 
-    def __init__(self, fsync: bool = False) -> None:
+    def __init__(self, *, fsync: bool = False) -> None:
         (self.port,) = free_ports(1)
         self.folder = Path(tempfile.mkdtemp(prefix=f"postroom-{self.kind}-"))
         self._fsync = fsync
@@ -101,10 +100,10 @@ class DatabaseServer:
         deadline = time.monotonic() + timeout
         while True:
             if self._server is None or self._server.poll() is not None:
-                # Once more where it ended at once: what it left at a SIGKILL is not always gone by then.
+                # The server may exit at once if a killed run still holds its resources, so try again.
                 self._server = self._spawn(self._command())
                 (self.folder / "pid").write_text(str(self._server.pid))
-            if self._accepts():
+            if self._is_ready():
                 return
             if time.monotonic() > deadline:
                 self.kill()
@@ -112,10 +111,10 @@ class DatabaseServer:
             time.sleep(0.05)
 
     def stop(self, timeout: float = TIMEOUT) -> None:
-        """Stops the server in order, whoever is connected; the data stays."""
+        """Shuts the server down cleanly, even if clients are connected, and keeps its data."""
         if self._server is None:
             return
-        self._server.send_signal(self._stop)
+        self._server.send_signal(self._stop_signal)
         try:
             self._server.wait(timeout)
         except subprocess.TimeoutExpired:
@@ -123,10 +122,10 @@ class DatabaseServer:
         self._server = None
 
     def kill(self) -> None:
-        """SIGKILL to the server and its children: no goodbye. What was committed stays."""
+        """Sends SIGKILL to the server and its children. Committed data survives."""
         if self._server is None:
             return
-        # Stopped first, so that it makes no children meanwhile. They lead process groups of their own.
+        # Each child has its own process group. Suspend the server so that it forks no more of them.
         self._server.send_signal(signal.SIGSTOP)
         for child in _children(self._server.pid):
             _kill(child)
@@ -135,14 +134,14 @@ class DatabaseServer:
         self._server = None
 
     def restart(self) -> None:
-        """``stop``, ``start``."""
+        """Shuts the server down cleanly and starts it again."""
         self.stop()
         self.start()
 
     def destroy(self) -> None:
-        """Ends the server and removes its folder. The object is of no use afterwards."""
+        """Stops the server and removes its folder. It cannot be started again."""
         if self._server is not None:
-            self._server.send_signal(self._quit)
+            self._server.send_signal(self._quit_signal)
             try:
                 self._server.wait(TIMEOUT)
             except subprocess.TimeoutExpired:
@@ -154,31 +153,31 @@ class DatabaseServer:
         self._watchdog.wait()
 
     def log(self) -> str:
-        """What the server has said, over all its runs."""
+        """Returns the output of all the server's runs."""
         return (self.folder / "output").read_text(errors="replace")
 
     def create(self, name: str) -> Database:
-        """Makes an empty database of this name."""
+        """Creates and returns an empty database."""
         raise NotImplementedError
 
     def drop(self, name: str) -> None:
-        """Removes it, whoever is connected."""
+        """Drops a database, even if clients are connected to it."""
         raise NotImplementedError
 
     def _initialise(self) -> None:
-        """Makes the server's data, in ``folder``."""
+        """Creates the server's initial files in ``folder``."""
         raise NotImplementedError
 
     def _command(self) -> list[str]:
-        """What starts the server, as this process."""
+        """Returns the command that runs the server in the foreground."""
         raise NotImplementedError
 
-    def _accepts(self) -> bool:
-        """Whether it can be used."""
+    def _is_ready(self) -> bool:
+        """Returns whether the server accepts connections."""
         raise NotImplementedError
 
     def _user(self) -> str | None:
-        """As whom the server runs, where not as we do."""
+        """Returns the system user that runs the server, or None for the current user."""
         return None
 
     def _spawn(self, command: list[str]) -> "subprocess.Popen[bytes]":
@@ -186,7 +185,7 @@ class DatabaseServer:
             return subprocess.Popen(
                 command,
                 cwd=self.folder,
-                # In one that they share, a MariaDB that starts deletes what those beside it need.
+                # TMPDIR is private, because a starting MariaDB deletes the temporary files of other servers.
                 env={
                     "PATH": "/usr/bin:/bin:/usr/sbin",
                     "LC_ALL": "C",
@@ -202,13 +201,13 @@ class DatabaseServer:
             )
 
     def _run(self, command: list[str]) -> None:
-        """Runs a program to its end."""
+        """Runs a command, and raises RuntimeError if it fails."""
         if self._spawn(command).wait(STARTUP_TIMEOUT) != 0:
             raise RuntimeError(f"{command[0]} failed:\n{self.log()[-3000:]}")
 
 
 def _children(pid: int) -> list[int]:
-    """The process ids of its children, where the system tells them."""
+    """Returns the ids of a process's children, or an empty list if /proc does not have them."""
     try:
         return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     except OSError:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 def open_files(pid: int | str = "self") -> list[str]:
     """Returns the path of each file descriptor, or a name such as ``socket:[7]``."""
-    found = []
+    paths = []
     for link in list(Path(f"/proc/{pid}/fd").iterdir()):
         with suppress(FileNotFoundError):  # it was closed meanwhile
-            found.append(str(link.readlink()))
-    return found
+            paths.append(str(link.readlink()))
+    return paths

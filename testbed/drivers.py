@@ -1,5 +1,4 @@
-"""The database drivers of the tests: the usual ones, or those that POSTROOM_TEST_DRIVERS names, separated by
-commas."""
+"""Selects the tests' database drivers. POSTROOM_TEST_DRIVERS, a comma-separated list, overrides the defaults."""
 
 import importlib
 import os
@@ -9,25 +8,25 @@ from msgspec import Struct
 
 
 class Driver(Struct, frozen=True):
-    """``module`` is the DB-API's, ``scheme`` SQLAlchemy's; ``also`` is what its ``connect`` is told besides."""
+    """A DB-API module, its URL scheme in SQLAlchemy, and extra options for its ``connect`` function."""
 
     module: str
     scheme: str
-    also: dict[str, Any] = {}
+    options: dict[str, Any] = {}
 
-    def connect(self, **where: Any) -> Any:
-        """A new connection."""
-        return importlib.import_module(self.module).connect(**where, **self.also)
+    def connect(self, **parameters: Any) -> Any:
+        """Opens a connection."""
+        return importlib.import_module(self.module).connect(**parameters, **self.options)
 
 
-# Of each kind of server, the usual one first.
+# The first driver for each kind of server is the default.
 DRIVERS = {
     "postgres": {
         "psycopg": Driver("psycopg", "postgresql+psycopg"),
         "psycopg2": Driver("psycopg2", "postgresql+psycopg2"),
     },
     "mariadb": {
-        # With TLS PyMySQL reads all certificates for each connection, 20 ms.
+        # With TLS, PyMySQL spends 20 ms of each connection on loading certificates.
         "pymysql": Driver("pymysql", "mysql+pymysql", {"charset": "utf8mb4", "ssl_disabled": True}),
         "mysqlclient": Driver("MySQLdb", "mysql+mysqldb", {"charset": "utf8mb4"}),
         "mariadb": Driver("mariadb", "mariadb+mariadbconnector"),
@@ -36,13 +35,13 @@ DRIVERS = {
 
 
 def named(kind: str) -> str:
-    """The name of the driver for servers of this kind."""
-    chosen = os.environ.get("POSTROOM_TEST_DRIVERS", "").split(",")
-    unknown = set(filter(None, chosen)).difference(*DRIVERS.values())
-    assert not unknown, f"POSTROOM_TEST_DRIVERS: no driver is called {', '.join(unknown)}"
-    return next((name for name in DRIVERS[kind] if name in chosen), next(iter(DRIVERS[kind])))
+    """Returns the name of the selected driver for this kind of server."""
+    requested_names = os.environ.get("POSTROOM_TEST_DRIVERS", "").split(",")
+    unknown_names = set(filter(None, requested_names)).difference(*DRIVERS.values())
+    assert not unknown_names, f"POSTROOM_TEST_DRIVERS: no driver is called {', '.join(unknown_names)}"
+    return next((name for name in DRIVERS[kind] if name in requested_names), next(iter(DRIVERS[kind])))
 
 
 def driver(kind: str) -> Driver:
-    """The driver for servers of this kind."""
+    """Returns the selected driver for this kind of server."""
     return DRIVERS[kind][named(kind)]

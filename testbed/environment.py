@@ -24,10 +24,10 @@ PROBE = "import ensurepip, sys, venv; assert sys.version_info.releaselevel == 'f
 
 
 def create(kind: str, folder: Path) -> None:
-    found = pythons(PROJECT["requires-python"])
-    version = {"newest": max, "lowest": min}[kind](found)
+    interpreters = pythons(PROJECT["requires-python"])
+    version = {"newest": max, "lowest": min}[kind](interpreters)
     print(f"installing the {kind} versions for Python {'.'.join(map(str, version))} into {folder}", flush=True)
-    subprocess.run([found[version], "-m", "venv", "--clear", "--without-pip", folder], check=True)
+    subprocess.run([interpreters[version], "-m", "venv", "--clear", "--without-pip", folder], check=True)
     constraints = folder / "constraints.txt"
     constraints.write_text("\n".join(lowest_versions(PROJECT) if kind == "lowest" else []))
     pip = [sys.executable, "-m", "pip", "--python", folder / "bin/python", "--disable-pip-version-check"]
@@ -49,12 +49,12 @@ def check_pins() -> None:
     pip = [sys.executable, "-m", "pip", "--python", python, "--disable-pip-version-check"]
     options = ["--dry-run", "--python-version", oldest, "--only-binary", ":all:"]
     with tempfile.TemporaryDirectory() as target:
-        wanted = ["--target", target, "--constraint", ROOT / "constraints.txt", f"{ROOT}[dev]"]
-        resolved = subprocess.run(
-            [*pip, "install", *options, *wanted], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        requirements = ["--target", target, "--constraint", ROOT / "constraints.txt", f"{ROOT}[dev]"]
+        result = subprocess.run(
+            [*pip, "install", *options, *requirements], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
-    if resolved.returncode != 0:
-        sys.exit(f"{resolved.stdout[-2000:]}\nNot every Python {oldest} can install constraints.txt. Lower a pin.")
+    if result.returncode != 0:
+        sys.exit(f"{result.stdout[-2000:]}\nNot every Python {oldest} can install constraints.txt. Lower a pin.")
 
 
 def pythons(supported: str) -> dict[tuple[int, ...], Path]:
@@ -62,23 +62,23 @@ def pythons(supported: str) -> dict[tuple[int, ...], Path]:
     even if its version is not selected, and Debian's Python may lack its venv module."""
     oldest = tuple(map(int, supported.removeprefix(">=").split(".")))
     pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
-    found: dict[tuple[int, ...], Path] = {}
+    interpreters: dict[tuple[int, ...], Path] = {}
     for folder in [*map(Path, os.get_exec_path()), *sorted(pyenv.glob("versions/*/bin"))]:
         for program in sorted(folder.glob("python3.*")):
             if program.suffix[1:].isdigit() and (3, int(program.suffix[1:])) >= oldest:
-                tried = subprocess.run([program, "-c", PROBE], capture_output=True, text=True)
-                if tried.returncode == 0:
-                    found.setdefault(tuple(map(int, tried.stdout.split())), program)
-    return found
+                probe = subprocess.run([program, "-c", PROBE], capture_output=True, text=True)
+                if probe.returncode == 0:
+                    interpreters.setdefault(tuple(map(int, probe.stdout.split())), program)
+    return interpreters
 
 
 def lowest_versions(project: dict[str, Any]) -> list[str]:
     """Returns a constraint for each lower bound among the dependencies and extras."""
-    declared = [
+    requirements = [
         *project["dependencies"],
-        *(each for its in project["optional-dependencies"].values() for each in its),
+        *(requirement for extra in project["optional-dependencies"].values() for requirement in extra),
     ]
-    bounds = [re.match(r"([\w.-]+)(?:\[.*?\])?[^;]*>= *([\w.]+)", each) for each in declared]
+    bounds = [re.match(r"([\w.-]+)(?:\[.*?\])?[^;]*>= *([\w.]+)", requirement) for requirement in requirements]
     return sorted({f"{bound[1]}=={bound[2]}" for bound in bounds if bound})
 
 

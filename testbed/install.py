@@ -17,13 +17,13 @@ OPTIONS = ("--no-compile", "--disable-pip-version-check", "--progress-bar=off", 
 
 
 def main(extra: str) -> int:
-    began = time.monotonic()
+    started_at = time.monotonic()
     command = [sys.executable, "-u", "-m", "pip", "install", *OPTIONS, "--editable", f".[{extra}]"]
     with tempfile.TemporaryFile("w+") as warnings:
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=warnings, text=True) as pip:
             assert pip.stdout is not None
             for step in steps_in(pip.stdout):
-                print(f"{time.monotonic() - began:5.0f} s  {step}", file=sys.stderr, flush=True)
+                print(f"{time.monotonic() - started_at:5.0f} s  {step}", file=sys.stderr, flush=True)
         if pip.returncode:
             warnings.seek(0)
             sys.stderr.write(warnings.read())
@@ -32,16 +32,16 @@ def main(extra: str) -> int:
 
 def steps_in(output: Iterable[str]) -> Iterator[str]:
     """Yields a few lines for the hundreds that pip prints."""
-    found = downloaded = 0
+    package_count = download_count = 0
     for line in output:
         if package := re.match(r"Collecting ([\w.-]+)", line):
-            found += 1
-            if found % PACKAGES_IN_A_LINE == 1:
-                yield f"looking up package {found}: {package[1]}"
+            package_count += 1
+            if package_count % PACKAGES_IN_A_LINE == 1:
+                yield f"looking up package {package_count}: {package[1]}"
         elif line.startswith("Downloading "):
-            downloaded += 1
-            if downloaded % PACKAGES_IN_A_LINE == 1:
-                yield f"downloading package {downloaded} of {found}"
+            download_count += 1
+            if download_count % PACKAGES_IN_A_LINE == 1:
+                yield f"downloading package {download_count} of {package_count}"
         elif line.startswith("Installing collected packages:"):
             yield "unpacking the packages"
         elif line.startswith("Successfully installed"):

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 NOT_INSTALLED = "not installed: "
-"""Begins the reason of such a skip, which continues with the Debian package."""
+"""The prefix of such a skip's reason. The name of the Debian package follows it."""
 
 
 def require(package: str, installed: bool) -> None:

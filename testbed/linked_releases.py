@@ -76,8 +76,8 @@ class Releases:
         release = self._folder / "releases" / str(self._newest)
         venv.create(release / "venv", symlinks=True)
         (packages,) = release.glob("venv/lib/*/site-packages")
-        outer = sysconfig.get_path("purelib")
-        (packages / "outer.pth").write_text(f"{PRODUCT}\nimport site; site.addsitedir({outer!r})\n")
+        outer_packages = sysconfig.get_path("purelib")
+        (packages / "outer.pth").write_text(f"{PRODUCT}\nimport site; site.addsitedir({outer_packages!r})\n")
         for module in ("library.py", "late.py"):
             (packages / module).write_text(f"RELEASE = {self._newest}\n")
         files = {
@@ -98,10 +98,10 @@ class Releases:
 
     def printed(self, output: str) -> str:
         """Returns what ``postroom deploy`` prints if it is started with resolved paths."""
-        words = ["-m", "postroom", "deploy", "--app=shop"]
+        arguments = ["-m", "postroom", "deploy", "--app=shop"]
         if self._is_django:
-            words = ["manage.py", "postroom", "deploy", "--name=shop"]
-        command = [str(self.current.resolve() / "venv/bin/python"), *words, output]
+            arguments = ["manage.py", "postroom", "deploy", "--name=shop"]
+        command = [str(self.current.resolve() / "venv/bin/python"), *arguments, output]
         return subprocess.check_output(command, cwd=self.current, env={"PATH": os.environ["PATH"]}, text=True)
 
     def begin_export(self, log: Log) -> None:
@@ -116,23 +116,23 @@ class Releases:
 
     def mail(self, log: Log) -> int:
         """Runs a short job, and returns the release that has run it."""
-        before = len(self._notes("mails"))
+        previous_count = len(self._notes("mails"))
         self._enqueue("mail")
-        eventually(lambda: len(self._notes("mails")) > before, log)
+        eventually(lambda: len(self._notes("mails")) > previous_count, log)
         return int(self._notes("mails")[-1])
 
     def mail_until(self, release: int, log: Log) -> list[float]:
         """Runs short jobs until this release has run one. Returns the seconds that each took."""
-        waits = []
+        durations = []
 
         def has_taken_over() -> bool:
-            began = time.monotonic()
-            ran_in = self.mail(log)
-            waits.append(time.monotonic() - began)
-            return ran_in == release
+            started_at = time.monotonic()
+            serving_release = self.mail(log)
+            durations.append(time.monotonic() - started_at)
+            return serving_release == release
 
         eventually(has_taken_over, log)
-        return waits
+        return durations
 
     def _enqueue(self, job: str) -> None:
         with closing(connect(self._broker)) as broker:

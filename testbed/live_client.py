@@ -1,4 +1,4 @@
-"""A client of the live server. As the browser's module does, it connects, resumes, and never gives up.
+"""A client of the live server. Like the browser's module, it reconnects and resumes after every failure.
 
 async with LiveClient("http://127.0.0.1:8001/live/", token) as client:
     async for event in client:
@@ -19,27 +19,26 @@ from postroom.base.policy.retry import backoff
 from postroom.live.from_browsers import RequestRefused
 
 Transport = Literal["websocket", "stream", "poll"]
-SILENT: Final = 60.0  # seconds after which a connection is dead: the server sends something every 25
-UNANSWERED: Final = 15.0  # seconds without an answer, after which an event is sent again
-LONGEST_PAUSE: Final = 8.0  # seconds between attempts
-LASTING: Final = (400, 403, 413, 500)  # answers that would be the same the next time
+READ_TIMEOUT: Final = 60.0  # seconds after which a connection is dead: the server sends something every 25
+PUBLISH_TIMEOUT: Final = 15.0  # seconds without an answer, after which an event is sent again
+MAX_BACKOFF: Final = 8.0  # seconds between attempts
+PERMANENT_STATUSES: Final = (400, 403, 413, 500)  # answers that would be the same the next time
 
 
 class Reload(Exception):
-    """Events were missed that the server no longer has: load what you show again. Then the next ones can be read."""
+    """The client has missed events that the server no longer has. Reload the state, then iterate again."""
 
 
 class Unauthorized(Exception):
-    """The server does not take the token, and ``renew`` gave no better one."""
+    """The server has rejected the token, and the client has no function that renews it."""
 
 
 class LiveClient:
     """Receives live events from the server at ``url``.
 
-    ``token``: what ``postroom.live.token.issue`` gives, or a function that returns a new one whenever it is called.
-    ``since``: the position to start from; by default only new events come. ``position`` is always that of the latest
-    event, to go on from there later.
-    """
+    ``token`` is a result of ``postroom.live.token.issue``, or a function that returns a fresh one. The client starts
+    at the position ``since``, or else with the next new event. The attribute ``position`` holds the position of the
+    latest event, from which another client can resume."""
 
     def __init__(
         self, url: str, token: str | Callable[[], str], since: str = "", transport: Transport = "websocket"
@@ -50,7 +49,7 @@ class LiveClient:
         self._transport = transport
         self._session: aiohttp.ClientSession | None = None
         self._socket: aiohttp.ClientWebSocketResponse | None = None
-        self._publishing = asyncio.Lock()
+        self._publish_lock = asyncio.Lock()
         self._answer: asyncio.Future[dict[str, Any]] | None = None
 
     async def __aenter__(self) -> Self:
@@ -64,15 +63,15 @@ class LiveClient:
         await self._session.close()
 
     async def __aiter__(self) -> AsyncIterator[Any]:
-        """The events, as parsed JSON. Raises Reload or Unauthorized."""
+        """Yields the events as parsed JSON. Raises Reload or Unauthorized."""
         failures = 0
         while True:
             try:
                 async for message in self._messages():
                     failures = 0
-                    for each in message.get("events", ()):
-                        self.position = each["id"]
-                        yield each["event"]
+                    for entry in message.get("events", ()):
+                        self.position = entry["id"]
+                        yield entry["event"]
                     self.position = message["id"]
                     if "reload" in message:
                         raise Reload
@@ -81,29 +80,30 @@ class LiveClient:
             except (aiohttp.ClientError, OSError, TimeoutError):
                 pass  # the next attempt goes on where this one ended
             failures += 1
-            await asyncio.sleep(backoff(failures, 0.5, random.random(), LONGEST_PAUSE))
+            await asyncio.sleep(backoff(failures, 0.5, random.random(), MAX_BACKOFF))
 
     async def publish(self, queue: str, payload: Any, event_id: str) -> None:
-        """Publishes to a queue that the token opens, and returns when the event is in the queue. A live event tells
+        """Publishes to a queue that the token allows, and returns when the event is in the queue. A live event tells
         what became of it: ``{"live:publish": {"id": …, "state": "done" or "failed", "reason": …}}``.
 
-        ``event_id``: ``USER:ANYTHING``. Sends it again until there is an answer. Raises Refused."""
+        ``event_id`` has the form ``USER:ANYTHING``. Temporary failures are retried, and permanent ones raise
+        RequestRefused."""
         text = msgspec.json.encode({"queue": queue, "id": event_id, "payload": payload}).decode()
-        async with self._publishing:  # one after the other, so that they keep their order
+        async with self._publish_lock:  # one after the other, so that they keep their order
             for failures in itertools.count(1):
                 try:
-                    async with asyncio.timeout(UNANSWERED):
-                        answer = await self._ask(text)
+                    async with asyncio.timeout(PUBLISH_TIMEOUT):
+                        answer = await self._request(text)
                 except (aiohttp.ClientError, OSError, TimeoutError):
                     answer = {"status": 503}
                 if answer["status"] == 202:
                     return
-                if answer["status"] in LASTING:
+                if answer["status"] in PERMANENT_STATUSES:
                     raise RequestRefused(answer["status"], answer["error"])
-                await asyncio.sleep(backoff(failures, 0.5, random.random(), LONGEST_PAUSE))
+                await asyncio.sleep(backoff(failures, 0.5, random.random(), MAX_BACKOFF))
 
-    async def _ask(self, text: str) -> dict[str, Any]:
-        """The server's answer to an event."""
+    async def _request(self, text: str) -> dict[str, Any]:
+        """Sends a publish request, and returns the server's response."""
         assert self._session is not None
         if self._socket is not None:
             self._answer = asyncio.get_running_loop().create_future()
@@ -116,16 +116,16 @@ class LiveClient:
         return {"Authorization": f"Bearer {self._token if isinstance(self._token, str) else self._token()}"}
 
     async def _messages(self) -> AsyncIterator[dict[str, Any]]:
-        """Those of one connection."""
+        """Opens one connection, and yields its messages until it closes."""
         assert self._session is not None
         headers = self._headers()
-        where = {"since": self.position} if self.position else {}
+        query = {"since": self.position} if self.position else {}
         if self._transport == "websocket":
-            async with self._session.ws_connect(self._url, params=where, headers=headers, max_msg_size=0) as socket:
+            async with self._session.ws_connect(self._url, params=query, headers=headers, max_msg_size=0) as socket:
                 self._socket = socket
                 try:
-                    while (received := await socket.receive(SILENT)).type is aiohttp.WSMsgType.TEXT:
-                        message = msgspec.json.decode(received.data)
+                    while (frame := await socket.receive(READ_TIMEOUT)).type is aiohttp.WSMsgType.TEXT:
+                        message = msgspec.json.decode(frame.data)
                         if "status" not in message:
                             yield message
                         elif self._answer is not None and not self._answer.done():
@@ -135,12 +135,12 @@ class LiveClient:
                     if self._answer is not None and not self._answer.done():
                         self._answer.set_exception(ConnectionResetError("the connection was lost"))
                 if socket.close_code in (4401, 4410) and isinstance(self._token, str):
-                    raise Unauthorized(received.extra)
+                    raise Unauthorized(frame.extra)
             return
         if self._transport == "stream":
             headers["Accept"] = "text/event-stream"
-        limits = aiohttp.ClientTimeout(total=None, sock_read=SILENT)
-        async with self._session.get(self._url, params=where, headers=headers, timeout=limits) as response:
+        timeout = aiohttp.ClientTimeout(total=None, sock_read=READ_TIMEOUT)
+        async with self._session.get(self._url, params=query, headers=headers, timeout=timeout) as response:
             if response.status in (401, 410) and isinstance(self._token, str):
                 raise Unauthorized(await response.text())
             response.raise_for_status()
@@ -153,10 +153,8 @@ class LiveClient:
                 if name:
                     fields[name] = value
                 elif "id" in fields:
-                    named = (
-                        {fields.get("event", "event"): msgspec.json.decode(fields["data"])}
-                        if "data" in fields
-                        else {}
-                    )
-                    yield {"id": fields["id"], **named}
+                    message = {"id": fields["id"]}
+                    if "data" in fields:
+                        message[fields.get("event", "event")] = msgspec.json.decode(fields["data"])
+                    yield message
                     fields = {}

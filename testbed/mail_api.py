@@ -86,7 +86,11 @@ def _accept(path: str, content_type: str, body: bytes) -> tuple[list[str], Reply
         return _addresses(mailboxes), Reply(200, {"id": "<1@example.com>", "message": "Queued. Thank you."})
     mail = json.loads(body)
     if path.endswith("/mail/send"):
-        lists = [each.get(name, []) for each in mail["personalizations"] for name in ("to", "cc", "bcc")]
+        lists = [
+            personalization.get(name, [])
+            for personalization in mail["personalizations"]
+            for name in ("to", "cc", "bcc")
+        ]
         return [mailbox["email"] for mailboxes in lists for mailbox in mailboxes], Reply(202)
     if path.endswith("/outbound-emails"):
         mailboxes = [mailbox for mailboxes in mail["Destination"].values() for mailbox in mailboxes]

@@ -2,8 +2,8 @@
 
     with MariaDB() as server:
         database = server.create("shop")
-        database.connect()      # pymysql, or what drivers.py says
-        server.kill()           # as kill -9, what was committed stays
+        database.connect()      # with the driver that drivers.py selects
+        server.kill()           # SIGKILL; committed data survives
         server.start()
 
 It listens on a free port of loopback and on a socket in its own folder. When the process that made it dies, however
@@ -25,21 +25,21 @@ from pymysql.constants import ER
 from testbed.database import Database, DatabaseServer
 from testbed.drivers import DRIVERS, driver, named
 
-SEARCHED = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])
+SEARCH_PATH = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])
 
 
 def program(name: str) -> str | None:
-    """The path of one of the server's programs."""
-    return shutil.which(name, path=SEARCHED)
+    """Returns the path of a MariaDB program, or None if it is not installed."""
+    return shutil.which(name, path=SEARCH_PATH)
 
 
 def installed() -> bool:
-    """Whether there is a server, and what makes its data."""
+    """Returns whether the server and its setup programs are installed."""
     return all(program(name) for name in ("mariadbd", "mariadb-install-db", "my_print_defaults"))
 
 
 class MariaDB(DatabaseServer):
-    """The server. See DatabaseServer."""
+    """A private MariaDB server, whose user ``root`` needs no password."""
 
     kind = "mariadb"
 
@@ -47,8 +47,8 @@ class MariaDB(DatabaseServer):
         self._execute(f"CREATE DATABASE `{name}`")
 
         def connect() -> Any:
-            where = {"host": "127.0.0.1", "port": self.port, "user": "root", "database": name}
-            return driver(self.kind).connect(**where, connect_timeout=60)
+            parameters = {"host": "127.0.0.1", "port": self.port, "user": "root", "database": name}
+            return driver(self.kind).connect(**parameters, connect_timeout=60)
 
         django: dict[str, Any] = {
             "ENGINE": "django.db.backends.mysql",
@@ -57,30 +57,30 @@ class MariaDB(DatabaseServer):
             "HOST": "127.0.0.1",
             "PORT": str(self.port),
         }
-        if named(self.kind) != "mysqlclient":  # for which PyMySQL stands in
-            django["OPTIONS"] = DRIVERS[self.kind]["pymysql"].also
+        if named(self.kind) != "mysqlclient":  # Django then uses PyMySQL.
+            django["OPTIONS"] = DRIVERS[self.kind]["pymysql"].options
         url = f"{driver(self.kind).scheme}://root@127.0.0.1:{self.port}/{name}"
         return Database(self.kind, django, connect, url)
 
     def drop(self, name: str) -> None:
-        # It would wait for the transactions of others.
+        # Close the other connections first, because DROP DATABASE waits for their transactions.
         with self._connect() as connection, connection.cursor() as cursor:
             cursor.execute("SELECT id FROM information_schema.processlist WHERE db = %s", (name,))
             for (thread,) in cursor.fetchall():
                 try:
                     cursor.execute(f"KILL {thread}")
                 except pymysql.err.OperationalError as error:
-                    if error.args[0] != ER.NO_SUCH_THREAD:  # it has just gone by itself
+                    if error.args[0] != ER.NO_SUCH_THREAD:  # The connection may have just closed.
                         raise
             cursor.execute(f"DROP DATABASE IF EXISTS `{name}`")
 
     def _initialise(self) -> None:
-        install = program("mariadb-install-db")
-        assert install is not None, "MariaDB is not installed"
-        base = Path(install).resolve().parents[1]
-        first, *others = self._options()  # --no-defaults must come first
-        data = [first, f"--basedir={base}", *others]
-        self._run([install, *data, "--auth-root-authentication-method=normal", "--skip-test-db"])
+        installer = program("mariadb-install-db")
+        assert installer is not None, "MariaDB is not installed"
+        base = Path(installer).resolve().parents[1]
+        no_defaults, *other_options = self._options()  # --no-defaults must come first
+        options = [no_defaults, f"--basedir={base}", *other_options]
+        self._run([installer, *options, "--auth-root-authentication-method=normal", "--skip-test-db"])
 
     def _command(self) -> list[str]:
         server = program("mariadbd")
@@ -101,12 +101,12 @@ class MariaDB(DatabaseServer):
         options = [
             "--no-defaults",
             f"--datadir={self.folder}/data",
-            f"--user={getpass.getuser()}",  # said expressly, it is root too
+            f"--user={getpass.getuser()}",  # MariaDB runs as root only if this option says so.
             "--innodb-log-file-size=32M",
         ]
         return options if self._fsync else [*options, "--innodb-flush-method=nosync"]
 
-    def _accepts(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             self._connect().close()
         except pymysql.err.OperationalError:
@@ -114,8 +114,8 @@ class MariaDB(DatabaseServer):
         return True
 
     def _connect(self) -> Any:
-        own = DRIVERS[self.kind]["pymysql"]
-        return own.connect(host="127.0.0.1", port=self.port, user="root", connect_timeout=60)
+        admin_driver = DRIVERS[self.kind]["pymysql"]
+        return admin_driver.connect(host="127.0.0.1", port=self.port, user="root", connect_timeout=60)
 
     def _execute(self, statement: str) -> None:
         with self._connect() as connection, connection.cursor() as cursor:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from testbed.waiting import eventually
 
-NAGIOS = """
+MAIN_CONFIG = """
 cfg_file={folder}/postroom.cfg
 cfg_file={folder}/own.cfg
 log_file={folder}/nagios.log
@@ -29,7 +29,7 @@ status_update_interval=1
 check_external_commands=0
 use_syslog=0
 """
-NAGIOS_OWN = """
+BASE_OBJECTS = """
 define timeperiod {
     timeperiod_name 24x7
     alias           always
@@ -62,26 +62,27 @@ define contactgroup {
 """
 
 
-def nagios_folder(printed: str, folder: Path) -> Path:
-    """Writes a configuration that includes the printed file into the folder, and returns its main file."""
+def nagios_folder(definitions: str, folder: Path) -> Path:
+    """Writes a configuration with these object definitions into the folder, and returns its main file."""
     (folder / "results").mkdir()
-    (folder / "postroom.cfg").write_text(printed)
-    (folder / "own.cfg").write_text(NAGIOS_OWN)
+    (folder / "postroom.cfg").write_text(definitions)
+    (folder / "own.cfg").write_text(BASE_OBJECTS)
     config = folder / "nagios.cfg"
-    config.write_text(NAGIOS.format(folder=folder, user=os.environ.get("USER", "root")))
+    config.write_text(MAIN_CONFIG.format(folder=folder, user=os.environ.get("USER", "root")))
     return config
 
 
-def shows(folder: Path, what: str, state: int) -> None:
-    """Waits until Nagios shows this state, with a line of the check. Its output must go to ``folder/output``."""
+def shows(folder: Path, description: str, state: int) -> None:
+    """Waits until the service with this description has the state, and shows the output of Postroom's check. Nagios's
+    own output must go to ``folder/output``."""
 
-    def found() -> str:
+    def read_service() -> str:
         status = (folder / "status.dat").read_text() if (folder / "status.dat").exists() else ""
-        service = re.search(rf"service_description={what}\n.*?\n\t}}", status, re.DOTALL)
+        service = re.search(rf"service_description={description}\n.*?\n\t}}", status, re.DOTALL)
         return service[0] if service else ""
 
-    def there() -> bool:
-        service = found()
+    def has_state() -> bool:
+        service = read_service()
         return "has_been_checked=1" in service and f"current_state={state}" in service and "=POSTROOM " in service
 
-    eventually(there, lambda: found() + (folder / "output").read_text())
+    eventually(has_state, lambda: read_service() + (folder / "output").read_text())

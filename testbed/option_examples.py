@@ -12,7 +12,7 @@ def upgrade_by_copying(data, version):
 
 
 KEY = "task"
-"""A field that the payload must have. That of Django's tasks has it."""
+"""A field that the payload must have. The payload of a Django task has it too."""
 
 EXAMPLES = {
     "max_attempts": 7,

@@ -5,7 +5,7 @@ installations do: each transaction of a client may run in another session of the
         server.create("shop")
         bouncer.address("shop")     # the same database
 
-To its clients it is a server, and has all that ``Postgres`` has.
+``PgBouncer`` has the same methods as ``Postgres``, so a test can use either.
 """
 
 import os
@@ -14,19 +14,19 @@ import signal
 
 from testbed.postgres import OWNER, Postgres
 
-SEARCHED = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])
+SEARCH_PATH = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])
 
 
 def installed() -> bool:
-    """Whether there is a PgBouncer."""
-    return shutil.which("pgbouncer", path=SEARCHED) is not None
+    """Returns whether PgBouncer is installed."""
+    return shutil.which("pgbouncer", path=SEARCH_PATH) is not None
 
 
 class PgBouncer(Postgres):
-    """With Debian's configuration, but for the pool mode. ``settings``: further lines of it."""
+    """A PgBouncer in transaction mode. ``settings`` are extra lines for pgbouncer.ini."""
 
-    _stop = signal.SIGTERM
-    _quit = signal.SIGKILL
+    _stop_signal = signal.SIGTERM
+    _quit_signal = signal.SIGKILL
 
     def __init__(self, server: Postgres, *settings: str) -> None:
         self._server_port = server.port
@@ -40,7 +40,7 @@ class PgBouncer(Postgres):
         self.start()
 
     def _initialise(self) -> None:
-        self._own_folder()
+        self._chown_folder()
         (self.folder / "users").write_text(f'"{OWNER}" ""\n')
         lines = [
             "[databases]",
@@ -57,6 +57,6 @@ class PgBouncer(Postgres):
         (self.folder / "pgbouncer.ini").write_text("\n".join(lines) + "\n")
 
     def _command(self) -> list[str]:
-        program = shutil.which("pgbouncer", path=SEARCHED)
+        program = shutil.which("pgbouncer", path=SEARCH_PATH)
         assert program is not None, "PgBouncer is not installed"
         return [program, f"{self.folder}/pgbouncer.ini"]

@@ -1,4 +1,4 @@
-"""A Postfix of the tests' own: its files are in a temporary folder, and it listens on a free port of loopback."""
+"""A private Postfix that keeps its files in a temporary folder and listens on loopback."""
 
 import os
 import shutil
@@ -57,9 +57,10 @@ postlog unix-dgram n - n - 1 postlogd
 
 @contextmanager
 def postfix(port: int, main: str = "", master: str = "") -> Iterator[Path]:
-    """Runs it on this port, with these lines at the end of its main.cf and master.cf. Yields its log.
+    """Runs Postfix on this port, and yields the path of its log. ``main`` and ``master`` are appended to main.cf and
+    master.cf.
 
-    Skips the test if Postfix is not installed, or if this is not root, which starts it."""
+    Skips the test unless Postfix is installed and the current user is root."""
     program = shutil.which("postfix", path=PATH)
     if os.geteuid() != 0:
         pytest.skip("only root can start Postfix")
@@ -68,23 +69,23 @@ def postfix(port: int, main: str = "", master: str = "") -> Iterator[Path]:
     try:
         folder.chmod(0o755)
         conf, log = folder / "conf", folder / "log"
-        for each in (conf, folder / "queue", folder / "data"):
-            each.mkdir()
+        for subfolder in (conf, folder / "queue", folder / "data"):
+            subfolder.mkdir()
         shutil.chown(folder / "data", "postfix")
         (conf / "main.cf").write_text(MAIN.format(folder=folder) + main)
         (conf / "master.cf").write_text(MASTER.format(port=port) + master)
 
-        def tell(word: str) -> "subprocess.CompletedProcess[str]":
+        def control(command: str) -> "subprocess.CompletedProcess[str]":
             return subprocess.run(
-                [program, "-c", str(conf), word], capture_output=True, text=True, timeout=STARTUP_TIMEOUT
+                [program, "-c", str(conf), command], capture_output=True, text=True, timeout=STARTUP_TIMEOUT
             )
 
-        started = tell("start")
+        result = control("start")
         try:
-            assert started.returncode == 0, started.stderr + (log.read_text() if log.exists() else "")
+            assert result.returncode == 0, result.stderr + (log.read_text() if log.exists() else "")
             yield log
         finally:
-            tell("stop")
-            eventually(lambda: tell("status").returncode != 0, "Postfix does not stop")
+            control("stop")
+            eventually(lambda: control("status").returncode != 0, "Postfix does not stop")
     finally:
         shutil.rmtree(folder, ignore_errors=True)

@@ -2,9 +2,9 @@
 
     with Postgres() as server:
         database = server.create("shop")
-        database.connect()      # psycopg, or what drivers.py says
+        database.connect()      # with the driver that drivers.py selects
         server.address("shop")  # the URL of a broker
-        server.kill()           # as kill -9, what was committed stays
+        server.kill()           # SIGKILL; committed data survives
         server.start()
 
     with Replica(server) as replica:
@@ -14,8 +14,7 @@ They listen on free ports of loopback and on a socket in their own folders. When
 however it dies, a watchdog ends the server and removes its folder. As root it runs as another user, since PostgreSQL
 refuses root.
 
-The server is the newest on this machine, or, with POSTROOM_TEST_POSTGRES in the environment, the one whose programs
-are in the folder it names.
+The newest installed version is used, unless POSTROOM_TEST_POSTGRES names the folder of another version's programs.
 """
 
 import os
@@ -36,41 +35,41 @@ CHOSEN = os.environ.get("POSTROOM_TEST_POSTGRES") or None
 
 
 def programs() -> Path | None:
-    """The folder of the server's programs: Debian has one for each version, others have them in PATH."""
+    """Returns the folder of the server's programs. Debian has one for each version; other systems use PATH."""
     if CHOSEN is not None:
         return Path(CHOSEN).resolve()
     versions = [path.parent for path in Path("/usr/lib/postgresql").glob("*/bin/postgres")]
     if versions:
         return max(versions, key=lambda path: float(path.parent.name))
-    found = shutil.which("postgres")
-    return Path(found).resolve().parent if found else None
+    program = shutil.which("postgres")
+    return Path(program).resolve().parent if program else None
 
 
 def installed() -> bool:
-    """Whether there is a server."""
+    """Returns whether PostgreSQL is installed."""
     folder = programs()
     return folder is not None and (folder / "postgres").exists()
 
 
 class Postgres(DatabaseServer):
-    """The server. See DatabaseServer. ``options``: lines of postgresql.conf, such as ``wal_level=logical``.
-    ``epoch``: its transaction ids begin at this multiple of 2**32."""
+    """A private PostgreSQL server. ``options`` are lines of postgresql.conf, such as ``wal_level=logical``. Its
+    transaction ids start at ``epoch * 2**32``."""
 
     kind = "postgres"
-    _stop = signal.SIGINT
-    _quit = signal.SIGQUIT
+    _stop_signal = signal.SIGINT
+    _quit_signal = signal.SIGQUIT
 
     def __init__(self, *options: str, fsync: bool = False, epoch: int = 0) -> None:
         self._options = options
         self._epoch = epoch
-        super().__init__(fsync)
+        super().__init__(fsync=fsync)
 
     def create(self, name: str, template: str = "template1") -> Database:
         self.execute(f'CREATE DATABASE "{name}" TEMPLATE "{template}"')
 
         def connect() -> Any:
-            where = {"host": "127.0.0.1", "port": self.port, "user": OWNER, "dbname": name}
-            return driver(self.kind).connect(**where, connect_timeout=60)
+            parameters = {"host": "127.0.0.1", "port": self.port, "user": OWNER, "dbname": name}
+            return driver(self.kind).connect(**parameters, connect_timeout=60)
 
         django = {
             "ENGINE": "django.db.backends.postgresql",
@@ -86,7 +85,7 @@ class Postgres(DatabaseServer):
         self.execute(f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE)')
 
     def create_role(self, name: str, **settings: str) -> None:
-        """Makes a role that may log in and owns nothing. ``settings``: its own, such as ``statement_timeout``."""
+        """Creates a role that can log in and owns nothing, with settings such as ``statement_timeout``."""
         self.execute(f'CREATE ROLE "{name}" LOGIN')
         for setting, value in settings.items():
             self.execute(f"ALTER ROLE \"{name}\" SET {setting} = '{value}'")
@@ -98,32 +97,32 @@ class Postgres(DatabaseServer):
             self.restart()
 
     def address(self, database: str, user: str = OWNER) -> str:
-        """The URL of the broker in this database."""
+        """Returns the URL of the broker in this database."""
         return f"postgresql://{user}@127.0.0.1:{self.port}/{database}"
 
     def execute(self, statement: str, database: str = "postgres") -> None:
-        """Runs one statement as the owner of everything."""
+        """Runs one statement as the superuser."""
         with self._connect(database, autocommit=True) as connection:
             connection.execute(statement)
 
     def value(self, query: str, database: str = "postgres") -> Any:
-        """The single value that a query returns."""
+        """Runs a query, and returns its single value."""
         with self._connect(database, autocommit=True) as connection:
             ((value,),) = connection.execute(query).fetchall()
         return value
 
     def dump(self, database: str) -> bytes:
-        """What ``pg_dump`` writes."""
-        return self._client("pg_dump", self.address(database))
+        """Returns the output of ``pg_dump`` for a database."""
+        return self._run_client("pg_dump", self.address(database))
 
     def restore(self, database: str, dump: bytes) -> None:
         """Creates a database from a dump."""
         self.create(database)
-        self._client("psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", self.address(database), given=dump)
+        self._run_client("psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", self.address(database), stdin=dump)
 
-    def restart_sequences(self, database: str, after_rows: bool) -> None:
-        """Leaves the sequences of identity columns as logical replication does: at their start. ``after_rows``: at
-        the highest number in their tables, which is the usual repair."""
+    def restart_sequences(self, database: str, *, after_rows: bool) -> None:
+        """Resets the sequences of identity columns to their start, where logical replication leaves them. With
+        ``after_rows``, each continues after the highest value in its table, which is the usual repair."""
         with self._connect(database, autocommit=True) as connection:
             columns = connection.execute(
                 "SELECT attrelid::regclass::text, attname FROM pg_attribute JOIN pg_class ON pg_class.oid = attrelid"
@@ -135,12 +134,12 @@ class Postgres(DatabaseServer):
                 connection.execute(f"SELECT setval({sequence}, coalesce({highest}, 0) + 1, false)")
 
     def crash(self) -> None:
-        """SIGKILL to one process of the server, which then ends all connections and recovers by itself."""
+        """Kills one backend process. The server then closes all connections and runs crash recovery."""
         with self._connect("postgres") as connection:
             os.kill(connection.info.backend_pid, signal.SIGKILL)
 
     def _initialise(self) -> None:
-        self._own_folder()
+        self._chown_folder()
         self._run(
             [
                 self._program("initdb"),
@@ -155,14 +154,14 @@ class Postgres(DatabaseServer):
         if self._epoch:
             self._run([self._program("pg_resetwal"), f"--epoch={self._epoch}", f"{self.folder}/data"])
 
-    def _client(self, program: str, *arguments: str, given: bytes = b"") -> bytes:
-        done = subprocess.run(
-            [self._program(program), *arguments], input=given, capture_output=True, timeout=STARTUP_TIMEOUT
+    def _run_client(self, program: str, *arguments: str, stdin: bytes = b"") -> bytes:
+        result = subprocess.run(
+            [self._program(program), *arguments], input=stdin, capture_output=True, timeout=STARTUP_TIMEOUT
         )
-        assert done.returncode == 0, done.stderr.decode()
-        return done.stdout
+        assert result.returncode == 0, result.stderr.decode()
+        return result.stdout
 
-    def _own_folder(self) -> None:
+    def _chown_folder(self) -> None:
         user = self._user()
         if user is not None:
             shutil.chown(self.folder, user)
@@ -183,7 +182,7 @@ class Postgres(DatabaseServer):
             *(word for option in options for word in ("-c", option)),
         ]
 
-    def _accepts(self) -> bool:
+    def _is_ready(self) -> bool:
         from psycopg import OperationalError
 
         try:
@@ -195,15 +194,15 @@ class Postgres(DatabaseServer):
     def _user(self) -> str | None:
         if os.getuid() != 0:
             return None
-        known = {entry.pw_name for entry in pwd.getpwall()}
-        return "postgres" if "postgres" in known else "nobody"
+        user_names = {entry.pw_name for entry in pwd.getpwall()}
+        return "postgres" if "postgres" in user_names else "nobody"
 
     def _program(self, name: str) -> str:
         folder = programs()
         assert folder is not None, "PostgreSQL is not installed"
         return str(folder / name)
 
-    def _connect(self, database: str, autocommit: bool = False) -> Any:
+    def _connect(self, database: str, *, autocommit: bool = False) -> Any:
         import psycopg
 
         return psycopg.connect(
@@ -217,19 +216,19 @@ class Postgres(DatabaseServer):
 
 
 class Replica(Postgres):
-    """A copy of a running server, which follows it until it is promoted. It only reads until then."""
+    """A streaming replica of a running server. It is read-only until it is promoted."""
 
     def __init__(self, primary: Postgres, *options: str, fsync: bool = False) -> None:
         self._primary = primary
         super().__init__(*options, fsync=fsync)
 
     def catch_up(self) -> None:
-        """Returns when it has all that the primary has written so far."""
-        written = self._primary.value("SELECT pg_current_wal_flush_lsn()")
-        eventually(lambda: self.value(f"SELECT pg_last_wal_receive_lsn() >= '{written}'"), self.log)
+        """Waits until the replica has received all WAL that the primary has flushed so far."""
+        flushed_lsn = self._primary.value("SELECT pg_current_wal_flush_lsn()")
+        eventually(lambda: self.value(f"SELECT pg_last_wal_receive_lsn() >= '{flushed_lsn}'"), self.log)
 
     def cut_off(self) -> None:
-        """From now on it hears nothing of the primary."""
+        """Stops replication, and waits until the replica has disconnected from the primary."""
         self.execute("ALTER SYSTEM SET primary_conninfo = ''")
         self.execute("SELECT pg_reload_conf()")
         with self._connect("postgres", autocommit=True) as connection:
@@ -237,11 +236,11 @@ class Replica(Postgres):
                 time.sleep(0.01)
 
     def promote(self) -> None:
-        """Makes it a primary. Returns when it takes writes."""
+        """Promotes the replica to a primary, and waits until it accepts writes."""
         self.execute("SELECT pg_promote()")
 
     def _initialise(self) -> None:
-        self._own_folder()
+        self._chown_folder()
         primary = f"host=127.0.0.1 port={self._primary.port} user={OWNER}"
-        copying = ["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]
-        self._run([self._program("pg_basebackup"), f"--pgdata={self.folder}/data", f"--dbname={primary}", *copying])
+        options = ["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]
+        self._run([self._program("pg_basebackup"), f"--pgdata={self.folder}/data", f"--dbname={primary}", *options])

@@ -26,7 +26,7 @@ from msgspec import Struct
 
 _CHANGED_ROWS = re.compile(r"(INSERT 0|UPDATE|DELETE|MERGE) [1-9]")
 _MODIFYING_WITH = re.compile(r"\s*WITH\b.*\(\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE | re.DOTALL)
-_ASKS_FOR_ENCRYPTION = 8  # the length of such a request, to which the server answers with a single byte
+_ENCRYPTION_REQUEST_LENGTH = 8  # The server answers this request with a single byte.
 
 
 class RoundTrip(Struct):
@@ -50,7 +50,7 @@ class PostgresProxy:
     """Forwards connections from a free port of 127.0.0.1 to the port ``target`` there. Each answer is held back for
     ``latency`` seconds, which may be changed at any time. Benchmarks turn ``record`` off, and call ``calibrate``."""
 
-    def __init__(self, target: int, latency: float = 0.0, record: bool = True) -> None:
+    def __init__(self, target: int, latency: float = 0.0, *, record: bool = True) -> None:
         self.latency = latency
         self._target = target
         self._record = record
@@ -79,11 +79,11 @@ class PostgresProxy:
         """Adjusts the delay so that a round trip takes ``latency`` seconds longer than without the proxy, although
         forwarding takes time and timers fire late. Returns the difference that it then measures. ``url`` leads
         straight to the server."""
-        direct = _round_trip_time(url)
+        direct_seconds = _round_trip_time(url)
         self.latency = latency
         for _ in range(3):
-            self.latency += latency - (_round_trip_time(self.through(url)) - direct)
-        return _round_trip_time(self.through(url)) - direct
+            self.latency += latency - (_round_trip_time(self.through(url)) - direct_seconds)
+        return _round_trip_time(self.through(url)) - direct_seconds
 
     def take(self) -> list[RoundTrip]:
         """Returns the round trips that have begun since the last call, in order. Their commits are counted before the
@@ -100,8 +100,8 @@ class PostgresProxy:
 
     def _serve(self, client: socket.socket, number: int) -> None:
         with client, suppress(OSError), socket.create_connection(("127.0.0.1", self._target)) as server:
-            for each in (client, server):
-                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            for connection in (client, server):
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._forward(client, server, _Recorder(number, self._trips) if self._record else None)
 
     def _forward(self, client: socket.socket, server: socket.socket, recorder: "_Recorder | None") -> None:
@@ -117,7 +117,7 @@ class PostgresProxy:
                 if not (data := client.recv(65536)):
                     return
                 if recorder:
-                    recorder.sent(data)
+                    recorder.record_request(data)
                 unsent += data
             if unsent:
                 with suppress(BlockingIOError):
@@ -130,7 +130,7 @@ class PostgresProxy:
             while answers and answers[0][0] <= time.monotonic():
                 data = answers.popleft()[1]
                 if recorder:
-                    recorder.answered(data)
+                    recorder.record_response(data)
                 client.sendall(data)
 
 
@@ -148,20 +148,20 @@ class _Recorder:
         self._number = number
         self._trips = trips
         self._application: str | None = None  # until the startup message
-        self._sent, self._answered = bytearray(), bytearray()
+        self._request_buffer, self._response_buffer = bytearray(), bytearray()
         self._prepared: dict[bytes, str] = {}
         self._bound = ""
         self._trip: RoundTrip | None = None
-        self._awaited: deque[tuple[str, str, RoundTrip]] = deque()  # each Query, Execute and Sync, with its statement
+        self._pending: deque[tuple[str, str, RoundTrip]] = deque()  # each Query, Execute and Sync, with its statement
         self._has_run = self._has_written = False  # in the current transaction
 
-    def sent(self, data: bytes) -> None:
+    def record_request(self, data: bytes) -> None:
         if self._application is None:
-            if len(data) != _ASKS_FOR_ENCRYPTION:
+            if len(data) != _ENCRYPTION_REQUEST_LENGTH:
                 self._application = data.partition(b"\0application_name\0")[2].partition(b"\0")[0].decode()
             return
-        self._sent += data
-        for kind, fields in _messages(self._sent):
+        self._request_buffer += data
+        for kind, fields in _messages(self._request_buffer):
             if kind in "pX":  # a password, or Terminate
                 continue
             if self._trip is None:
@@ -174,33 +174,33 @@ class _Recorder:
             elif kind in "QE":
                 statement = fields[0].decode() if kind == "Q" else self._bound
                 self._trip.statements.append(statement)
-                self._awaited.append((kind, statement, self._trip))
+                self._pending.append((kind, statement, self._trip))
             elif kind == "S":
-                self._awaited.append((kind, "", self._trip))
+                self._pending.append((kind, "", self._trip))
 
-    def answered(self, data: bytes) -> None:
+    def record_response(self, data: bytes) -> None:
         if self._application is None:
             return
-        self._answered += data
-        for kind, fields in _messages(self._answered):
+        self._response_buffer += data
+        for kind, fields in _messages(self._response_buffer):
             if kind != "A":  # a notification answers nothing
                 self._trip = None
-            if not self._awaited:
+            if not self._pending:
                 continue
             if kind in "CIs":  # a statement is complete, empty or suspended
-                self._completed(fields[0].decode())
+                self._complete_statement(fields[0].decode())
             elif kind == "E":
                 self._has_run = False
             elif kind == "Z":
-                while (ended := self._awaited.popleft())[0] == "E":  # skipped after an error
+                while (request := self._pending.popleft())[0] == "E":  # skipped after an error
                     pass
                 if fields[0] == b"I":
-                    self._end_transaction(ended[2])
+                    self._end_transaction(request[2])
 
-    def _completed(self, tag: str) -> None:
-        kind, statement, trip = self._awaited[0]
+    def _complete_statement(self, tag: str) -> None:
+        kind, statement, trip = self._pending[0]
         if kind == "E":
-            self._awaited.popleft()
+            self._pending.popleft()
         self._has_run = tag != "ROLLBACK"
         self._has_written |= bool(_CHANGED_ROWS.match(tag) or _MODIFYING_WITH.match(statement))
         if tag == "COMMIT":

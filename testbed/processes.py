@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def cpu(pid: int) -> float:
-    """The processor time, in seconds, that a process has used so far, all its threads together."""
+    """Returns the CPU seconds that all threads of a process have used."""
     return _seconds(pid, 11)
 
 
@@ -17,22 +17,22 @@ def exact_cpu(pid: int) -> float:
 
 
 def cpu_of_ended_children(pid: int) -> float:
-    """The processor time, in seconds, of the children that it has waited for."""
+    """Returns the CPU seconds of the children that a process has reaped."""
     return _seconds(pid, 13)
 
 
 def tree(pid: int) -> list[int]:
-    """The ids of a process and of all its descendants."""
+    """Returns the ids of a process and of all its descendants."""
     children: list[str] = []
     with suppress(OSError):  # the process has ended
         for thread in Path(f"/proc/{pid}/task").glob("*"):
             with suppress(OSError):  # the thread has ended
                 children += (thread / "children").read_text().split()
-    return [pid, *(each for child in children for each in tree(int(child)))]
+    return [pid, *(descendant for child in children for descendant in tree(int(child)))]
 
 
 def connections(pids: list[int], port: int) -> int:
-    """The number of TCP connections that these processes have to a port."""
+    """Returns the number of TCP connections that these processes have to a port."""
     descriptors = set()
     for pid in pids:
         for descriptor in Path(f"/proc/{pid}/fd").glob("*"):
@@ -43,12 +43,12 @@ def connections(pids: list[int], port: int) -> int:
 
 
 def pss(pid: int) -> float:
-    """Its proportional set size in MB: its own memory, and its share of what it has in common with others."""
+    """Returns a process's proportional set size in MB: its private memory plus its part of the shared memory."""
     return _megabytes(pid, "smaps_rollup", "Pss:")
 
 
 def pss_of_tree(pid: int) -> float:
-    """The proportional set size in MB of a process and all its descendants."""
+    """Returns the proportional set size in MB of a process and all its descendants."""
     megabytes = 0.0
     for member in tree(pid):
         with suppress(OSError, RuntimeError):  # the process has ended
@@ -57,12 +57,12 @@ def pss_of_tree(pid: int) -> float:
 
 
 def peak(pid: int) -> float:
-    """The most memory, in MB, that it has had at any time."""
+    """Returns a process's peak resident set size in MB."""
     return _megabytes(pid, "status", "VmHWM:")
 
 
 def _seconds(pid: int, field: int) -> float:
-    """The sum of a user time and the system time that follows it."""
+    """Returns the sum of a user time and the system time that follows it."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[field]) + int(fields[field + 1])) / os.sysconf("SC_CLK_TCK")
 

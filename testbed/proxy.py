@@ -11,9 +11,11 @@ from typing import Any
 
 
 class Way:
-    """One direction of all connections. ``latency``: seconds that each piece takes. ``held``: nothing passes, and
-    nobody is told. ``cut_after``: after so many more bytes, which may end within a
-    frame, the connection is reset. ``tap`` is called with each piece that arrives."""
+    """The faults of one direction of traffic, which apply to all connections.
+
+    Each chunk is delayed by ``latency`` seconds. While ``held`` is true, nothing is forwarded, but connections stay
+    open. The connection is reset after ``cut_after`` more bytes, even within a frame. ``tap`` is called with each
+    chunk that arrives."""
 
     def __init__(self) -> None:
         self.latency = 0.0
@@ -23,9 +25,10 @@ class Way:
 
 
 class Proxy:
-    """Forwards connections from a free port of 127.0.0.1 to ``target`` there; ``up`` is the way to the target and
-    ``down`` the way back, both of which may be spoilt at any time, from any thread. With ``tls``, connections to it
-    are encrypted, and those to the target are not."""
+    """Forwards connections from a free loopback port to the port ``target``.
+
+    ``up`` controls the traffic to the target, and ``down`` the traffic back. Any thread may change them at any time.
+    With ``tls``, the proxy terminates TLS, and connects to the target without it."""
 
     def __init__(self, target: int, tls: ssl.SSLContext | None = None) -> None:
         self.up, self.down = Way(), Way()
@@ -38,7 +41,7 @@ class Proxy:
         self.port: int = self._server.sockets[0].getsockname()[1]
 
     def through(self, url: str) -> str:
-        """The target's URL, with this port instead of its own."""
+        """Returns the target's URL with the port of this proxy."""
         return url.replace(f":{self._target}", f":{self.port}")
 
     def cut(self) -> None:
@@ -51,21 +54,21 @@ class Proxy:
         self.cut()
 
     def hold(self) -> None:
-        """From now on nothing passes, in either direction, though connections stay and new ones are accepted."""
+        """Stops forwarding in both directions. Connections stay open, and new ones are accepted."""
         self.up.held = self.down.held = True
 
     def heal(self) -> None:
-        """All is as it should be, for new connections: those there were are reset, as their ends may be gone."""
+        """Clears the faults of both directions, and resets the open connections, whose peers may be gone."""
         self.up, self.down = Way(), Way()
         self.cut()
 
     @property
     def connections(self) -> int:
-        """How many there are at this moment."""
+        """The number of open connections."""
         return len(self._pairs)
 
     def close(self) -> None:
-        """Resets all connections and takes no more."""
+        """Resets all connections and stops listening."""
         self._loop.call_soon_threadsafe(self._server.close)
         self.redirect(None)
         self._wait(self._finish())
@@ -73,8 +76,8 @@ class Proxy:
         self._thread.join()
         self._loop.close()
 
-    def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(10)
+    def _wait(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(10)
 
     async def _reset(self, pairs: "list[_Pair]") -> None:
         for pair in pairs:
@@ -82,97 +85,97 @@ class Proxy:
         await asyncio.gather(*(pair.ended for pair in pairs), return_exceptions=True)
 
     async def _finish(self) -> None:
-        """Lets the connections that are just being accepted end."""
-        if others := asyncio.all_tasks() - {asyncio.current_task()}:
-            await asyncio.wait(others, timeout=1)
+        """Waits up to a second for the connections that are still being accepted."""
+        if other_tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(other_tasks, timeout=1)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        target, far = self._target, None
+        target, upstream = self._target, None
         if target is not None:
             with contextlib.suppress(OSError):
-                far = await asyncio.open_connection("127.0.0.1", target)
-        if far is None or target != self._target:  # or redirected meanwhile
+                upstream = await asyncio.open_connection("127.0.0.1", target)
+        if upstream is None or target != self._target:  # or redirected meanwhile
             _reset(writer)
-            if far is not None:
-                _reset(far[1])
+            if upstream is not None:
+                _reset(upstream[1])
             return
-        pair = _Pair((reader, writer), far)
+        pair = _Pair((reader, writer), upstream)
         self._pairs.add(pair)
         pair.start(self.up, self.down)
-        pair.ended.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+        pair.ended.add_done_callback(lambda future: future.cancelled() or future.exception())
         pair.ended.add_done_callback(lambda _: self._pairs.discard(pair))
 
 
-Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class _Pair:
-    """One connection: both its sockets, and the tasks that forward."""
+    """The two sockets of a proxied connection, and the tasks that forward between them."""
 
-    def __init__(self, near: Ends, far: Ends) -> None:
-        self._near, self._far = near, far
+    def __init__(self, client: Streams, upstream: Streams) -> None:
+        self._client, self._upstream = client, upstream
 
     def start(self, up: Way, down: Way) -> None:
         self.ended = asyncio.gather(
-            _forward(self._near[0], self._far[1], up, self.reset),
-            _forward(self._far[0], self._near[1], down, self.reset),
+            _forward(self._client[0], self._upstream[1], up, self.reset),
+            _forward(self._upstream[0], self._client[1], down, self.reset),
             return_exceptions=True,
         )
 
     def reset(self) -> None:
-        for _, writer in (self._near, self._far):
+        for _, writer in (self._client, self._upstream):
             _reset(writer)
         self.ended.cancel()
 
 
 def _reset(writer: asyncio.StreamWriter) -> None:
     """Closes with RST instead of FIN."""
-    with contextlib.suppress(OSError):  # closed by its own end before
-        end = writer.get_extra_info("socket")  # TLS has none after its end
-        if end is not None:
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    with contextlib.suppress(OSError):  # The peer may have closed it already.
+        raw_socket = writer.get_extra_info("socket")  # A closed TLS transport has no socket.
+        if raw_socket is not None:
+            raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()
 
 
 async def _forward(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Way, reset: Callable[[], None]
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Way, reset: Callable[[], None]
 ) -> None:
     loop = asyncio.get_running_loop()
-    pieces: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(256)
+    chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(256)
 
     async def read() -> None:
         try:
             while data := await reader.read(65536):
-                if tap := way.tap:
+                if tap := direction.tap:
                     tap(data)
-                await pieces.put((loop.time() + way.latency, data))
-        except OSError:  # reset by its end: the other one is to know
+                await chunks.put((loop.time() + direction.latency, data))
+        except OSError:  # Pass a peer's reset on to the other peer.
             reset()
-        await pieces.put((loop.time() + way.latency, b""))
+        await chunks.put((loop.time() + direction.latency, b""))
 
-    reading = asyncio.ensure_future(read())
+    read_task = asyncio.ensure_future(read())
     try:
         while True:
-            due, data = await pieces.get()
-            await asyncio.sleep(due - loop.time())
-            while way.held:
+            due_at, data = await chunks.get()
+            await asyncio.sleep(due_at - loop.time())
+            while direction.held:
                 await asyncio.sleep(0.01)
             if not data:
                 break
-            if way.cut_after is not None:
-                data = data[: way.cut_after]
-                way.cut_after -= len(data)
+            if direction.cut_after is not None:
+                data = data[: direction.cut_after]
+                direction.cut_after -= len(data)
             writer.write(data)
             await writer.drain()
-            if way.cut_after == 0:
-                way.cut_after = None
+            if direction.cut_after == 0:
+                direction.cut_after = None
                 reset()
                 return
         if writer.can_write_eof():
             writer.write_eof()
-        else:  # TLS has no half of a connection
+        else:  # TLS does not support half-closed connections.
             writer.close()
-    except OSError:  # reset by one of its ends: the other one is to know
+    except OSError:  # Pass a peer's reset on to the other peer.
         reset()
     finally:
-        reading.cancel()
+        read_task.cancel()

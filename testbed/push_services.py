@@ -1,6 +1,7 @@
-"""APNs, Firebase and the push services of browsers, as they are documented: with TLS and HTTP/2, at their own hosts.
+"""Local fakes of APNs, Firebase and Web Push that follow their documentation, including TLS and HTTP/2.
 
-The variables in ``environment`` lead a client to them: they are behind a proxy, and have certificates of our own."""
+Clients use the real host names. The variables in ``PushServices.environment`` route them through a local proxy, and
+make them trust its certificate authority."""
 
 import asyncio
 import hmac
@@ -32,11 +33,11 @@ APNS, APNS_SANDBOX, FCM = "api.push.apple.com", "api.sandbox.push.apple.com", "f
 GOOGLE_LOGIN, MOZILLA = "oauth2.googleapis.com", "updates.push.services.mozilla.com"
 
 APNS_LIMIT = FCM_LIMIT = BROWSER_LIMIT = 4096
-"""Bytes."""
+"""The maximum size of a payload in bytes."""
 
 
 class Request(Struct, frozen=True):
-    """What a service was asked. The names of its headers are in lower case."""
+    """A request to a push service. The names of its headers are in lower case."""
 
     host: str
     path: str
@@ -45,7 +46,7 @@ class Request(Struct, frozen=True):
 
     @property
     def address(self) -> str:
-        """Of the device: the token of APNs, the id of Firebase, or the endpoint of a browser."""
+        """The device's address: an APNs token, a Firebase id or a browser's endpoint."""
         if self.host in (APNS, APNS_SANDBOX):
             return self.path.rpartition("/")[2]
         if self.path.startswith("/v1/"):
@@ -55,8 +56,8 @@ class Request(Struct, frozen=True):
 
 
 class Reply(Struct, frozen=True):
-    """A service's answer. ``cut``: the connection is closed instead, after the request was carried out. ``silent``:
-    there is no answer."""
+    """A push service's response. With ``cut``, the service carries out the request, and then closes the connection
+    without responding. With ``silent``, it ignores the request."""
 
     status: int = 200
     json: Any = None
@@ -66,7 +67,8 @@ class Reply(Struct, frozen=True):
 
 
 class Received(Struct, frozen=True):
-    """What a device shows. ``id``: devices show notifications with the same one only once. ``content``: all of it."""
+    """A delivered notification, with its whole payload in ``content``. Devices collapse notifications that have the
+    same ``id``."""
 
     address: str
     id: str
@@ -75,11 +77,11 @@ class Received(Struct, frozen=True):
 
 
 Fault = Callable[[Request], Reply | None]
-"""Decides about each request. None: all is well."""
+"""A function that returns the faulty reply to a request, or None to have it handled normally."""
 
 
 class PushServices:
-    """They run while this is used as a context manager, and keep their certificate and their keys in ``folder``."""
+    """A context manager that runs the services. It writes their certificate and keys to ``folder``."""
 
     def __init__(self, folder: Path, fault: Fault = lambda request: None) -> None:
         self.fault = fault
@@ -91,7 +93,7 @@ class PushServices:
         self._folder = folder
         self._apple = ec.generate_private_key(ec.SECP256R1())
         self._google = rsa.generate_private_key(65537, 2048)
-        self._access = ""
+        self._access_token = ""
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self.environment: dict[str, str] = {}
@@ -125,7 +127,7 @@ class PushServices:
         self._thread.join(STARTUP_TIMEOUT)
 
     def subscription(self, name: str) -> dict[str, Any]:
-        """What a new browser sends to the application."""
+        """Registers a new browser, and returns the subscription that it would send to the application."""
         key, auth = ec.generate_private_key(ec.SECP256R1()), hmac.digest(b"auth", name.encode(), "sha256")[:16]
         endpoint = f"https://{MOZILLA}/wpush/v2/{name}"
         self._browsers[endpoint] = key, auth
@@ -146,7 +148,7 @@ class PushServices:
     # The connections
 
     async def _listen(self) -> asyncio.Server:
-        return await asyncio.start_server(self._connected, "127.0.0.1", 0)
+        return await asyncio.start_server(self._handle_connection, "127.0.0.1", 0)
 
     async def _disconnect(self) -> None:
         """Ends all connections. Otherwise Python would end them later, in the middle of another test."""
@@ -155,11 +157,11 @@ class PushServices:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """The client asks the proxy for a service. From then on, this is the service."""
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Accepts a CONNECT request as a proxy, and then acts as the requested service."""
         try:
-            asked = await reader.readuntil(b"\r\n\r\n")
-            host = asked.split()[1].decode().partition(":")[0]
+            connect_request = await reader.readuntil(b"\r\n\r\n")
+            host = connect_request.split()[1].decode().partition(":")[0]
             writer.write(b"HTTP/1.1 200 Connection established\r\n\r\n")
             await writer.drain()
             await writer.start_tls(self._tls)
@@ -174,16 +176,16 @@ class PushServices:
         connection = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding="utf-8"))
         connection.initiate_connection()
         writer.write(connection.data_to_send())
-        asked: dict[int, tuple[dict[str, str], bytearray]] = {}
+        requests: dict[int, tuple[dict[str, str], bytearray]] = {}
         while data := await reader.read(65536):
             for event in connection.receive_data(data):
                 if isinstance(event, h2.events.RequestReceived):
-                    asked[event.stream_id] = {str(key): str(value) for key, value in event.headers}, bytearray()
+                    requests[event.stream_id] = {str(key): str(value) for key, value in event.headers}, bytearray()
                 elif isinstance(event, h2.events.DataReceived):
-                    asked[event.stream_id][1].extend(event.data)
+                    requests[event.stream_id][1].extend(event.data)
                     connection.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
                 elif isinstance(event, h2.events.StreamEnded):
-                    headers, body = asked.pop(event.stream_id)
+                    headers, body = requests.pop(event.stream_id)
                     reply = self._reply(Request(host, headers[":path"], headers, bytes(body)))
                     if reply.cut:
                         return
@@ -198,9 +200,9 @@ class PushServices:
     # The services
 
     def _reply(self, request: Request) -> Reply:
-        wrong = self.fault(request)
-        if wrong is not None and not wrong.cut:
-            return wrong
+        faulty_reply = self.fault(request)
+        if faulty_reply is not None and not faulty_reply.cut:
+            return faulty_reply
         if request.host in (APNS, APNS_SANDBOX):
             reply = self._apple_reply(request)
         elif request.host == GOOGLE_LOGIN:
@@ -209,13 +211,13 @@ class PushServices:
             reply = self._firebase_reply(request)
         else:
             reply = self._browser_reply(request)
-        return wrong or reply
+        return faulty_reply or reply
 
     def _apple_reply(self, request: Request) -> Reply:
         headers = request.headers
         token = headers["authorization"].removeprefix("bearer ")
         self.apple_tokens.add(token)
-        header, claims = _verified(token, self._apple.public_key())
+        header, claims = _verify_token(token, self._apple.public_key())
         if (header["kid"], claims["iss"]) != ("ABC123DEFG", "DEF123GHIJ"):
             return Reply(403, {"reason": "InvalidProviderToken"})
         if not time.time() - 3600 < claims["iat"] <= time.time() + 1:
@@ -236,23 +238,23 @@ class PushServices:
     def _login_reply(self, request: Request) -> Reply:
         form = parse_qs(request.body.decode())
         assert form["grant_type"] == ["urn:ietf:params:oauth:grant-type:jwt-bearer"]
-        _, claims = _verified(form["assertion"][0], self._google.public_key())
+        _, claims = _verify_token(form["assertion"][0], self._google.public_key())
         assert claims["aud"] == f"https://{GOOGLE_LOGIN}/token"
         assert claims["scope"] == "https://www.googleapis.com/auth/firebase.messaging"
         self.logins += 1
-        self._access = f"access-{self.logins}"
-        return Reply(json={"access_token": self._access, "expires_in": 3599, "token_type": "Bearer"})
+        self._access_token = f"access-{self.logins}"
+        return Reply(json={"access_token": self._access_token, "expires_in": 3599, "token_type": "Bearer"})
 
     def _firebase_reply(self, request: Request) -> Reply:
-        if request.headers["authorization"] != f"Bearer {self._access}":
+        if request.headers["authorization"] != f"Bearer {self._access_token}":
             return Reply(401, {"error": {"code": 401, "status": "UNAUTHENTICATED", "message": "expired"}})
         assert request.path == "/v1/projects/example/messages:send"
         message = json.loads(request.body)["message"]
-        shown = message.get("notification", {"title": ""})
-        if len(json.dumps([shown, message.get("data")], ensure_ascii=False).encode()) > FCM_LIMIT:
+        notification = message.get("notification", {"title": ""})
+        if len(json.dumps([notification, message.get("data")], ensure_ascii=False).encode()) > FCM_LIMIT:
             return Reply(400, {"error": {"code": 400, "status": "INVALID_ARGUMENT", "message": "too big"}})
         identity = message["android"].get("notification", {}).get("tag", "")
-        self.received.append(Received(request.address, identity, shown["title"], message))
+        self.received.append(Received(request.address, identity, notification["title"], message))
         return Reply(json={"name": "projects/example/messages/1"})
 
     def _browser_reply(self, request: Request) -> Reply:
@@ -260,8 +262,8 @@ class PushServices:
         if request.address not in self._browsers:
             return Reply(404)
         token, _, key = headers["authorization"].removeprefix("vapid t=").partition(", k=")
-        ours = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), _decode(key))
-        _, claims = _verified(token, ours)
+        vapid_key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), _decode(key))
+        _, claims = _verify_token(token, vapid_key)
         assert claims["aud"] == f"https://{request.host}"
         assert time.time() < claims["exp"] <= time.time() + 86400
         assert claims["sub"].startswith(("mailto:", "https:"))
@@ -276,31 +278,33 @@ class PushServices:
 
 
 def decrypted(body: bytes, key: ec.EllipticCurvePrivateKey, auth: bytes) -> bytes:
-    """What a browser does with the body of a push (RFC 8188, RFC 8291)."""
+    """Decrypts the body of a push as a browser does (RFC 8188, RFC 8291)."""
     salt, size, sender = body[:16], body[20], body[21 : 21 + body[20]]
-    shared = key.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), sender))
-    secret = _expand(hmac.digest(auth, shared, "sha256"), b"WebPush: info\0" + _point(key) + sender)
-    mixed = hmac.digest(salt, secret, "sha256")
-    content_key, nonce = (_expand(mixed, b"Content-Encoding: " + name + b"\0") for name in (b"aes128gcm", b"nonce"))
-    plain = AESGCM(content_key[:16]).decrypt(nonce[:12], body[21 + size :], None)
-    return plain.rstrip(b"\0").removesuffix(b"\x02")
+    shared_secret = key.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), sender))
+    secret = _expand(hmac.digest(auth, shared_secret, "sha256"), b"WebPush: info\0" + _point(key) + sender)
+    pseudorandom_key = hmac.digest(salt, secret, "sha256")
+    content_key, nonce = (
+        _expand(pseudorandom_key, b"Content-Encoding: " + name + b"\0") for name in (b"aes128gcm", b"nonce")
+    )
+    plaintext = AESGCM(content_key[:16]).decrypt(nonce[:12], body[21 + size :], None)
+    return plaintext.rstrip(b"\0").removesuffix(b"\x02")
 
 
 def _expand(key: bytes, info: bytes) -> bytes:
     return hmac.digest(key, info + b"\x01", "sha256")
 
 
-def _verified(token: str, key: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The header and the claims. Raises InvalidSignature."""
+def _verify_token(token: str, key: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Verifies a JWT, and returns its header and claims. Raises InvalidSignature."""
     text, _, signature = token.rpartition(".")
     header, claims = (json.loads(_decode(part)) for part in text.split("."))
-    given = _decode(signature)
+    raw_signature = _decode(signature)
     if header["alg"] == "ES256":
-        numbers = int.from_bytes(given[:32]), int.from_bytes(given[32:])
+        numbers = int.from_bytes(raw_signature[:32]), int.from_bytes(raw_signature[32:])
         key.verify(encode_dss_signature(*numbers), text.encode(), ec.ECDSA(SHA256()))
     else:
         assert header["alg"] == "RS256"
-        key.verify(given, text.encode(), padding.PKCS1v15(), SHA256())
+        key.verify(raw_signature, text.encode(), padding.PKCS1v15(), SHA256())
     return header, claims
 
 

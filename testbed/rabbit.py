@@ -2,14 +2,14 @@
 
     with RabbitNode() as node:
         connect(node.url)
-        node.kill()       # as kill -9, the data stays
+        node.kill()       # SIGKILL; the data survives
         node.start()
 
 Everything listens on loopback, on free ports of its own. When the process that made the node dies, however it
 dies, a watchdog kills the node and removes its folder.
 
-The server is this machine's own, or, with POSTROOM_TEST_BROKER in the environment, that of the Debian in the folder
-it names (``testbed/build_broker.sh`` makes them; only root can run them).
+The installed RabbitMQ is used, unless POSTROOM_TEST_BROKER names a Debian root folder with another version.
+``testbed/build_broker.sh`` creates such folders, and only root can use them.
 """
 
 import base64
@@ -38,7 +38,7 @@ DEBIAN = os.environ.get("POSTROOM_TEST_BROKER")
 COOKIE = "POSTROOMTESTS"
 PLUGINS = ("rabbitmq_prelaunch-", "rabbitmq_management", "rabbitmq_web_dispatch-")
 
-# Reads until its standard input closes, which it does when the process that holds the other end is gone.
+# The watchdog's standard input closes when the test process exits. It then cleans up.
 WATCHDOG = """
 trap '' INT TERM HUP
 cat >/dev/null
@@ -47,9 +47,8 @@ sleep 0.2
 rm -rf "$1"
 """
 
-# Its programs and their configuration take the place of the machine's, all other paths stay what they are: in a mount
-# namespace that ends with the process.
-INSIDE = """
+# Runs a command with the /etc and /usr of another Debian root. The mounts are private, and end with the process.
+RUN_IN_DEBIAN = """
 mount --bind "$0/etc" /etc
 mount --bind "$0/usr" /usr
 exec "$@"
@@ -57,16 +56,16 @@ exec "$@"
 
 
 def installed() -> bool:
-    """Whether there is the server that is asked for."""
+    """Returns whether the selected RabbitMQ is installed."""
     return Path(f"{DEBIAN or ''}{PROGRAMS}/rabbitmq-server").exists()
 
 
 def command(program: str, *arguments: str) -> list[str]:
-    """What starts a program of the server's installation: the process becomes it."""
+    """Returns the command that runs a program of the selected installation, without a wrapping parent process."""
     if DEBIAN is None:
         return [program, *arguments]
     root = str(Path(DEBIAN).resolve())
-    return ["unshare", "--mount", "--propagation", "private", "sh", "-ec", INSIDE, root, program, *arguments]
+    return ["unshare", "--mount", "--propagation", "private", "sh", "-ec", RUN_IN_DEBIAN, root, program, *arguments]
 
 
 def _own_ports() -> list[int]:
@@ -80,29 +79,26 @@ _PORTS = itertools.cycle(_own_ports())
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 that nobody listens on at this moment. They are none of those that the system gives to
-    connections, one of which could have it when a server wants it, or wants it again.
+    """Returns unused loopback ports. They are below the ephemeral range, so that no outgoing connection can take one.
 
-    Each process of xdist has its own share of the ports, and hands out none twice: a server may not listen yet, or be
-    down for a while."""
-    found: list[int] = []
-    while len(found) < count:
+    Each xdist worker cycles through its own share of the ports. So a port is not handed out again just because its
+    server has not started yet, or is down for a while."""
+    ports: list[int] = []
+    while len(ports) < count:
         port = next(_PORTS)
-        with socket.socket() as trying, contextlib.suppress(OSError):
-            trying.bind(("127.0.0.1", port))
-            found.append(port)
-    return found
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            ports.append(port)
+    return ports
 
 
 class RabbitNode:
-    """One broker. It is not started until ``start``; ``url`` is fixed from the beginning.
+    """A broker with a fixed ``url`` and the default user, guest. Call ``start``, or use it as a context manager.
 
-    ``config``: further lines of rabbitmq.conf. ``management``: with the management plugin, at ``management_url``,
-    its samples taken twice a second. ``epmd_port``: of the port mapper that it shares with the other nodes of a
-    cluster. The login is RabbitMQ's default (guest, on loopback).
-    """
+    ``config`` is appended to rabbitmq.conf. With ``management``, the management plugin listens at ``management_url``,
+    and collects statistics twice a second. The nodes of a cluster share the port mapper at ``epmd_port``."""
 
-    def __init__(self, config: str = "", management: bool = False, epmd_port: int | None = None) -> None:
+    def __init__(self, config: str = "", *, management: bool = False, epmd_port: int | None = None) -> None:
         self.port, self._dist_port, own_epmd_port, management_port = free_ports(4)
         self._epmd_port = epmd_port or own_epmd_port
         self.management_url = f"http://127.0.0.1:{management_port}"
@@ -139,15 +135,15 @@ class RabbitNode:
         """Starts the node, with the data of its last run, and waits until it speaks AMQP."""
         assert self._server is None, "already started"
         if self._epmd is None:
-            # A port mapper of our own: one that the node started would outlive it. Where another node's is there
-            # already, this one ends at once.
+            # A port mapper that the node started would outlive it, so start one here. It exits at once if another
+            # node of the cluster already has one.
             self._epmd = self._spawn("epmd", "-port", str(self._epmd_port), "-address", "127.0.0.1")
         self._server = self._spawn(f"{PROGRAMS}/rabbitmq-server")
         deadline = time.monotonic() + timeout
-        ends = 0  # it may end at once: another program has had one of its ports for a moment
+        restart_count = 0  # The server exits at once if another program briefly holds one of its ports.
         while not self._speaks_amqp():
-            if self._server.poll() is not None and ends < 3:
-                ends += 1
+            if self._server.poll() is not None and restart_count < 3:
+                restart_count += 1
                 self._server = self._spawn(f"{PROGRAMS}/rabbitmq-server")
             elif self._server.poll() is not None or time.monotonic() > deadline:
                 self.kill()
@@ -155,7 +151,7 @@ class RabbitNode:
             time.sleep(0.1)
 
     def stop(self, timeout: float = TIMEOUT) -> None:
-        """Stops the node as an administrator would; the data stays."""
+        """Shuts the node down cleanly, and keeps its data."""
         if self._server is None:
             return
         self._server.send_signal(signal.SIGTERM)
@@ -166,31 +162,31 @@ class RabbitNode:
         self._forget_server()
 
     def kill(self) -> None:
-        """SIGKILL: no goodbye. The data stays. But if a test has declared something without Postroom in the last two
-        seconds, the server may have forgotten it, or left it without a leader."""
+        """Sends SIGKILL to the node, and keeps its data. A queue or exchange that was declared without Postroom in
+        the last two seconds may be lost, or left without a leader."""
         if self._server is None:
             return
         kill_group(self._server)
         self._forget_server()
 
     def restart(self) -> None:
-        """``stop``, ``start``."""
+        """Shuts the node down cleanly and starts it again."""
         self.stop()
         self.start()
 
     def freeze(self) -> None:
-        """SIGSTOP: the sockets stay open and nobody answers."""
+        """Suspends the node with SIGSTOP. Its sockets stay open, but it does not respond."""
         assert self._server is not None
         self._server.send_signal(signal.SIGSTOP)
         os.waitpid(self._server.pid, os.WUNTRACED)  # until all its threads have stopped
 
     def thaw(self) -> None:
-        """Ends ``freeze``."""
+        """Resumes a frozen node."""
         assert self._server is not None
         self._server.send_signal(signal.SIGCONT)
 
     def destroy(self) -> None:
-        """Kills the node and removes its folder. The object is of no use afterwards."""
+        """Kills the node and removes its folder. It cannot be started again."""
         self.kill()
         if self._epmd is not None:
             kill_group(self._epmd)
@@ -201,10 +197,10 @@ class RabbitNode:
         self._watchdog.wait()
 
     def evaluate(self, expression: str) -> str:
-        """What the node makes of this Erlang, as Erlang writes it. It takes milliseconds; ``control``, which starts
-        an Erlang of its own, is for what this cannot do."""
-        done = subprocess.run(
-            # With a name of its own: the node refuses a client while it believes another of that name to be there.
+        """Evaluates an Erlang expression on the node, and returns the result in Erlang's syntax. This takes
+        milliseconds, so prefer it to ``control``."""
+        result = subprocess.run(
+            # The name is unique, because the node refuses a name that it believes to be still connected.
             command("erl_call", "-h", f"call{uuid.uuid4().hex}", "-sname", self.name, "-c", COOKIE, "-e"),
             input=f"{expression}.\n",
             env=self._environment,
@@ -213,56 +209,59 @@ class RabbitNode:
             text=True,
             timeout=TIMEOUT,
         )
-        assert done.stdout.startswith("{ok, "), done.stdout + done.stderr
-        return done.stdout[len("{ok, ") : -1]
+        assert result.stdout.startswith("{ok, "), result.stdout + result.stderr
+        return result.stdout[len("{ok, ") : -1]
 
     def manage(self, path: str) -> Any:
-        """What the management plugin's API tells at this path."""
+        """Returns the parsed response of the management API for this path."""
         login = base64.b64encode(b"guest:guest").decode()
-        asked = urllib.request.Request(
+        request = urllib.request.Request(
             f"{self.management_url}/api/{path}", headers={"Authorization": f"Basic {login}"}
         )
-        with urllib.request.urlopen(asked, timeout=TIMEOUT) as answer:
-            return json.load(answer)
+        with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
+            return json.load(response)
 
     def client_properties(self) -> str:
-        """Those of all connections, as Erlang writes them."""
-        every = "rabbit_networking:connection_info_all([client_properties])"
-        return self.evaluate(f'lists:flatten(io_lib:format("~0tp", [{every}]))').replace('\\"', '"')
+        """Returns the client properties of all connections in Erlang's syntax."""
+        expression = "rabbit_networking:connection_info_all([client_properties])"
+        return self.evaluate(f'lists:flatten(io_lib:format("~0tp", [{expression}]))').replace('\\"', '"')
 
-    def set_memory(self, most: str) -> None:
-        """Sets RabbitMQ's limit of memory: a share as 0.6, or {absolute, 1000000}, which is an alarm at once."""
-        self.evaluate(f"ok = vm_memory_monitor:set_vm_memory_high_watermark({most})")
+    def set_memory(self, watermark: str) -> None:
+        """Sets the memory high watermark to a fraction, such as ``0.6``, or to a size. ``{absolute, 1000000}`` raises
+        the memory alarm at once."""
+        self.evaluate(f"ok = vm_memory_monitor:set_vm_memory_high_watermark({watermark})")
 
-    def set_policy(self, queue: str, key: str, value: int | str, apply_to: str = "queues", **also: int) -> None:
-        """Sets a policy for one queue (or exchange), which is named as the queue."""
-        definition = json.dumps({key: value, **also}).replace('"', '\\"')
+    def set_policy(self, queue: str, key: str, value: int | str, apply_to: str = "queues", **extra_keys: int) -> None:
+        """Sets a policy for one queue or exchange, and names the policy after it."""
+        definition = json.dumps({key: value, **extra_keys}).replace('"', '\\"')
         self.evaluate(
             f'ok = rabbit_policy:parse_set(<<"/">>, <<"{queue}">>, <<"^{queue}$">>, <<"{definition}">>, 0,'
             f' <<"{apply_to}">>, <<"tests">>)'
         )
 
     def clear_policy(self, queue: str) -> None:
-        """Ends ``set_policy``."""
+        """Deletes the policy that ``set_policy`` has set for a queue."""
         self.evaluate(f'ok = rabbit_policy:delete(<<"/">>, <<"{queue}">>, <<"tests">>)')
 
     def add_user(self, user: str, password: str) -> None:
-        """Makes an account that may do nothing."""
+        """Creates a user without permissions."""
         self.evaluate(f'ok = rabbit_auth_backend_internal:add_user(<<"{user}">>, <<"{password}">>, <<"tests">>)')
 
     def set_permissions(self, vhost: str, user: str, *patterns: str) -> None:
-        """Says what the account may configure, write and read in the virtual host, as three regular expressions."""
-        words = ", ".join('<<"{}">>'.format(word.replace("\\", "\\\\")) for word in (user, vhost, *patterns, "tests"))
-        self.evaluate(f"ok = rabbit_auth_backend_internal:set_permissions({words})")
+        """Sets a user's configure, write and read permissions in a virtual host, as three regular expressions."""
+        arguments = ", ".join(
+            '<<"{}">>'.format(word.replace("\\", "\\\\")) for word in (user, vhost, *patterns, "tests")
+        )
+        self.evaluate(f"ok = rabbit_auth_backend_internal:set_permissions({arguments})")
 
     def add_vhost(self, vhost: str) -> str:
-        """Makes a virtual host, in which the default login may do everything; its URL."""
+        """Creates a virtual host in which guest has all permissions, and returns its URL."""
         self.evaluate(f'ok = rabbit_vhost:add(<<"{vhost}">>, <<"tests">>)')
         self.set_permissions(vhost, "guest", ".*", ".*", ".*")
         return self.url.replace("%2F", vhost)
 
     def delete_vhost(self, vhost: str) -> None:
-        """Ends ``add_vhost``, with all that is in it."""
+        """Deletes a virtual host with its contents."""
         self.wait_for_declarations()
         self.evaluate(f'ok = rabbit_vhost:delete(<<"{vhost}">>, <<"tests">>)')
 
@@ -291,8 +290,8 @@ class RabbitNode:
         self.evaluate("[catch gen_server:call(Channel, flush, 10000) || Channel <- rabbit_channel:list_local()], ok")
 
     def control(self, *arguments: str) -> str:
-        """``rabbitmqctl ARGUMENTS``, which takes about a second, and on a busy machine many; its output."""
-        done = subprocess.run(
+        """Runs ``rabbitmqctl``, and returns its output. This takes about a second, or many on a busy machine."""
+        result = subprocess.run(
             command(f"{PROGRAMS}/rabbitmqctl", "-q", "-n", self.name, *arguments),
             env=self._environment,
             cwd=self.folder,
@@ -300,33 +299,37 @@ class RabbitNode:
             text=True,
             timeout=STARTUP_TIMEOUT,
         )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
     def configure(self, config: str) -> None:
-        """Further lines of rabbitmq.conf, before the start."""
+        """Appends lines to rabbitmq.conf. They take effect at the next start."""
         with (self.folder / "rabbitmq.conf").open("a") as file:
             file.write(config)
 
     def log(self) -> str:
-        """What the node has logged, over all its runs."""
+        """Returns the log of all the node's runs."""
         return "".join(path.read_text(errors="replace") for path in sorted(self.folder.glob("log/*.log")))
 
     def errors(self) -> str:
-        """The log without the errors that only close a channel, such as the question for a missing queue."""
-        routine = ("Channel error on connection", "caused a channel exception")
-        return "".join(line for line in self.log().splitlines(True) if not any(each in line for each in routine))
+        """Returns the log without routine channel errors, such as the lookup of a missing queue."""
+        routine_phrases = ("Channel error on connection", "caused a channel exception")
+        return "".join(
+            line
+            for line in self.log().splitlines(keepends=True)
+            if not any(phrase in line for phrase in routine_phrases)
+        )
 
     def _write_files(self, config: str, plugins: list[str]) -> None:
         cookie = self.folder / ".erlang.cookie"
         cookie.write_text(COOKIE)
         cookie.chmod(0o400)
         (self.folder / "enabled_plugins").write_text(f"[{','.join(plugins)}].\n")
-        (self.folder / "env.conf").write_text(f"RABBITMQ_HOME={_home(self.folder)}\n")
+        (self.folder / "env.conf").write_text(f"RABBITMQ_HOME={_create_home(self.folder)}\n")
         (self.folder / "pids").write_text("")
         # An event that is due while the server starts may come after this time, which is three minutes by default.
-        # Tests leave hundreds of queues. Each looks after itself every five seconds by default, which takes a tenth
-        # of a processor.
+        # Tests leave hundreds of queues. By default, each runs its housekeeping every five seconds, which takes a
+        # tenth of a processor.
         (self.folder / "advanced.config").write_text(
             "[{rabbit, [{dead_letter_worker_publisher_confirm_timeout, 10000}, {quorum_tick_interval, 20000}]}].\n"
         )
@@ -388,12 +391,12 @@ class RabbitNode:
 
     def _forget_server(self) -> None:
         self._server = None
-        known = "" if self._epmd is None else f"{self._epmd.pid}\n"
-        (self.folder / "pids").write_text(known)
+        remaining_pids = "" if self._epmd is None else f"{self._epmd.pid}\n"
+        (self.folder / "pids").write_text(remaining_pids)
 
 
 class RabbitCluster:
-    """Three nodes that find each other when they are first started, all at once. ``url`` names them all."""
+    """A cluster of three nodes. ``url`` lists all of them."""
 
     def __init__(self) -> None:
         (epmd_port,) = free_ports(1)
@@ -414,23 +417,31 @@ class RabbitCluster:
         self.destroy()
 
     def start(self, timeout: float = STARTUP_TIMEOUT) -> None:
-        """Starts all nodes, which then are one cluster."""
+        """Starts all nodes in parallel, and checks that they have formed a cluster."""
         try:
             with ThreadPoolExecutor(len(self.nodes)) as pool:
                 list(pool.map(lambda node: node.start(timeout), self.nodes))
-            running = self.nodes[0].evaluate("length([node() | nodes()])")
-            assert int(running) == len(self.nodes), running
+            node_count = self.nodes[0].evaluate("length([node() | nodes()])")
+            assert int(node_count) == len(self.nodes), node_count
         except BaseException:
             self.destroy()
             raise
 
+    def leader_of(self, stream: str) -> RabbitNode | None:
+        """Returns the node that leads a stream, or None if the stream does not exist or has no leader yet."""
+        node_name = self.nodes[0].evaluate(
+            f'try {{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, <<"{stream}">>)),'
+            " node(amqqueue:get_pid(Q)) catch error:{badmatch, _} -> none; error:badarg -> none end"
+        )
+        return next((node for node in self.nodes if node.name == node_name.strip("'")), None)
+
     def has_leader(self, stream: str) -> bool:
         """Returns whether a stream exists and has been given a leader, which completes its creation."""
-        answer = self.nodes[0].evaluate(
+        response = self.nodes[0].evaluate(
             f'case rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, <<"{stream}">>)) of'
             " {ok, Q} -> is_pid(amqqueue:get_pid(Q)); _ -> false end"
         )
-        return answer == "true"
+        return response == "true"
 
     def destroy(self) -> None:
         """Kills all nodes and removes their folders."""
@@ -438,22 +449,22 @@ class RabbitCluster:
             node.destroy()
 
 
-def _home(folder: Path) -> Path:
-    """An installation that has no plugin but those of the management: at each start the server reads through all that
-    it has, used or not, which takes a third of the time."""
+def _create_home(folder: Path) -> Path:
+    """Creates and returns a RABBITMQ_HOME without unneeded plugins. The server scans even disabled plugins, which
+    takes a third of its startup time."""
     home = folder / "home"
     (home / "plugins").mkdir(parents=True)
-    (real,) = Path(f"{DEBIAN or ''}{PROGRAMS}/../lib").glob("rabbitmq_server-*")
-    inside = f"{PROGRAMS}/../lib/{real.name}"
-    (home / "escript").symlink_to(f"{inside}/escript")
-    for each in (real / "plugins").iterdir():
-        if not each.name.startswith("rabbitmq_") or each.name.startswith(PLUGINS):
-            (home / "plugins" / each.name).symlink_to(f"{inside}/plugins/{each.name}")
+    (installation,) = Path(f"{DEBIAN or ''}{PROGRAMS}/../lib").glob("rabbitmq_server-*")
+    mounted_path = f"{PROGRAMS}/../lib/{installation.name}"
+    (home / "escript").symlink_to(f"{mounted_path}/escript")
+    for plugin in (installation / "plugins").iterdir():
+        if not plugin.name.startswith("rabbitmq_") or plugin.name.startswith(PLUGINS):
+            (home / "plugins" / plugin.name).symlink_to(f"{mounted_path}/plugins/{plugin.name}")
     return home
 
 
 def kill_group(process: "subprocess.Popen[Any]") -> None:
-    """SIGKILL to a process and its children, and waits for its end."""
+    """Sends SIGKILL to a process's group, and waits for the process to exit."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()

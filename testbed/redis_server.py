@@ -9,7 +9,7 @@ from testbed.waiting import TIMEOUT
 
 
 class RedisServer(DatabaseServer):
-    """It refuses connections beyond ``max_clients``, as a hosted plan does."""
+    """A Redis server that refuses connections beyond ``max_clients``, as a hosted plan does."""
 
     kind = "redis"
 
@@ -35,7 +35,7 @@ class RedisServer(DatabaseServer):
     def _command(self) -> list[str]:
         return [self._program, f"{self.folder}/redis.conf"]
 
-    def _accepts(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             with self.connect() as client:
                 return client.ping()

@@ -81,10 +81,10 @@ class Result:
         )
 
 
-_started = time.monotonic()
+_started_at = time.monotonic()
 
 
 def progress(text: str) -> None:
-    """One line on stderr with the time since the start: a long case shows that it lives."""
-    sys.stderr.write(f"[{time.monotonic() - _started:6.1f} s] {text}\n")
+    """Writes a progress message to stderr, with the seconds since the program started."""
+    sys.stderr.write(f"[{time.monotonic() - _started_at:6.1f} s] {text}\n")
     sys.stderr.flush()

@@ -1,4 +1,4 @@
-"""What a case needs: a folder, a broker, and processes that it can start, kill and watch."""
+"""The environment of a soak or a benchmark: a temporary folder, a broker and child processes."""
 
 import contextlib
 import os
@@ -25,23 +25,24 @@ from testbed.written import whole_lines
 
 ROOT = Path(__file__).resolve().parents[1]
 PRODUCT = Path(postroom.__file__).parents[1]
-"""Where this process has found Postroom. Its children use the same, so PYTHONPATH can name another checkout."""
+"""The folder from which Postroom was imported. Children use it too, so PYTHONPATH can name another checkout."""
 Server = RabbitNode | Postgres
 
 
 class Scene:
-    """``folder`` is temporary; ``url`` is the broker's; ``server`` its private server, where it has one."""
+    """Starts and tracks processes that share the temporary ``folder`` and the broker at ``url``. ``server`` is the
+    broker's private server, if it has one."""
 
     def __init__(self, folder: Path, url: str, server: Server | None) -> None:
         self.folder = folder
         self.url = url
         self.server = server
         self._processes: list[subprocess.Popen[Any]] = []
-        self._guards: list[subprocess.Popen[bytes]] = []  # they end them if this process is killed
+        self._guards: list[subprocess.Popen[bytes]] = []  # They stop the children if this process is killed.
 
     @property
     def node(self) -> RabbitNode:
-        """The server, of a case for RabbitMQ only."""
+        """The RabbitMQ node. Only a scene on RabbitMQ has one."""
         assert isinstance(self.server, RabbitNode)
         return self.server
 
@@ -51,31 +52,31 @@ class Scene:
         return self.folder / "postroom.db"
 
     def broker(self) -> Broker:
-        """A way to the broker of this process's own."""
+        """Returns a new connection to the broker."""
         return connect(self.url)
 
     def effects(self, name: str = "effects") -> list[str]:
-        """The lines that workers or publishers have written to the file of this name."""
+        """Returns the lines that workers or publishers have recorded in the file of this name."""
         return whole_lines(self.folder / name)
 
-    def environment(self, **more: str) -> dict[str, str]:
-        """What a process on this scene has in its environment."""
+    def environment(self, **overrides: str) -> dict[str, str]:
+        """Returns the environment variables for a child process."""
         return {
             **os.environ,
             "SCENE_FOLDER": str(self.folder),
             "POSTROOM_BROKER": self.url,
             "PYTHONPATH": f"{PRODUCT}:{ROOT}",
-            **more,
+            **overrides,
         }
 
     def start(self, *arguments: str, log: str = "", **environment: str) -> subprocess.Popen[bytes]:
-        """``python ARGUMENTS``; its stderr goes to a file of the folder, whose name ends in ``log``."""
+        """Starts Python with these arguments, as ``start_program`` does."""
         return self.start_program(sys.executable, *arguments, log=log, **environment)
 
     def start_program(
         self, *command: str, log: str = "", cwd: Path = ROOT, **environment: str
     ) -> subprocess.Popen[bytes]:
-        """The same for any program."""
+        """Starts a command. Its output goes to a file in ``folder`` whose name ends with ``log``."""
         number = len(self._processes)
         with (self.folder / f"stderr-{number}-{log}".rstrip("-")).open("wb") as stderr:
             process = subprocess.Popen(
@@ -92,7 +93,7 @@ class Scene:
         return process
 
     def talk_to(self, *arguments: str, python: str = sys.executable, **environment: str) -> "subprocess.Popen[str]":
-        """``python ARGUMENTS``, with pipes to its standard input and from its output."""
+        """Starts Python with these arguments, and with pipes for its standard input and output."""
         process = subprocess.Popen(
             [python, *arguments],
             cwd=ROOT,
@@ -107,72 +108,75 @@ class Scene:
         return process
 
     def consumer(self, app: str, *flags: str, **environment: str) -> subprocess.Popen[bytes]:
-        """A ``process_queue`` for all queues of the module ``app``."""
+        """Starts ``postroom process_queue`` for all queues of the module ``app``."""
         return self.start("-m", "postroom", "process_queue", "--app", app, "--all", *flags, **environment)
 
     def stop(self, consumers: "list[subprocess.Popen[bytes]]") -> list[int]:
-        """SIGTERM to all, once they consume; their exit statuses."""
+        """Waits until the consumers have started executors, sends them SIGTERM, and returns their exit statuses."""
         until(lambda: all(executors_of(process.pid) for process in consumers), TIMEOUT)
         for process in consumers:
             process.terminate()
         return [process.wait(TIMEOUT) for process in consumers]
 
     def log(self) -> str:
-        """All that the processes wrote to stderr, for a post-mortem."""
-        return "".join(p.read_text(errors="replace") for p in sorted(self.folder.glob("stderr-*")))
+        """Returns the combined output of the child processes."""
+        return "".join(path.read_text(errors="replace") for path in sorted(self.folder.glob("stderr-*")))
 
     def end(self) -> None:
-        """Kills whatever still runs, and its children."""
+        """Kills the process groups of the children that are still running."""
         for process in self._processes:
             if process.poll() is None:
                 kill_group(process)
-        for each in self._guards:
-            each.communicate(b"\n")
+        for guard_process in self._guards:
+            guard_process.communicate(b"\n")
 
 
 @contextlib.contextmanager
 def scene(broker: "str | RabbitNode", config: str = "") -> Iterator[Scene]:
-    """A scene on ``"sqlite"``, on a private ``"rabbitmq"`` or ``"postgresql"`` server, on a RabbitMQ node that others
-    use too, in a virtual host of its own, or at the URL of another broker; nothing is left of it."""
+    """Yields a Scene, and cleans it up afterwards.
+
+    ``broker`` is ``"sqlite"``, ``"rabbitmq"`` or ``"postgresql"`` for a private broker, a shared RabbitNode on which
+    the scene gets a virtual host, or the URL of a broker. ``config`` is appended to a private rabbitmq.conf."""
     folder = Path(tempfile.mkdtemp(prefix="postroom-soak-"))
-    with contextlib.ExitStack() as ending:
-        ending.callback(shutil.rmtree, folder, ignore_errors=True)
+    with contextlib.ExitStack() as stack:
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
         server: Server | None = None
         if broker == "rabbitmq":
-            server = ending.enter_context(RabbitNode(config))
+            server = stack.enter_context(RabbitNode(config))
             url = server.url
         elif broker == "postgresql":
-            server = ending.enter_context(Postgres(fsync=True))
+            server = stack.enter_context(Postgres(fsync=True))
             server.create("queues")
             url = server.address("queues")
         elif isinstance(broker, RabbitNode):
             server = broker
             url = server.add_vhost(folder.name)
-            ending.callback(server.delete_vhost, folder.name)
+            stack.callback(server.delete_vhost, folder.name)
         else:
             url = f"sqlite:///{folder}/postroom.db" if broker == "sqlite" else broker
-        its = Scene(folder, url, server)
-        ending.callback(its.end)
-        yield its
+        new_scene = Scene(folder, url, server)
+        stack.callback(new_scene.end)
+        yield new_scene
 
 
 @contextlib.contextmanager
-def database_of(kind: str, here: Scene) -> Iterator[tuple[Database, DatabaseServer | None]]:
-    """The application's database, and its server. If that and the broker are both PostgreSQL, they are the same."""
+def database_of(kind: str, current_scene: Scene) -> Iterator[tuple[Database, DatabaseServer | None]]:
+    """Yields a database for the application, and its server. If both the database and the broker are PostgreSQL, the
+    scene's broker moves into this database."""
     if kind == "sqlite":
-        yield sqlite_database(here.folder / "shop.db"), None
+        yield sqlite_database(current_scene.folder / "shop.db"), None
         return
-    if kind == "postgres" and isinstance(here.server, Postgres):
-        here.url = here.server.address("shop")
-        yield here.server.create("shop"), here.server
+    if kind == "postgres" and isinstance(current_scene.server, Postgres):
+        current_scene.url = current_scene.server.address("shop")
+        yield current_scene.server.create("shop"), current_scene.server
         return
-    server = (Postgres if kind == "postgres" else MariaDB)(fsync=True)
-    with server:
+    server_class = Postgres if kind == "postgres" else MariaDB
+    with server_class(fsync=True) as server:
         yield server.create("shop"), server
 
 
 def until(condition: Callable[[], bool], seconds: float, pause: float = 0.05) -> bool:
-    """Waits for the condition, so long at most. Returns whether it came."""
+    """Polls for up to ``seconds``, and returns whether the condition became true."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
@@ -182,7 +186,7 @@ def until(condition: Callable[[], bool], seconds: float, pause: float = 0.05) ->
 
 
 def executors_of(consumer: int) -> list[int]:
-    """The process ids of a consumer's executors, including the template from which it forks them."""
+    """Returns the process ids of a consumer's executors, including the template from which it forks them."""
     try:
         children = Path(f"/proc/{consumer}/task/{consumer}/children").read_text().split()
     except OSError:
@@ -191,7 +195,7 @@ def executors_of(consumer: int) -> list[int]:
 
 
 def serving_executors_of(consumer: int) -> list[int]:
-    """The process ids of a consumer's executors, without its template."""
+    """Returns the process ids of a consumer's executors, without its template."""
     return [pid for pid in executors_of(consumer) if not is_template(pid)]
 
 
@@ -203,6 +207,6 @@ def is_template(pid: int) -> bool:
 
 
 def kill(pid: int) -> None:
-    """SIGKILL, to a process that may be gone."""
+    """Sends SIGKILL to a process, unless it has already exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)

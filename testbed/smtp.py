@@ -15,7 +15,7 @@ from msgspec import Struct
 from testbed.waiting import STARTUP_TIMEOUT
 
 CUT, SILENT = "cut", "silent"
-"""What a fault can be, besides the server's answer: the connection is cut, or nothing more is heard."""
+"""The faults that are not SMTP replies: the server drops the connection, or stops responding."""
 
 TOO_MANY_CONNECTIONS = "421 4.7.0 localhost Error: too many connections from 127.0.0.1"  # Postfix
 TOO_MANY_MAILS_AT_ONCE = "432 4.3.2 Concurrent connections limit exceeded"  # Microsoft 365
@@ -25,12 +25,13 @@ LOGIN_REQUIRED = "530 5.7.0 Authentication Required"
 LOGIN_EXPIRED = "421 4.7.0 Connection expired, try reconnecting"
 
 Fault = Callable[[str, Envelope], str]
-"""Gets the stage (``MAIL``, ``RCPT``, ``DATA``, or ``sent`` when the mail is accepted, but the client does not know)
-and the mail so far. Returns an answer such as ``"450 later"``, ``CUT``, ``SILENT``, or nothing if all is well."""
+"""A function of the stage and the envelope so far. The stage is ``MAIL``, ``RCPT``, ``DATA``, or ``sent`` between
+accepting a mail and confirming it. It returns a reply such as ``"450 later"``, ``CUT``, ``SILENT``, or an empty
+string for no fault."""
 
 
 class Received(Struct, frozen=True):
-    """A mail that was accepted. ``at`` is the time of that, by ``time.time``."""
+    """An accepted mail. ``at`` is the ``time.time()`` at which the server accepted it."""
 
     sender: str
     recipients: list[str]
@@ -38,13 +39,13 @@ class Received(Struct, frozen=True):
     at: float
 
     def header(self, name: str) -> str:
-        """The value of one header."""
+        """Returns the value of a header."""
         return str(message_from_bytes(self.content, policy=policy.default)[name]).strip()
 
 
 class MailServer:
-    """Listens on ``port`` while it is used as a context manager. ``tls``: encrypts from the beginning.
-    ``starttls``: when the client asks for it.
+    """Listens on ``port`` while it is used as a context manager. With ``tls`` it uses implicit TLS, and with
+    ``starttls`` it offers STARTTLS.
 
     The other arguments are also attributes, which may be changed while the server runs:
 
@@ -138,7 +139,7 @@ class MailServer:
     async def handle_AUTH(  # noqa: N802
         self, server: SMTP, session: Session, envelope: Envelope, arguments: list[str]
     ) -> object:
-        """aiosmtpd calls this, and the next three. smtplib sends the password together with ``AUTH PLAIN``."""
+        """Checks the password, which smtplib sends with ``AUTH PLAIN``. aiosmtpd calls the ``handle_`` methods."""
         if self.password is None:
             return MISSING
         password = base64.b64decode(arguments[1]).decode().rpartition("\0")[2]
@@ -152,7 +153,7 @@ class MailServer:
     async def handle_MAIL(  # noqa: N802
         self, server: SMTP, session: Session, envelope: Envelope, address: str, options: list[str]
     ) -> str:
-        """A mail begins."""
+        """Checks the login, and records the sender."""
         if self.password is not None and session.auth_data != self.password:
             return LOGIN_EXPIRED if session.authenticated else LOGIN_REQUIRED
         envelope.mail_from = address
@@ -161,7 +162,7 @@ class MailServer:
     async def handle_RCPT(  # noqa: N802
         self, server: SMTP, session: Session, envelope: Envelope, address: str, options: list[str]
     ) -> str:
-        """Recipients are refused one by one."""
+        """Adds a recipient, unless the fault refuses it."""
         envelope.rcpt_tos.append(address)
         answer = await self._answer("RCPT", server, envelope)
         if not answer.startswith("250"):
@@ -169,7 +170,7 @@ class MailServer:
         return answer
 
     async def handle_DATA(self, server: SMTP, session: Session, envelope: Envelope) -> str:  # noqa: N802
-        """The mail is complete."""
+        """Accepts a complete mail, unless the fault, the connection limit or the quota refuses it."""
         answer = await self._answer("DATA", server, envelope)
         if not answer.startswith("250"):
             return answer
@@ -200,7 +201,7 @@ class MailServer:
 
 
 class _Connection(SMTP):
-    """Reports when it ends."""
+    """An SMTP session that calls ``on_lost`` when its connection closes."""
 
     def __init__(self, handler: MailServer, on_lost: Callable[[SMTP], None], **options: Any) -> None:
         super().__init__(handler, **options)

@@ -1,4 +1,4 @@
-"""Runs a printed file in a real supervisord, in its own folder, for tests and soaks."""
+"""Runs a configuration from ``postroom deploy`` in a private supervisord, for tests and soaks."""
 
 import os
 import shutil
@@ -13,7 +13,7 @@ from xmlrpc.client import ServerProxy, Transport
 
 from testbed.waiting import TIMEOUT
 
-OWN = """
+MAIN_CONFIG = """
 [supervisord]
 logfile={folder}/supervisord.log
 pidfile={folder}/supervisord.pid
@@ -30,15 +30,15 @@ files={folder}/conf.d/*.conf
 
 
 class Supervisord:
-    """``with Supervisord(printed) as its: its.control("status")``. Its logs are in ``folder``. ``environment``: what
-    its programs have besides what the file says."""
+    """Starts supervisord with the programs in ``config``, and stops it at the end of a ``with`` block. The logs are
+    in ``folder``. ``environment`` holds extra variables for the programs."""
 
-    def __init__(self, printed: str, **environment: str) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="postroom-sv-"))  # short: a socket lies in it
+    def __init__(self, config: str, **environment: str) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="postroom-sv-"))  # A socket's path must be short.
         (self.folder / "conf.d").mkdir()
-        (self.folder / "own.conf").write_text(OWN.format(folder=self.folder))
-        self.print_again(printed)
-        # It has a Python of its own, and programs have what their file says.
+        (self.folder / "own.conf").write_text(MAIN_CONFIG.format(folder=self.folder))
+        self.print_again(config)
+        # supervisord uses the system's Python, and the programs must get their variables from the configuration.
         self._environment = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ} | environment
         self._process = subprocess.Popen(
             ["supervisord", "-c", str(self.folder / "own.conf")],
@@ -51,7 +51,7 @@ class Supervisord:
         )
 
     def children(self) -> list[int]:
-        """The process ids of all programs, those that start or stop too."""
+        """Returns the process ids of all programs, including those that are starting or stopping."""
         pid = self._process.pid
         return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
@@ -65,26 +65,27 @@ class Supervisord:
         self._process.wait(TIMEOUT)
         shutil.rmtree(self.folder)
 
-    def print_again(self, printed: str) -> None:
-        """Puts another file in the place of the first."""
-        mine = printed.replace("/var/log/supervisor/", f"{self.folder}/")
-        (self.folder / "conf.d" / "postroom.conf").write_text(mine)
+    def print_again(self, config: str) -> None:
+        """Writes the programs' configuration file, with the logs redirected to ``folder``."""
+        local_config = config.replace("/var/log/supervisor/", f"{self.folder}/")
+        (self.folder / "conf.d" / "postroom.conf").write_text(local_config)
 
-    def control(self, *words: str) -> str:
-        """``supervisorctl WORDS``; what it prints."""
-        done = subprocess.run(
-            ["supervisorctl", "-c", str(self.folder / "own.conf"), *words],
+    def control(self, *arguments: str) -> str:
+        """Runs ``supervisorctl``, and returns its output."""
+        result = subprocess.run(
+            ["supervisorctl", "-c", str(self.folder / "own.conf"), *arguments],
             env=self._environment,
             capture_output=True,
             text=True,
             timeout=TIMEOUT,
             check=False,
         )
-        return done.stdout + done.stderr
+        return result.stdout + result.stderr
 
     def pids(self) -> dict[str, int]:
-        """The programs that run, by name, and their process ids. ``control`` would start a Python for each look."""
-        server = ServerProxy("http://localhost", transport=_Socket(str(self.folder / "socket")))
+        """Returns the process ids of the running programs by name. It uses XML-RPC, which is cheaper than
+        ``control``."""
+        server = ServerProxy("http://localhost", transport=_UnixTransport(str(self.folder / "socket")))
         try:
             programs: Any = server.supervisor.getAllProcessInfo()
         except OSError:  # it has only just been started
@@ -92,12 +93,12 @@ class Supervisord:
         return {program["name"]: program["pid"] for program in programs if program["statename"] == "RUNNING"}
 
     def log(self) -> str:
-        """What supervisord and the programs have said."""
+        """Returns the logs of supervisord and its programs."""
         return "".join(path.read_text(errors="replace") for path in sorted(self.folder.glob("*.log")))
 
 
-class _Socket(Transport):
-    """XML-RPC by a Unix socket."""
+class _UnixTransport(Transport):
+    """An XML-RPC transport over a Unix socket."""
 
     def __init__(self, path: str) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""A way to RabbitMQ on which deliveries can be lost."""
+"""A proxy for RabbitMQ that can drop deliveries."""
 
 import contextlib
 import socket
@@ -11,44 +11,45 @@ CHANNEL_OPEN_OK = struct.pack(">HH", 20, 11)
 
 
 class Swallower:
-    """Forwards connections from a free port of 127.0.0.1 to ``target`` there. While ``swallowing``, what the broker
-    delivers goes nowhere; all else passes, so that everything looks well. ``until_anew``: until a channel is opened
-    after that, which is a new subscription's."""
+    """Forwards connections from a free loopback port to the port ``target``.
+
+    While ``swallowing`` is true, it drops deliveries but forwards all other frames, so the connection looks healthy.
+    With ``until_anew``, it stops once a client that has lost a delivery opens a channel to subscribe again."""
 
     def __init__(self, target: int) -> None:
         self.swallowing = False
         self.until_anew = False
         self._target = target
-        self._listening = socket.create_server(("127.0.0.1", 0))
-        self.port: int = self._listening.getsockname()[1]
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.port: int = self._listener.getsockname()[1]
         self._sockets: list[socket.socket] = []
         threading.Thread(target=self._accept, daemon=True).start()
 
     def through(self, url: str) -> str:
-        """The target's URL, with this port instead of its own."""
+        """Returns the target's URL with the port of this proxy."""
         return url.replace(f":{self._target}", f":{self.port}")
 
     def close(self) -> None:
-        """Ends it, and all that goes through it."""
-        for each in [self._listening, *self._sockets]:
+        """Stops listening, and closes all connections."""
+        for connection in [self._listener, *self._sockets]:
             with contextlib.suppress(OSError):  # not connected any more
-                each.shutdown(socket.SHUT_RDWR)
-            each.close()
+                connection.shutdown(socket.SHUT_RDWR)
+            connection.close()
 
     def _accept(self) -> None:
         while True:
             try:
-                near = self._listening.accept()[0]
+                client = self._listener.accept()[0]
             except OSError:  # closed
                 return
             try:
-                far = socket.create_connection(("127.0.0.1", self._target))
+                upstream = socket.create_connection(("127.0.0.1", self._target))
             except OSError:  # the broker is down
-                near.close()
+                client.close()
                 continue
-            self._sockets += [near, far]
-            threading.Thread(target=self._forward, args=(near, far), daemon=True).start()
-            threading.Thread(target=self._filter, args=(far, near), daemon=True).start()
+            self._sockets += [client, upstream]
+            threading.Thread(target=self._forward, args=(client, upstream), daemon=True).start()
+            threading.Thread(target=self._filter, args=(upstream, client), daemon=True).start()
 
     def _forward(self, source: socket.socket, sink: socket.socket) -> None:
         try:
@@ -59,23 +60,23 @@ class Swallower:
             return
 
     def _filter(self, source: socket.socket, sink: socket.socket) -> None:
-        """What comes from the broker, frame by frame."""
-        swallowed: set[int] = set()  # channels whose content goes nowhere
-        had_some = False
+        """Forwards the broker's frames, except for those of dropped deliveries."""
+        muted_channels: set[int] = set()  # channels whose current delivery is dropped
+        has_dropped = False
         stream = source.makefile("rb")
         try:
-            while len(head := stream.read(7)) == 7:
-                kind, channel, size = struct.unpack(">BHI", head)
-                rest = stream.read(size + 1)
+            while len(header := stream.read(7)) == 7:
+                kind, channel, size = struct.unpack(">BHI", header)
+                payload = stream.read(size + 1)
                 if kind == METHOD:
-                    swallowed.discard(channel)
-                    if self.swallowing and rest[:4] == BASIC_DELIVER:
-                        swallowed.add(channel)
-                        had_some = True
-                    elif self.until_anew and had_some and rest[:4] == CHANNEL_OPEN_OK:
+                    muted_channels.discard(channel)
+                    if self.swallowing and payload[:4] == BASIC_DELIVER:
+                        muted_channels.add(channel)
+                        has_dropped = True
+                    elif self.until_anew and has_dropped and payload[:4] == CHANNEL_OPEN_OK:
                         self.swallowing = False
-                if channel not in swallowed:
-                    sink.sendall(head + rest)
+                if channel not in muted_channels:
+                    sink.sendall(header + payload)
             sink.shutdown(socket.SHUT_WR)
         except OSError:
             return

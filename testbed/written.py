@@ -4,9 +4,8 @@ from pathlib import Path
 
 
 def whole_lines(path: Path) -> list[str]:
-    """The lines that have been written to their ends; none where there is no such file yet.
+    """Returns the complete lines of a file, or an empty list if it does not exist yet.
 
-    A reader may find half a line, though it was written by one call.
-    """
+    An unfinished last line is left out, because a reader can see a part of even a single write."""
     text = path.read_text() if path.exists() else ""
     return text[: text.rfind("\n") + 1].splitlines()

@@ -1,5 +1,5 @@
-"""``python -m testbed.apps.chat_people COUNT``: makes the chat's database, with so many more people in its team.
-Prints the channel's id and theirs."""
+"""``python -m testbed.apps.chat_people COUNT`` creates the chat's database, and adds COUNT users to its team. It
+prints the id of the channel, followed by the ids of the users."""
 
 import sys
 

@@ -1,5 +1,5 @@
-"""The chat as in production: without DEBUG, which runs a second query for each one to log it, and with connections to
-the database that stay open."""
+"""The chat's settings as in production. Database connections are persistent, and DEBUG is off, because it runs an
+extra query to log each query."""
 
 from chat.settings import *  # type: ignore[import-not-found]  # noqa: F403
 from chat.settings import DATABASES

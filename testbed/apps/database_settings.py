@@ -1,5 +1,5 @@
-"""Django settings that several applications share. The database comes from the environment, as an entry of DATABASES
-in JSON; so does another broker."""
+"""Django settings that several applications share. SHOP_DATABASE holds an entry of DATABASES as JSON. That database
+is also the broker, unless the environment names another."""
 
 import json
 import os

@@ -1,4 +1,5 @@
-"""Writing down effects: one line, one write, so that no kill can tear it and no two processes mix."""
+"""Records the effects of jobs in files. Each line is appended in a single write, so that a kill cannot truncate it
+and the lines of different processes do not interleave."""
 
 import os
 from pathlib import Path
@@ -7,7 +8,7 @@ _fds: dict[str, int] = {}
 
 
 def folder() -> Path:
-    """The scene's folder."""
+    """Returns the folder of the scene that started this process."""
     return Path(os.environ["SCENE_FOLDER"])
 
 
