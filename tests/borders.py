@@ -1,6 +1,6 @@
 """The borders that import-linter cannot check, because they concern strings or single names.
 
-``python -m tests.borders`` prints what breaks them, for ``make check``."""
+``python -m tests.borders`` prints the violations, for ``make check``."""
 
 import ast
 import re
@@ -67,25 +67,32 @@ class Source:
         nodes = list(ast.walk(self.trees[module]))
         for node in nodes:
             if isinstance(node, ast.Import):
-                yield from ((each.name, "") for each in node.names if each.name in self.trees)
+                yield from ((alias.name, "") for alias in node.names if alias.name in self.trees)
             elif isinstance(node, ast.ImportFrom) and node.module in self.trees and not node.level:
-                for each in node.names:
-                    if (whole := f"{node.module}.{each.name}") not in self.trees:
-                        yield node.module, each.name
+                for alias in node.names:
+                    submodule = f"{node.module}.{alias.name}"
+                    if submodule not in self.trees:
+                        yield node.module, alias.name
                         continue
-                    used = [
-                        its for its in nodes if isinstance(its, ast.Attribute) and isinstance(its.value, ast.Name)
+                    attributes = [
+                        attribute
+                        for attribute in nodes
+                        if isinstance(attribute, ast.Attribute) and isinstance(attribute.value, ast.Name)
                     ]
-                    names = [its.attr for its in used if its.value.id == (each.asname or each.name)]
-                    yield from ((whole, name) for name in names or [""])
+                    names = [
+                        attribute.attr
+                        for attribute in attributes
+                        if attribute.value.id == (alias.asname or alias.name)
+                    ]
+                    yield from ((submodule, name) for name in names or [""])
 
     def named_in_strings(self, module):
         """Yields the modules of Postroom that a string in this module names, unless it is only compared."""
         nodes = list(ast.walk(self.trees[module]))
         calls = [node for node in nodes if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)]
-        compared = {id(argument) for call in calls if call.func.attr in NO_IMPORT for argument in call.args}
+        compared_ids = {id(argument) for call in calls if call.func.attr in NO_IMPORT for argument in call.args}
         for node in nodes:
-            if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in compared:
+            if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in compared_ids:
                 match = re.fullmatch(r"(postroom\.\w+)[\w.:]*", node.value)
                 if match and match[1] in self.trees:
                     yield node.value
@@ -101,20 +108,24 @@ def is_in(module, package):
 
 def violations(source):
     """Yields a sentence for each breach of a rule."""
-    public = listed(FOR_USERS, FOR_PROGRAMS)
+    public_names = listed(FOR_USERS, FOR_PROGRAMS)
     for module in source.trees:
         yield from _uses_of_results(module, source.trees[module])
         yield from _uses_of_suffixes(module, source.trees[module])
         is_app = is_in(module, APPS)
-        for named in source.named_in_strings(module) if module not in NAMES_ANY_MODULE else ():
-            if not _may_import(module, named):
-                yield f"{module} names {named} in a string, and that layer is not below it"
-            elif (part_of(module) or is_app) and (is_in(named, "core") or is_in(named, "brokers")):
-                yield f"{module} names {named} in a string: use postroom.extend"
-        for origin, name in source.imports(module) if is_app else ():
-            is_door = origin == "postroom.extend" and any(is_in(module, package) for package in MAY_EXTEND)
-            is_door |= is_in(module, "processors.tasks") and origin in OPEN_TO_TASKS
-            if not (is_in(origin, APPS) or is_door or (origin in public and name in {"", *public[origin]})):
+        for named_module in source.named_in_strings(module) if module not in NAMES_ANY_MODULE else ():
+            if not _may_import(module, named_module):
+                yield f"{module} names {named_module} in a string, and that layer is not below it"
+            elif (part_of(module) or is_app) and (is_in(named_module, "core") or is_in(named_module, "brokers")):
+                yield f"{module} names {named_module} in a string: use postroom.extend"
+        if not is_app:
+            continue
+        for origin, name in source.imports(module):
+            is_exempt = origin == "postroom.extend" and any(is_in(module, package) for package in MAY_EXTEND)
+            is_exempt |= is_in(module, "processors.tasks") and origin in OPEN_TO_TASKS
+            if not (
+                is_in(origin, APPS) or is_exempt or (origin in public_names and name in {"", *public_names[origin]})
+            ):
                 yield f"{module} imports {origin}.{name}, but the bundled apps may use only public names"
 
 
@@ -132,22 +143,24 @@ def _runs_statement(node):
     if not isinstance(node, ast.Call) or not node.args:
         return False
     name = getattr(node.func, "attr", None) or getattr(node.func, "id", None)
-    last = node.args[-1]
-    ends_with_flag = isinstance(last, ast.Constant) and isinstance(last.value, bool)
+    last_argument = node.args[-1]
+    ends_with_flag = isinstance(last_argument, ast.Constant) and isinstance(last_argument.value, bool)
     if name in RESULTS_TABLE_NAMES:
         return ends_with_flag and len(node.args) <= 3
     return name in RESULTS_THREAD_METHODS
 
 
 def _uses_of_suffixes(module, tree):
-    for node in ast.walk(tree) if module != KNOWS_SUFFIXES else ():
+    if module == KNOWS_SUFFIXES:
+        return
+    for node in ast.walk(tree):
         if isinstance(node, ast.Constant) and node.value in SUFFIXES:
             yield f"{module}:{node.lineno} has the suffix {node.value}: use role_of, steps_queue or signals_queue"
 
 
-def _may_import(module, other):
-    own, imported = (re.split("[.:]", name)[1] for name in (module, other))
-    return own == imported or _RANKS[own] < _RANKS[imported]
+def _may_import(module, imported_module):
+    own_layer, imported_layer = (re.split("[.:]", name)[1] for name in (module, imported_module))
+    return own_layer == imported_layer or _RANKS[own_layer] < _RANKS[imported_layer]
 
 
 _LAYERS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["importlinter"]["contracts"][0][

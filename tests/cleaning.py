@@ -18,9 +18,9 @@ def delete_expired_results(table):
     list(delete_expired(table))
 
 
-def delete_expired_rows(expired):
+def delete_expired_rows(find_expired_rows):
     """Deletes a processor's expired rows on this thread, so also inside a test's transaction."""
     from postroom.processors.rows import delete_rows
 
-    for rows in expired():
+    for rows in find_expired_rows():
         list(delete_rows(rows))

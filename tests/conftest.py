@@ -65,12 +65,12 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     pytest parses source code for the report. Python 3.11 raises SystemError if a finalizer, such as that of a failed
     asyncio task, formats a traceback meanwhile (CPython issue 106905). So no garbage is collected during that time.
     """
-    collecting = gc.isenabled()
+    was_gc_enabled = gc.isenabled()
     gc.disable()
     try:
         report = yield
     finally:
-        if collecting:
+        if was_gc_enabled:
             gc.enable()
     node = item.config.stash.get(SHARED_NODE, None)
     if report.failed and node is not None and item.get_closest_marker("rabbitmq"):
@@ -79,16 +79,15 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 @pytest.fixture(scope="session", autouse=True)
-def signals_as_at_a_terminal() -> None:
-    """What tests start hears these signals, which are ignored in the background of a script and under nohup, and by
-    all children."""
-    for its, handler in (
+def default_signal_handlers() -> None:
+    """Restores the signals that nohup or a background shell ignores, or child processes would ignore them too."""
+    for signal_number, handler in (
         (signal.SIGINT, signal.default_int_handler),
         (signal.SIGHUP, signal.SIG_DFL),
         (signal.SIGQUIT, signal.SIG_DFL),
     ):
-        if signal.getsignal(its) is signal.SIG_IGN:
-            signal.signal(its, handler)
+        if signal.getsignal(signal_number) is signal.SIG_IGN:
+            signal.signal(signal_number, handler)
 
 
 @pytest.fixture(scope="session")
@@ -122,9 +121,10 @@ def chromium_installed() -> None:
 
 @pytest.fixture(scope="module")
 def browser(chromium_installed: None) -> "Iterator[Browser]":
-    """A headless Chromium. Each page or context of it is a browser of its own, with its own cookies.
+    """A headless Chromium. Each new page or context has its own cookies.
 
-    For one module only: while it is there, playwright runs an event loop in this thread, and ``asyncio.run`` fails.
+    The scope is one module, because Playwright runs an event loop in this thread, which makes ``asyncio.run``
+    fail.
     """
     from playwright.sync_api import sync_playwright
 
@@ -136,7 +136,7 @@ def browser(chromium_installed: None) -> "Iterator[Browser]":
 
 @pytest.fixture
 def notified_browser(browser: "Browser") -> "Iterator[Browser]":
-    """One that shows notifications, which the headless shell refuses."""
+    """A full Chromium, which can show notifications. The headless shell cannot."""
     require_program("chromium", "chromium")
     chromium = browser.browser_type.launch(executable_path=shutil.which("chromium"))
     yield chromium
@@ -172,7 +172,7 @@ def _rabbit_node_of_process(rabbit_installed: None, pytestconfig: pytest.Config)
 def rabbit_node(_rabbit_node_of_process: rabbit.RabbitNode) -> Iterator[rabbit.RabbitNode]:
     """A RabbitMQ node with the management plugin. Each file finds it empty, but the tests of one file share it.
 
-    A test that kills it must start it again. A start takes six seconds of a processor, so only a test that needs
+    A test that kills it must start it again. A start takes six seconds of CPU time, so only a test that needs
     other settings should start a node of its own.
     """
     yield _rabbit_node_of_process
@@ -182,15 +182,15 @@ def rabbit_node(_rabbit_node_of_process: rabbit.RabbitNode) -> Iterator[rabbit.R
 @pytest.fixture
 def quick_statistics(rabbit_node: rabbit.RabbitNode) -> Iterator[None]:
     """The queues that the test declares report to the management API every second, instead of every 20 seconds."""
-    before = rabbit_node.evaluate("element(2, application:get_env(rabbit, quorum_tick_interval))")
+    previous_interval = rabbit_node.evaluate("element(2, application:get_env(rabbit, quorum_tick_interval))")
     rabbit_node.evaluate("application:set_env(rabbit, quorum_tick_interval, 1000)")
     yield
-    rabbit_node.evaluate(f"application:set_env(rabbit, quorum_tick_interval, {before})")
+    rabbit_node.evaluate(f"application:set_env(rabbit, quorum_tick_interval, {previous_interval})")
 
 
 @pytest.fixture(scope="module")
 def rabbit_vhost(rabbit_node: rabbit.RabbitNode) -> str:
-    """The URL of a second virtual host on that node."""
+    """The URL of a second virtual host on ``rabbit_node``."""
     return rabbit_node.add_vhost(f"tests-{uuid.uuid4().hex}")
 
 
@@ -213,22 +213,21 @@ def pgbouncer_installed() -> None:
 
 @pytest.fixture(scope="session")
 def postgres_server(postgres_installed: None) -> Iterator[postgres.Postgres]:
-    """A PostgreSQL server of this test process's own, without fsync. ``create`` makes a database. Whoever kills it
-    starts it again."""
+    """A PostgreSQL server for this test process, without fsync. A test that kills it must restart it."""
     with postgres.Postgres() as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def bouncer(pgbouncer_installed: None, postgres_server: postgres.Postgres) -> Iterator[pgbouncer.PgBouncer]:
-    """A PgBouncer of this test process's own in front of ``postgres_server``, in transaction mode."""
+    """A PgBouncer in transaction mode, in front of ``postgres_server``."""
     with pgbouncer.PgBouncer(postgres_server) as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def mariadb_server(mariadb_installed: None) -> Iterator[mariadb.MariaDB]:
-    """The same of MariaDB."""
+    """A MariaDB server for this test process. A test that kills it must restart it."""
     with mariadb.MariaDB() as server:
         yield server
 
@@ -241,19 +240,19 @@ def mariadb_server(mariadb_installed: None) -> Iterator[mariadb.MariaDB]:
     ]
 )
 def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Database]:
-    """An empty database of the test's own, on SQLite, PostgreSQL and MariaDB in turn.
+    """A new, empty database, on SQLite, PostgreSQL and MariaDB in turn.
 
         def test_something(database: Database) -> None:
             connection = database.connect()        # DB-API: sqlite3, psycopg, pymysql
             create_engine(database.url)            # SQLAlchemy
             env = {"PROJECT_DATABASES": json.dumps({"default": database.django})}    # tests/django/project
 
-    ``database.kind`` says which. Only some of them:
+    ``database.kind`` names the current one. To run on some of them only, parametrize the fixture:
 
         @pytest.mark.parametrize("database", ["sqlite", "postgres"], indirect=True)
 
-    which needs the marker of the server too: ``pytest.param("postgres", marks=pytest.mark.postgres)``. What must be
-    shared by a class is made by ``postgres_server.create(name)``, in a fixture of its own.
+    A server's parameter also needs its marker: ``pytest.param("postgres", marks=pytest.mark.postgres)``.
+    To share a database between tests, call ``postgres_server.create(name)`` in a fixture with a wider scope.
     """
     if request.param == "sqlite":
         yield sqlite_database(tmp_path / "database.db")
@@ -279,12 +278,13 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Project]
         yield Project(tmp_path, request.getfixturevalue("rabbit_node").url)
     else:
         server: postgres.Postgres = request.getfixturevalue("postgres_server")
-        server.create(name := f"t{uuid.uuid4().hex}")
+        name = f"t{uuid.uuid4().hex}"
+        server.create(name)
         yield Project(tmp_path, server.address(name))
         server.drop(name)
 
 
 @pytest.fixture
 def local(tmp_path: Path) -> Project:
-    """The same on SQLite only, for tests that do not depend on the broker."""
+    """A small application on SQLite, for tests that do not depend on the broker."""
     return Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")

@@ -12,19 +12,22 @@ CANNOT_MOUNT = 77
 
 
 def in_container(mounts: str, app: Path, shared: Path, script: str) -> list[str]:
-    """Runs the Python script with the path of a database in the folder ``app``, and returns the lines that it prints.
-    ``mounts``: commands of the shell, run before it, in which ``$app`` and ``$shared`` are these paths."""
+    """Runs a Python script in a new mount namespace, and returns the lines that it prints.
+
+    The script's argument is the path of a database in the folder ``app``. The shell commands in ``mounts`` run
+    first, and can refer to the two folders as ``$app`` and ``$shared``.
+    """
     command = ["unshare", "--map-root-user", "--mount"]
     if sys.platform != "linux" or subprocess.run([*command, "true"], capture_output=True).returncode:
         pytest.skip("this system has no mount namespaces for us")
-    run = f'app=$1; shared=$2; shift 2; {mounts} || exit {CANNOT_MOUNT}; exec "$@"'
-    done = subprocess.run(
-        [*command, "sh", "-c", run, "sh", app, shared, sys.executable, "-c", script, app / "postroom.db"],
+    shell_script = f'app=$1; shared=$2; shift 2; {mounts} || exit {CANNOT_MOUNT}; exec "$@"'
+    result = subprocess.run(
+        [*command, "sh", "-c", shell_script, "sh", app, shared, sys.executable, "-c", script, app / "postroom.db"],
         capture_output=True,
         text=True,
         timeout=TIMEOUT,
     )
-    if done.returncode == CANNOT_MOUNT:
-        pytest.skip(f"this system cannot mount that: {done.stderr}")
-    assert done.returncode == 0, done.stderr
-    return done.stdout.splitlines()
+    if result.returncode == CANNOT_MOUNT:
+        pytest.skip(f"this system cannot mount that: {result.stderr}")
+    assert result.returncode == 0, result.stderr
+    return result.stdout.splitlines()

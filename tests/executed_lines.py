@@ -6,7 +6,7 @@ import postroom
 
 
 class ExecutedLines:
-    """A trace function for ``sys.settrace``, which counts in the package's ``folder``."""
+    """A trace function for ``sys.settrace`` that counts the lines executed in one folder of the package."""
 
     def __init__(self, folder):
         self.count = 0

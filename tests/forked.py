@@ -1,10 +1,10 @@
-"""Runs ``python WORDS`` as ``subprocess.run`` does, for a sixth of the processor time, or starts it.
+"""Runs Python commands as ``subprocess`` does, in a sixth of the CPU time.
 
-What a short command costs is the start of Python and its imports. Here one process imports Postroom and Django once,
-and forks for each command. Each command still has a folder, environment, streams and ``__main__`` of its own. Of the
-environment's ``PYTHON…`` variables only PYTHONPATH and PYTHONDONTWRITEBYTECODE count.
+A short command spends most of its time on startup and imports. So a fork server imports Postroom and Django once,
+and forks for each command. Each command has its own working directory, environment, streams and ``__main__``.
+PYTHONPATH and PYTHONDONTWRITEBYTECODE are the only ``PYTHON…`` variables that take effect.
 
-Use ``subprocess`` where a test looks at what is imported or how Python was started.
+Use ``subprocess`` in a test that checks which modules are imported or how Python was started.
 """
 
 import atexit
@@ -29,55 +29,62 @@ from functools import cache
 from pathlib import Path
 from typing import IO, Any
 
-Ended = subprocess.CompletedProcess[str]
+CompletedProcess = subprocess.CompletedProcess[str]
 
-APART = ("__main__", "django", "legacy", "processors", "testing")
+NOT_PRELOADED = ("__main__", "django", "legacy", "processors", "testing")
 """Packages that only some commands can import, because they need Django's settings or pytest, or that none needs."""
 
-DJANGO = ("django.core.management.commands.migrate", "django.db.backends.sqlite3.base")
+PRELOADED_DJANGO_MODULES = ("django.core.management.commands.migrate", "django.db.backends.sqlite3.base")
 
 
-def run(words: Sequence[str], cwd: Path, env: Mapping[str, str], lines: str = "", timeout: float = 60) -> Ended:
-    """``words`` begin with ``-m``, ``-c`` or the path of a script. ``lines`` are its standard input."""
-    process = start(words, cwd, env, lines)
+def run(
+    arguments: Sequence[str], cwd: Path, env: Mapping[str, str], input_text: str = "", timeout: float = 60
+) -> CompletedProcess:
+    """Runs ``python ARGUMENTS`` and returns its result. The arguments begin with ``-m``, ``-c`` or a script's
+    path."""
+    process = start(arguments, cwd, env, input_text)
     try:
-        written = process.communicate(timeout)
+        output = process.communicate(timeout)
     except subprocess.TimeoutExpired:
         process.kill()
-        raise subprocess.TimeoutExpired(list(words), timeout, *process.communicate()) from None
-    return subprocess.CompletedProcess(list(words), process.returncode, *written)
+        raise subprocess.TimeoutExpired(list(arguments), timeout, *process.communicate()) from None
+    return subprocess.CompletedProcess(list(arguments), process.returncode, *output)
 
 
-def start(words: Sequence[str], cwd: Path, env: Mapping[str, str], lines: str = "") -> "Process":
-    """The same, without a wait for its end."""
+def start(arguments: Sequence[str], cwd: Path, env: Mapping[str, str], input_text: str = "") -> "Process":
+    """Starts ``python ARGUMENTS`` in the background, and captures its output in temporary files."""
     stdout, stderr = tempfile.TemporaryFile(), tempfile.TemporaryFile()  # noqa: SIM115
     with tempfile.TemporaryFile("w+") as stdin:
-        stdin.write(lines)
+        stdin.write(input_text)
         stdin.seek(0)
-        return Process(words, cwd, env, (stdin, stdout, stderr))
+        return Process(arguments, cwd, env, (stdin, stdout, stderr))
 
 
 class Process:
-    """``python WORDS``, which goes on: what tests use of ``subprocess.Popen``. It leads a session."""
+    """A running ``python ARGUMENTS`` in a new session, with a subset of the interface of ``subprocess.Popen``.
 
-    def __init__(self, words: Sequence[str], cwd: Path, env: Mapping[str, str], streams: Sequence[IO[Any]]) -> None:
-        """``streams``: its stdin, stdout and stderr."""
+    ``streams`` are its stdin, stdout and stderr.
+    """
+
+    def __init__(
+        self, arguments: Sequence[str], cwd: Path, env: Mapping[str, str], streams: Sequence[IO[Any]]
+    ) -> None:
         self._output = streams[1:]
-        answers, server_end = socket.socketpair()
-        with server_end, tempfile.TemporaryFile("w+") as order:
-            json.dump([words, str(cwd), dict(env)], order)
-            order.seek(0)
-            socket.send_fds(_server(), [b"."], [each.fileno() for each in (server_end, order, *streams)])
-        with answers:
-            self._answer = answers.makefile("rb", 0)  # its pid, and its status at the end
-        self.pid = int(self._answer.readline())
+        status_socket, server_end = socket.socketpair()
+        with server_end, tempfile.TemporaryFile("w+") as request_file:
+            json.dump([arguments, str(cwd), dict(env)], request_file)
+            request_file.seek(0)
+            socket.send_fds(_server(), [b"."], [stream.fileno() for stream in (server_end, request_file, *streams)])
+        with status_socket:
+            self._status_file = status_socket.makefile("rb", 0)  # its pid, and its status at the end
+        self.pid = int(self._status_file.readline())
         self.returncode: int | None = None
 
     def __enter__(self) -> "Process":
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._answer.close()
+        self._status_file.close()
 
     def poll(self) -> int | None:
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -86,19 +93,19 @@ class Process:
 
     def wait(self, timeout: float | None = None) -> int:
         if self.returncode is None:
-            if not select.select([self._answer], [], [], timeout)[0]:
+            if not select.select([self._status_file], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired(str(self.pid), timeout or 0)
-            self.returncode = int(self._answer.readline())
-            self._answer.close()
+            self.returncode = int(self._status_file.readline())
+            self._status_file.close()
         return self.returncode
 
     def written(self) -> tuple[str, str]:
-        """Its output and errors so far, if they go to files."""
-        stdout, stderr = (os.pread(each.fileno(), os.fstat(each.fileno()).st_size, 0) for each in self._output)
+        """Returns the stdout and stderr so far. Both must be files."""
+        stdout, stderr = (os.pread(stream.fileno(), os.fstat(stream.fileno()).st_size, 0) for stream in self._output)
         return stdout.decode(), stderr.decode()
 
     def communicate(self, timeout: float | None = None) -> tuple[str, str]:
-        """The same, when it has ended."""
+        """Waits for the process to exit, and returns its stdout and stderr."""
         self.wait(timeout)
         return self.written()
 
@@ -116,7 +123,7 @@ class Process:
 
 @cache
 def _server() -> socket.socket:
-    """The connection to the process that forks, which ends when this one does."""
+    """Starts the fork server and returns a connection to it. The server exits when this process does."""
     control, server_end = socket.socketpair()
     with server_end:
         subprocess.Popen([sys.executable, __file__, str(server_end.fileno())], pass_fds=[server_end.fileno()])
@@ -124,41 +131,41 @@ def _server() -> socket.socket:
 
 
 def _serve(control: socket.socket) -> None:
-    """Forks for each command. Returns in the new process, which has become the command's: all but its code."""
+    """Forks for each request. Returns only in a child, once its streams, environment and arguments are set up."""
     while True:
-        more, streams, _, _ = socket.recv_fds(control, 1, 5)
-        if not more:
+        data, streams, _, _ = socket.recv_fds(control, 1, 5)
+        if not data:
             os._exit(0)
         if os.fork() == 0:
             break
-        for each in streams:
-            os.close(each)
+        for descriptor in streams:
+            os.close(descriptor)
         with contextlib.suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
     control.close()
-    answer, *others = streams
-    if pid := os.fork():  # this one waits for the command, and tells how it ended
-        os.write(answer, f"{pid}\n".encode())
-        os.write(answer, f"{os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])}\n".encode())
+    status_fd, *command_fds = streams
+    if pid := os.fork():  # the parent reports the command's pid and exit status
+        os.write(status_fd, f"{pid}\n".encode())
+        os.write(status_fd, f"{os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])}\n".encode())
         os._exit(0)
-    os.close(answer)
+    os.close(status_fd)
     os.setsid()
-    order, *standard = others
-    for number, each in enumerate(standard):
-        os.dup2(each, number)
-        os.close(each)
+    request_fd, *standard_fds = command_fds
+    for number, descriptor in enumerate(standard_fds):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
     sys.stdin, sys.stdout = os.fdopen(0), os.fdopen(1, "w")
     sys.stderr = os.fdopen(2, "w", 1, errors="backslashreplace")
-    with os.fdopen(order) as file:
-        words, cwd, env = json.load(file)
+    with os.fdopen(request_fd) as file:
+        arguments, cwd, env = json.load(file)
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(env)
     time.tzset()
     sys.dont_write_bytecode = bool(env.get("PYTHONDONTWRITEBYTECODE"))
     sys.path[:0] = ["", *_python_path(env)]
-    sys.argv = words
+    sys.argv = arguments
 
 
 def _python_path(env: Mapping[str, str]) -> list[str]:
@@ -167,13 +174,16 @@ def _python_path(env: Mapping[str, str]) -> list[str]:
 
 
 def _run() -> int:
-    """``_become``, and all that Python does at the end of a process but deleting every module. That costs a fork more
-    than most commands, as it copies the memory that they are in. After another exception Python ends it itself."""
+    """Runs the program and Python's shutdown steps, and returns the exit status.
+
+    It skips the teardown of modules, which copies their memory in a fork and costs more than most commands. Any
+    exception but SystemExit propagates, and Python then shuts down as usual.
+    """
     status: object = None
     try:
-        _become()
-    except SystemExit as end:
-        status = end.code
+        _run_program()
+    except SystemExit as error:
+        status = error.code
     if not isinstance(status, int | None):
         print(status, file=sys.stderr)
         status = 1
@@ -186,17 +196,17 @@ def _run() -> int:
     return (status or 0) & 0xFF
 
 
-def _become() -> None:
-    """Runs what ``sys.argv`` says, as Python does."""
-    kind, *rest = sys.argv
+def _run_program() -> None:
+    """Runs the module, code or script that ``sys.argv`` names, as the interpreter would."""
+    kind, *program_arguments = sys.argv
     if kind == "-m":
-        sys.argv = rest
+        sys.argv = program_arguments
         sys.path[0] = str(Path.cwd())
-        runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
+        runpy.run_module(program_arguments[0], run_name="__main__", alter_sys=True)
     elif kind == "-c":
-        sys.argv = ["-c", *rest[1:]]
+        sys.argv = ["-c", *program_arguments[1:]]
         main = sys.modules["__main__"] = types.ModuleType("__main__")
-        exec(compile(rest[0], "<string>", "exec"), main.__dict__)
+        exec(compile(program_arguments[0], "<string>", "exec"), main.__dict__)
     else:
         sys.path[0] = str(Path(kind).resolve().parent)
         runpy.run_path(kind, run_name="__main__")
@@ -206,14 +216,14 @@ def _import_all() -> None:
     import postroom
 
     for package in pkgutil.iter_modules(postroom.__path__):
-        if package.name not in APART:
+        if package.name not in NOT_PRELOADED:
             imported_module = importlib.import_module(f"postroom.{package.name}")
             for module in pkgutil.walk_packages(
                 getattr(imported_module, "__path__", []), f"{imported_module.__name__}."
             ):
                 if not module.name.endswith("__main__"):
                     importlib.import_module(module.name)
-    for name in DJANGO:
+    for name in PRELOADED_DJANGO_MODULES:
         importlib.import_module(name)
 
 

@@ -1,4 +1,4 @@
-"""A plugin that keeps Hypothesis from judging time, because a busy machine can pause any example for seconds.
+"""A plugin that turns off Hypothesis's time limits, because a busy machine can pause any example for seconds.
 
 The ``@settings`` of each test inherit from this profile. Under CI, it inherits from Hypothesis's own profile for CI.
 """

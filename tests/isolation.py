@@ -27,7 +27,7 @@ LIBRARIES = tuple(
 PROJECT_FOLDERS = [f"{(project.folder / project.tests).relative_to(ROOT)}/" for project in PROJECTS]
 
 USUAL_SECONDS = {Tier.short: 0.2, Tier.medium: 1, Tier.slow: 5}
-WITH_LONG_TESTS = ("tests/soaks/", "tests/examples/", "tests/docs/")
+LONG_TEST_FOLDERS = ("tests/soaks/", "tests/examples/", "tests/docs/")
 """A slow test in these folders takes several times as long as others."""
 
 
@@ -55,14 +55,14 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> FileSched
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Has a run of all tiers begin with the longest files, so that its processes end together. By itself, xdist
+    """Starts a run of all tiers with the longest files, so that its processes end together. By itself, xdist
     begins with the files that have the most tests, which leaves the soaks to the end."""
     if config.getoption("tier") is not None or not hasattr(config, "workerinput"):
         return
     seconds: Counter[str] = Counter()
     for item in items:
         tier = config.stash[TIERS][item.nodeid]
-        is_long = tier is Tier.slow and item.nodeid.startswith(WITH_LONG_TESTS)
+        is_long = tier is Tier.slow and item.nodeid.startswith(LONG_TEST_FOLDERS)
         seconds[_file_or_project(item.nodeid)] += USUAL_SECONDS[tier] * (6 if is_long else 1)
     items.sort(key=lambda item: -seconds[_file_or_project(item.nodeid)])
 
@@ -75,29 +75,29 @@ def _file_or_project(nodeid: str) -> str:
 @pytest.fixture(scope="module", autouse=True)
 def isolated_file() -> Iterator[None]:
     """Gives each file a copy of the runtime, and afterwards restores the environment, the import path and the working
-    directory. It also forgets the applications that the file's tests have imported: their declarations are discarded
+    directory. It also unloads the applications that the file's tests have imported: their declarations are discarded
     with the copy, so the next import must declare them again."""
     environment, import_path, folder = dict(os.environ), list(sys.path), Path.cwd()
-    imported = set(sys.modules)
-    previous = runtime.swap(runtime.current().copy())
+    previous_modules = set(sys.modules)
+    previous_runtime = runtime.swap(runtime.current().copy())
     yield
     os.chdir(folder)
     sys.path[:] = import_path
     for name in os.environ.keys() - environment.keys() - {"PYTEST_CURRENT_TEST"}:
         del os.environ[name]
     os.environ.update(environment)
-    runtime.swap(previous)
-    for name in sys.modules.keys() - imported:
+    runtime.swap(previous_runtime)
+    for name in sys.modules.keys() - previous_modules:
         if _is_application(sys.modules[name]):
-            _forget(name)
+            _unload_module(name)
 
 
 @pytest.fixture
 def own_registry() -> Iterator[None]:
     """Keeps the queues, workers and settings of a test away from the other tests of its file."""
-    previous = runtime.swap(runtime.current().copy())
+    previous_runtime = runtime.swap(runtime.current().copy())
     yield
-    runtime.swap(previous)
+    runtime.swap(previous_runtime)
 
 
 def _is_application(module: ModuleType | None) -> bool:
@@ -105,7 +105,7 @@ def _is_application(module: ModuleType | None) -> bool:
     return file is not None and not file.startswith(LIBRARIES)
 
 
-def _forget(name: str) -> None:
+def _unload_module(name: str) -> None:
     del sys.modules[name]
     package, _, attribute = name.rpartition(".")
     if package in sys.modules:

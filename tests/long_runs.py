@@ -6,4 +6,5 @@ IS_LONG = bool(os.environ.get("POSTROOM_TEST_LONG"))
 
 
 def size(usual: int, long: int) -> int:
+    """Returns the number of cases to try: ``long`` in a long run, and ``usual`` otherwise."""
     return long if IS_LONG else usual

@@ -42,7 +42,7 @@ def send(event: Invite) -> None:
 
 WITHOUT_JITTER = """
 from postroom.base.policy import verdict
-verdict.backoff = lambda failures, first, chance, its=verdict.backoff: its(failures, first, 1.0)
+verdict.backoff = lambda failures, first, chance, original=verdict.backoff: original(failures, first, 1.0)
 """
 
 PATIENT_FLUSH = f"""
@@ -58,8 +58,11 @@ raise SystemExit(main())
 
 
 class Project:
-    """``shop``: a queue with a worker, and one without. ``invites`` and ``idle`` are their names. ``prelude`` is
-    code that runs before each command that ``start`` starts."""
+    """The application ``shop``, in a temporary folder.
+
+    ``invites`` is the name of a queue with a worker, and ``idle`` is the name of a queue without one. ``prelude``
+    is Python code that ``start`` runs before each command.
+    """
 
     def __init__(self, folder: Path, broker: str) -> None:
         self.folder = folder
@@ -80,40 +83,40 @@ class Project:
             "COLUMNS": "100",
         }
 
-    def command(self, *words: str, stdin: str = "") -> "Result":
-        """``postroom WORDS``, off a terminal."""
-        done = forked.run(["-m", "postroom", *words], self.folder, self.environment, stdin)
-        return Result(done.returncode, done.stdout, done.stderr)
+    def command(self, *arguments: str, stdin: str = "") -> "Result":
+        """Runs ``postroom ARGUMENTS`` without a terminal, and returns its result."""
+        completed_process = forked.run(["-m", "postroom", *arguments], self.folder, self.environment, stdin)
+        return Result(completed_process.returncode, completed_process.stdout, completed_process.stderr)
 
-    def ok(self, *words: str, stdin: str = "") -> str:
-        """``command``, which must succeed: its output."""
-        result = self.command(*words, stdin=stdin)
+    def ok(self, *arguments: str, stdin: str = "") -> str:
+        """Runs a command, asserts that it succeeds with an empty stderr, and returns its stdout."""
+        result = self.command(*arguments, stdin=stdin)
         assert result.status == 0, result
         assert result.err == ""
         return result.out
 
-    def on_terminal(self, *words: str, typed: str = "") -> "Result":
-        """``command`` on a terminal; what it prints there is in ``out``."""
+    def on_terminal(self, *arguments: str, typed: str = "") -> "Result":
+        """Runs a command on a pseudo-terminal, with ``typed`` as its input. All its output is in ``Result.out``."""
         screen, terminal = pty.openpty()
         with os.fdopen(terminal, "r+b", 0) as streams:
-            process = Process(["-m", "postroom", *words], self.folder, self.environment, [streams] * 3)
+            process = Process(["-m", "postroom", *arguments], self.folder, self.environment, [streams] * 3)
         os.write(screen, typed.encode())
-        shown = b""
+        output = b""
         while True:
             try:
                 data = os.read(screen, 65536)
-            except OSError:  # Linux tells the end of a terminal so
+            except OSError:  # Linux raises EIO once the terminal is closed
                 break
             if not data:
                 break
-            shown += data
+            output += data
         os.close(screen)
-        return Result(process.wait(TIMEOUT), shown.decode().replace("\r\n", "\n"), "")
+        return Result(process.wait(TIMEOUT), output.decode().replace("\r\n", "\n"), "")
 
-    def start(self, *words: str) -> Process:
-        """A command that goes on."""
+    def start(self, *arguments: str) -> Process:
+        """Starts a command in the background, and returns its process."""
         program = ["-c", self.prelude + MAIN] if self.prelude else ["-m", "postroom"]
-        return forked.start([*program, *words], self.folder, self.environment)
+        return forked.start([*program, *arguments], self.folder, self.environment)
 
     def retry_after_an_hour(self) -> None:
         """Makes the failed events of ``invites`` wait for an hour. With its jitter, a backoff can end at any time."""
@@ -122,13 +125,13 @@ class Project:
         self.prelude += WITHOUT_JITTER
 
     def figures(self, queue: str) -> dict[str, Any]:
-        """What ``queues --json`` tells of one queue."""
+        """Returns the queue's entry in the output of ``postroom queues --json``."""
         listing = json.loads(self.ok("queues", queue, "--json"))
         figures: dict[str, Any] = listing["queues"][0]
         return figures
 
     def look(self, queue: str) -> Figures:
-        """The same from the broker itself, for who waits: a command starts a Python for each look."""
+        """Returns the queue's figures from the broker. This starts no process, so it suits polling."""
         broker = connect(self.broker)
         try:
             return broker.figures(queue)
@@ -136,15 +139,15 @@ class Project:
             broker.close()
 
     def empty(self, queue: str) -> bool:
-        """No event waits or is in hand, as far as the broker tells what is in hand."""
+        """Returns whether the broker reports no event that is ready or in hand."""
         figures = self.look(queue)
         return not (figures.ready or figures.in_hand)
 
-    def consume_until(self, true: Callable[[], bool], *options: str) -> "Result":
-        """Runs ``process_queue`` until something is so, then stops it as a supervisor does."""
+    def consume_until(self, condition: Callable[[], bool], *options: str) -> "Result":
+        """Runs ``process_queue`` until ``condition()`` is true, then stops it with SIGTERM."""
         process = self.start("process_queue", "--queue", self.invites, *options)
         try:
-            eventually(true, process)
+            eventually(condition, process)
             process.terminate()
             out, err = process.communicate(timeout=TIMEOUT)
         finally:
@@ -152,17 +155,17 @@ class Project:
         return Result(process.returncode, out, err)
 
     def bury(self, *teams: int) -> None:
-        """Dead letters, one for each team (13 or 14), made as they are made: by a worker that fails."""
+        """Creates a dead letter for each team by running the worker, which fails for the teams 13 and 14."""
         lines = "".join(
-            json.dumps({"email": f"{n}@example.com", "team": team}) + "\n" for n, team in enumerate(teams)
+            json.dumps({"email": f"{number}@example.com", "team": team}) + "\n" for number, team in enumerate(teams)
         )
         self.ok("publish", self.invites, stdin=lines)
-        before = self.look(self.invites).dead
-        self.consume_until(lambda: self.look(self.invites).dead == before + len(teams))
+        dead_count = self.look(self.invites).dead
+        self.consume_until(lambda: self.look(self.invites).dead == dead_count + len(teams))
 
 
 class Result:
-    """How a command ended and what it printed."""
+    """The exit status, stdout and stderr of a command."""
 
     def __init__(self, status: int, out: str, err: str) -> None:
         self.status, self.out, self.err = status, out, err
@@ -171,13 +174,13 @@ class Result:
         return f"status {self.status}\n--- out\n{self.out}\n--- err\n{self.err}"
 
 
-def eventually(true: Callable[[], bool], process: Process) -> None:
-    """Waits until something is so, as long as the process lives."""
+def eventually(condition: Callable[[], bool], process: Process) -> None:
+    """Polls until ``condition()`` is true. Fails with the output of the process if that exits first."""
 
-    def so() -> bool:
-        if true():
+    def check_condition() -> bool:
+        if condition():
             return True
         assert process.poll() is None, process.communicate()
         return False
 
-    waiting.eventually(so)
+    waiting.eventually(check_condition)

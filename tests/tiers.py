@@ -74,23 +74,26 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected, deselected = [], []
     for item in items:
         is_chosen = config.stash[TIERS][item.nodeid] is Tier[name] or any(map(item.path.is_relative_to, areas))
-        (selected if is_chosen else deselected).append(item)
+        if is_chosen:
+            selected.append(item)
+        else:
+            deselected.append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config):
-    """Ends the run with what it has left out, and how to run that."""
+    """Reports which tests were left out, and how to run them."""
     result = yield
     reasons = [str(report.longrepr[2]) for report in terminalreporter.stats.get("skipped", [])]
-    missing = Counter(reason.partition(NOT_INSTALLED)[2] for reason in reasons if NOT_INSTALLED in reason)
-    for package, count in sorted(missing.items()):
+    skips_by_package = Counter(reason.partition(NOT_INSTALLED)[2] for reason in reasons if NOT_INSTALLED in reason)
+    for package, count in sorted(skips_by_package.items()):
         terminalreporter.line(f"Skipped {count} tests because {package} is not installed.", yellow=True)
-    if missing:
+    if skips_by_package:
         terminalreporter.line("On Debian or Ubuntu, `sudo make test-deps` installs what is missing.", yellow=True)
-    if others := len(reasons) - missing.total():
-        terminalreporter.line(f"Skipped {others} tests that do not apply to their broker, Python or user.")
+    if other_skips := len(reasons) - skips_by_package.total():
+        terminalreporter.line(f"Skipped {other_skips} tests that do not apply to their broker, Python or user.")
     if config.getoption("tier") == Tier.short.name:
         terminalreporter.line("Slower tests: `make test AREA=live` adds those of tests/live, `make test-all` all.")
     return result
@@ -107,10 +110,8 @@ def _tier_of(item: pytest.Item) -> Tier:
     else:
         tier = Tier.short
     if item.nodeid.startswith(CONFORMANCE):
-        is_essential = item.path.name in BASIC_PROMISES or CATCH_MUTANTS & {
-            item.nodeid,
-            item.nodeid.partition("[")[0],
-        }
+        catches_mutant = CATCH_MUTANTS & {item.nodeid, item.nodeid.partition("[")[0]}
+        is_essential = item.path.name in BASIC_PROMISES or catches_mutant
         needs_server = markers & TIER_OF_A_REPEAT.keys()
         return max(tier, Tier.medium) if needs_server and not is_essential else tier
     return max([tier, *(TIER_OF_A_REPEAT.get(name, tier) for name in _markers_of_parameters(item))])

@@ -1,5 +1,7 @@
-"""Imitates Windows in the process that imports this module: Python lacks what it lacks there, and Postroom's own
-modules see the platform ``win32``."""
+"""Imitates Windows in the process that imports this module.
+
+It removes Unix-only names from the standard library, and Postroom's modules see ``sys.platform`` as ``win32``.
+"""
 
 import os
 import select
@@ -9,7 +11,7 @@ import sys
 import time
 from importlib import import_module
 
-ADAPT_BY_THEMSELVES = """
+PLATFORM_AWARE_MODULES = """
 asyncio concurrent.futures.thread django.core.files.locks django.utils.autoreload logging multiprocessing random
 shutil socketserver subprocess tempfile threading uuid
 """
@@ -34,7 +36,7 @@ class System(type(sys)):
 
 
 sys.__class__ = System
-for name in ADAPT_BY_THEMSELVES.split():
+for name in PLATFORM_AWARE_MODULES.split():
     import_module(name)
 for module, names in MISSING_NAMES.items():
     for name in names.split():

@@ -8,7 +8,7 @@ which thread runs next, comes from one seed, so the same seed gives the same tra
     blocking    locks and queues
     sockets     socket pairs, and an event loop that watches them
     programs    ``python -m``, ``subprocess.Popen`` and the fork of an executor
-    system      puts all these in the place of the standard library's functions
+    system      patches the standard library to use the modules above
     broker      the memory broker behind a network that can fail
     database    the application's database, for transactions and ``once=True``
 

@@ -18,8 +18,10 @@ class Lock:
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if self._is_held and blocking:
             current().wait(lambda: not self._is_held, self._waiters, None if timeout < 0 else timeout)
-        was_held, self._is_held = self._is_held, True
-        return not was_held
+        if self._is_held:
+            return False
+        self._is_held = True
+        return True
 
     def release(self) -> None:
         if not self._is_held:
@@ -83,26 +85,26 @@ def start(handle: threading.Thread) -> None:
     Thread(current().process, handle.run, handle)
 
 
-def start_new_thread(act: Callable[..., object], arguments: tuple[Any, ...]) -> int:
-    return Thread(current().process, lambda: act(*arguments)).ident
+def start_new_thread(function: Callable[..., object], arguments: tuple[Any, ...]) -> int:
+    return Thread(current().process, lambda: function(*arguments)).ident
 
 
 def join(handle: threading.Thread, timeout: float | None = None) -> None:
-    current().wait(lambda: handle.simulated.has_ended, handle.simulated.joining, timeout)
+    current().wait(lambda: handle.simulated.has_ended, handle.simulated.join_waiters, timeout)
 
 
 def is_alive(handle: threading.Thread) -> bool:
     return hasattr(handle, "simulated") and not handle.simulated.has_ended
 
 
-def submit(pool: object, act: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Future[Any]:
+def submit(pool: object, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Future[Any]:
     """Replaces ``ThreadPoolExecutor.submit``. Each call gets a thread, because a pool may be another process's."""
     future: Future[Any] = Future()
 
     def run() -> None:
         if future.set_running_or_notify_cancel():
             try:
-                future.set_result(act(*arguments, **keywords))
+                future.set_result(function(*arguments, **keywords))
             except BaseException as error:  # noqa: BLE001 - it is raised where the future is awaited
                 future.set_exception(error)
 

@@ -35,7 +35,7 @@ NODE = "SIMULATED_NODE"
 LEASE = 6.0
 """Seconds after which the broker releases the events of a session that it does not hear from."""
 ACK_DELAY = 0.005
-PATIENCE = 5.0
+CONNECT_TIMEOUT = 5.0
 """Seconds for which a call without a timeout of its own waits for the connection."""
 
 
@@ -50,14 +50,14 @@ class Link:
 
 
 class SimulatedBroker(MemoryBroker):
-    """All processes of the machine use this one object."""
+    """A memory broker that all processes of the machine share. Each node reaches it through a ``Link``."""
 
     other_processes = True
 
     def __init__(self) -> None:
         super().__init__(URL)
         self.links: defaultdict[str, Link] = defaultdict(Link)
-        self.results = partial(self._statement, self.results)
+        self.results = partial(self._run_statement, self.results)
         self._readers: defaultdict[str, list[asyncio.Future[None]]] = defaultdict(list)
 
     # Faults
@@ -80,7 +80,7 @@ class SimulatedBroker(MemoryBroker):
 
     @property
     def link(self) -> Link:
-        """That of the calling process."""
+        """The link of the calling process's node."""
         return self.links[os.environ.get(NODE, "")]
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
@@ -88,22 +88,34 @@ class SimulatedBroker(MemoryBroker):
         errors = NotPublished("the broker is unreachable", ids), PublishUnknown("the connection was lost", ids)
         self._call("publish", partial(self.put, queue, messages, delay), timeout, *errors)
 
-    def _statement(self, table: Callable[..., Any], *arguments: Any) -> Any:
+    def _run_statement(self, table: Callable[..., Any], *arguments: Any) -> Any:
         error = BrokerError("the broker does not answer")
-        return self._call("results", partial(table, *arguments), PATIENCE, error, error)
+        return self._call("results", partial(table, *arguments), CONNECT_TIMEOUT, error, error)
 
-    def _call(self, name: str, act: Callable[[], T], timeout: float, refused: Exception, unknown: Exception) -> T:
-        """Acts for a process, whose connection may be down before the call or fail before the answer arrives."""
+    def _call(
+        self,
+        name: str,
+        operation: Callable[[], T],
+        timeout: float,
+        refused_error: Exception,
+        unknown_outcome_error: Exception,
+    ) -> T:
+        """Calls ``operation`` over the calling process's link, and returns its result.
+
+        Raises ``refused_error`` if the link stays down for ``timeout`` seconds, and ``unknown_outcome_error`` if
+        it fails before the response arrives.
+        """
         thread, link = current(), self.link
         thread.step(name)
         if not thread.wait(lambda: link.is_up, link.waiters, timeout):
-            raise refused
-        cuts, result = link.cuts, act()
+            raise refused_error
+        cuts = link.cuts
+        result = operation()
         if link.latency:
             thread.sleep(link.latency)
         thread.step(f"answer to {name}")
         if link.cuts != cuts:
-            raise unknown
+            raise unknown_outcome_error
         return result
 
     def put(self, name: str, messages: Any, delay: float) -> None:
@@ -111,9 +123,9 @@ class SimulatedBroker(MemoryBroker):
             self.controls.change(decode_controls(messages))
             return
         super().put(name, messages, delay)
-        for waiting in self._readers.pop(name, ()):
-            if not waiting.get_loop().is_closed():
-                waiting.get_loop().call_soon_threadsafe(lambda its=waiting: its.done() or its.set_result(None))
+        for future in self._readers.pop(name, ()):
+            if not future.get_loop().is_closed():
+                future.get_loop().call_soon_threadsafe(_wake_reader, future)
 
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> Any:
         """Returns a reader that waits for entries, because polling would take most of the simulation's time."""
@@ -122,16 +134,19 @@ class SimulatedBroker(MemoryBroker):
 
         async def read() -> list[Entry]:
             while not self._read_entries_after(stream, reader._after, 1):
-                self._readers[stream].append(waiting := asyncio.get_running_loop().create_future())
-                await waiting
+                future = asyncio.get_running_loop().create_future()
+                self._readers[stream].append(future)
+                await future
             return await poll()
 
         reader.read = read
         return reader
 
     def browse(self, queue: str, state: EventState, visit: Callable[[InspectedEvent], bool]) -> None:
-        held = [event.message for session in self.sessions for event in session.held[queue].values()]
-        if state is not EventState.READY or not any(visit(InspectedEvent(EventState.IN_HAND, each)) for each in held):
+        held_messages = [event.message for session in self.sessions for event in session.held[queue].values()]
+        if state is not EventState.READY or not any(
+            visit(InspectedEvent(EventState.IN_HAND, message)) for message in held_messages
+        ):
             super().browse(queue, state, visit)
 
     def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> "SimulatedSession":
@@ -139,25 +154,28 @@ class SimulatedBroker(MemoryBroker):
 
 
 class SimulatedSession(MemorySession):
-    """``is_connected`` is the broker's view. The listener learns of a loss when its process next runs."""
+    """A consumer's session, whose connection can be lost.
+
+    ``is_connected`` is the broker's view. The listener is notified of a loss when its process next runs.
+    """
 
     def __init__(self, broker: SimulatedBroker, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
         super().__init__(broker, loop, listener)
         self.link = broker.link
         self.is_connected = True
         self._process = current().process
-        self._lease_ends = math.inf
+        self._lease_ends_at = math.inf
         self._losses = 0
-        self._acks_arrive = 0.0  # a close does not overtake them, even if the latency has fallen meanwhile
+        self._acks_arrive_at = 0.0  # a close does not overtake them, even if the latency has fallen meanwhile
         self._notes: dict[object, Headers] = {}
-        self._reconnecting: asyncio.Task[None] | None = None
+        self._reconnect_task: asyncio.Task[None] | None = None
         self._process.on_exit.append(self._end_with_process)
 
     async def open(self) -> None:
-        await self._wait_for_the_link()
+        await self._wait_for_link()
         await super().open()
 
-    async def _wait_for_the_link(self) -> None:
+    async def _wait_for_link(self) -> None:
         while not self.link.is_up:
             await asyncio.sleep(self._process.kernel.chance.uniform(0.05, 0.5))
 
@@ -166,10 +184,11 @@ class SimulatedSession(MemorySession):
     def lose(self) -> None:
         """Ends the connection. Other consumers get the session's events when its lease ends."""
         if self.is_connected:
-            self.is_connected, self._lease_ends = False, time.monotonic() + LEASE
+            self.is_connected = False
+            self._lease_ends_at = time.monotonic() + LEASE
             self._losses += 1
             self._process.kernel.call_later(LEASE, partial(self._expire, self._losses))
-            self._loop.call_soon_threadsafe(self._notice_the_loss)
+            self._loop.call_soon_threadsafe(self._report_disconnect)
 
     def _end_with_process(self) -> None:
         """A dead process closes its connection, which a broker cannot notice while the network is down."""
@@ -185,31 +204,31 @@ class SimulatedSession(MemorySession):
         self.crash()
         self._subscriptions.update(subscriptions)
 
-    def _notice_the_loss(self) -> None:
+    def _report_disconnect(self) -> None:
         self._listener.on_disconnect("the connection was cut")
-        self._reconnecting = self._loop.create_task(self._reconnect())
+        self._reconnect_task = self._loop.create_task(self._reconnect())
 
     async def _reconnect(self) -> None:
         await asyncio.sleep(0.01)
-        await self._wait_for_the_link()
+        await self._wait_for_link()
         self.is_connected = True
         if self in self._broker.sessions:
             self._listener.on_lease_extended(time.monotonic() + LEASE)
         else:
             await super().open()
-        kept = [(queue, event) for queue, events in self.held.items() for event in events.values()]
+        held_events = [(queue, event) for queue, events in self.held.items() for event in events.values()]
         self.held.clear()
-        for _, event in kept:
+        for _, event in held_events:
             event.returns += 1
         self._listener.on_reconnect()
-        if kept:
-            kept.sort(key=lambda pair: pair[1].place)
-            self._listener.on_deliveries([self.hand_out(queue, event) for queue, event in kept])
+        if held_events:
+            held_events.sort(key=lambda pair: pair[1].place)
+            self._listener.on_deliveries([self.hand_out(queue, event) for queue, event in held_events])
         self.wake()
 
     @property
     def exclusive_until(self) -> float:
-        return self._lease_ends
+        return self._lease_ends_at
 
     def _poll(self) -> None:
         if self.is_connected:
@@ -223,22 +242,24 @@ class SimulatedSession(MemorySession):
     # Settling
 
     def ack(self, deliveries: Sequence[Delivery]) -> None:
-        self._acks_arrive = max(self._acks_arrive, self._loop.time() + ACK_DELAY + self.link.latency)
-        self._loop.call_at(self._acks_arrive, self._if_connected, super().ack, deliveries)
+        self._acks_arrive_at = max(self._acks_arrive_at, self._loop.time() + ACK_DELAY + self.link.latency)
+        self._loop.call_at(self._acks_arrive_at, self._call_if_connected, super().ack, deliveries)
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
-        for each in deliveries:  # commands arrive in order, so a note that is still on its way comes first
-            if self.is_connected and each.tag in self._notes:
-                super().note(each, self._notes.pop(each.tag)).close()
-        self._if_connected(super().give_back, deliveries)
+        for delivery in deliveries:  # commands arrive in order, so a note that is still on its way comes first
+            if self.is_connected and delivery.tag in self._notes:
+                super().note(delivery, self._notes.pop(delivery.tag)).close()
+        self._call_if_connected(super().give_back, deliveries)
 
     async def flush(self) -> None:
-        while not self.is_connected or self._loop.time() <= self._acks_arrive:
+        while not self.is_connected or self._loop.time() <= self._acks_arrive_at:
             await asyncio.sleep(0.05)
 
-    def _if_connected(self, act: Callable[[Sequence[Delivery]], None], deliveries: Sequence[Delivery]) -> None:
+    def _call_if_connected(
+        self, operation: Callable[[Sequence[Delivery]], None], deliveries: Sequence[Delivery]
+    ) -> None:
         if self.is_connected:
-            act(deliveries)
+            operation(deliveries)
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         return await self._call("reschedule", partial(super().reschedule, delivery, headers, delay))
@@ -256,19 +277,24 @@ class SimulatedSession(MemorySession):
         finally:
             self._notes.pop(delivery.tag, None)
 
-    async def _call(self, name: str, act: Callable[[], Any]) -> bool:
+    async def _call(self, name: str, operation: Callable[[], Any]) -> bool:
         """Returns False if the connection is lost before the answer arrives, whether or not the broker has acted."""
         losses = self._losses
         await asyncio.sleep(0.001)
         current().step(name)
-        done = self.is_connected and await act()
+        has_succeeded = self.is_connected and await operation()
         await asyncio.sleep(0.001 + self.link.latency)
         current().step(f"answer to {name}")
-        return bool(done) and losses == self._losses
+        return bool(has_succeeded) and losses == self._losses
 
     async def close(self) -> None:
-        await asyncio.sleep(max(self._acks_arrive - self._loop.time(), self.link.latency) + ACK_DELAY)
-        if self._reconnecting is not None:
-            self._reconnecting.cancel()
+        await asyncio.sleep(max(self._acks_arrive_at - self._loop.time(), self.link.latency) + ACK_DELAY)
+        if self._reconnect_task is not None:
+            self._reconnect_task.cancel()
         if self.is_connected:
             await super().close()
+
+
+def _wake_reader(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)

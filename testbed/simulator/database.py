@@ -33,11 +33,13 @@ class SimulatedDatabase:
         self._connection = sqlite3.connect(":memory:", isolation_level=None)
         self._owner: Thread | None = None
         self._waiters = Waiters()
-        self._at_commit: list[list[Callable[[], object]]] = []  # for the transaction and each of its savepoints
+        self._commit_callbacks: list[
+            list[Callable[[], object]]
+        ] = []  # for the transaction and each of its savepoints
         Dialect("sqlite").create_tables(lambda statement: self._connection.execute(statement).fetchall())
 
     def execute(self, statement: str, values: Sequence[Any] = (), changes: bool = False) -> Any:
-        """Returns the rows, or the number of rows that it ``changes``."""
+        """Runs a statement and returns its rows, or the number of affected rows if ``changes`` is true."""
         thread = current()
         thread.step("statement")
         thread.wait(lambda: self._owner in (None, thread), self._waiters)
@@ -48,16 +50,17 @@ class SimulatedDatabase:
     def atomic(self) -> Iterator[None]:
         """Runs the block in a transaction, or in a savepoint of the one that is open."""
         thread = current()
-        self.execute("SAVEPOINT its")
+        self.execute("SAVEPOINT atomic_block")
         self._owner = thread
-        self._at_commit.append([])
-        thread.process.on_exit.append(abandon := partial(self._abandon, thread))
+        self._commit_callbacks.append([])
+        abandon = partial(self._abandon, thread)
+        thread.process.on_exit.append(abandon)
         try:
             yield
             thread.step("commit")
         except BaseException:
-            self._connection.execute("ROLLBACK TO its")
-            self._at_commit[-1].clear()
+            self._connection.execute("ROLLBACK TO atomic_block")
+            self._commit_callbacks[-1].clear()
             raise
         finally:
             thread.process.on_exit.remove(abandon)
@@ -65,20 +68,20 @@ class SimulatedDatabase:
         thread.step("answer to commit")
 
     def _release(self) -> None:
-        self._connection.execute("RELEASE its")
-        acts = self._at_commit.pop()
-        if self._at_commit:
-            self._at_commit[-1] += acts
+        self._connection.execute("RELEASE atomic_block")
+        callbacks = self._commit_callbacks.pop()
+        if self._commit_callbacks:
+            self._commit_callbacks[-1] += callbacks
             return
         self._owner = None
         self._waiters.wake()
-        for act in acts:
-            act()
+        for callback in callbacks:
+            callback()
 
     def _abandon(self, thread: Thread) -> None:
         if self._owner is thread:
             self._connection.execute("ROLLBACK")
-            self._owner, self._at_commit = None, []
+            self._owner, self._commit_callbacks = None, []
             self._waiters.wake()
 
     # Joining a transaction
@@ -86,7 +89,7 @@ class SimulatedDatabase:
     def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
         if self.in_transaction():
             put = partial(self._broker.put, queue, messages, delay)
-            surrounded(queue, messages, partial(self._at_commit[-1].append, put))
+            surrounded(queue, messages, partial(self._commit_callbacks[-1].append, put))
         else:
             publish_now(queue, messages, delay)
 
@@ -97,20 +100,20 @@ class SimulatedDatabase:
         cancel = partial(cancel_now, self._broker, queue, event_id, running)
         if not self.in_transaction():
             return cancel()
-        self._at_commit[-1].append(cancel)
+        self._commit_callbacks[-1].append(cancel)
         return CancelOutcome.DEFERRED
 
     def in_transaction(self) -> bool:
         return self._owner is current()
 
     def open_transactions(self) -> int:
-        return len(self._at_commit) if self.in_transaction() else 0
+        return len(self._commit_callbacks) if self.in_transaction() else 0
 
     def uncommitted(self, event_id: str) -> None:
         return None
 
-    def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
-        return act
+    def for_thread(self, function: Callable[[], T]) -> Callable[[], T]:
+        return function
 
     def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         return start()
@@ -118,11 +121,11 @@ class SimulatedDatabase:
     def can_wait(self) -> bool:
         return False
 
-    def call_blocking(self, act: Callable[[], T]) -> T:
-        return act()
+    def call_blocking(self, function: Callable[[], T]) -> T:
+        return function()
 
-    def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
-        return asyncio.to_thread(act)
+    def call_in_thread(self, function: Callable[[], T]) -> Awaitable[T]:
+        return asyncio.to_thread(function)
 
     around_step = around_async_step = staticmethod(nullcontext)
     outboxes = connection_pools = staticmethod(list)
@@ -144,14 +147,14 @@ class SimulatedDatabase:
 class _Inbox(SQLInbox):
     def __init__(self, queue: str, database: SimulatedDatabase) -> None:
         super().__init__(queue, "the simulated database", Dialect("sqlite", error=sqlite3.Error))
-        self._its = database
+        self._simulated_database = database
 
     def start(self) -> None:
         pass
 
-    def _in_transaction(self, act: Callable[[Any], T]) -> T:
-        with self._its.atomic():
-            return act(self._its.execute)
+    def _in_transaction(self, function: Callable[[Any], T]) -> T:
+        with self._simulated_database.atomic():
+            return function(self._simulated_database.execute)
 
     def _prepare_commit(self) -> None:
         pass
@@ -159,5 +162,5 @@ class _Inbox(SQLInbox):
     def _rolled_back(self) -> Exception:
         return RuntimeError("the transaction was rolled back")
 
-    def _outside_transaction(self, act: Callable[[Any], int]) -> int:
-        return 0 if self._its.in_transaction() else act(self._its.execute)
+    def _outside_transaction(self, function: Callable[[Any], int]) -> int:
+        return 0 if self._simulated_database.in_transaction() else function(self._simulated_database.execute)

@@ -24,8 +24,8 @@ BOOT = 1000.0
 FIRST_PID = 5_000_000
 """Above Linux's highest process id, so that ``/proc`` has no entry for a simulated process."""
 LATENCY = 0.0002
-"""The most seconds between the moment at which a thread could go on and the moment at which it does."""
-HELD = 0.002
+"""The longest scheduling delay of a runnable thread, in seconds."""
+CATCH_SECONDS = 0.002
 """Seconds for which ``catch`` holds a thread."""
 TIME_SLICE = 0.01
 IGNORED_BY_DEFAULT = (signal.SIGCHLD, signal.SIGURG)
@@ -48,9 +48,15 @@ class Waiters:
 
 
 class Thread(greenlet):
-    """``handle`` is what ``threading.current_thread`` returns. ``error`` is raised when its current wait ends."""
+    """A simulated thread that runs ``function``.
 
-    def __init__(self, process: Process, act: Callable[[], object], handle: threading.Thread | None = None) -> None:
+    ``handle`` is the object that ``threading.current_thread`` returns. If ``error`` is set, the thread raises it
+    at the end of its current wait.
+    """
+
+    def __init__(
+        self, process: Process, function: Callable[[], object], handle: threading.Thread | None = None
+    ) -> None:
         super().__init__(parent=process.kernel.hub)
         self.process = process
         self.kernel = process.kernel
@@ -62,38 +68,41 @@ class Thread(greenlet):
         self.has_ended = False
         self.computed = 0.0  # seconds of CPU time
         self.waited_for_gil = 0.0
-        self.joining = Waiters()
+        self.join_waiters = Waiters()
         self.gr_context = Context()
-        self._act = act
+        self._function = function
         self.kernel.threads[self.ident] = self  # also keeps a killed thread from being unwound by its destructor
         self.wake()
 
     def run(self) -> None:
-        """Any other exception than SystemExit ends the simulation, because greenlet raises it in the scheduler."""
+        """Runs the function. Any exception but SystemExit propagates to the scheduler and ends the simulation."""
         status = 0
         try:
-            self._act()
+            self._function()
         except SystemExit as error:
             status = error.code if isinstance(error.code, int) else int(error.code is not None)
         self.has_ended = True
-        self.joining.wake()
+        self.join_waiters.wake()
         if self is self.process.main:
             self.process.exit(status)
 
     def wake(self, delay: float = 0.0) -> None:
         kernel = self.kernel
-        at = kernel.now + delay + kernel.chance.random() * LATENCY
-        heapq.heappush(kernel.agenda, (at, next(kernel.entries), self, self.turn))
+        due_at = kernel.now + delay + kernel.chance.random() * LATENCY
+        heapq.heappush(kernel.run_queue, (due_at, next(kernel.entries), self, self.turn))
 
-    def wait(self, is_over: Callable[[], object], waiters: Waiters | None, seconds: float | None = None) -> bool:
-        """Suspends this thread until ``is_over``, which ``waiters`` announce. Returns False after ``seconds``.
-        Signal handlers run meanwhile if this is the main thread."""
+    def wait(self, condition: Callable[[], object], waiters: Waiters | None, seconds: float | None = None) -> bool:
+        """Suspends this thread until ``condition()`` is true. Returns False if ``seconds`` pass first.
+
+        The condition is checked whenever ``waiters`` are woken. A main thread runs signal handlers while it waits.
+        """
         kernel, process = self.kernel, self.process
         deadline = math.inf if seconds is None else kernel.now + seconds
         while True:
             while process.signals and self is process.main:
                 process.signals.popleft()()
-            if (result := bool(is_over())) or kernel.now >= deadline:
+            result = bool(condition())
+            if result or kernel.now >= deadline:
                 break
             if waiters is not None:
                 waiters.threads.append(self)
@@ -112,18 +121,21 @@ class Thread(greenlet):
         self.wait(bool, None, max(seconds, 1e-7, math.ulp(self.kernel.now)))
 
     def compute(self, seconds: float) -> None:
-        """Uses so much CPU time. The threads of a process take turns, as under the GIL."""
+        """Uses ``seconds`` of CPU time. The threads of a process take turns, as under the GIL."""
         while seconds > 0:
-            turn = min(seconds, TIME_SLICE)
-            self.process.busy_until = max(self.process.busy_until, self.kernel.now) + turn
-            self.waited_for_gil += self.process.busy_until - self.kernel.now - turn
+            slice_seconds = min(seconds, TIME_SLICE)
+            self.process.busy_until = max(self.process.busy_until, self.kernel.now) + slice_seconds
+            self.waited_for_gil += self.process.busy_until - self.kernel.now - slice_seconds
             self.sleep(self.process.busy_until - self.kernel.now)
-            self.computed += turn
-            seconds -= turn
+            self.computed += slice_seconds
+            seconds -= slice_seconds
 
     def suspend(self) -> None:
-        """Returns to the scheduler. What belongs to a running event loop is kept for each native thread, so this
-        hides it meanwhile."""
+        """Switches to the scheduler.
+
+        asyncio stores the running loop and task per native thread, which all greenlets share. So they are unset
+        until this thread resumes.
+        """
         loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
         if loop is None:
             self.kernel.hub.switch()
@@ -138,16 +150,19 @@ class Thread(greenlet):
             asyncio._enter_task(loop, task)
 
     def step(self, name: str) -> None:
-        """Marks a point at which the process acts on the world. Other threads may run first, or a fault strike."""
+        """Marks a point at which the process does I/O. Other threads may run first, and a fault may be injected."""
         kernel = self.kernel
         kernel.digest = zlib.crc32(f"{kernel.now} {self.ident} {name}".encode(), kernel.digest)
-        caught = [trap for trap in kernel.traps if trap(self.process, name)]
-        self.sleep(HELD if caught else 0.0)
+        triggered_traps = [trap for trap in kernel.traps if trap(self.process, name)]
+        self.sleep(CATCH_SECONDS if triggered_traps else 0.0)
 
 
 class Process:
-    """A process that runs ``main``. ``status`` is None while it lives, and negative if a signal has killed it.
-    ``on_exit`` has what the system cleans up after it."""
+    """A simulated process that runs ``main``.
+
+    ``status`` is None while it runs, and negative if a signal has killed it. The callbacks in ``on_exit`` release
+    its resources, as the operating system would.
+    """
 
     def __init__(
         self,
@@ -170,8 +185,8 @@ class Process:
         self.signals: deque[Callable[[], object]] = deque()
         self.children: list[Process] = []  # until they are reaped
         self.on_exit: list[Callable[[], object]] = []
-        self.ending = Waiters()
-        self.stopped: list[Thread] | None = None  # after SIGSTOP, the threads that could go on
+        self.exit_waiters = Waiters()
+        self.stopped: list[Thread] | None = None  # after SIGSTOP, the threads that are runnable
         self.stdout = self.stderr = _Output(self)
         kernel.processes[self.pid] = self
         if parent is not None:
@@ -206,7 +221,7 @@ class Process:
         self.kernel.log(self, f"has ended with status {status}")
         for clean_up in self.on_exit:
             clean_up()
-        self.ending.wake()
+        self.exit_waiters.wake()
         if self.parent is not None:
             self.parent.signal(signal.SIGCHLD)
         for child in self.children:
@@ -215,15 +230,16 @@ class Process:
 
     def wait(self, seconds: float | None = None) -> int | None:
         """Waits until the process has ended. Returns its status, or None after ``seconds``."""
-        current().wait(lambda: self.status is not None, self.ending, seconds)
+        current().wait(lambda: self.status is not None, self.exit_waiters, seconds)
         return self.status
 
 
 class Kernel:
-    """Runs one thread at a time, and moves the clock to whichever is due next.
+    """Runs one thread at a time, and advances the clock to the next thread that is due.
 
-    ``digest`` is a checksum of all steps with their times. ``output`` has what the processes have written, and
-    ``lines`` has the same with times, and with what has happened to them."""
+    ``digest`` is a checksum of all steps and their times. ``output`` holds the output of all processes. ``lines``
+    is the machine's log, which adds timestamps and events such as exits.
+    """
 
     def __init__(self, seed: int) -> None:
         self.now = BOOT
@@ -232,8 +248,10 @@ class Kernel:
         self.memory = 16_000_000_000
         self.chance = Random(f"{seed} kernel")
         self.hub = getcurrent()
-        self.agenda: list[tuple[float, int, Thread, int]] = []
-        self.entries, self.idents, self.pids = itertools.count(), itertools.count(1), itertools.count(FIRST_PID)
+        self.run_queue: list[tuple[float, int, Thread, int]] = []
+        self.entries = itertools.count()
+        self.idents = itertools.count(1)
+        self.pids = itertools.count(FIRST_PID)
         self.threads: dict[int, Thread] = {}
         self.processes: dict[int, Process] = {}
         self.traps: list[Callable[[Process, str], bool]] = []
@@ -241,18 +259,18 @@ class Kernel:
         self.lines: list[str] = []
         self.output: list[tuple[Process, str]] = []
 
-    def run(self, first: Process, seconds: float) -> None:
-        """Runs until ``first`` has ended. Raises TimeoutError after so many virtual ``seconds``."""
-        agenda, streams = self.agenda, (sys.stdout, sys.stderr)
+    def run(self, first_process: Process, seconds: float) -> None:
+        """Runs until ``first_process`` has exited. Raises TimeoutError after ``seconds`` of virtual time."""
+        run_queue, streams = self.run_queue, (sys.stdout, sys.stderr)
         try:
-            while first.status is None:
-                if not agenda:
+            while first_process.status is None:
+                if not run_queue:
                     raise DeadlockError
-                at, _, thread, turn = heapq.heappop(agenda)
+                due_at, _, thread, turn = heapq.heappop(run_queue)
                 process = thread.process
                 if turn != thread.turn or process.status is not None:
                     continue
-                self.now = max(self.now, at)
+                self.now = max(self.now, due_at)
                 if self.now > BOOT + seconds:
                     raise TimeoutError(f"the simulation has not ended after {seconds:g} virtual seconds")
                 thread.turn += 1
@@ -269,30 +287,32 @@ class Kernel:
         return self.processes[pid].memory if pid in self.processes else None
 
     def available_memory(self, *, limit: int | None = None) -> int:
-        used = sum(process.memory for process in self.processes.values() if process.status is None)
-        return (self.memory if limit is None else limit) - used
+        used_bytes = sum(process.memory for process in self.processes.values() if process.status is None)
+        return (self.memory if limit is None else limit) - used_bytes
 
-    def catch(self, wanted: Callable[[Process, str], bool], seconds: float) -> Process | None:
-        """Waits until a process reaches a ``wanted`` step, and returns it while it is held before that step. Returns
-        None after ``seconds``."""
-        caught: list[Process] = []
+    def catch(self, predicate: Callable[[Process, str], bool], seconds: float) -> Process | None:
+        """Waits until a process reaches a step for which ``predicate(process, step)`` is true.
+
+        Returns the process, which is paused briefly before that step, or None if ``seconds`` pass first.
+        """
+        caught_processes: list[Process] = []
         waiters = Waiters()
 
         def trap(process: Process, step: str) -> bool:
-            if caught or not wanted(process, step):
+            if caught_processes or not predicate(process, step):
                 return False
-            caught.append(process)
+            caught_processes.append(process)
             waiters.wake()
             return True
 
         self.traps.append(trap)
-        current().wait(lambda: caught, waiters, seconds)
+        current().wait(lambda: caught_processes, waiters, seconds)
         self.traps.remove(trap)
-        return caught[0] if caught else None
+        return caught_processes[0] if caught_processes else None
 
-    def call_later(self, seconds: float, act: Callable[[], object]) -> None:
-        """Calls ``act`` in the machine's first process, which no fault strikes."""
-        Thread(self.processes[FIRST_PID], lambda: (current().sleep(seconds), act()))
+    def call_later(self, seconds: float, function: Callable[[], object]) -> None:
+        """Calls ``function`` after ``seconds``, in the machine's first process, which no fault affects."""
+        Thread(self.processes[FIRST_PID], lambda: (current().sleep(seconds), function()))
 
     def write(self, process: Process, text: str) -> None:
         self.output.append((process, text))

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 VIRTUAL_SECONDS = 3600.0
 REAL_SECONDS = 240.0
-"""After so long, a simulation prints where it is and fails, because a thread computes or blocks for real."""
+"""The real-time limit of a simulation. If a thread spins or blocks for real, it prints a traceback and fails."""
 SHOWN_LINES = 40
 PRELOADED = (
     *("postroom.cli.main", "postroom.cli.process_queue", "postroom.cli.log", "postroom.cli.input"),
@@ -52,7 +52,10 @@ class SimulationError(AssertionError):
 
 
 class Machine:
-    """What a simulated function gets. It runs in the first process, which has the settings of an application."""
+    """The kernel, broker and database of a simulation.
+
+    ``simulate`` passes it to a function that runs in the first process, which is configured like an application.
+    """
 
     def __init__(self) -> None:
         self.kernel = current().kernel
@@ -68,22 +71,25 @@ class Machine:
         return programs.start(node, module, *arguments, **environment, **{NODE: node})
 
 
-def simulate(act: Callable[[Machine], T], seed: int = 0, seconds: float = VIRTUAL_SECONDS) -> T:
-    """Calls ``act`` on a new machine, in a fork of this process, and returns its result, which must be picklable.
-    Raises SimulationError."""
+def simulate(function: Callable[[Machine], T], seed: int = 0, seconds: float = VIRTUAL_SECONDS) -> T:
+    """Calls ``function`` on a new machine, in a fork of this process, and returns its result.
+
+    The result must be picklable. Raises SimulationError if the function fails or exceeds ``seconds`` of virtual
+    time.
+    """
     _preload()
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # the child needs no other thread
         pid = os.fork()
     if pid == 0:
-        _run_in_child(act, seed, seconds, writing)
-    os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
-        answer = pipe.read()
+        _run_in_child(function, seed, seconds, write_fd)
+    os.close(write_fd)
+    with os.fdopen(read_fd, "rb") as pipe:
+        pickled_outcome = pipe.read()
     _, status = os.waitpid(pid, 0)
-    if not answer:
+    if not pickled_outcome:
         raise SimulationError(f"the simulation with seed {seed} has died with the wait status {status}")
-    result, error = pickle.loads(answer)
+    result, error = pickle.loads(pickled_outcome)
     if error:
         raise SimulationError(f"with seed {seed}:\n{error}")
     return result
@@ -96,17 +102,23 @@ def _preload() -> None:
             importlib.import_module(name)
 
 
-def _run_in_child(act: Callable[[Machine], object], seed: int, seconds: float, pipe: int) -> NoReturn:
-    end, results, kernel = os._exit, [], Kernel(seed)
+def _run_in_child(function: Callable[[Machine], object], seed: int, seconds: float, pipe: int) -> NoReturn:
+    real_exit = os._exit  # the simulation replaces it
+    results = []
+    kernel = Kernel(seed)
     try:
         gc.disable()  # a collection would run destructors at moments that the seed does not decide
         faulthandler.dump_traceback_later(REAL_SECONDS, exit=True, file=sys.__stderr__)
-        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (min(10_000, most % 2**63), most))  # for the scoreboards
-        first = Process(kernel, "machine", lambda: results.append(act(Machine())), None, {"POSTROOM_BROKER": URL})
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(
+            resource.RLIMIT_NOFILE, (min(10_000, hard_limit % 2**63), hard_limit)
+        )  # for the scoreboards
+        first_process = Process(
+            kernel, "machine", lambda: results.append(function(Machine())), None, {"POSTROOM_BROKER": URL}
+        )
         system.install(kernel, seed)
         try:
-            kernel.run(first, seconds)
+            kernel.run(first_process, seconds)
             error = "" if results else "the machine's first process has exited"
         except BaseException:  # noqa: BLE001 - the parent raises it
             error = "\n".join([*kernel.lines[-SHOWN_LINES:], traceback.format_exc()])
@@ -115,4 +127,4 @@ def _run_in_child(act: Callable[[Machine], object], seed: int, seconds: float, p
     except BaseException:  # noqa: BLE001 - this process must never return into its parent's code
         traceback.print_exc(file=sys.__stderr__)
     finally:
-        end(0)
+        real_exit(0)

@@ -18,12 +18,12 @@ from . import sockets
 from .kernel import Process, current, exit_process
 
 IMPORT_SECONDS = (0.05, 0.4)
-"""How long a new interpreter takes at least and at most to reach its program."""
+"""The shortest and the longest startup time of a new interpreter."""
 FORK_SECONDS = 0.01
 
 
 def start(name: str, module: str, *arguments: str, **environment: str) -> Process:
-    """Starts ``python -m MODULE ARGUMENTS`` as a child of the calling process, with further variables."""
+    """Starts ``python -m MODULE ARGUMENTS`` as a child of the calling process, with extra environment variables."""
     parent = current().process
 
     def main() -> None:
@@ -67,9 +67,9 @@ def fork_executor(
 
     def main() -> None:
         time.sleep(FORK_SECONDS)
-        own = executor.ConsumerChannel(*descriptors)
-        own.send(Forked(os.getpid()), *([] if request.template else [declared]))
-        executor.work(own, declared, start, HandlerLog(start.log))
+        child_channel = executor.ConsumerChannel(*descriptors)
+        child_channel.send(Forked(os.getpid()), *([] if request.template else [declared]))
+        executor.work(child_channel, declared, start, HandlerLog(start.log))
 
     current().step("fork")
     name = "template" if request.template else "executor"
@@ -105,8 +105,9 @@ def prctl(option: int, value: int | bytes) -> bool:
 
 
 def set_handler(number: int, handler: Any) -> Any:
-    before, current().process.handlers[number] = get_handler(number), handler
-    return before
+    previous_handler = get_handler(number)
+    current().process.handlers[number] = handler
+    return previous_handler
 
 
 def get_handler(number: int) -> Any:

@@ -10,21 +10,23 @@ from typing import Any
 from .kernel import Process, Waiters, current
 
 FIRST_DESCRIPTOR = 1_000_000
-by_descriptor: dict[int, "End"] = {}
+by_descriptor: dict[int, "Endpoint"] = {}
 _descriptors = itertools.count(FIRST_DESCRIPTOR)
 
 
-class End:
-    """One end of a pair. ``inbox`` has the bytes that have arrived, each with the descriptors that came along.
-    It is closed when none of its ``holders`` is left. While it is on its way in another end's inbox, that end holds
-    it."""
+class Endpoint:
+    """One end of a socket pair.
 
-    peer: "End"
+    ``inbox`` holds the unread data, with the descriptors that were sent along. The endpoint is closed once it has
+    no ``holders``. A holder is a process that has it open, or an endpoint whose inbox contains its descriptor.
+    """
+
+    peer: "Endpoint"
 
     def __init__(self) -> None:
         self.descriptor = next(_descriptors)
         self.inbox: deque[tuple[bytes, Sequence[int]]] = deque()
-        self.holders: list[Process | End] = []
+        self.holders: list[Process | Endpoint] = []
         self.waiters = Waiters()
         self.watcher: Callable[[], None] | None = None
         by_descriptor[self.descriptor] = self
@@ -33,7 +35,7 @@ class End:
     def is_readable(self) -> bool:
         return bool(self.inbox) or not self.peer.holders
 
-    def changed(self) -> None:
+    def notify(self) -> None:
         self.waiters.wake()
         if self.watcher is not None:
             self.watcher()
@@ -42,21 +44,23 @@ class End:
         self.holders.append(process)
         process.on_exit.append(lambda: self.close_in(process))
 
-    def close_in(self, holder: "Process | End") -> None:
-        if holder in self.holders:
-            self.holders.remove(holder)
-            for _, descriptors in () if self.holders else self.inbox:
+    def close_in(self, holder: "Process | Endpoint") -> None:
+        if holder not in self.holders:
+            return
+        self.holders.remove(holder)
+        if not self.holders:
+            for _, descriptors in self.inbox:
                 for end in _ends_among(descriptors):
                     end.close_in(self)
-            self.peer.changed()
+        self.peer.notify()
 
 
 class Socket:
-    """A process's handle on an ``End``. Its buffer has no limit, and a read may return part of a message."""
+    """A process's handle on an ``Endpoint``. Its buffer has no limit, and a read may return part of a message."""
 
-    def __init__(self, end: End) -> None:
+    def __init__(self, end: Endpoint) -> None:
         self.end = end
-        self._blocks = True
+        self._is_blocking = True
 
     def fileno(self) -> int:
         return self.end.descriptor
@@ -64,8 +68,8 @@ class Socket:
     def setsockopt(self, *_: int) -> None:
         pass
 
-    def setblocking(self, blocks: bool) -> None:
-        self._blocks = blocks
+    def setblocking(self, is_blocking: bool) -> None:
+        self._is_blocking = is_blocking
 
     def send(self, data: bytes, descriptors: Sequence[int] = ()) -> int:
         peer = self.end.peer
@@ -74,41 +78,41 @@ class Socket:
         for end in _ends_among(descriptors):
             end.holders.append(peer)
         peer.inbox.append((bytes(data), descriptors))
-        peer.changed()
+        peer.notify()
         return len(data)
 
     def sendall(self, data: bytes) -> None:
         current().step("send")
         self.send(data)
 
-    def recv(self, most: int) -> bytes:
-        return self.receive(most)[0]
+    def recv(self, max_bytes: int) -> bytes:
+        return self.receive(max_bytes)[0]
 
-    def receive(self, most: int) -> tuple[bytes, list[int]]:
+    def receive(self, max_bytes: int) -> tuple[bytes, list[int]]:
         end, thread = self.end, current()
-        if self._blocks:
+        if self._is_blocking:
             thread.wait(lambda: end.is_readable, end.waiters)
         elif not end.is_readable:
             raise BlockingIOError
         data, descriptors = end.inbox.popleft() if end.inbox else (b"", ())
         inherit(thread.process, descriptors)
-        for received in _ends_among(descriptors):
-            received.close_in(end)
+        for received_end in _ends_among(descriptors):
+            received_end.close_in(end)
         if len(data) > 1 and not descriptors and thread.kernel.chance.random() < 0.02:
-            most = min(most, thread.kernel.chance.randrange(1, len(data)))
-        if len(data) > most:
-            end.inbox.appendleft((data[most:], ()))
-        return data[:most], list(descriptors)
+            max_bytes = min(max_bytes, thread.kernel.chance.randrange(1, len(data)))
+        if len(data) > max_bytes:
+            end.inbox.appendleft((data[max_bytes:], ()))
+        return data[:max_bytes], list(descriptors)
 
     def close(self) -> None:
         self.end.close_in(current().process)
 
 
 def socketpair() -> tuple[Socket, Socket]:
-    one, other = End(), End()
-    one.peer, other.peer = other, one
-    inherit(current().process, (one.descriptor, other.descriptor))
-    return Socket(one), Socket(other)
+    first_end, second_end = Endpoint(), Endpoint()
+    first_end.peer, second_end.peer = second_end, first_end
+    inherit(current().process, (first_end.descriptor, second_end.descriptor))
+    return Socket(first_end), Socket(second_end)
 
 
 def inherit(process: Process, descriptors: Iterable[int]) -> None:
@@ -117,7 +121,7 @@ def inherit(process: Process, descriptors: Iterable[int]) -> None:
         end.open_in(process)
 
 
-def _ends_among(descriptors: Iterable[int]) -> list[End]:
+def _ends_among(descriptors: Iterable[int]) -> list[Endpoint]:
     return [by_descriptor[descriptor] for descriptor in descriptors if descriptor in by_descriptor]
 
 
@@ -125,17 +129,17 @@ def send_fds(sock: Socket, buffers: Sequence[bytes], descriptors: Sequence[int])
     return sock.send(b"".join(buffers), descriptors)
 
 
-def recv_fds(sock: Socket, most: int, _: int) -> tuple[bytes, list[int], int, None]:
-    return *sock.receive(most), 0, None
+def recv_fds(sock: Socket, max_bytes: int, _: int) -> tuple[bytes, list[int], int, None]:
+    return *sock.receive(max_bytes), 0, None
 
 
 class EventLoop(asyncio.BaseEventLoop):
-    """It is its own selector."""
+    """An event loop for simulated sockets, which also serves as its own selector."""
 
     def __init__(self) -> None:
         super().__init__()
         self._selector = self
-        self._readers: dict[End, asyncio.Handle] = {}
+        self._readers: dict[Endpoint, asyncio.Handle] = {}
         self._waiters = Waiters()
         self._is_woken = False
 

@@ -1,4 +1,4 @@
-"""Puts the simulation in the place of the operating system. That cannot be undone, so it needs its own process."""
+"""Patches the operating system's interfaces with simulated ones. This is permanent, so it needs its own process."""
 
 import _thread
 import asyncio
@@ -82,14 +82,14 @@ def install(kernel: Kernel, seed: int) -> None:
                 "waitpid": programs.waitpid,
                 "_exit": exit_process,
                 "urandom": entropy.randbytes,
-                "set_inheritable": _nothing,
-                "register_at_fork": _nothing,
+                "set_inheritable": _do_nothing,
+                "register_at_fork": _do_nothing,
             },
             random: {"_urandom": entropy.randbytes},
-            signal: {"signal": programs.set_handler, "getsignal": programs.get_handler, "siginterrupt": _nothing},
+            signal: {"signal": programs.set_handler, "getsignal": programs.get_handler, "siginterrupt": _do_nothing},
             faulthandler: {"register": programs.dump_stacks_on},
             subprocess: {"Popen": programs.Popen},
-            gc: {"freeze": _nothing},
+            gc: {"freeze": _do_nothing},
             sys: {"stdin": io.StringIO()},
             logging.Logger: {"callHandlers": _log},
             # Postroom's own functions that use the system by other means.
@@ -97,23 +97,23 @@ def install(kernel: Kernel, seed: int) -> None:
             container: {
                 "cores": lambda: kernel.cores,
                 "available_memory": kernel.available_memory,
-                "max_threads": _nothing,
+                "max_threads": _do_nothing,
                 "allow_open_files": lambda wanted: min(wanted, kernel.open_files),
             },
             process_usage: {
                 "resident": kernel.resident,
                 "peak_resident": kernel.resident,
-                "process_times": _nothing,
+                "process_times": _do_nothing,
                 "thread_times": lambda _, ident: _thread_times(kernel, ident),
             },
             process_tree: {"is_visible": lambda: False},  # so no real process or socket is touched
             process_usage.ChildrenMeter: {"measure": lambda *_: (0.0, 0)},
-            thread_safety: {"add_audit_hook": _nothing},
-            idle_threads: {"free_thread_locals_soon": _nothing},
-            memory_release: {"share_one_heap": _nothing},
+            thread_safety: {"add_audit_hook": _do_nothing},
+            idle_threads: {"free_thread_locals_soon": _do_nothing},
+            memory_release: {"share_one_heap": _do_nothing},
             disks: {"find_nearly_full_local_disks": list},
             executor: {"_forked": programs.fork_executor, "socket": _socket_module()},
-            UnimportedSearch: {"start": _nothing},  # It reads real files, and decides nothing about events.
+            UnimportedSearch: {"start": _do_nothing},  # It reads real files, and decides nothing about events.
             fork: {"obstacle": lambda _: ""},
             report: {"peak": lambda: current().process.memory},
             threads: {"_thread_local": blocking.Local()},
@@ -128,14 +128,16 @@ def replace(replacements: dict[Any, dict[str, Any]]) -> None:
     for owner, attributes in replacements.items():
         for name, replacement in attributes.items():
             if callable(original := getattr(owner, name)) and isinstance(owner, ModuleType):
-                by_original[id(original)] = original, replacement  # the original is kept, so its id stays its own
+                by_original[id(original)] = original, replacement  # the original is kept, so its id is not reused
             setattr(owner, name, replacement)
     for name, module in list(sys.modules.items()):
         if name.startswith("postroom."):
-            found = {
-                each: by_original[id(value)][1] for each, value in vars(module).items() if id(value) in by_original
+            imported_replacements = {
+                attribute: by_original[id(value)][1]
+                for attribute, value in vars(module).items()
+                if id(value) in by_original
             }
-            vars(module).update(found)
+            vars(module).update(imported_replacements)
 
 
 def _thread_times(kernel: Kernel, ident: int) -> process_usage.ThreadTimes | None:
@@ -177,10 +179,10 @@ class _Environment(MutableMapping[str, str]):
 
 
 def _log(logger: logging.Logger, record: logging.LogRecord) -> None:
-    """Bypasses the handlers, of which every process adds its own to the same loggers."""
+    """Writes a record to the machine's log. It bypasses the handlers, because all processes share the loggers."""
     thread = current()
     thread.kernel.write(thread.process, f"{record.levelname.lower()} {logging.Formatter().format(record)}")
 
 
-def _nothing(*arguments: object, **keywords: object) -> None:
+def _do_nothing(*arguments: object, **keywords: object) -> None:
     pass

@@ -19,37 +19,40 @@ Act = dict[str, Any]
 
 
 def folder() -> Path:
-    """The stage's folder."""
+    """Returns the stage's temporary folder."""
     return Path(os.environ["STAGE_FOLDER"])
 
 
-def note(what: str, **more: Any) -> None:
-    """Appends a line to the stage's effects: one write, so that no kill tears it and no two processes mix."""
-    line = json.dumps({"what": what, "pid": os.getpid(), "at": time.monotonic(), **more}) + "\n"
+def note(what: str, **fields: Any) -> None:
+    """Records an effect, which a test can read with ``Stage.effects``.
+
+    The line is appended in a single write, so a kill cannot truncate it and other processes cannot interleave.
+    """
+    line = json.dumps({"what": what, "pid": os.getpid(), "at": time.monotonic(), **fields}) + "\n"
     fd = os.open(folder() / "effects", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     os.write(fd, line.encode())
     os.close(fd)
 
 
 def act(event: Act) -> None:
-    """Begins, does as it is told, ends."""
+    """Performs the action that ``event["do"]`` names, between the effects "begin" and "end"."""
     note("begin", n=event.get("n"), attempt=current_event().attempt, thread=threading.current_thread().name)
     ACTS[event.get("do", "ok")](event)
     note("end", n=event.get("n"))
 
 
 def gate(event: Act) -> None:
-    """Waits until the file that is named ``gate`` exists."""
+    """Waits until the test calls ``Stage.open_gate``, which creates a file."""
     while not (folder() / event.get("gate", "gate")).exists():
         time.sleep(0.005)
 
 
 def report(event: Act) -> None:
-    """Says how far it is, much more often than anybody can read, and waits at the gate."""
-    first = current_events()[0]
+    """Reports progress 10,000 times in a tight loop, then reports 3 of 10 and waits at the gate."""
+    first_event = current_events()[0]
     for number in range(10_000):
-        first.progress(number, text="counting")
-    first.progress(3, 10, event.get("text", "page 3").encode().decode("ascii", "surrogateescape"))
+        first_event.progress(number, text="counting")
+    first_event.progress(3, 10, event.get("text", "page 3").encode().decode("ascii", "surrogateescape"))
     gate(event)
 
 
@@ -62,17 +65,17 @@ def report_at_first(event: Act) -> None:
 
 
 def loop(event: Act) -> None:
-    """Runs Python code for ever, and leaves the processor to others. ``guarded`` does not."""
+    """Runs Python code for ever, with short sleeps that leave the CPU to other processes."""
     while True:
         time.sleep(0.001)
 
 
 def hang_in_c(event: Act) -> None:
-    """Waits in C for a lock that it has, and holds the GIL: no exception and no signal handler reaches it."""
-    c, lock = ctypes.PyDLL(None), ctypes.create_string_buffer(128)
-    c.pthread_mutex_init(lock, None)
-    c.pthread_mutex_lock(lock)
-    c.pthread_mutex_lock(lock)
+    """Deadlocks in C while holding the GIL, so that no exception or signal handler can interrupt it."""
+    libc, lock = ctypes.PyDLL(None), ctypes.create_string_buffer(128)
+    libc.pthread_mutex_init(lock, None)
+    libc.pthread_mutex_lock(lock)
+    libc.pthread_mutex_lock(lock)
 
 
 def swallow(event: Act) -> None:
@@ -93,9 +96,9 @@ def fails_at_first(event: Act) -> None:
 
 
 def snooze(event: Act) -> None:
-    mark = folder() / f"snoozed-{current_event().id}"
-    if not mark.exists():
-        mark.touch()
+    marker_file = folder() / f"snoozed-{current_event().id}"
+    if not marker_file.exists():
+        marker_file.touch()
         raise Retry("not yet", after=0.05)
 
 
@@ -108,10 +111,10 @@ def fail_for_long(event: Act) -> None:
 
 
 def meet_outage(event: Act) -> None:
-    """Waits for a service while the file ``outage`` exists. That has the time at which the outage began."""
-    mark = folder() / "outage"
-    if mark.exists():
-        lasted = time.time() - float(mark.read_text())
+    """Raises ``Outage`` while the file ``outage`` exists. The file contains the outage's start time."""
+    marker_file = folder() / "outage"
+    if marker_file.exists():
+        lasted = time.time() - float(marker_file.read_text())
         raise Outage("Daily limit exceeded", after=5, lasted=lasted, hold=event.get("hold", False))
 
 
@@ -142,7 +145,7 @@ def unspeakable(event: Act) -> None:
 
 
 class Delegating(Exception):
-    """It reads like a proxy whose ``__init__`` forgot the attribute to which it delegates."""
+    """An exception on which a missing attribute raises RecursionError, because ``inner`` is never set."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)
@@ -163,9 +166,9 @@ def recurse(event: Act) -> None:
 def many_causes(event: Act) -> None:
     error: BaseException = ValueError("the first")
     for number in range(3000):
-        later = ValueError(f"number {number}")
-        later.__cause__ = error
-        error = later
+        outer_error = ValueError(f"number {number}")
+        outer_error.__cause__ = error
+        error = outer_error
     raise error
 
 
@@ -181,7 +184,7 @@ def fork(event: Act) -> None:
 
 
 def fork_and_go_on(event: Act) -> None:
-    """The child returns, exits or fails as the event says. ``forked`` has its exit status."""
+    """Forks a child that performs ``event["child"]``, and records its exit status in the effect "forked"."""
     child = os.fork()
     if child == 0:
         ACTS[event["child"]](event)
@@ -208,7 +211,7 @@ def leave_a_process(event: Act) -> None:
 
 
 def alarm(event: Act) -> None:
-    """Leaves a timer behind whose handler raises, as a time limit that nobody cancels."""
+    """Schedules a signal whose handler raises after the event has ended, like a timeout that was never cancelled."""
     signal.signal(signal.SIGUSR2, lambda *_: fails({}))
     threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGUSR2)).start()
 
@@ -231,7 +234,7 @@ def stop_the_loop(event: Act) -> None:
     asyncio.get_running_loop().stop()
 
 
-def events_of_the_past(event: Act) -> None:
+def note_event_details(event: Act) -> None:
     running_event = current_event()
     note(
         "event",
@@ -288,5 +291,5 @@ ACTS: dict[str, Callable[[Act], object]] = {
     "grandchild": grandchild,
     "leave a process": leave_a_process,
     "alarm": alarm,
-    "event": events_of_the_past,
+    "event": note_event_details,
 }

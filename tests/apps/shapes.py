@@ -7,23 +7,23 @@ from postroom import BatchWorker, Queue, Worker, assign_queue, current_events, q
 
 from .acts import ACTS, Act, act, note
 
-HASTE: dict[str, Any] = {"backoff": 0.02, "max_attempts": 3, "max_crashes": 2}
+FAST_RETRIES: dict[str, Any] = {"backoff": 0.02, "max_attempts": 3, "max_crashes": 2}
 
-plain: Queue[Act] = Queue("plain", Act, max_bytes=1000, **HASTE)
-other: Queue[Act] = Queue("other", Act, **HASTE)
-quick: Queue[Act] = Queue("quick", Act, **HASTE)
-threads: Queue[Act] = Queue("threads", Act, **HASTE)
-unhurried_tasks: Queue[Act] = Queue("unhurried_tasks", Act, **HASTE)
-tasks: Queue[Act] = Queue("tasks", Act, **HASTE)
-timed_threads: Queue[Act] = Queue("timed_threads", Act, **HASTE)
-timed_tasks: Queue[Act] = Queue("timed_tasks", Act, **HASTE)
-unhurried: Queue[Act] = Queue("unhurried", Act, **HASTE)
-batch: Queue[Act] = Queue("batch", Act, **HASTE)
-timed_batch: Queue[Act] = Queue("timed_batch", Act, **HASTE)
-two: Queue[Act] = Queue("two", Act, **HASTE)
-recycled: Queue[Act] = Queue("recycled", Act, **HASTE)
-fat: Queue[Act] = Queue("fat", Act, **HASTE)
-sends: Queue[Act] = Queue("sends", Act, **HASTE)
+plain: Queue[Act] = Queue("plain", Act, max_bytes=1000, **FAST_RETRIES)
+other: Queue[Act] = Queue("other", Act, **FAST_RETRIES)
+quick: Queue[Act] = Queue("quick", Act, **FAST_RETRIES)
+threads: Queue[Act] = Queue("threads", Act, **FAST_RETRIES)
+unhurried_tasks: Queue[Act] = Queue("unhurried_tasks", Act, **FAST_RETRIES)
+tasks: Queue[Act] = Queue("tasks", Act, **FAST_RETRIES)
+timed_threads: Queue[Act] = Queue("timed_threads", Act, **FAST_RETRIES)
+timed_tasks: Queue[Act] = Queue("timed_tasks", Act, **FAST_RETRIES)
+unhurried: Queue[Act] = Queue("unhurried", Act, **FAST_RETRIES)
+batch: Queue[Act] = Queue("batch", Act, **FAST_RETRIES)
+timed_batch: Queue[Act] = Queue("timed_batch", Act, **FAST_RETRIES)
+two: Queue[Act] = Queue("two", Act, **FAST_RETRIES)
+recycled: Queue[Act] = Queue("recycled", Act, **FAST_RETRIES)
+fat: Queue[Act] = Queue("fat", Act, **FAST_RETRIES)
+sends: Queue[Act] = Queue("sends", Act, **FAST_RETRIES)
 
 assign_queue(plain)(act)
 
@@ -117,12 +117,12 @@ def soon_recycled(event: Act) -> None:
     act(event)
 
 
-_fat: list[bytes] = []
+_leaked_memory: list[bytes] = []
 
 
 @assign_queue(fat, recycle_memory=150_000_000)
 def grows(event: Act) -> None:
-    _fat.append(b"x" * 40_000_000)
+    _leaked_memory.append(b"x" * 40_000_000)
     act(event)
 
 

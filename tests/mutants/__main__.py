@@ -27,8 +27,8 @@ def main() -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help="the mutants; all by default")
     parser.add_argument("--tests", nargs=argparse.REMAINDER, help="arguments of pytest, in the place of caught_by")
     args = parser.parse_args()
-    if unknown := set(args.names) - mutants.keys():
-        parser.error(f"there is no mutant {min(unknown)}; choose from {', '.join(mutants)}")
+    if unknown_names := set(args.names) - mutants.keys():
+        parser.error(f"there is no mutant {min(unknown_names)}; choose from {', '.join(mutants)}")
     try:
         for name in args.names or mutants:
             mutants[name].sources()
@@ -38,34 +38,43 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="postroom-mutants-") as folder:
         copy = Path(shutil.copytree(ROOT, Path(folder, "project"), ignore=shutil.ignore_patterns(".*")))
         tests = {name: args.tests or [mutants[name].caught_by] for name in args.names or mutants}
-        if (result := _pytest(copy, args.tests or [each for (each,) in tests.values()])).returncode:
+        result = _run_pytest(copy, args.tests or [test_id for (test_id,) in tests.values()])
+        if result.returncode:
             sys.exit(f"{result.stdout}{result.stderr}These tests must pass without a mutant, or they prove nothing.")
-        for name, its in tests.items():
-            verdicts[name], evidence = _try(mutants[name], copy, its)
+        for name, pytest_arguments in tests.items():
+            verdicts[name], evidence = _test_mutant(mutants[name], copy, pytest_arguments)
             print(f"{name}: {verdicts[name]}\n{evidence}", file=sys.stderr, flush=True)
-    others = {name: verdict for name, verdict in verdicts.items() if verdict != CAUGHT}
-    print(json.dumps({"mutants": len(verdicts), "caught": len(verdicts) - len(others), "not_caught": others}))
-    return int(bool(others))
+    uncaught_verdicts = {name: verdict for name, verdict in verdicts.items() if verdict != CAUGHT}
+    print(
+        json.dumps(
+            {
+                "mutants": len(verdicts),
+                "caught": len(verdicts) - len(uncaught_verdicts),
+                "not_caught": uncaught_verdicts,
+            }
+        )
+    )
+    return int(bool(uncaught_verdicts))
 
 
-def _try(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
+def _test_mutant(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
     """Returns the verdict, and the lines in which pytest says what has failed."""
-    mutated = mutant.sources(copy)
-    originals = {path: path.read_text() for path in mutated}
-    for path, text in mutated.items():
+    mutated_sources = mutant.sources(copy)
+    originals = {path: path.read_text() for path in mutated_sources}
+    for path, text in mutated_sources.items():
         path.write_text(text)
     try:
-        result = _pytest(copy, tests)
+        result = _run_pytest(copy, tests)
     finally:
         for path, text in originals.items():
             path.write_text(text)
     lines = result.stdout.splitlines()
-    failed = [line for line in lines if line.startswith("FAILED ")]
+    failures = [line for line in lines if line.startswith("FAILED ")]
     errors = [line for line in lines if ERROR.match(line)]
-    evidence = "\n".join(f"    {line[:200]}" for line in [*failed, *errors[:2]] or lines[-1:])
+    evidence = "\n".join(f"    {line[:200]}" for line in [*failures, *errors[:2]] or lines[-1:])
     if result.returncode == 0:
         return "survived", evidence
-    if not failed:
+    if not failures:
         return "its tests could not run", evidence + result.stderr
     if any(map(STALE.search, errors)):
         return "it uses a name that does not exist", evidence
@@ -74,7 +83,7 @@ def _try(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
     return CAUGHT, evidence
 
 
-def _pytest(copy: Path, tests: list[str]) -> subprocess.CompletedProcess[str]:
+def _run_pytest(copy: Path, tests: list[str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "pytest", "-x", "--tier=short", "--tb=short", "--show-capture=no", *tests],
         cwd=copy,

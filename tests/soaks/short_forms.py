@@ -45,7 +45,7 @@ ONLY_BY_HAND = ("celery", "wagtail")
 
 
 def holds(case, broker=None, **options):
-    """Runs the short form. ``broker`` applies to the soaks that offer a choice."""
+    """Runs a soak's short form and asserts that it passes. ``broker`` applies to the soaks that offer a choice."""
     if case in (*ON_EACH_BROKER, *ON_SERVERS):
         options["broker"] = broker
     result = module_of(case).run(short=True, **options)

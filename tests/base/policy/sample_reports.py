@@ -6,9 +6,12 @@ from postroom.base.policy.checks import QueueObservation
 from postroom.base.policy.report import ConsumerReport, RunningEventReport
 
 
-def make_report(**other: Any) -> ConsumerReport:
-    """A consumer that has worked for an hour, an event in 0.1 s, the last a second ago, on what came 10 s ago."""
-    usual: dict[str, Any] = {
+def make_report(**overrides: Any) -> ConsumerReport:
+    """Returns the report of a healthy consumer that has run for an hour and takes 0.1 s per event.
+
+    It finished its last event a second ago, and its queue was last empty 10 s ago.
+    """
+    defaults: dict[str, Any] = {
         "consumer": "c",
         "queue": "q",
         "up": 3600.0,
@@ -20,12 +23,12 @@ def make_report(**other: Any) -> ConsumerReport:
         "quiet": 1.0,
         "emptied": 10.0,
     }
-    return ConsumerReport(**{**usual, **other})
+    return ConsumerReport(**{**defaults, **overrides})
 
 
-def make_observation(ready: int = 0, *reports: ConsumerReport, **other: Any) -> QueueObservation:
-    usual: dict[str, Any] = {"consumers": len(reports), "dead": 0, "paused": False}
-    return QueueObservation(ready=ready, reports=reports, **{**usual, **other})
+def make_observation(ready: int = 0, *reports: ConsumerReport, **overrides: Any) -> QueueObservation:
+    defaults: dict[str, Any] = {"consumers": len(reports), "dead": 0, "paused": False}
+    return QueueObservation(ready=ready, reports=reports, **{**defaults, **overrides})
 
 
 def make_running(seconds: float, limit: float | None) -> RunningEventReport:

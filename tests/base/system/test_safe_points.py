@@ -12,7 +12,11 @@ class Interrupted(BaseException):
 
 
 def test_whoever_inspects_the_thread_does_not_delay_its_interruption():
-    """A late exception could arrive within the next call of ``logging``, and leave a lock held."""
+    """A job reaches its time limit inside ``logging``, so it must be interrupted when that call returns.
+
+    The test keeps references to the thread's frames, as a profiler would. If they delayed the exception, it could
+    arrive within a later call of ``logging``, and leave a lock held.
+    """
     inspected_frames, rows = [], []
 
     def prepare():
@@ -28,12 +32,13 @@ def test_whoever_inspects_the_thread_does_not_delay_its_interruption():
             for row in range(5):
                 log.warning("row %d", row)
                 rows.append(row)
-            inspected_frames.clear()
+            inspected_frames.clear()  # reached only if the loop was not interrupted
 
     log = logging.Logger("rows")
     log.addFilter(reach_time_limit)
     thread = threading.Thread(target=import_rows)
     thread.start()
     thread.join()
+    # Python checks for a pending exception only at some bytecodes, so the first row may still be appended.
     assert rows in ([], [0])
     assert inspected_frames

@@ -16,7 +16,7 @@ configure(programs={programs!r}, base_dir={folder!r})
 
 
 class Running:
-    """A ``postroom run`` and what it has printed."""
+    """A running ``postroom run`` whose output is captured."""
 
     launcher: tuple[str, ...] = ()
 
@@ -39,7 +39,7 @@ class Running:
         return self._output.read_text(errors="replace")
 
     def until(self, pattern: str, seconds: float = TIMEOUT) -> "re.Match[str]":
-        """Waits until it has printed this."""
+        """Waits until the output matches the regular expression, and returns the match."""
         deadline = time.monotonic() + seconds
         while (match := re.search(pattern, self.printed(), re.MULTILINE)) is None:
             assert time.monotonic() < deadline, f"no {pattern!r} in\n{self.printed()}"
@@ -47,13 +47,13 @@ class Running:
         return match
 
     def end(self) -> int:
-        """SIGTERM; the exit status."""
+        """Sends SIGTERM, and returns the exit status."""
         self.process.terminate()
         return self.process.wait(TIMEOUT)
 
 
-def gone(pid: int) -> bool:
-    """The process has ended; one that nobody has waited for yet has too."""
+def has_exited(pid: int) -> bool:
+    """Returns whether the process has exited. A zombie counts as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except OSError:
@@ -61,9 +61,9 @@ def gone(pid: int) -> bool:
 
 
 def all_gone(pids: list[int]) -> bool:
-    """All have ended, or do soon."""
+    """Waits for all these processes to exit, and returns whether they did so before the timeout."""
     deadline = time.monotonic() + TIMEOUT
-    while not all(gone(pid) for pid in pids):
+    while not all(has_exited(pid) for pid in pids):
         if time.monotonic() > deadline:
             return False
         time.sleep(0.05)
@@ -75,4 +75,6 @@ def descendants(pid: int) -> list[int]:
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     except OSError:
         return []
-    return [int(child) for child in children] + [each for child in children for each in descendants(int(child))]
+    return [int(child) for child in children] + [
+        descendant for child in children for descendant in descendants(int(child))
+    ]

@@ -20,9 +20,10 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
 
 @pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def either(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
-    """A stage on each of these brokers. What RabbitMQ promises is tested in ``brokers``."""
-    rabbitmq = request.param == "rabbitmq"
-    url = request.getfixturevalue("rabbit_node").url if rabbitmq else f"sqlite:///{tmp_path}/postroom.db"
+    """A stage on SQLite and on RabbitMQ in turn. The brokers' own guarantees are tested in ``tests/brokers``."""
+    url = f"sqlite:///{tmp_path}/postroom.db"
+    if request.param == "rabbitmq":
+        url = request.getfixturevalue("rabbit_node").url
     stage = Stage(tmp_path, url)
     yield stage
     stage.end()
@@ -42,7 +43,8 @@ def anywhere(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
         url = f"{request.getfixturevalue('rabbit_node').url}?namespace=t{new_id()[-12:].lower()}"
     elif request.param == "postgresql":
         server = request.getfixturevalue("postgres_server")
-        server.create(name := new_queue())
+        name = new_queue()
+        server.create(name)
         url = server.address(name)
     stage = Stage(tmp_path, url)
     yield stage

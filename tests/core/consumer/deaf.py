@@ -1,7 +1,7 @@
 """Runs a consumer that receives no deliveries, or one whose watchdog has short timeouts.
 
-``python -m tests.core.consumer.deaf LOOK_SECONDS [FAULT] process_queue …``.
-The fault ``thread`` breaks the thread of a SQLite hold at its first turn.
+``python -m tests.core.consumer.deaf CHECK_INTERVAL [FAULT] process_queue …``.
+The fault ``thread`` makes the thread of a SQLite session raise in its first iteration.
 """
 
 import sys
@@ -10,7 +10,7 @@ from postroom.cli.main import main
 from postroom.core.consumer.reporting import watchdog
 
 
-def _break() -> None:
+def _break_session_thread() -> None:
     from postroom.brokers.sqlite.session_thread import SQLiteThread
 
     def fail(_: SQLiteThread) -> None:
@@ -21,8 +21,8 @@ def _break() -> None:
 
 if __name__ == "__main__":
     watchdog.CHECK_INTERVAL = float(sys.argv[1])  # type: ignore[misc]
-    rest = sys.argv[2:]
-    if rest[0] == "thread":
-        _break()
-        rest = rest[1:]
-    sys.exit(main(rest))
+    arguments = sys.argv[2:]
+    if arguments[0] == "thread":
+        _break_session_thread()
+        arguments = arguments[1:]
+    sys.exit(main(arguments))

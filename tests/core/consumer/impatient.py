@@ -1,4 +1,7 @@
-"""``python -m tests.core.consumer.impatient process_queue …``: its ``--until-empty`` gives up after 2 s."""
+"""Runs Postroom's command line with an ``--until-empty`` that gives up after 2 s.
+
+Usage: ``python -m tests.core.consumer.impatient process_queue …``
+"""
 
 import sys
 

@@ -19,5 +19,5 @@ def local_gate(queue):
 
 
 def isolation(queue):
-    """It cannot divert a suspect, because it has no settlement."""
+    """Returns an ``Isolation`` without a settlement, which therefore cannot divert a suspect."""
     return Isolation(queue, None, None)

@@ -44,14 +44,17 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
         return None
     arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
     try:
-        simulate(lambda machine: stage.play(machine, lambda: pyfuncitem.obj(**arguments)), SEED)
+        simulate(lambda machine: stage.run_test(machine, lambda: pyfuncitem.obj(**arguments)), SEED)
     except SimulationError as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
     return True
 
 
 class SimulatedStage(Stage):
-    """It starts only commands of the form ``-m MODULE``. All of them share one import of the application."""
+    """A stage whose processes are simulated.
+
+    It starts only commands of the form ``-m MODULE``, which all share one import of the application.
+    """
 
     def __init__(self, folder: Path, command: str = Stage.command) -> None:
         self.command = command
@@ -59,7 +62,7 @@ class SimulatedStage(Stage):
         self.url = URL
         self._processes = []
 
-    def play(self, machine: Machine, test: Callable[[], object]) -> None:
+    def run_test(self, machine: Machine, test: Callable[[], object]) -> None:
         """Calls the test in the machine's first process."""
         self.machine, self.broker = machine, machine.broker
         os.environ["STAGE_FOLDER"] = str(self.folder)
@@ -73,28 +76,30 @@ class SimulatedStage(Stage):
         self.end()
 
     def start(self, *arguments: str, **environment: str) -> Any:
-        option, module, *words = arguments
+        option, module, *module_arguments = arguments
         assert option == "-m"
-        process = SimulatedProcess(self.machine.start(f"node-{len(self._processes)}", module, *words, **environment))
+        process = SimulatedProcess(
+            self.machine.start(f"node-{len(self._processes)}", module, *module_arguments, **environment)
+        )
         self._processes.append(process)
         return process
 
     fork = start
 
     def log(self, process: Any = None) -> str:
-        """What one process and its children have said, or all processes. A record begins with its level."""
+        """Returns the output of one process and its children, or of all. Each log record begins with its level."""
         return "".join(
             f"{text}\n"
-            for speaker, text in self.machine.kernel.output
-            if process is None or process.pid in (speaker.pid, speaker.parent and speaker.parent.pid)
+            for writer, text in self.machine.kernel.output
+            if process is None or process.pid in (writer.pid, writer.parent and writer.parent.pid)
         )
 
-    def _told(self) -> str:
-        """The failure of a simulation has the log already."""
+    def _failure_message(self) -> str:
+        """Leaves out the log, which a ``SimulationError`` already includes."""
         return f"the last effects:\n{self._last_effects()}"
 
     def children(self, pid: int) -> list[int]:
-        """The live child processes of this one, except a consumer's template."""
+        """Returns the pids of the running children of a process, except a consumer's template."""
         children = self.machine.kernel.processes[pid].children
         return [child.pid for child in children if child.name != "template" and child.status is None]
 
@@ -103,7 +108,7 @@ class SimulatedStage(Stage):
 
 
 class SimulatedProcess:
-    """What tests use of ``subprocess.Popen``."""
+    """A simulated process with a subset of the interface of ``subprocess.Popen``."""
 
     def __init__(self, process: kernel.Process) -> None:
         self._process = process

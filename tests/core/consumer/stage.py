@@ -26,7 +26,11 @@ DEFAULT_APPS = {"worker": "tests.apps.acting_jobs", "process_queue": "tests.apps
 
 
 class Stage:
-    """``folder`` is temporary; ``url`` is the broker's. ``consumer`` starts ``command``."""
+    """Runs consumers against the broker at ``url``, and lets a test observe them.
+
+    The temporary ``folder`` holds their logs and their *effects*, which are the records that workers write with
+    ``tests.apps.acts.note``. ``command`` is the subcommand that ``consumer`` starts.
+    """
 
     command = "process_queue"
 
@@ -39,16 +43,14 @@ class Stage:
 
     def publish(self, queue: str, *payloads: Any, headers: dict[str, Header] | None = None) -> list[str]:
         """Publishes payloads as JSON, or bytes as they are. Returns their ids."""
-        messages = [
-            Message(new_id(), p if isinstance(p, bytes) else json.dumps(p).encode(), dict(headers or {}), time.time())
-            for p in payloads
-        ]
+        bodies = [payload if isinstance(payload, bytes) else json.dumps(payload).encode() for payload in payloads]
+        messages = [Message(new_id(), body, dict(headers or {}), time.time()) for body in bodies]
         self.broker.publish(queue, messages, 0, TIMEOUT)
         return [message.id for message in messages]
 
     def start(self, *arguments: str, **environment: str) -> "subprocess.Popen[bytes]":
-        """``python ARGUMENTS``, which writes to a log."""
-        with self._new_log().open("wb") as output:
+        """Starts ``python ARGUMENTS`` in a new interpreter, and captures its output in a log."""
+        with self._next_log_path().open("wb") as output:
             process = subprocess.Popen(
                 [sys.executable, *arguments],
                 cwd=ROOT,
@@ -58,69 +60,78 @@ class Stage:
                 stderr=output,
                 start_new_session=True,
             )
-        return self._started(process)
+        return self._register(process)
 
-    def consumer(self, *flags: str, app: str | None = None, **more: Any) -> Process:
+    def consumer(self, *flags: str, app: str | None = None, **options: Any) -> Process:
         """Starts the stage's command, for this application or the command's default one."""
-        return self.fork("-m", "postroom", self.command, "--app", app or DEFAULT_APPS[self.command], *flags, **more)
+        return self.fork(
+            "-m", "postroom", self.command, "--app", app or DEFAULT_APPS[self.command], *flags, **options
+        )
 
     def fork(self, *arguments: str, terminal: int | None = None, **environment: str) -> Process:
-        """As ``start``, for less processor time: see tests/forked.py. Its stdout may be a ``terminal``."""
-        with Path(os.devnull).open() as nothing, self._new_log().open("wb") as log:
-            output = log if terminal is None else os.fdopen(terminal, "wb", closefd=False)
-            return self._started(Process(arguments, ROOT, self._environment(environment), (nothing, output, log)))
+        """Starts ``python ARGUMENTS`` through ``tests.forked``, which is faster than ``start``.
 
-    def _new_log(self) -> Path:
+        If ``terminal`` is given, stdout goes to that file descriptor instead of the log.
+        """
+        with Path(os.devnull).open() as devnull, self._next_log_path().open("wb") as log:
+            output = log if terminal is None else os.fdopen(terminal, "wb", closefd=False)
+            return self._register(Process(arguments, ROOT, self._environment(environment), (devnull, output, log)))
+
+    def _next_log_path(self) -> Path:
         return self.folder / f"log-{len(self._processes)}"
 
-    def _environment(self, more: dict[str, str]) -> dict[str, str]:
-        ours = {"STAGE_FOLDER": str(self.folder), "POSTROOM_BROKER": self.url, "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
-        return {**os.environ, **CHILD_ENVIRONMENT, **ours, **more}
+    def _environment(self, overrides: dict[str, str]) -> dict[str, str]:
+        stage_variables = {
+            "STAGE_FOLDER": str(self.folder),
+            "POSTROOM_BROKER": self.url,
+            "PYTHONPATH": f"{ROOT}/src:{ROOT}",
+        }
+        return {**os.environ, **CHILD_ENVIRONMENT, **stage_variables, **overrides}
 
-    def _started(self, process: Any) -> Any:
-        self._logs[process.pid] = self._new_log()
+    def _register(self, process: Any) -> Any:
+        self._logs[process.pid] = self._next_log_path()
         self._processes.append(process)
         return process
 
-    def effects(self, what: str) -> list[dict[str, Any]]:
-        """What the workers have noted under this word."""
-        beginning = json.dumps({"what": what})[:-1]
-        return [json.loads(line) for line in whole_lines(self.folder / "effects") if line.startswith(beginning)]
+    def effects(self, kind: str) -> list[dict[str, Any]]:
+        """Returns the effects of this kind, such as "begin" or "end", in the order in which they were recorded."""
+        prefix = json.dumps({"what": kind})[:-1]
+        return [json.loads(line) for line in whole_lines(self.folder / "effects") if line.startswith(prefix)]
 
-    def ns(self, what: str = "end") -> list[Any]:
-        """The numbers of the events that workers noted under this word, in order."""
-        return [effect["n"] for effect in self.effects(what)]
+    def ns(self, kind: str = "end") -> list[Any]:
+        """Returns the event number ``n`` of each effect of this kind, in order."""
+        return [effect["n"] for effect in self.effects(kind)]
 
     def dead(self, queue: str) -> list[Message]:
-        """The dead letters."""
+        """Returns the queue's dead letters."""
         letters: list[Message] = []
 
-        def look(letter: Message) -> SweepAction:
+        def collect(letter: Message) -> SweepAction:
             letters.append(letter)
             return SweepAction.KEEP
 
-        self.broker.sweep_dead(queue, look)
+        self.broker.sweep_dead(queue, collect)
         return letters
 
     def reasons(self, queue: str) -> dict[str, str]:
-        """Why each dead letter died, by its id."""
+        """Returns the reason for each dead letter, by its id."""
         return {letter.id: h.text(letter.headers, h.REASON) for letter in self.dead(queue)}
 
     def empty(self, queue: str) -> bool:
-        """Nothing waits, is in hand or delayed."""
+        """Returns whether the queue has no event that is ready, in hand or delayed."""
         figures = self.broker.figures(queue)
         return not (figures.ready or figures.in_hand or figures.delayed)
 
     def log(self, process: Process | None = None) -> str:
-        """What one process has said, or all of them."""
+        """Returns the output of one process, or of all processes."""
         paths = [self._logs[process.pid]] if process is not None else list(self._logs.values())
         return "".join(path.read_text(errors="replace") for path in paths)
 
     def until(self, condition: Callable[[], Any], seconds: float = TIMEOUT) -> None:
-        """Waits for the condition. Fails with all logs when it does not come."""
-        eventually(condition, self._told, seconds)
+        """Polls until ``condition()`` is true. After ``seconds``, it fails with the latest effects and logs."""
+        eventually(condition, self._failure_message, seconds)
 
-    def _told(self) -> str:
+    def _failure_message(self) -> str:
         return f"the last effects:\n{self._last_effects()}\nthe logs:\n{self.log()[-8000:]}"
 
     def _last_effects(self) -> str:
@@ -128,20 +139,20 @@ class Stage:
         return path.read_text()[-3000:] if path.exists() else ""
 
     def stop(self, process: Process) -> int:
-        """SIGTERM; the exit status."""
+        """Sends SIGTERM, and returns the exit status."""
         process.terminate()
         return process.wait(TIMEOUT)
 
     def open_gate(self, name: str = "gate") -> None:
-        """Lets the workers on that wait at it."""
+        """Releases the workers that wait in ``tests.apps.acts.gate``."""
         (self.folder / name).touch()
 
     def meant_to_stumble(self, process: Process) -> None:
-        """``end`` does not look at what this process has said."""
+        """Excludes a process from ``log``, so that ``end`` accepts its unhandled exceptions."""
         del self._logs[process.pid]
 
     def end(self) -> None:
-        """Kills whatever still runs. No consumer may have stumbled unnoticed."""
+        """Kills the remaining processes, and asserts that asyncio has logged no unhandled exception."""
         for process in self._processes:
             if process.poll() is None:
                 process.kill()
@@ -153,12 +164,12 @@ class Stage:
 
 
 def children(pid: int) -> list[int]:
-    """The child processes of this one, except a consumer's template."""
+    """Returns the pids of the children of a process, except a consumer's template."""
     return [child for child, name in _named_children(pid) if name != TEMPLATE_NAME]
 
 
 def templates(pid: int) -> list[int]:
-    """The processes from which this consumer forks its executors."""
+    """Returns the pids of the processes from which this consumer forks its executors."""
     return [child for child, name in _named_children(pid) if name == TEMPLATE_NAME]
 
 
@@ -170,7 +181,7 @@ def _named_children(pid: int) -> Iterator[tuple[int, bytes]]:
 
 
 def alive(pid: int) -> bool:
-    """The process runs, and is no zombie."""
+    """Returns whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -178,6 +189,6 @@ def alive(pid: int) -> bool:
 
 
 def kill(pid: int) -> None:
-    """SIGKILL, to a process that may be gone."""
+    """Sends SIGKILL to the process, if it still exists."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)

@@ -19,10 +19,8 @@ pytestmark = [
 
 
 @pytest.fixture
-def jobs() -> Iterator[Queue[Any]]:
-    known = runtime.swap(runtime.current().copy())
-    yield Queue("jobs")
-    runtime.swap(known)
+def jobs(own_registry: None) -> Queue[Any]:
+    return Queue("jobs")
 
 
 @pytest.fixture
@@ -34,4 +32,5 @@ def broker(jobs: Queue[Any], database: Database, postgres_server: Postgres) -> I
 
 
 def waiting(broker: Broker) -> list[Any]:
+    """Returns the payloads that wait in the queue ``jobs``."""
     return [json.loads(message.body) for message in broker.peek("jobs", 10_000)]

@@ -20,5 +20,6 @@ def create_outbox(address: str) -> None:
 
 
 def in_outbox(address: str) -> int:
+    """Returns the number of rows in the outbox."""
     with psycopg.connect(address) as connection:
         return len(connection.execute("SELECT FROM postroom_outbox").fetchall())

@@ -1,4 +1,4 @@
-"""A program without Django on a database, as its users see it: a package, its tables, and its relay."""
+"""A sample application that uses an outbox without Django: its package, its tables and its relay."""
 
 import contextlib
 import os
@@ -26,7 +26,7 @@ CONNECT = {
 import sqlite3
 def connect():
     connection = sqlite3.connect({NAME!r})
-    connection.row_factory = lambda cursor, row: dict(zip([each[0] for each in cursor.description], row))
+    connection.row_factory = lambda cursor, row: dict(zip([column[0] for column in cursor.description], row))
     return connection
 """,
     "psycopg": """
@@ -73,31 +73,31 @@ def connect():
 
 
 class Shop:
-    """The package ``shop`` in ``folder``. Its relay's connections give rows as dicts: users set such things."""
+    """The package ``shop`` in ``folder``. Its relay's connections return rows as dicts, as a user's may."""
 
     def __init__(self, folder: Path, database: Database) -> None:
         self.folder = folder
         (folder / "shop").mkdir()
         (folder / "shop" / "__init__.py").write_text(PACKAGE.format(folder=folder))
-        name = "sqlite3" if database.kind == "sqlite" else drivers.named(database.kind)
+        name = "sqlite3" if database.kind == "sqlite" else drivers.driver_name(database.kind)
         self.connects_by(CONNECT[name].format(**database.django))
         self.pooled = POOLED.format(url=database.url)
         self.broker: Broker = connect(f"sqlite:///{folder}/postroom.db")
 
-    def connects_by(self, module: str) -> None:
-        """Sets ``shop/database.py``."""
-        (self.folder / "shop" / "database.py").write_text(module)
+    def connects_by(self, source: str) -> None:
+        """Writes ``shop/database.py``, which must define ``connect()``."""
+        (self.folder / "shop" / "database.py").write_text(source)
 
-    def postroom(self, *words: str) -> "subprocess.CompletedProcess[str]":
-        """Runs a command to its end."""
-        return forked.run(["-m", "postroom", *words, "--app", "shop"], self.folder, self._environment())
+    def postroom(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+        """Runs ``postroom ARGUMENTS`` for this application, and returns its result."""
+        return forked.run(["-m", "postroom", *arguments, "--app", "shop"], self.folder, self._environment())
 
     @contextlib.contextmanager
     def relaying(self) -> Iterator[None]:
-        """``postroom relay`` runs, and ends with status 0 when it is told to."""
-        words = ["-m", "postroom", "relay", "--app", "shop"]
-        with Path(os.devnull).open() as nothing, (self.folder / "log").open("a") as log:
-            relay = forked.Process(words, self.folder, self._environment(), (nothing, log, log))
+        """Runs ``postroom relay`` during the block, and asserts that it then exits with status 0 on SIGTERM."""
+        arguments = ["-m", "postroom", "relay", "--app", "shop"]
+        with Path(os.devnull).open() as devnull, (self.folder / "log").open("a") as log:
+            relay = forked.Process(arguments, self.folder, self._environment(), (devnull, log, log))
         try:
             yield
             relay.send_signal(signal.SIGTERM)
@@ -107,7 +107,8 @@ class Shop:
             relay.wait()
 
     def arrived(self, queue: str, count: int, delayed: int = 0) -> list[Message]:
-        """The events of a queue, in order, once there are so many, and so many delayed. Raises TimeoutError."""
+        """Waits until at least ``count`` events are ready and ``delayed`` are delayed, and returns the queue's
+        events in order. Raises TimeoutError with the relay's log."""
         deadline = time.monotonic() + TIMEOUT
         while (figures := self.broker.figures(queue)).ready < count or (figures.delayed or 0) < delayed:
             if time.monotonic() > deadline:
@@ -116,5 +117,5 @@ class Shop:
         return self.broker.peek(queue, 100_000)
 
     def _environment(self) -> dict[str, str]:
-        strange = ("POSTROOM_", "DJANGO_")
-        return {name: value for name, value in os.environ.items() if not name.startswith(strange)}
+        excluded_prefixes = ("POSTROOM_", "DJANGO_")
+        return {name: value for name, value in os.environ.items() if not name.startswith(excluded_prefixes)}

@@ -33,8 +33,8 @@ from tests.sqlalchemy.shop import Shop, on_postgres, opened
 
 @pytest.fixture
 def shop(database: Database, tmp_path: Path) -> Iterator[Shop]:
-    with opened(database, tmp_path) as its:
-        yield its
+    with opened(database, tmp_path) as shop:
+        yield shop
 
 
 KINDS = ["session", "scoped", "connection", "psycopg session", "asyncpg", "asyncpg pool", "psycopg", "blocking"]
@@ -49,41 +49,50 @@ async def transaction(shop: Shop, kind: str) -> AsyncIterator[Any]:
             yield connection
     elif kind == "asyncpg":
         async with contextlib.AsyncExitStack() as stack:
-            opened_connection = await asyncpg.connect(shop.address)
-            stack.push_async_callback(opened_connection.close)
-            await stack.enter_async_context(opened_connection.transaction())
-            yield opened_connection
+            connection = await asyncpg.connect(shop.address)
+            stack.push_async_callback(connection.close)
+            await stack.enter_async_context(connection.transaction())
+            yield connection
     elif kind == "asyncpg pool":
         async with (
             asyncpg.create_pool(shop.address, min_size=1) as pool,
-            pool.acquire() as opened_connection,
-            opened_connection.transaction(),
+            pool.acquire() as connection,
+            connection.transaction(),
         ):
-            yield opened_connection
+            yield connection
     elif kind == "psycopg":
-        async with await psycopg.AsyncConnection.connect(shop.address) as opened_connection:
-            yield opened_connection
+        async with await psycopg.AsyncConnection.connect(shop.address) as connection:
+            yield connection
     elif kind == "blocking":
-        with Session(shop.engine) as opened_connection, opened_connection.begin():
-            yield opened_connection
+        with Session(shop.engine) as connection, connection.begin():
+            yield connection
     else:
         scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
         async with scoped() as session, session.begin():
             yield scoped if kind == "scoped" else session
 
 
-async def publish_and_cancel(shop: Shop, kind: str) -> None:
+async def publish_and_roll_back(shop: Shop, kind: str) -> None:
     with contextlib.suppress(ZeroDivisionError):
-        async with transaction(shop, kind) as its:
-            await aqueue_json_publish(shop.jobs, "rolled back", connection=its)
+        async with transaction(shop, kind) as connection:
+            await aqueue_json_publish(shop.jobs, "rolled back", connection=connection)
             raise ZeroDivisionError
-    async with transaction(shop, kind) as its:
-        await aqueue_json_publish(shop.jobs, "é%s?:x $1", headers={"who": "ada"}, connection=its)
-        await aqueue_json_publish_many(shop.jobs, range(250), connection=its)
-        await aqueue_json_publish(shop.jobs, "kept", delay=3600, connection=its)
-        later = await aqueue_json_publish(shop.jobs, "cancelled", delay=3600, connection=its)
-        assert await acancel_event(shop.jobs, later, connection=its) is None
+
+
+async def publish_and_commit(shop: Shop, kind: str) -> None:
+    """Publishes 251 immediate and two delayed events, and cancels a delayed one. None arrives before the commit."""
+    async with transaction(shop, kind) as connection:
+        await aqueue_json_publish(shop.jobs, "é%s?:x $1", headers={"who": "ada"}, connection=connection)
+        await aqueue_json_publish_many(shop.jobs, range(250), connection=connection)
+        await aqueue_json_publish(shop.jobs, "kept", delay=3600, connection=connection)
+        event_id = await aqueue_json_publish(shop.jobs, "cancelled", delay=3600, connection=connection)
+        assert await acancel_event(shop.jobs, event_id, connection=connection) is None
         assert shop.arrived() == []
+
+
+async def assert_only_committed_events_arrive(shop: Shop, kind: str) -> None:
+    await publish_and_roll_back(shop, kind)
+    await publish_and_commit(shop, kind)
     await asyncio.to_thread(eventually, lambda: len(shop.arrived()) >= 251)
     assert shop.arrived() == ["é%s?:x $1", *range(250)]
     assert runtime.broker().figures("jobs").delayed == 1
@@ -92,7 +101,7 @@ async def publish_and_cancel(shop: Shop, kind: str) -> None:
 @on_postgres
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_transaction_writes_to_the_broker(shop: Shop, kind: str) -> None:
-    asyncio.run(publish_and_cancel(shop, kind))
+    asyncio.run(assert_only_committed_events_arrive(shop, kind))
 
 
 @pytest.mark.medium
@@ -107,7 +116,7 @@ def test_the_transaction_writes_to_the_broker(shop: Shop, kind: str) -> None:
 def test_the_transaction_writes_to_the_outbox(shop: Shop, kind: str) -> None:
     shop.use_outbox()
     bind(shop.async_engine())  # for the background relay
-    asyncio.run(publish_and_cancel(shop, kind))
+    asyncio.run(assert_only_committed_events_arrive(shop, kind))
 
 
 @on_postgres
@@ -116,12 +125,14 @@ def test_consumers_are_woken_after_the_commit(shop: Shop, kind: str) -> None:
     async def main() -> str:
         async with await psycopg.AsyncConnection.connect(shop.address, autocommit=True) as listener:
             await listener.execute("LISTEN postroom")
-            async with transaction(shop, kind) as its:
-                await aqueue_json_publish(shop.jobs, 1, connection=its)
-                assert [each async for each in listener.notifies(timeout=0.1)] == []
+            async with transaction(shop, kind) as connection:
+                await aqueue_json_publish(shop.jobs, 1, connection=connection)
+                assert [notification async for notification in listener.notifies(timeout=0.1)] == []
             # A Connection wakes them twice: after its commit, and when it returns to its pool.
-            heard, *_ = [each async for each in listener.notifies(timeout=TIMEOUT, stop_after=1)]
-            return heard.payload
+            first_notification, *_ = [
+                notification async for notification in listener.notifies(timeout=TIMEOUT, stop_after=1)
+            ]
+            return first_notification.payload
 
     assert asyncio.run(main()).split()[0] == "jobs"
 
@@ -138,14 +149,15 @@ def test_notifications_and_live_events_join_too(shop: Shop) -> None:
         counts = []
         for fails in (True, False):
             with contextlib.suppress(ZeroDivisionError):
-                async with transaction(shop, "asyncpg") as its:
-                    await anotify_flow(orders, "1", "paid", connection=its)
-                    await asend_event({"paid": 1}, to="user:1", connection=its)
+                async with transaction(shop, "asyncpg") as connection:
+                    await anotify_flow(orders, "1", "paid", connection=connection)
+                    await asend_event({"paid": 1}, to="user:1", connection=connection)
                     if fails:
                         raise ZeroDivisionError
-            async with transaction(shop, "asyncpg") as its:
+            async with transaction(shop, "asyncpg") as connection:
                 counts += [
-                    await its.fetchval(f"SELECT count(*) FROM postroom.{each}") for each in ("events", "entries")
+                    await connection.fetchval(f"SELECT count(*) FROM postroom.{table}")
+                    for table in ("events", "entries")
                 ]
         return counts
 
@@ -156,15 +168,15 @@ def test_notifications_and_live_events_join_too(shop: Shop) -> None:
 @pytest.mark.parametrize("kind", ["session", "asyncpg", "psycopg"])
 def test_a_publish_that_waits_blocks_no_other_task_and_can_be_cancelled(shop: Shop, kind: str) -> None:
     async def publish() -> None:
-        async with transaction(shop, kind) as its:
-            await aqueue_json_publish_many(shop.jobs, range(500), connection=its)
+        async with transaction(shop, kind) as connection:
+            await aqueue_json_publish_many(shop.jobs, range(500), connection=connection)
 
     async def main() -> None:
-        async with transaction(shop, "asyncpg") as other:
-            await other.execute("LOCK postroom.events")
+        async with transaction(shop, "asyncpg") as lock_connection:
+            await lock_connection.execute("LOCK postroom.events")
             task = asyncio.create_task(publish())
             async with asyncio.timeout(TIMEOUT):
-                while not await other.fetchval("SELECT count(*) FROM pg_locks WHERE NOT granted"):
+                while not await lock_connection.fetchval("SELECT count(*) FROM pg_locks WHERE NOT granted"):
                     await asyncio.sleep(0.01)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -182,10 +194,10 @@ def test_errors_say_what_to_do(shop: Shop, kind: str) -> None:
     shop.use_outbox()
 
     async def main() -> None:
-        async with transaction(shop, kind) as its:
+        async with transaction(shop, kind) as connection:
             with pytest.raises(PostroomError, match="which is async: await acancel_event instead"):
-                cancel_event(shop.jobs, "1", connection=its)
-            await aqueue_json_publish(shop.jobs, 1, connection=its)
+                cancel_event(shop.jobs, "1", connection=connection)
+            await aqueue_json_publish(shop.jobs, 1, connection=connection)
 
     with pytest.raises(OutboxError, match="has no outbox"):
         asyncio.run(main())

@@ -9,20 +9,17 @@ from typing import NamedTuple
 import psycopg
 import pytest
 
-from postroom.core.runtime import runtime
 from testbed.postgres import Postgres
 from testbed.rabbit import RabbitNode
 
 
 @pytest.fixture(autouse=True)
-def own_registry() -> Iterator[None]:
-    snapshot = runtime.swap(runtime.current().copy())
-    yield
-    runtime.swap(snapshot)
+def isolated_test(own_registry: None) -> None:
+    """Applies ``own_registry`` to every test in this folder."""
 
 
 class Place(NamedTuple):
-    """A broker, and how to keep it from answering."""
+    """The URL of a broker, with functions that make it stop responding and resume."""
 
     url: str
     stop: Callable[[], object]
@@ -42,18 +39,24 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
         yield Place(node.url, node.freeze, node.thaw)
     elif request.param == "postgresql":
         server: Postgres = request.getfixturevalue("postgres_server")
-        yield from _database(server)
+        yield from _postgresql_broker(server)
     else:
         file = tmp_path / "postroom.db"
-        other = sqlite3.connect(file, isolation_level=None)
-        yield Place(f"sqlite:///{file}", lambda: other.execute("BEGIN IMMEDIATE"), lambda: other.execute("ROLLBACK"))
-        other.close()
+        lock_connection = sqlite3.connect(file, isolation_level=None)
+        yield Place(
+            f"sqlite:///{file}",
+            lambda: lock_connection.execute("BEGIN IMMEDIATE"),
+            lambda: lock_connection.execute("ROLLBACK"),
+        )
+        lock_connection.close()
 
 
-def _database(server: Postgres) -> Iterator[Place]:
+def _postgresql_broker(server: Postgres) -> Iterator[Place]:
     name = f"p{uuid.uuid4().hex}"
     server.create(name)
-    other = psycopg.connect(server.address(name))
-    yield Place(server.address(name), lambda: other.execute("LOCK postroom.events"), other.rollback)
-    other.close()
+    lock_connection = psycopg.connect(server.address(name))
+    yield Place(
+        server.address(name), lambda: lock_connection.execute("LOCK postroom.events"), lock_connection.rollback
+    )
+    lock_connection.close()
     server.drop(name)

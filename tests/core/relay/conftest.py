@@ -17,13 +17,13 @@ URL = "memory://drain"
 
 @pytest.fixture
 def broker() -> Iterator[MemoryBroker]:
-    known = runtime.swap(runtime.current().copy())
+    previous_runtime = runtime.swap(runtime.current().copy())
     configure(broker=URL)
     own_broker = MemoryBroker(URL)
     own_broker.reset()
     yield own_broker
     own_broker.reset()
-    runtime.swap(known)
+    runtime.swap(previous_runtime)
     configure()
 
 
@@ -33,7 +33,7 @@ def jobs(broker: MemoryBroker) -> Queue[int]:
 
 
 def opened(server: Database) -> OutboxDatabase:
-    """A connection of its own, in autocommit."""
+    """Returns an ``OutboxDatabase`` on a new connection in autocommit mode."""
     connection = server.connect()
     dialect = dialect_of(connection)
     _to_autocommit(connection, dialect)

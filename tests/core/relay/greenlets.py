@@ -17,7 +17,7 @@ from postroom.core.outbox.database import OutboxDatabase  # noqa: E402
 from postroom.core.relay.background_relay import BackgroundRelay  # noqa: E402
 
 
-def opened(file: str) -> OutboxDatabase:
+def open_outbox(file: str) -> OutboxDatabase:
     connection = sqlite3.connect(file, isolation_level=None)
     return OutboxDatabase(file, connection, dialect_of(connection), connection.close)
 
@@ -25,8 +25,8 @@ def opened(file: str) -> OutboxDatabase:
 if __name__ == "__main__":
     configure(broker="memory://greenlets")
     file = sys.argv[1]
-    opened(file).create_tables()
-    relay, session = BackgroundRelay(opened), sqlite3.connect(file)
+    open_outbox(file).create_tables()
+    relay, session = BackgroundRelay(open_outbox), sqlite3.connect(file)
     for _ in range(3):
         write(session, "jobs", [Message(new_id(), b"1", {}, time.time())], 0)
         session.commit()

@@ -1,14 +1,8 @@
 """Gives each test its own registry."""
 
-from collections.abc import Iterator
-
 import pytest
-
-from postroom.core.runtime import runtime
 
 
 @pytest.fixture(autouse=True)
-def own_registry() -> Iterator[None]:
-    snapshot = runtime.swap(runtime.current().copy())
-    yield
-    runtime.swap(snapshot)
+def isolated_test(own_registry: None) -> None:
+    """Applies ``own_registry`` to every test in this folder."""

@@ -55,11 +55,11 @@ class Application(Protocol):
     def sql(self, statement: str) -> list[tuple[Any, ...]]:
         """Runs a statement as a worker would, in the transaction of once. Elsewhere it commits."""
 
-    def call(self, act: Callable[[], Any]) -> Any:
+    def call(self, function: Callable[[], Any]) -> Any:
         """Calls a function that uses an inbox or results, as a worker of this application does."""
 
-    def function(self, act: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Returns a worker or a step that calls ``act``. It is async if the application is."""
+    def function(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Returns a worker or a step that calls ``function``. It is async if the application is."""
 
     def publish(self, queue: str, payload: Any) -> None:
         """Publishes from within such a function."""
@@ -75,7 +75,10 @@ class Application(Protocol):
 
 
 class Books:
-    """Workers that book a number and then do what their event says: ``single`` one by one, ``batches`` together."""
+    """Workers that insert a number into the ledger, and then perform the event's action.
+
+    The queue ``single`` handles events one by one, and ``batches`` handles them in batches.
+    """
 
     def __init__(self, app: Application) -> None:
         self.app = app
@@ -85,8 +88,8 @@ class Books:
             self.book(*event)
 
         def book_all(events: list[tuple[int, str]]) -> None:
-            for event, (number, do) in zip(current_events(), events, strict=True):
-                self.book(number, do, event.id if event.id.isalnum() and event.id.isascii() else "")
+            for event, (number, action) in zip(current_events(), events, strict=True):
+                self.book(number, action, event.id if event.id.isalnum() and event.id.isascii() else "")
                 event.done()  # which must not count if the batch is rolled back
 
         consume = app.function(book_all)
@@ -103,17 +106,17 @@ class Books:
         batches = Queue("batches", tuple[int, str], max_attempts=1)
         assign_queue(batches, once=True, batch_size=20)(Async if app.is_async else Blocking)
 
-    def book(self, number: int, do: str = "ok", note: str = "") -> int:
+    def book(self, number: int, action: str = "ok", note: str = "") -> int:
         self.app.sql(f"INSERT INTO ledger_entry (number, note) VALUES ({number}, '{note}')")
         self.runs[number] += 1
         is_first = self.runs[number] == 1
-        if do == "never" or (do == "fail" and is_first):
+        if action == "never" or (action == "fail" and is_first):
             raise ValueError("it fails")
-        if do in ("retry", "bury", "drop") and is_first:
-            raise {"retry": Retry(after=0.1), "bury": Bury("it is buried"), "drop": Drop("it is not wanted")}[do]
-        if do == "swallow":
+        if action in ("retry", "bury", "drop") and is_first:
+            raise {"retry": Retry(after=0.1), "bury": Bury("it is buried"), "drop": Drop("it is not wanted")}[action]
+        if action == "swallow":
             if self.app.vendor != "postgresql":
-                self.app.sql("ROLLBACK")  # as a deadlock does, or a full disk; there any error does it
+                self.app.sql("ROLLBACK")  # as after a deadlock; on PostgreSQL any error aborts the transaction
             with suppress(Exception):
                 self.app.sql("SELECT nothing FROM nowhere")
         return number
@@ -124,8 +127,8 @@ def books(app: Application, postroom: Room) -> Books:
     return Books(app)
 
 
-def publish(queue: str, number: int, event_id: str, do: str = "ok") -> None:
-    queue_json_publish(queue, (number, do), event_id=event_id)
+def publish(queue: str, number: int, event_id: str, action: str = "ok") -> None:
+    queue_json_publish(queue, (number, action), event_id=event_id)
 
 
 def entries(app: Application) -> list[int]:
@@ -143,17 +146,17 @@ def inbox_of(queue: str = "q") -> InboxStore:
     return database.inbox(queue, None)
 
 
-def record(app: Application, inbox: InboxStore, ids: Any, do: Callable[[list[int]], Any] = list) -> Any:
-    return app.call(partial(inbox.recording, list(ids), do))
+def record(app: Application, inbox: InboxStore, ids: Any, callback: Callable[[list[int]], Any] = list) -> Any:
+    return app.call(partial(inbox.recording, list(ids), callback))
 
 
-def in_thread(app: Application, act: Callable[[], Any]) -> Future[Any]:
+def in_thread(app: Application, function: Callable[[], Any]) -> Future[Any]:
     future: Future[Any] = Future()
 
     def run() -> None:
         try:
             try:
-                result = act()
+                result = function()
             finally:
                 app.release()
         except BaseException as error:  # noqa: BLE001
@@ -165,12 +168,12 @@ def in_thread(app: Application, act: Callable[[], Any]) -> Future[Any]:
     return future
 
 
-def beside(app: Application, inbox: InboxStore, ids: Any, commits: bool = True) -> Future[Any]:
+def record_concurrently(app: Application, inbox: InboxStore, ids: Any, *, commits: bool = True) -> Future[Any]:
     """Records ``ids`` in a thread while this one has recorded A, and checks that the thread waits."""
     futures = []
 
-    def first(fresh: list[int]) -> None:
-        assert fresh == [0]
+    def first(new_indexes: list[int]) -> None:
+        assert new_indexes == [0]
         futures.append(in_thread(app, partial(record, app, inbox, ids)))
         assert not wait(futures, 0.3).done
         if not commits:
@@ -205,14 +208,14 @@ IDS = ["ab", "AB", "Ab", "áb", "ab ", "ß", "ss", "x" * 128, "X" * 128, "#" + "
 @pytest.mark.parametrize("queue", ["single", "batches"])
 def test_ids_that_a_collation_takes_for_one(app: Application, books: Books, postroom: Room, queue: str) -> None:
     for _ in range(2):
-        for number, each in enumerate(IDS):
-            publish(queue, number, each)
+        for number, event_id in enumerate(IDS):
+            publish(queue, number, event_id)
         postroom.drain()
     assert entries(app) == list(range(len(IDS)))
     assert len(recorded(app)) == len(IDS)
 
 
-@pytest.mark.parametrize(("do", "expected"), [
+@pytest.mark.parametrize(("action", "expected"), [
     ("fail", Drained(done=1, failed=1)),
     ("retry", Drained(done=1, retried=1)),
     ("bury", Drained(buried=1)),
@@ -220,9 +223,9 @@ def test_ids_that_a_collation_takes_for_one(app: Application, books: Books, post
     ("swallow", Drained(failed=3, buried=1)),
 ])  # fmt: skip
 def test_an_exception_rolls_back_the_record(
-    app: Application, books: Books, postroom: Room, do: str, expected: Drained
+    app: Application, books: Books, postroom: Room, action: str, expected: Drained
 ) -> None:
-    publish("single", 1, "A", do)
+    publish("single", 1, "A", action)
     assert postroom.drain(raises=False) == expected
     assert (entries(app), recorded(app)) == ([1] * expected.done, ["A"] * expected.done)
 
@@ -239,8 +242,8 @@ def test_no_fault_has_a_second_effect(app: Application, books: Books, postroom: 
 def test_a_batch_hears_of_each_event_once(app: Application, books: Books, postroom: Room) -> None:
     publish("batches", 0, "A")
     postroom.drain()
-    for number, each in enumerate("BACBDA", 1):
-        publish("batches", number, each)
+    for number, event_id in enumerate("BACBDA", 1):
+        publish("batches", number, event_id)
     assert postroom.drain() == Drained(done=6)
     assert dict(app.sql("SELECT note, number FROM ledger_entry")) == {"A": 0, "B": 1, "C": 3, "D": 5}
     publish("batches", 7, "D")
@@ -257,7 +260,7 @@ def test_a_bad_event_of_a_batch_hurts_no_good_one(app: Application, books: Books
 
 
 def test_a_publish_is_part_of_the_transaction(app: Application, postroom: Room) -> None:
-    heard: list[int] = []
+    forwarded_numbers: list[int] = []
     runs = []
 
     def forward(number: int) -> None:
@@ -266,12 +269,12 @@ def test_a_publish_is_part_of_the_transaction(app: Application, postroom: Room) 
         if len(runs) == 1:
             raise ValueError("it fails")
 
-    assign_queue(Queue("forwarded", int))(lambda number: heard.append(number))
+    assign_queue(Queue("forwarded", int))(lambda number: forwarded_numbers.append(number))
     assign_queue(Queue("forwards", int), once=True)(app.function(forward))
     for _ in range(2):
         queue_json_publish("forwards", 7, event_id="A")
         postroom.drain(raises=False)
-    assert (runs, heard) == ([7, 7], [7])
+    assert (runs, forwarded_numbers) == ([7, 7], [7])
 
 
 def test_a_request_is_refused(app: Application, books: Books) -> None:
@@ -367,32 +370,36 @@ def test_ids_count_as_new_if_their_worker_commits_by_itself_and_then_fails(
 ) -> None:
     inbox = inbox_of()
 
-    def commit_and_fail(fresh: list[int]) -> None:
+    def commit_and_fail(new_indexes: list[int]) -> None:
         app.sql("COMMIT")
-        raise ValueError(fresh)
+        raise ValueError(new_indexes)
 
     with pytest.raises(ValueError, match=r"\[0, 1\]"):
         record(app, inbox, "AB", commit_and_fail)
-    assert beside(app, inbox, "AB").result(TIMEOUT) == [1]
+    assert record_concurrently(app, inbox, "AB").result(TIMEOUT) == [1]
     assert "q: the job is once=True, but it committed its transaction itself" in caplog.text
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("ids", "left"), [("A", []), ("CBA", [0, 1])])
+@pytest.mark.parametrize(("ids", "remaining_indexes"), [("A", []), ("CBA", [0, 1])])
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_concurrent_duplicate_waits_for_the_first(
-    app: Application, ids: str, left: list[int], commits: bool
+    app: Application, ids: str, remaining_indexes: list[int], commits: bool
 ) -> None:
-    assert beside(app, inbox_of(), ids, commits).result(TIMEOUT) == (left if commits else list(range(len(ids))))
+    assert record_concurrently(app, inbox_of(), ids, commits=commits).result(TIMEOUT) == (
+        remaining_indexes if commits else list(range(len(ids)))
+    )
 
 
 def test_batches_that_share_events_wait_for_one_another(app: Application) -> None:
-    """And not in a circle, whatever their order."""
+    """The batches do not deadlock, whatever the order of their ids."""
     inbox, ids = inbox_of(), [f"A{number:03}" for number in range(300)]
     batches = ids, ids[::-1], ids[150:] + ids[:150]
-    futures = [in_thread(app, partial(record, app, inbox, each)) for each in batches]
-    took = [each[place] for each, future in zip(batches, futures, strict=True) for place in future.result(TIMEOUT)]
-    assert sorted(took) == ids
+    futures = [in_thread(app, partial(record, app, inbox, batch)) for batch in batches]
+    recorded_ids = [
+        batch[index] for batch, future in zip(batches, futures, strict=True) for index in future.result(TIMEOUT)
+    ]
+    assert sorted(recorded_ids) == ids
 
 
 @pytest.fixture(params=["repeatable read", "serializable"])
@@ -405,25 +412,25 @@ def isolated(request: pytest.FixtureRequest, app: Application) -> None:
 @pytest.mark.usefixtures("isolated")
 @pytest.mark.parametrize("ids", ["A", "CBA"])
 def test_two_that_have_one_event_at_once_at_any_level(app: Application, ids: str) -> None:
-    """The second waits, and cannot see what the first has committed: then it comes again."""
+    """The second transaction waits. If it cannot see the commit of the first, it is retried."""
     inbox = inbox_of()
     try:
-        fresh = beside(app, inbox, ids).result(TIMEOUT)
+        new_indexes = record_concurrently(app, inbox, ids).result(TIMEOUT)
     except Retry:
-        fresh = record(app, inbox, ids)
-    assert (fresh, len(recorded(app))) == (list(range(len(ids) - 1)), len(ids))
+        new_indexes = record(app, inbox, ids)
+    assert (new_indexes, len(recorded(app))) == (list(range(len(ids) - 1)), len(ids))
 
 
 @pytest.mark.usefixtures("isolated")
 def test_a_transaction_that_only_has_to_be_run_again_costs_no_attempt(app: Application, postroom: Room) -> None:
-    """Both servers break one of two that wait for each other, PostgreSQL also one that has read what was changed."""
+    """The test provokes a deadlock on MariaDB, and a serialization failure on PostgreSQL."""
     app.sql("INSERT INTO ledger_entry (id, number, note) VALUES (100001, 0, ''), (100002, 0, '')")
     locked = threading.Event()
-    others: list[Future[Any]] = []
+    competitors: list[Future[Any]] = []
     runs = []
 
-    def of_another(_: object) -> None:
-        # The lighter transaction is broken.
+    def run_competing_transaction(_: object) -> None:
+        # The lighter transaction is aborted.
         app.sql("INSERT INTO ledger_entry (number, note) VALUES " + ", ".join(["(-1, '')"] * 50))
         app.sql("UPDATE ledger_entry SET number = 10 WHERE id = 100002")
         locked.set()
@@ -436,17 +443,19 @@ def test_a_transaction_that_only_has_to_be_run_again_costs_no_attempt(app: Appli
             app.sql("UPDATE ledger_entry SET number = 1 WHERE id = 100001")
         else:
             app.sql("SELECT number FROM ledger_entry WHERE id = 100002")
-        if not others:
-            others.append(in_thread(app, partial(record, app, inbox_of("other"), "X", of_another)))
+        if not competitors:
+            competitors.append(
+                in_thread(app, partial(record, app, inbox_of("other"), "X", run_competing_transaction))
+            )
             assert locked.wait(TIMEOUT)
             if app.vendor != "mysql":
-                others[0].result(TIMEOUT)
+                competitors[0].result(TIMEOUT)
         app.sql(f"UPDATE ledger_entry SET number = number + {number} WHERE id = 100002")
 
     assign_queue(Queue("totals", int, max_attempts=1), once=True)(app.function(add))
     queue_json_publish("totals", 1)
     assert postroom.drain() == Drained(done=1, retried=1)
-    others[0].result(TIMEOUT)
+    competitors[0].result(TIMEOUT)
     assert (app.sql("SELECT number FROM ledger_entry WHERE id = 100002"), runs) == ([(11,)], [1, 1])
 
 
@@ -479,29 +488,29 @@ def test_a_worker_that_locks_sqlite_for_long_is_named_but_not_each_time(
     assert caplog.text.count("reports: the job is once=True and kept SQLite database") == (app.vendor == "sqlite")
 
 
-@pytest.mark.parametrize("off", [-30 * DAY, 30 * DAY])
+@pytest.mark.parametrize("clock_offset", [-30 * DAY, 30 * DAY])
 def test_a_machine_whose_clock_is_wrong_forgets_nothing(
-    app: Application, monkeypatch: pytest.MonkeyPatch, off: float
+    app: Application, monkeypatch: pytest.MonkeyPatch, clock_offset: float
 ) -> None:
     if app.vendor == "sqlite":
         pytest.skip("its database has the same clock")
-    inbox, others = inbox_of(), inbox_of()
-    record(app, others, "A")
+    inbox, other_inbox = inbox_of(), inbox_of()
+    record(app, other_inbox, "A")
     now = time.time()
     with monkeypatch.context() as patch:
-        patch.setattr(time, "time", lambda: now + off)
+        patch.setattr(time, "time", lambda: now + clock_offset)
         record(app, inbox, "B")
         record(app, inbox, "CD")
         clean_up()
-    record(app, others, "E")
+    record(app, other_inbox, "E")
     clean_up()
     assert recorded(app) == list("ABCDE")
 
 
 def test_housekeeping_deletes_old_ids_and_expired_results(app: Application) -> None:
     record(app, inbox_of(), "A")
-    old = ", ".join(f"('q', '{number}', {time.time() - 8 * DAY})" for number in range(2500))
-    app.sql(f"INSERT INTO postroom_inbox (queue, event_id, at) VALUES {old}")
+    old_values = ", ".join(f"('q', '{number}', {time.time() - 8 * DAY})" for number in range(2500))
+    app.sql(f"INSERT INTO postroom_inbox (queue, event_id, at) VALUES {old_values}")
     rows = [
         ("ended", "", 1),
         ("ended", "pay", "NULL"),
