@@ -17,7 +17,7 @@ SAAS = "tests.apps.saas"
 
 @pytest.fixture
 def saas(anywhere, monkeypatch, own_registry):
-    """The module ``tests.apps.saas``, on each broker."""
+    """Imports ``tests.apps.saas`` afresh for each broker, and yields the module."""
     monkeypatch.setenv("POSTROOM_BROKER", anywhere.url)
     monkeypatch.setenv("POSTROOM_ENCRYPTION_KEYS", Fernet.generate_key().decode())
     monkeypatch.setenv("STAGE_FOLDER", str(anywhere.folder))

@@ -1,4 +1,4 @@
-"""Steps that record their effects, and what tests do to flows."""
+"""Steps that record their effects, and helpers that run and requeue flows."""
 
 from postroom import Bury, event_status, queue_json_publish
 from postroom.brokers.interface.dead_letters import SweepAction
@@ -9,11 +9,12 @@ broken = set()
 """The effects that fail for good."""
 
 
-def do(what):
-    if what in broken:
-        raise Bury(f"{what} is broken")
-    effects.append(what)
-    return what
+def do(effect):
+    """Records the effect and returns it. Raises ``Bury`` if it is in ``broken``."""
+    if effect in broken:
+        raise Bury(f"{effect} is broken")
+    effects.append(effect)
+    return effect
 
 
 def result_of(postroom, queue, payload=None):
@@ -26,4 +27,5 @@ def result_of(postroom, queue, payload=None):
 
 
 def requeue(queue):
+    """Requeues the dead letters of the queue, which must have at least one."""
     assert broker().sweep_dead(queue, lambda _: SweepAction.REQUEUE)[SweepAction.REQUEUE]

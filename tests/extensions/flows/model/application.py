@@ -11,7 +11,7 @@ from postroom.core.queues import registry
 from postroom.extensions.flows.lookahead import Lookahead
 
 from . import mail, sms
-from .journal import CANCELLED, FAILED, MAX_ATTEMPTS, TIMED_OUT, Flow, Journal, perform, position
+from .journal import CANCELLED, FAILED, MAX_ATTEMPTS, TIMED_OUT, Flow, Journal, current_position, perform
 from .programs import HOUR, Added, Children, Nested, Parallel, Restart, Sleep, Step, Try, Wait
 
 ORDER = 7
@@ -26,29 +26,29 @@ def declare():
     """Declares the workers. The payload of a flow is its name and its number of restarts, as in ``f/0``."""
 
     @assign_queue(Queue(JOBS, str, **LIMITS))
-    def consume(where: str):
-        return item(where)
+    def consume(position: str):
+        return item(position)
 
     @flow(Queue(FLOWS[False], str, **LIMITS))
     def plain(run, payload: str):
         try:
-            Function(run, payload).call().send(None)  # Nothing suspends this coroutine.
+            FlowCall(run, payload).call().send(None)  # Nothing suspends this coroutine.
         except StopIteration as stop:
             return stop.value
 
     @flow(Queue(FLOWS[True], str, **LIMITS), timeout=24 * HOUR)  # No pause of a history may end a step.
     async def asynchronous(run, payload: str):
-        return await Function(run, payload).call()
+        return await FlowCall(run, payload).call()
 
     job(ITEMS, **LIMITS)(item_as_job)
 
 
-def item(where):
-    return perform("item", where)
+def item(position):
+    return perform("item", position)
 
 
-def item_as_job(where: str):
-    return perform("item", where)
+def item_as_job(position: str):
+    return perform("item", position)
 
 
 def charge(order):
@@ -71,7 +71,7 @@ async def coroutine(order):
     return perform("coroutine")
 
 
-class Function:
+class FlowCall:
     """One call of a flow's function. Its result lists the outcomes of its operations, except the added ones."""
 
     def __init__(self, run, payload):
@@ -81,8 +81,8 @@ class Function:
         self.journal = Journal.current
         if isinstance(run._execution, Lookahead):  # Its results are guesses, which the journal must not see.
             self.journal = copy.copy(Journal.current)
-            self.journal.observe = lambda where, outcome: None
-            self.journal.kept, self.journal.deadlines = set(), {}
+            self.journal.observe = lambda position, outcome: None
+            self.journal.final_failures, self.journal.deadlines = set(), {}
         self.flow = self.journal.flows[self.name]
         self.result = []
         self.failures = []
@@ -90,89 +90,89 @@ class Function:
     async def call(self):
         self.journal.require(self.flow.id in (None, self.run.id), f"the child {self.name} starts under a second id")
         self.flow.id, self.flow.started = self.run.id, True
-        await self.block(self.flow.program.body, self.payload)
+        await self.run_block(self.flow.program.body, self.payload)
         return self.result
 
-    async def block(self, nodes, prefix):
+    async def run_block(self, nodes, prefix):
         for index, node in enumerate(nodes):
-            await self.statement(node, f"{prefix}.{index}")
+            await self.run_statement(node, f"{prefix}.{index}")
 
-    async def statement(self, node, where):
+    async def run_statement(self, node, position):
         match node:
             case Try():
-                caught = EventCancelled if node.cancellation else StepFailed
+                exception_class = EventCancelled if node.cancellation else StepFailed
                 try:
-                    await self.block(node.body, where)
-                except caught:
-                    await self.block(node.handler, f"{where}.except")
+                    await self.run_block(node.body, position)
+                except exception_class:
+                    await self.run_block(node.handler, f"{position}.except")
                     if node.reraise:
                         raise
             case Added():
-                if self.journal.actor.deployed and (not node.patched or self.patched(where)):
-                    await self.operation(node, where)
+                if self.journal.actor.deployed and (not node.patched or self.patched(position)):
+                    await self.run_operation(node, position)
             case Restart() if self.restarts != "0":
                 pass
             case _:
-                self.result.append(await self.operation(node, where))
+                self.result.append(await self.run_operation(node, position))
 
-    def patched(self, where):
-        answer = self.run.patched(where)
-        self.journal.observe(f"{where}.patched", answer)
+    def patched(self, position):
+        answer = self.run.patched(position)
+        self.journal.observe(f"{position}.patched", answer)
         return answer
 
-    async def operation(self, node, where):
+    async def run_operation(self, node, position):
         if not isinstance(node, Added):
-            self.journal.kept.update(self.failures)
-        position.set(where)
+            self.journal.final_failures.update(self.failures)
+        current_position.set(position)
         try:
-            outcome = self.begin(node, where)
-            outcome = _plain(await outcome if inspect.isawaitable(outcome) else outcome)
+            outcome = self.begin(node, position)
+            outcome = _to_json(await outcome if inspect.isawaitable(outcome) else outcome)
         except TimeoutError:
             outcome = TIMED_OUT
         except StepFailed:
-            self.journal.observe(where, FAILED)
-            self.failures.append(where)
+            self.journal.observe(position, FAILED)
+            self.failures.append(position)
             raise
         except EventCancelled:
-            self.journal.observe(where, CANCELLED)
+            self.journal.observe(position, CANCELLED)
             raise
-        self.journal.observe(where, outcome)
+        self.journal.observe(position, outcome)
         return outcome
 
-    def begin(self, node, where):
+    def begin(self, node, position):
         """Calls the method of ``Run``, and returns its result or its awaitable."""
         run = self.run
         match node:
             case Step():
-                self.journal.behaviours[where] = node.behaviour
+                self.journal.behaviours[position] = node.behaviour
                 return self.step(node.function, ORDER)
             case Added():
-                self.journal.added.add(where)
+                self.journal.added.add(position)
                 return self.step(node.function, ORDER + (node.function == "mail"))
             case Nested():
                 return run.step(self.nested_async if self.flow.program.is_async else self.nested)
             case Parallel():
-                items = [f"{where}[{index}]" for index in range(len(node.behaviours))]
+                items = [f"{position}[{index}]" for index in range(len(node.behaviours))]
                 self.journal.behaviours.update(zip(items, node.behaviours, strict=True))
                 options = {"return_exceptions": node.return_exceptions}
                 if node.how == "all":
-                    return run.all(*(partial(item, each) for each in items), **options)
+                    return run.all(*(partial(item, item_position) for item_position in items), **options)
                 function = {"queue": registry.find_queue(JOBS), "job": item_as_job, "each": item}[node.how]
                 return run.each(function, items, **options)
             case Children():
                 queue = registry.find_queue(FLOWS[node.programs[0].is_async])
-                names = [f"{where}[{index}]" for index in range(len(node.programs))]
+                names = [f"{position}[{index}]" for index in range(len(node.programs))]
                 for name, program in zip(names, node.programs, strict=True):
-                    its = type(program)(program.body, node.programs[0].is_async)
-                    self.journal.flows.setdefault(name, Flow(its, queue.name))
+                    child_program = type(program)(program.body, node.programs[0].is_async)
+                    self.journal.flows.setdefault(name, Flow(child_program, queue.name))
                 payloads = [f"{name}/0" for name in names]
                 return run.step(queue, *payloads) if len(names) == 1 else run.each(queue, payloads)
             case Sleep():
-                return run.sleep(self.length(node, where))
+                return run.sleep(self.record_deadline(node, position))
             case Wait(names=[name]):
-                return run.wait_for(name, timeout=self.length(node, where))
+                return run.wait_for(name, timeout=self.record_deadline(node, position))
             case Wait():
-                return run.wait_for_any(*node.names, timeout=self.length(node, where))
+                return run.wait_for_any(*node.names, timeout=self.record_deadline(node, position))
             case Restart():
                 return run.restart(f"{self.name}/1")
 
@@ -198,17 +198,17 @@ class Function:
     async def nested_async(self):
         return await self.run.step(mail.send, ORDER)
 
-    def length(self, node, where):
+    def record_deadline(self, node, position):
         """Notes the deadline of a sleep or a wait, and returns the argument for it."""
         if node.seconds is None:
             return None
         deadline = (self.journal.start if node.date else time.time()) + node.seconds
-        self.journal.deadlines.setdefault(where, deadline)
+        self.journal.deadlines.setdefault(position, deadline)
         return datetime.fromtimestamp(deadline, UTC) if node.date else node.seconds
 
 
-def _plain(outcome):
+def _to_json(outcome):
     """Returns an outcome as JSON data."""
     if isinstance(outcome, list | tuple):
-        return [_plain(each) for each in outcome]
+        return [_to_json(element) for element in outcome]
     return FAILED if isinstance(outcome, StepFailed) else outcome

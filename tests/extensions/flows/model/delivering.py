@@ -43,12 +43,12 @@ class Offer:
 
     @property
     def identity(self):
-        """What is equal for all copies of an event."""
+        """Returns a key that is equal for all copies of the event."""
         return self.queue, self.message.id, self.message.body, self.message.headers.get(h.RUNNER)
 
 
 class Network:
-    """Says which events the broker can deliver. It can hold an event up, or deliver it twice."""
+    """Decides which events the broker can deliver. It can delay an event, or deliver it twice."""
 
     def __init__(self, broker):
         self.broker = broker
@@ -58,26 +58,26 @@ class Network:
 
     def offers(self):
         """Returns the events that may be delivered now, oldest first."""
-        new_offers = [
+        offers = [
             Offer(name, event)
             for name in self.broker.queues()
             for event in self._deliverable(name)
             if self._not_before.get(event, 0) <= self.broker.clock()
         ]
-        return sorted(new_offers, key=lambda each: each.event.number)
+        return sorted(offers, key=lambda offer: offer.event.number)
 
     def _deliverable(self, name):
         """Returns the copies, the events without a key, and the first event of each key that no session holds."""
-        busy = {
+        busy_keys = {
             h.key(event.message.headers) for session in self.broker.sessions for event in session.held[name].values()
         }
-        deliverable = []
+        events = []
         for event in self.broker.queue(name).ready:
             key = h.key(event.message.headers)
-            if key is None or key not in busy or event in self._copies:
-                deliverable.append(event)
-            busy.add(key)
-        return deliverable
+            if key is None or key not in busy_keys or event in self._copies:
+                events.append(event)
+            busy_keys.add(key)
+        return events
 
     def waiting(self):
         """Returns all events that are ready or delayed."""
@@ -86,10 +86,10 @@ class Network:
 
     def next_due(self):
         """Returns when the next event becomes available, or None if no event is left."""
-        times = [max(each.event.ready_at, self._not_before.get(each.event, 0)) for each in self.waiting()]
-        return min((each for each in times if each > self.broker.clock()), default=min(times, default=None))
+        times = [max(offer.event.ready_at, self._not_before.get(offer.event, 0)) for offer in self.waiting()]
+        return min((due_at for due_at in times if due_at > self.broker.clock()), default=min(times, default=None))
 
-    def hold_up(self, offer, seconds):
+    def delay(self, offer, seconds):
         self._not_before[offer.event] = self.broker.clock() + seconds
 
     def duplicate(self, offer, seconds):
@@ -101,14 +101,14 @@ class Network:
             self.broker.queue(offer.queue).push(copy)
 
 
-class Session(MemorySession):
-    """A session that takes no event by itself."""
+class PassiveSession(MemorySession):
+    """A session that never fetches events, because the world delivers them."""
 
     def wake(self):
         pass
 
 
-class WatchedSession(Session):
+class WatchedSession(PassiveSession):
     """The session of a ``WatchedConsumer``."""
 
     consumer: "WatchedConsumer"
@@ -133,12 +133,12 @@ class WatchedSession(Session):
         return [
             ConsumerReport(str(id(self)), queue, 0.0, 1, None, 0.0, 0, 1, None, None, running=[running])
             for queue, running in (
-                (its.queue, RunningEventReport(its.message.id, 0.0, None, 0)) for its in deliveries
+                (delivery.queue, RunningEventReport(delivery.message.id, 0.0, None, 0)) for delivery in deliveries
             )
         ]
 
     async def bury(self, delivery, headers):
-        """Fails during an outage, which then ends."""
+        """Buries the event. During an outage, it fails instead, and the session then reconnects."""
         world = self.consumer.world
         world.tick()
         if not world.journal.actor.offline:
@@ -159,7 +159,7 @@ class WatchedSession(Session):
         if h.KEY not in headers or delivery.tag not in self.held[delivery.queue]:
             return await super().reschedule(delivery, headers, delay)
         self.held[delivery.queue][delivery.tag].message = copy_message(delivery.message, headers)
-        self.consumer.world.network.hold_up(self.consumer.offer, delay)
+        self.consumer.world.network.delay(self.consumer.offer, delay)
         self._make_ready(delivery.queue, delivery.tag)
         return True
 
@@ -211,7 +211,7 @@ class WatchedConsumer(InlineConsumer):
             self._loop.call_soon(self.settlement.settle_crash, *events, ExitCause(ExitKind.SIMULATED))
         for _, outcome, _ in self.outcomes:
             if isinstance(outcome, Failed):
-                self.world.journal.note(f"ends with {outcome.kind}: {outcome.error}")
+                self.world.journal.log(f"ends with {outcome.kind}: {outcome.error}")
 
     async def record(self, event, headers):
         for flow in self.world.journal.flows.values():

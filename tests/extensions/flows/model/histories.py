@@ -53,6 +53,8 @@ class Notify(Incident):
 
 
 class Cancel(Incident):
+    """A flow is cancelled. ``flow`` selects it as in ``Notify``."""
+
     flow: int = 0
 
 

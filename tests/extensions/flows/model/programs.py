@@ -87,5 +87,7 @@ class Restart(Node):
 
 
 class Program(Struct, frozen=True, repr_omit_defaults=True):
+    """The statements of a flow's function."""
+
     body: tuple[Node, ...]
     is_async: bool = False

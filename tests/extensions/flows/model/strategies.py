@@ -48,30 +48,30 @@ LOOK_ALIKES = {"mail": "sms", "partial": "other partial", "lambda": "other lambd
 @st.composite
 def cases(draw):
     """Draws a program and a history."""
-    return Drawer(lambda least, most: draw(st.integers(least, most))).case()
+    return Drawer(lambda minimum, maximum: draw(st.integers(minimum, maximum))).case()
 
 
 class Drawer:
-    """``integer`` draws a number between two bounds, which are included."""
+    """Draws programs and histories. ``integer(minimum, maximum)`` supplies the random numbers, bounds included."""
 
     def __init__(self, integer):
         self.integer = integer
         self.size = 0
-        self.favourite = self.one(*LOOK_ALIKES)
+        self.favourite = self.choose(*LOOK_ALIKES)
         """The function of most steps. Most added steps look like it."""
-        statements, incidents = self.one(*THEMES)
-        if self.one(False, True, True):  # More is promised for a history without faults.
+        statements, incidents = self.choose(*THEMES)
+        if self.choose(False, True, True):  # More is promised for a history without faults.
             weight = sum(incidents.values()) // 4
-            incidents = incidents | {kind: weight * its for kind, its in FAULTS.items()}
+            incidents = incidents | {kind: weight * fault_weight for kind, fault_weight in FAULTS.items()}
         self.statements = statements
         self.incidents = incidents
 
     def case(self):
         program, history = self.program(depth=2), self.history()
-        if self.incidents.get(Deploy, 0) > 1 and self.one(False, True):
+        if self.incidents.get(Deploy, 0) > 1 and self.choose(False, True):
             # A deploy adds a step just before one that is between two attempts.
-            step = Step(self.one("mail", self.favourite), self.one("flaky", "failing", "broken", "works"))
-            added = Added(self.one("mail", LOOK_ALIKES[step.function]), patched=self.one(False, False, True))
+            step = Step(self.choose("mail", self.favourite), self.choose("flaky", "failing", "broken", "works"))
+            added = Added(self.choose("mail", LOOK_ALIKES[step.function]), patched=self.choose(False, False, True))
             program = replace(program, body=(added, step, *program.body))
             history = replace(history, incidents=(Deploy(between_attempts=True), *history.incidents))
         return program, history
@@ -79,86 +79,95 @@ class Drawer:
     def program(self, depth):
         """Draws a program whose children are nested at most ``depth`` deep."""
         statements = self.statements if depth else _without(self.statements, Children)
-        return Program(self.block(statements, 1, 2 + depth, depth), is_async=self.one(False, True))
+        return Program(self.block(statements, 1, 2 + depth, depth), is_async=self.choose(False, True))
 
-    def block(self, statements, least, most, depth):
-        drawn = []
-        while len(drawn) < least or (len(drawn) < most and self.size < MAX_STATEMENTS and self.integer(0, most)):
-            drawn.append(self.statement(statements, depth))
-        return tuple(drawn)
+    def block(self, statements, minimum, maximum, depth):
+        values = []
+        while len(values) < minimum or (
+            len(values) < maximum and self.size < MAX_STATEMENTS and self.integer(0, maximum)
+        ):
+            values.append(self.statement(statements, depth))
+        return tuple(values)
 
     def statement(self, statements, depth):
         self.size += 1
-        kind = self.weighted(statements) if self.size <= MAX_STATEMENTS else Step
+        kind = self.choose_weighted(statements) if self.size <= MAX_STATEMENTS else Step
         if kind is Step:
-            other = self.one(*LOOK_ALIKES, self.one("mail", "named", "coroutine"))
-            return Step(self.one(self.favourite, other), self.behaviour(drops=1))
+            other_function = self.choose(*LOOK_ALIKES, self.choose("mail", "named", "coroutine"))
+            return Step(self.choose(self.favourite, other_function), self.behaviour(drops=1))
         if kind is Added:
             return Added(
-                self.one(LOOK_ALIKES[self.favourite], self.one(*LOOK_ALIKES.values(), "mail")),
-                patched=self.one(False, False, True),
+                self.choose(LOOK_ALIKES[self.favourite], self.choose(*LOOK_ALIKES.values(), "mail")),
+                patched=self.choose(False, False, True),
             )
         if kind is Wait:
-            names = self.one(NAMES[:1], NAMES[1:], self.one(NAMES[:1], NAMES))
-            return Wait(names, self.one(None, 60, HOUR, MONTH, 0), date=self.one(False, False, True))
+            names = self.choose(NAMES[:1], NAMES[1:], self.choose(NAMES[:1], NAMES))
+            return Wait(names, self.choose(None, 60, HOUR, MONTH, 0), date=self.choose(False, False, True))
         if kind is Sleep:
-            return Sleep(self.one(60, HOUR, MONTH, 0), date=self.one(False, False, True))
+            return Sleep(self.choose(60, HOUR, MONTH, 0), date=self.choose(False, False, True))
         if kind is Parallel:
-            behaviours = self.several(self.behaviour, 1, 3)
+            behaviours = self.draw_tuple(self.behaviour, 1, 3)
             return Parallel(
-                behaviours, self.one("each", "all", "queue", "job"), return_exceptions=self.one(False, False, True)
+                behaviours,
+                self.choose("each", "all", "queue", "job"),
+                return_exceptions=self.choose(False, False, True),
             )
         if kind is Children:
-            return Children(self.several(lambda: self.program(depth - 1), 1, depth))
+            return Children(self.draw_tuple(lambda: self.program(depth - 1), 1, depth))
         if kind is Try:
-            inner = _without(statements, Restart, Nested) | {Try: statements[Try] // 4}
-            body, handler = self.block(inner, 1, 2, depth), self.block(_without(inner, Added), 0, 2, depth)
+            inner_statements = _without(statements, Restart, Nested) | {Try: statements[Try] // 4}
+            body, handler = (
+                self.block(inner_statements, 1, 2, depth),
+                self.block(_without(inner_statements, Added), 0, 2, depth),
+            )
             return Try(
                 body,
                 handler,
-                reraise=self.one(False, True),
-                cancellation=Cancel in self.incidents and self.one(False, True),
+                reraise=self.choose(False, True),
+                cancellation=Cancel in self.incidents and self.choose(False, True),
             )
         return kind()
 
     def behaviour(self, drops=0):
-        broken = 10 if Requeue in self.incidents else 1
-        return self.weighted({"works": 19, "silent": 5, "flaky": 4, "broken": broken, "failing": 2, "drops": drops})
+        broken_weight = 10 if Requeue in self.incidents else 1
+        return self.choose_weighted(
+            {"works": 19, "silent": 5, "flaky": 4, "broken": broken_weight, "failing": 2, "drops": drops}
+        )
 
     def history(self):
-        incidents = self.several(self.incident, 1, MAX_INCIDENTS)
-        return History(incidents, self.integer(0, 1000), blind=self.one(False, True))
+        incidents = self.draw_tuple(self.incident, 1, MAX_INCIDENTS)
+        return History(incidents, self.integer(0, 1000), blind=self.choose(False, True))
 
     def incident(self):
-        kind, after = self.weighted(self.incidents), self.one(*range(10), *range(30))
+        kind, after = self.choose_weighted(self.incidents), self.choose(*range(10), *range(30))
         if kind is Crash:
-            return Crash(after, executor=self.one(False, False, True))
+            return Crash(after, executor=self.choose(False, False, True))
         if kind is Twice:
-            return Twice(after, self.one(0, 0, 0, 100, 2 * HOUR, MONTH))
+            return Twice(after, self.choose(0, 0, 0, 100, 2 * HOUR, MONTH))
         if kind in (Late, Pause):
-            return kind(after, self.one(100, 2 * HOUR, MONTH))
+            return kind(after, self.choose(100, 2 * HOUR, MONTH))
         if kind is Notify:
-            name, flow, deadline = self.one(*NAMES), self.one(0, 0, 1, 2), self.one(None, None, -1, 1)
-            return Notify(after, name, flow, deadline, self.one(None, None, "first", "first", "second"))
+            name, flow, deadline = self.choose(*NAMES), self.choose(0, 0, 1, 2), self.choose(None, None, -1, 1)
+            return Notify(after, name, flow, deadline, self.choose(None, None, "first", "first", "second"))
         if kind is Cancel:
-            return Cancel(after, self.one(0, 0, 1, 2))
+            return Cancel(after, self.choose(0, 0, 1, 2))
         if kind is Requeue:
-            return Requeue(after, self.one(0, 1, 2), repair=self.one(True, False))
-        if kind is Deploy and self.one(False, True):
-            return Deploy(self.one(0, after), between_attempts=True)
+            return Requeue(after, self.choose(0, 1, 2), repair=self.choose(True, False))
+        if kind is Deploy and self.choose(False, True):
+            return Deploy(self.choose(0, after), between_attempts=True)
         return kind(after)
 
-    def several(self, draw_one, least, most):
-        drawn = []
-        while len(drawn) < least or (len(drawn) < most and self.integer(0, most)):
-            drawn.append(draw_one())
-        return tuple(drawn)
+    def draw_tuple(self, draw_one, minimum, maximum):
+        values = []
+        while len(values) < minimum or (len(values) < maximum and self.integer(0, maximum)):
+            values.append(draw_one())
+        return tuple(values)
 
-    def one(self, *values):
+    def choose(self, *values):
         return values[self.integer(0, len(values) - 1)]
 
-    def weighted(self, weights):
-        return self.one(*(value for value, weight in weights.items() for _ in range(weight)))
+    def choose_weighted(self, weights):
+        return self.choose(*(value for value, weight in weights.items() for _ in range(weight)))
 
 
 def _without(weights, *kinds):

@@ -41,13 +41,15 @@ CASES_PER_MACHINE = 50
 """Starting a machine takes about as long as playing a history."""
 
 FAULTS = (Crash, LostAnswer, Outage, Twice)
+TASK_INCIDENTS = (*FAULTS, Stop)
+"""The incidents that can only happen to a running task."""
 
-_numbers = itertools.count()
-"""Each history has a flow of another id, because a process caches what it knows about flows."""
+_flow_numbers = itertools.count()
+"""Each history gets a new flow id, because a process caches what it knows about flows."""
 
 
 @dataclass
-class Played:
+class PlayResult:
     """The number of ticks of a history, and the positions of the steps that have run."""
 
     ticks: int
@@ -56,12 +58,15 @@ class Played:
 
 @dataclass(eq=False)
 class Task:
-    """The consumer of an ``offer``, or a call of the operator. ``stopped`` is its process that waits for its turn."""
+    """A simulated process that consumes an ``offer`` or makes an operator's call.
+
+    While the task is suspended, ``stopped_process`` is the process to resume: the consumer or its executor.
+    """
 
     actor: Actor
     offer: Offer | None
     process: Process | None = None
-    stopped: Process | None = None
+    stopped_process: Process | None = None
     consumer: WatchedConsumer | None = None
 
 
@@ -72,12 +77,12 @@ def play(program, history):
 
 
 def play_all(cases):
-    """Plays each pair of a program and a history."""
+    """Plays each pair of a program and a history, and returns a ``PlayResult`` for each."""
     batches = [cases[start : start + CASES_PER_MACHINE] for start in range(0, len(cases), CASES_PER_MACHINE)]
-    return [each for batch in batches for each in simulate(partial(_play_on, batch), seconds=math.inf)]
+    return [result for batch in batches for result in simulate(partial(_play_batch, batch), seconds=math.inf)]
 
 
-def _play_on(cases, machine):
+def _play_batch(cases, machine):
     kernel, clock = machine.kernel, time.time
 
     def now():
@@ -98,16 +103,18 @@ def _play_one(machine, program, history):
     waits._stored.clear()
     world = World(machine, program, history)
     try:
-        with world.connected():
+        with world.patch_broker():
             world.run()
     except AssertionError as error:
         error.add_note("\n".join([repr(program), repr(history), *world.journal.lines[-300:]]))
         raise
-    return Played(world.all_ticks, [where for where, its in world.journal.executions.items() if its])
+    return PlayResult(
+        world.all_ticks, [position for position, executions in world.journal.executions.items() if executions]
+    )
 
 
 class World:
-    """It runs in the machine's first process, and lets one task run at a time."""
+    """Plays one history. It runs in the machine's first process, and lets one task run at a time."""
 
     def __init__(self, machine, program, history):
         self.kernel = machine.kernel
@@ -117,8 +124,8 @@ class World:
         self.journal = Journal.current = Journal(self.tick)
         self.journal.flows["f"] = self.root = Flow(program, FLOWS[program.is_async])
         self.network = Network(self.broker)
-        self.dice = random.Random(history.seed)
-        self.switching = self.dice.choice([0.0, 0.1, 0.3, 0.6]) if history.seed else 0.0
+        self.random = random.Random(history.seed)
+        self.switch_probability = self.random.choice([0.0, 0.1, 0.3, 0.6]) if history.seed else 0.0
         """The probability that an attempt is suspended before one of its statements."""
         self.incidents = deque(history.incidents)
         self.ticks = 0
@@ -127,21 +134,21 @@ class World:
         """The tasks that have not ended."""
         self.task = None
         self.turn_over = Waiters()
-        self.started = 0
+        self.task_count = 0
         self.deployed = False
         self.deploy_after = None
-        self.late = None
-        self.notified = 0
+        self.pending_delay = None
+        self.notification_count = 0
 
     @contextmanager
-    def connected(self):
-        """Puts the world between Postroom and the broker."""
+    def patch_broker(self):
+        """Patches the broker, so that the world can record Postroom's calls and inject faults into them."""
         with ExitStack() as stack:
             replacements = {
-                "results": self.statement,
+                "results": self.run_statement,
                 "publish": self.publish,
-                "cancel": partial(self.write, partial(_error, BrokerError), self.broker.cancel),
-                "discard_items": partial(self.write, partial(_error, BrokerError), self.broker.discard_items),
+                "cancel": partial(self.write, partial(_make_error, BrokerError), self.broker.cancel),
+                "discard_items": partial(self.write, partial(_make_error, BrokerError), self.broker.discard_items),
                 "session": lambda loop, listener, _: WatchedSession(self.broker, loop, listener),
                 "shows_events": not self.history.blind,
                 "deletes_events": not self.history.blind,
@@ -151,51 +158,71 @@ class World:
             yield
 
     def run(self):
-        self.root.id = queue_json_publish(self.root.queue, "f/0", event_id=f"f-{next(_numbers)}")
+        self.root.id = queue_json_publish(self.root.queue, "f/0", event_id=f"f-{next(_flow_numbers)}")
         self.settle()
         while self.incidents:
             self.check()
-            if isinstance(incident := self.incidents.popleft(), (*FAULTS, Stop)):
+            if isinstance(incident := self.incidents.popleft(), TASK_INCIDENTS):
                 continue  # Nothing runs that it could happen to.
             self.ticks = 0
-            self.happen(incident)
+            self.apply_incident(incident)
             self.settle()
         self.finish()
 
     def finish(self):
-        """Gives the flows all that they wait for, and checks that they end and leave nothing behind."""
-        requeued = Counter()
+        """Notifies and requeues the flows until they end, and checks that they leave no rows behind."""
+        requeue_counts = Counter()
         # An item can fail again while its parent is dying or being requeued, which takes a second requeue.
-        tries = 2 if self.journal.faults or self.history.seed else 1
+        max_requeues = 2 if self.journal.faults or self.history.seed else 1
         for _ in range(MAX_ROUNDS):
-            checked = self.check()
-            dead = [name for name in reversed(checked.repairable) if self.journal.flows[name].id in checked.letters]
-            if checked.awaited:
-                name, notification = checked.awaited[0]
+            interpreter = self.check()
+            dead_flows = [
+                name
+                for name in reversed(interpreter.repairable)
+                if self.journal.flows[name].id in interpreter.letters
+            ]
+            if interpreter.awaited:
+                name, notification = interpreter.awaited[0]
                 self.notify(self.journal.flows[name], Notify(name=notification))
-            elif dead:
-                name = dead[0 if self.history.seed % 2 else -1]  # a parent or a child first
-                progress = name, len(self.journal.checkpointed), len(self.journal.outcomes), self.notified
-                assert requeued[progress] < tries, f"{name} is requeued after the repair, but gets no further"
-                requeued[progress] += 1
+            elif dead_flows:
+                name = dead_flows[0 if self.history.seed % 2 else -1]  # a parent or a child first
+                progress = (
+                    name,
+                    len(self.journal.checkpoint_times),
+                    len(self.journal.outcomes),
+                    self.notification_count,
+                )
+                assert requeue_counts[progress] < max_requeues, (
+                    f"{name} is requeued after the repair, but gets no further"
+                )
+                requeue_counts[progress] += 1
                 self.requeue(self.journal.flows[name].id, repair=True)
-            elif again := [each for each in checked.letters if each not in requeued]:
-                requeued[again[0]] += 1  # This must not repeat anything.
-                self.requeue(again[0], repair=True)
+            elif remaining_ids := [event_id for event_id in interpreter.letters if event_id not in requeue_counts]:
+                requeue_counts[remaining_ids[0]] += 1  # This must not repeat anything.
+                self.requeue(remaining_ids[0], repair=True)
             else:
                 break
             self.settle()
         else:
             raise AssertionError("the flows never end")
-        self.check_table(checked.letters)
+        self.check_table(interpreter.letters)
 
     def check(self):
+        """Compares the journal with the program, and returns the interpreter that has done so."""
         self.collect_results()
-        buried = [name for name in self.broker.queues() if "." in name and self.broker.queue(name).dead]
+        queues_with_dead_letters = [
+            name for name in self.broker.queues() if "." in name and self.broker.queue(name).dead
+        ]
         # A step whose last attempt is a crash fails its flow, and also leaves a dead letter.
-        crashed_steps = {name for name in buried if name.endswith(".steps") and self._died_in_crashes(name)}
-        assert crashed_steps == set(buried), f"an event of Postroom's own is a dead letter: {buried}"
-        interpreter = Interpreter(self.journal, {each.id: h.text(each.headers, h.REASON) for each in self.letters()})
+        crashed_steps = {
+            name for name in queues_with_dead_letters if name.endswith(".steps") and self._died_in_crashes(name)
+        }
+        assert crashed_steps == set(queues_with_dead_letters), (
+            f"an event of Postroom's own is a dead letter: {queues_with_dead_letters}"
+        )
+        interpreter = Interpreter(
+            self.journal, {letter.id: h.text(letter.headers, h.REASON) for letter in self.dead_letters()}
+        )
         interpreter.check()
         return interpreter
 
@@ -203,22 +230,26 @@ class World:
         return all("killed" in h.text(letter.headers, h.REASON) for letter in self.broker.queue(queue).dead)
 
     def check_table(self, letters):
-        rows = self.table("SELECT event, step, item, body FROM results WHERE step <> ''", (), False)
-        known = {event for (event,) in self.table("SELECT event FROM results WHERE step = ''", (), False)}
-        cancelled = {each.id for each in self.journal.flows.values() if each.cancelled or each.perhaps_cancelled}
+        """Checks that ended flows have deleted the rows of their steps, and that all other rows expire."""
+        rows = self.table("SELECT event, step, item, body FROM results WHERE step <> ''", (), changes=False)
+        known_ids = {event for (event,) in self.table("SELECT event FROM results WHERE step = ''", (), changes=False)}
+        cancelled_ids = {
+            flow.id for flow in self.journal.flows.values() if flow.cancelled_at or flow.perhaps_cancelled
+        }
         # A notification stays until it expires if its flow is unknown, or ends while it is being stored.
-        left = [
+        leftover_rows = [
             (event, step, item)
             for event, step, item, body in rows
-            if event not in letters and not (body.startswith(b'"note ') and (self.history.seed or event not in known))
-            if not (step == TOMBSTONE and event in cancelled)
+            if event not in letters
+            and not (body.startswith(b'"note ') and (self.history.seed or event not in known_ids))
+            if not (step == TOMBSTONE and event in cancelled_ids)
         ]
-        assert not left, f"rows of ended flows are left: {left}"
+        assert not leftover_rows, f"rows of ended flows are left: {leftover_rows}"
         flows = self.journal.flows.values()
-        is_plain = not (self.journal.faults or self.journal.requeues) and all(each.done for each in flows)
+        is_plain = not (self.journal.faults or self.journal.requeues) and all(flow.done for flow in flows)
         self.advance((8 if is_plain and not rows else 401) * DAY)
-        left = self.table("SELECT event, step, item FROM results", (), False)
-        assert not left, f"rows do not expire: {left}"
+        leftover_rows = self.table("SELECT event, step, item FROM results", (), changes=False)
+        assert not leftover_rows, f"rows do not expire: {leftover_rows}"
 
     # Scheduling
 
@@ -226,41 +257,49 @@ class World:
         """Runs until no event is left."""
         while True:
             assert not self.journal.violations, self.journal.violations[0]
-            assert self.started < MAX_DELIVERIES, "the events never end"
-            if (incident := self.due()) is not None and not isinstance(incident, (*FAULTS, Stop)):
-                self.happen(self.take_incident())
+            assert self.task_count < MAX_DELIVERIES, "the events never end"
+            if self.is_operator_due():
+                self.apply_incident(self.take_incident())
             elif choices := [*self.tasks, *self.network.offers()]:
-                chosen = self.dice.choice(choices) if self.history.seed else choices[0]
-                self.resume(chosen) if isinstance(chosen, Task) else self.deliver(chosen)
-            elif (due := self.network.next_due()) is None:
+                choice = self.random.choice(choices) if self.history.seed else choices[0]
+                if isinstance(choice, Task):
+                    self.resume(choice)
+                else:
+                    self.deliver(choice)
+            elif (due_at := self.network.next_due()) is None:
                 return
             else:
                 self.ticks += IDLE_TICKS
-                if self.due() is None or isinstance(self.due(), (*FAULTS, Stop)):
-                    self.advance(due - self.broker.clock())
+                if not self.is_operator_due():
+                    self.advance(due_at - self.broker.clock())
 
     def deliver(self, offer):
+        """Starts a consumer for the offered event, unless a ``Late`` incident delays the event."""
         message = offer.message
-        if self.late is not None:
-            seconds, self.late = self.tolerable(self.late.seconds, [offer]), None
-            self.journal.note(f"{offer.queue} {message.id} is {seconds} s late")
-            self.network.hold_up(offer, seconds)
+        if self.pending_delay is not None:
+            seconds, self.pending_delay = self.limit_delay(self.pending_delay.seconds, [offer]), None
+            self.journal.log(f"{offer.queue} {message.id} is {seconds} s late")
+            self.network.delay(offer, seconds)
             return
         task = self.start(self.consume, offer)
         runner = h.text(message.headers, h.RUNNER)
-        self.journal.note(f"{task.actor.name} takes {offer.queue} {message.id} {message.body!r:.100} {runner}")
-        copies = [each for each in self.tasks if each.offer and each.offer.identity == offer.identity]
+        self.journal.log(f"{task.actor.name} takes {offer.queue} {message.id} {message.body!r:.100} {runner}")
+        copies = [
+            other_task
+            for other_task in self.tasks
+            if other_task.offer and other_task.offer.identity == offer.identity
+        ]
         if len(copies) > 1 and self.journal.faults:  # Without a fault, there is no excuse for a copy.
-            for each in copies:
-                each.actor.doubled = True
+            for other_task in copies:
+                other_task.actor.has_duplicate = True
         self.resume(task)
 
-    def start(self, act, offer=None):
+    def start(self, target, offer=None):
         """Returns a new task, which must be resumed at once."""
-        self.started += 1
+        self.task_count += 1
         self.deployed |= self.deploy_after is not None and self.journal.steps_started > self.deploy_after
-        task = Task(Actor(f"#{self.started}", time.time(), deployed=self.deployed), offer)
-        task.process = Process(self.kernel, task.actor.name, act, None, current().process.environment)
+        task = Task(Actor(f"#{self.task_count}", time.time(), deployed=self.deployed), offer)
+        task.process = Process(self.kernel, task.actor.name, target, None, current().process.environment)
         task.process.on_exit.append(self.turn_over.wake)
         self.tasks.append(task)
         return task
@@ -268,10 +307,12 @@ class World:
     def resume(self, task):
         """Lets a task run until it is suspended or has ended."""
         self.task, self.journal.actor = task, task.actor
-        if task.stopped is not None:
-            task.stopped.signal(signal.SIGCONT)
-            task.stopped = None
-        in_time = current().wait(lambda: task.stopped or task.process.status is not None, self.turn_over, HOUR)
+        if task.stopped_process is not None:
+            task.stopped_process.signal(signal.SIGCONT)
+            task.stopped_process = None
+        in_time = current().wait(
+            lambda: task.stopped_process or task.process.status is not None, self.turn_over, HOUR
+        )
         assert in_time, f"{task.actor.name} hangs"
         self.task = self.journal.actor = None
         if task.process.status is not None:
@@ -283,19 +324,20 @@ class World:
         self.kernel.now += max(0.0, seconds)  # Every other process is stopped.
         delete_expired_results(results_module.results(self.root.queue).table)
 
-    def tolerable(self, seconds, offers):
+    def limit_delay(self, seconds, offers):
         """Limits a delay to two hours if it concerns the event that starts the flow. Its id is deduplicated only for
         as long as the result is kept, so a later copy would rightly start another flow."""
-        starts = any(each.message.id == self.root.id and h.RUNNER not in each.message.headers for each in offers)
-        return min(seconds, 2 * HOUR) if starts else seconds
+        starts_flow = any(
+            offer.message.id == self.root.id and h.RUNNER not in offer.message.headers for offer in offers
+        )
+        return min(seconds, 2 * HOUR) if starts_flow else seconds
 
     def collect_results(self):
         for flow in self.journal.flows.values():
-            if (
-                flow.id is not None
-                and not flow.done
-                and (status := event_status(flow.queue, flow.id)).state == "done"
-            ):
+            if flow.id is None or flow.done:
+                continue
+            status = event_status(flow.queue, flow.id)
+            if status.state == "done":
                 flow.done, flow.result = True, status.result
 
     # In a task
@@ -306,56 +348,57 @@ class World:
 
     def suspend(self):
         """Stops the calling process until the world resumes its task."""
-        self.task.stopped = current().process
-        self.task.stopped.signal(signal.SIGSTOP)
+        self.task.stopped_process = current().process
+        self.task.stopped_process.signal(signal.SIGSTOP)
         self.turn_over.wake()
         current().sleep(0.0)
 
-    def statement(self, statement, values, changes):
+    def run_statement(self, statement, values, changes):
+        """Runs a statement on the results table. Faults and task switches may happen around it."""
         if not changes:
             if self.task is not None:
                 self.yield_turn()
                 if self.task.actor.offline:
-                    raise _error(BrokerError, permanent=True)
+                    raise _make_error(BrokerError, permanent=True)
             return self.table(statement, values, changes)
 
         def change():
-            if changed := self.table(statement, values, changes):
-                self.journal.written(values)
-            self.journal.note(f"  {changed} × {statement.split()[0]} {_shown(values)}")  # noqa: RUF001
-            return changed
+            if row_count := self.table(statement, values, changes):
+                self.journal.record_write(values)
+            self.journal.log(f"  {row_count} × {statement.split()[0]} {_format_values(values)}")  # noqa: RUF001
+            return row_count
 
-        return self.write(partial(_error, BrokerError), change)
+        return self.write(partial(_make_error, BrokerError), change)
 
     def publish(self, queue, messages, delay, timeout):
-        def error(permanent=False):
-            kind = NotPublished if permanent else PublishUnknown
-            return _error(kind, [each.id for each in messages], permanent=permanent)
+        def make_error(permanent=False):
+            error_class = NotPublished if permanent else PublishUnknown
+            return _make_error(error_class, [message.id for message in messages], permanent=permanent)
 
         def send():
             self.broker.put(queue, messages, delay)
-            self.journal.note(f"  publishes to {queue}, in {delay:.0f} s: {[each.id for each in messages]}")
+            self.journal.log(f"  publishes to {queue}, in {delay:.0f} s: {[message.id for message in messages]}")
 
-        self.write(error, send)
+        self.write(make_error, send)
 
-    def write(self, error, act, *args, **kwargs):
-        """Calls ``act``, which changes something in the broker. ``error`` returns the exception for a fault."""
+    def write(self, make_error, operation, *args, **kwargs):
+        """Calls ``operation``, which changes the broker's data. ``make_error`` returns the exception for a fault."""
         if self.task is None:
-            return act(*args, **kwargs)
+            return operation(*args, **kwargs)
         self.tick()
         if self.task.actor.offline:
-            raise error(permanent=True)
-        result = act(*args, **kwargs)
-        if isinstance(self.due(), LostAnswer):
+            raise make_error(permanent=True)
+        result = operation(*args, **kwargs)
+        if isinstance(self.due_incident(), LostAnswer):
             self.take_incident()
-            raise error()
+            raise make_error()
         self.tick()
         return result
 
     def tick(self):
         """Lets the incident that is due happen to the current task, or lets other tasks run."""
         task = self.task
-        match self.due():
+        match self.due_incident():
             case Crash() as crash:
                 task.actor.killed = True
                 self.journal.crashes += 1
@@ -367,7 +410,7 @@ class World:
                 task.actor.offline = task.actor.was_offline = True
                 self.take_incident()
             case Twice(seconds=seconds) if task.offer is not None:
-                self.network.duplicate(task.offer, self.tolerable(seconds, [task.offer]))
+                self.network.duplicate(task.offer, self.limit_delay(seconds, [task.offer]))
                 self.take_incident()
                 self.suspend()
             case Stop():
@@ -380,52 +423,59 @@ class World:
         self.all_ticks += 1
 
     def yield_turn(self):
-        operator_is_due = self.due() is not None and not isinstance(self.due(), (*FAULTS, Stop))
-        if operator_is_due or self.journal.violations or self.dice.random() < self.switching:
+        """Suspends the current task if the world has work to do, and otherwise at random."""
+        if self.is_operator_due() or self.journal.violations or self.random.random() < self.switch_probability:
             self.suspend()
 
     # Incidents
 
-    def due(self):
+    def due_incident(self):
         return self.incidents[0] if self.incidents and self.incidents[0].after <= self.ticks else None
+
+    def is_operator_due(self):
+        """Returns whether an incident is due that needs no running task, such as a requeue or a deploy."""
+        incident = self.due_incident()
+        return incident is not None and not isinstance(incident, TASK_INCIDENTS)
 
     def take_incident(self):
         incident, self.ticks = self.incidents.popleft(), 0
         self.journal.faults += isinstance(incident, FAULTS)
-        self.journal.note(repr(incident))
+        self.journal.log(repr(incident))
         return incident
 
-    def happen(self, incident):
-        flows = [each for each in self.journal.flows.values() if each.id is not None]
+    def apply_incident(self, incident):
+        flows = self.started_flows()
         match incident:
             case Notify():
                 self.notify(flows[incident.flow % len(flows)], incident)
             case Cancel():
                 self.cancel(flows[incident.flow % len(flows)])
-            case Requeue() if letters := self.letters():
+            case Requeue() if letters := self.dead_letters():
                 letter = letters[incident.letter % len(letters)]
                 if self.journal.faults or not self.is_queued_again(letter):
-                    self.requeue(letter.id, incident.repair)
+                    self.requeue(letter.id, repair=incident.repair)
             case Deploy(between_attempts=True) if self.deploy_after is None:
                 self.deploy_after = self.journal.steps_started
             case Deploy():
                 self.deployed = True
             case Late():
-                self.late = incident
+                self.pending_delay = incident
             case Pause():
                 self.pause(incident.seconds)
 
     def pause(self, seconds):
-        limit = self.tolerable(seconds, self.network.waiting())
+        limit = self.limit_delay(seconds, self.network.waiting())
         self.advance(min(limit, 2 * HOUR) if self.tasks else limit)  # No process is frozen for weeks.
 
     def notify(self, flow, incident):
-        deadlines = [at for where, at in self.journal.deadlines.items() if where not in self.journal.outcomes]
+        deadlines = [
+            deadline for position, deadline in self.journal.deadlines.items() if position not in self.journal.outcomes
+        ]
         if incident.deadline is not None and deadlines:
             self.pause(min(deadlines) + incident.deadline - time.time())
-        self.notified += 1
-        value = f"note {self.notified}"
-        self.journal.note(f"notifies {flow.id} of {incident.name}: {value}")
+        self.notification_count += 1
+        value = f"note {self.notification_count}"
+        self.journal.log(f"notifies {flow.id} of {incident.name}: {value}")
         options = {} if incident.event_id is None else {"event_id": incident.event_id}
         notify_flow(flow.queue, flow.id, incident.name, value, **options)
         if incident.event_id is None or (incident.name, incident.event_id) not in flow.event_ids:
@@ -438,55 +488,57 @@ class World:
         def try_again():
             if task.process.status != 0:
                 flow.perhaps_cancelled = True
-                self.incidents.appendleft(Cancel(flow=[*known()].index(flow)))
+                self.incidents.appendleft(Cancel(flow=self.started_flows().index(flow)))
 
-        def act():
+        def call_cancel():
             try:
                 answer = cancel_event(flow.queue, flow.id)
             except BrokerError:
                 exit_process(1)
-            self.journal.note(f"cancel_event({flow.id}) returns {answer}")
+            self.journal.log(f"cancel_event({flow.id}) returns {answer}")
             flow.perhaps_cancelled |= answer is None
-            if answer and flow.cancelled is None:
-                flow.cancelled = time.time()
-            if must_succeed and self.started == started:
+            if answer and flow.cancelled_at is None:
+                flow.cancelled_at = time.time()
+            if must_succeed and self.task_count == task_count:
                 self.journal.require(answer, f"{flow.id} waits, but cannot be cancelled")
 
-        def known():
-            return (each for each in self.journal.flows.values() if each.id is not None)
-
-        first = flow.cancelled is None and not flow.perhaps_cancelled and not flow.compensates and flow is self.root
-        must_succeed = first and not self.tasks and event_status(flow.queue, flow.id).state == "waiting"
-        task, started = self.start(act), self.started
+        is_first_cancel = (
+            flow.cancelled_at is None and not flow.perhaps_cancelled and not flow.compensates and flow is self.root
+        )
+        must_succeed = is_first_cancel and not self.tasks and event_status(flow.queue, flow.id).state == "waiting"
+        task, task_count = self.start(call_cancel), self.task_count
         task.process.on_exit.append(try_again)
         self.resume(task)
 
-    def letters(self):
+    def started_flows(self):
+        return [flow for flow in self.journal.flows.values() if flow.id is not None]
+
+    def dead_letters(self):
         return [letter for name in self.broker.queues() for letter in self.broker.queue(name).dead]
 
     def is_queued_again(self, letter):
         """Returns whether a requeued flow has published the item of this dead letter again. A requeue of the letter
         would rightly run it once more, but without a fault the journal expects a requeue between any two runs."""
-        return any((each.queue, each.message.id) == (JOBS, letter.id) for each in self.network.waiting())
+        return any((offer.queue, offer.message.id) == (JOBS, letter.id) for offer in self.network.waiting())
 
-    def requeue(self, event_id, repair):
-        self.journal.note(f"requeues {event_id}")
+    def requeue(self, event_id, *, repair):
+        self.journal.log(f"requeues {event_id}")
         self.journal.repaired |= repair
         self.journal.requeues.append(event_id)
-        jobs = self.broker.queue(JOBS).dead
-        self.journal.requeued_jobs.update(json.loads(each.body) for each in jobs if each.id == event_id)
+        dead_jobs = self.broker.queue(JOBS).dead
+        self.journal.requeued_jobs.update(json.loads(letter.body) for letter in dead_jobs if letter.id == event_id)
         for name in self.broker.queues():
             self.broker.sweep_dead(
-                name, lambda each: SweepAction.REQUEUE if each.id == event_id else SweepAction.KEEP
+                name, lambda letter: SweepAction.REQUEUE if letter.id == event_id else SweepAction.KEEP
             )
 
 
-def _error(kind, *arguments, permanent=False):
+def _make_error(error_class, *arguments, permanent=False):
     """Returns the exception for a fault. A permanent one saves a minute of simulated retries."""
-    error = kind("the broker does not answer", *arguments)
+    error = error_class("the broker does not answer", *arguments)
     error.permanent = permanent
     return error
 
 
-def _shown(values):
+def _format_values(values):
     return " ".join(f"{value!s:.70}" for value in values if not isinstance(value, float))
