@@ -37,8 +37,8 @@ NOTE = {"mapper": Note}
 PRIMARY = {"mapper": Note, "clause": insert(Note)}
 INSERT = "INSERT INTO notes VALUES ('{}', 'written')"
 FUNCTION = """
-    CREATE FUNCTION write_note(its text) RETURNS text LANGUAGE sql
-    AS $$ INSERT INTO notes VALUES (its, 'written') RETURNING name $$
+    CREATE FUNCTION write_note(note_name text) RETURNS text LANGUAGE sql
+    AS $$ INSERT INTO notes VALUES (note_name, 'written') RETURNING name $$
 """
 
 
@@ -46,7 +46,7 @@ def _query(sql: str) -> Callable[[Session], object]:
     return lambda session: session.execute(text(sql), bind_arguments=NOTE).all()
 
 
-def _cached(session: Session) -> Note:
+def _cached_note(session: Session) -> Note:
     """Returns a note as a cache would, unless the session has it already."""
     note = Note(name="cached", state="old")
     make_transient_to_detached(note)
@@ -70,8 +70,8 @@ READS: dict[str, Callable[[Session], object]] = {
     "FOR UPDATE": lambda session: session.execute(
         select(Note.name).where(Note.name == "fixed").with_for_update()
     ).all(),
-    "add of a cached object": lambda session: session.add(_cached(session)),
-    "merge of a cached object": lambda session: session.merge(_cached(session), load=False),
+    "add of a cached object": lambda session: session.add(_cached_note(session)),
+    "merge of a cached object": lambda session: session.merge(_cached_note(session), load=False),
     "an attribute set to its value": _set_own_value,
     "connection()": lambda session: session.connection(NOTE.copy()).exec_driver_sql("SELECT 1").all(),
 }
@@ -138,7 +138,10 @@ def connect_args(url: URL) -> dict[str, Any]:
 
 
 def begin_on_sqlite(engine: Engine) -> None:
-    """Python's sqlite3 begins no transaction before a savepoint or a CTE, so their writes would commit at once."""
+    """Makes an SQLite engine begin a transaction before a savepoint or a CTE.
+
+    Python's sqlite3 does not, so their writes would commit at once.
+    """
 
     def begin(connection: Any, cursor: Any, sql: str, *_: object) -> None:
         if sql.startswith(("SAVEPOINT", "WITH new")) and not connection.connection.driver_connection.in_transaction:
@@ -168,9 +171,11 @@ class Observer:
             self._database.execute(FUNCTION)
         self._queues = _connect_to_file(shop.folder / "queues.db") if outbox else self._database
         self._events = "events" if outbox else "postroom.events"
-        self._files = [each for each in {self._database, self._queues} if isinstance(each, sqlite3.Connection)]
-        self._doomed: set[str] = set()
-        self._before = 0
+        self._files = [
+            connection for connection in {self._database, self._queues} if isinstance(connection, sqlite3.Connection)
+        ]
+        self._notes_to_delete: set[str] = set()
+        self._last_seq = 0
 
     def close(self) -> None:
         self._queues.close()
@@ -180,23 +185,24 @@ class Observer:
         """Forgets the notes and the jobs of earlier draws."""
         self._database.execute("DELETE FROM notes")
         self._database.execute("INSERT INTO notes VALUES ('fixed', 'old'), ('cached', 'old'), ('taken', 'old')")
-        self._doomed.clear()
-        ((self._before,),) = self._queues.execute(f"SELECT coalesce(max(seq), 0) FROM {self._events}").fetchall()
+        self._notes_to_delete.clear()
+        ((self._last_seq,),) = self._queues.execute(f"SELECT coalesce(max(seq), 0) FROM {self._events}").fetchall()
 
-    def prepare(self, way: str, name: str) -> None:
+    def prepare(self, variant: str, name: str) -> None:
         """Creates the note that a write needs."""
-        if way in ("a change", "delete"):
+        if variant in ("a change", "delete"):
             self._database.execute(f"INSERT INTO notes VALUES ('{name}', 'old')")
-        if way == "delete":
-            self._doomed.add(name)
+        if variant == "delete":
+            self._notes_to_delete.add(name)
 
     def stored(self) -> Stored:
+        """Returns the jobs and writes that have been committed since the last ``reset``."""
         # The relay publishes before it deletes, so a job that it moves meanwhile is in one of the two results.
-        in_outbox = _names(self._database.execute("SELECT body FROM postroom_outbox"))
-        in_queue = _names(self._queues.execute(f"SELECT body FROM {self._events} WHERE seq > {self._before}"))
+        in_outbox = _count_names(self._database.execute("SELECT body FROM postroom_outbox"))
+        in_queue = _count_names(self._queues.execute(f"SELECT body FROM {self._events} WHERE seq > {self._last_seq}"))
         notes = dict(self._database.execute("SELECT name, state FROM notes").fetchall())
-        written = {name for name, state in notes.items() if state == "written"}
-        return Stored(in_outbox | in_queue, written | (self._doomed - notes.keys()))
+        written_names = {name for name, state in notes.items() if state == "written"}
+        return Stored(in_outbox | in_queue, written_names | (self._notes_to_delete - notes.keys()))
 
     def settle(self) -> None:
         """Waits for this process's relay. On SQLite, its write would fail a transaction that has begun by reading."""
@@ -239,5 +245,5 @@ def _connect_to_file(path: Any) -> sqlite3.Connection:
     return sqlite3.connect(path, timeout=TIMEOUT, isolation_level=None, check_same_thread=False)
 
 
-def _names(rows: Any) -> Counter[str]:
+def _count_names(rows: Any) -> Counter[str]:
     return Counter(json.loads(body)["name"] for (body,) in rows.fetchall() if body)

@@ -1,4 +1,4 @@
-"""Draws a sequence of events, lets ``drawn_workers`` run it, and judges what they have seen and left."""
+"""Draws sequences of events, runs them with ``drawn_workers``, and compares their effects with the model."""
 
 import itertools
 import json
@@ -17,20 +17,22 @@ from tests import forked
 from tests.project import eventually
 from tests.sqlalchemy import drawn_workers
 from tests.sqlalchemy.drawn_database import READS, WRITES, Observer
-from tests.sqlalchemy.drawn_model import Fate, Model, ModelSession, Stored
+from tests.sqlalchemy.drawn_model import JobState, Model, ModelSession, Stored
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
 @dataclass(frozen=True)
 class Event:
+    """A job to run. Each of its ``steps`` is an action and its variant, such as ``("write", "bulk")``."""
+
     queue: str
     session: str
     thread: str
     steps: tuple[tuple[str, str], ...]
 
     def __str__(self) -> str:
-        steps = ", ".join(f"{what} by {way}" if way else what for what, way in self.steps)
+        steps = ", ".join(f"{action} by {variant}" if variant else action for action, variant in self.steps)
         return f"{self.queue} job with the {self.session} session on {self.thread}: {steps}"
 
     @property
@@ -39,14 +41,14 @@ class Event:
 
     @property
     def fails(self) -> bool:
-        return any(what == "fail" for what, _ in self.steps)
+        return any(action == "fail" for action, _ in self.steps)
 
 
 def draw_events(seed: int, application: str) -> list[Event]:
-    """Most events of a sequence have the same kind, so that they meet the same threads and sessions."""
+    """Returns four random events. Most are of one kind, so that they reuse the same threads and sessions."""
     random = Random(seed)
-    usual = _draw_kind(random, application)
-    kinds = [usual if random.random() < 0.75 else _draw_kind(random, application) for _ in range(4)]
+    usual_kind = _draw_kind(random, application)
+    kinds = [usual_kind if random.random() < 0.75 else _draw_kind(random, application) for _ in range(4)]
     return [replace(kind, steps=_draw_steps(random, kind)) for kind in kinds]
 
 
@@ -70,10 +72,16 @@ def _draw_steps(random: Random, kind: Event) -> tuple[tuple[str, str], ...]:
         weights = {"read": 1, "set info": 1}
     elif kind.once:
         weights |= {"another session reads": 4, "close the others": 1.5, "another session writes and rolls back": 1}
-    ways = {"write": [way for way in WRITES if way != "the driver's cursor" or not kind.once], "read": list(READS)}
-    ways |= {"another session reads": list(READS), "another session writes and rolls back": ["a function in SELECT"]}
-    drawn = random.choices(list(weights), list(weights.values()), k=random.randint(1, 5))
-    steps = [("look", ""), *((what, random.choice(ways.get(what, [""]))) for what in drawn)]
+    variants = {
+        "write": [variant for variant in WRITES if variant != "the driver's cursor" or not kind.once],
+        "read": list(READS),
+    }
+    variants |= {
+        "another session reads": list(READS),
+        "another session writes and rolls back": ["a function in SELECT"],
+    }
+    actions = random.choices(list(weights), list(weights.values()), k=random.randint(1, 5))
+    steps = [("look", ""), *((action, random.choice(variants.get(action, [""]))) for action in actions)]
     if kind.session != "long-lived" and kind.thread == "its own thread" and random.random() < 0.3:
         steps.insert(0, ("enqueue", ""))
     if random.random() < 0.4:
@@ -84,7 +92,7 @@ def _draw_steps(random: Random, kind: Event) -> tuple[tuple[str, str], ...]:
 
 
 class Workers:
-    """Runs one event at a time."""
+    """The base class for running events one at a time and comparing their effects with the model."""
 
     def __init__(self, observer: Observer) -> None:
         self.observer = observer
@@ -93,7 +101,7 @@ class Workers:
         self.records.write_text("")
 
     def run(self, queue: str, payload: dict[str, Any]) -> str:
-        """Returns why the event has failed, or an empty string."""
+        """Runs one event. Returns the reason for its failure, or an empty string if it succeeds."""
         raise NotImplementedError
 
     def stored(self) -> Stored:
@@ -103,74 +111,78 @@ class Workers:
         """Returns the rules that these events break, and their history."""
         self.observer.reset()
         model, history, prefix = Model(), [], f"d{next(self.numbers)}:"
-        named = [
-            [(what, way, f"{prefix}{number}.{index}") for index, (what, way) in enumerate(event.steps, 1)]
+        named_steps = [
+            [(action, variant, f"{prefix}{number}.{index}") for index, (action, variant) in enumerate(event.steps, 1)]
             for number, event in enumerate(events, 1)
         ]
-        for what, way, name in itertools.chain(*named):
-            if what == "write":
-                self.observer.prepare(way, name)
-        warned: set[str] = set()
-        for event, steps in zip(events, named, strict=True):
+        for action, variant, name in itertools.chain(*named_steps):
+            if action == "write":
+                self.observer.prepare(variant, name)
+        warned_jobs: set[str] = set()
+        for event, steps in zip(events, named_steps, strict=True):
             history.append(f"\n    {event}")
             self.records.write_text("")
             failure = self.run(event.queue, {**asdict(event), "steps": steps, "name": steps[0][2]})
             records = [json.loads(line) for line in self.records.read_text().splitlines()]
             warnings = " ".join(record["warning"] for record in records if "warning" in record)
-            warned |= {record["job"] for record in records if "job" in record and record["id"] in warnings}
-            model.problems += _leaks(event, records, model.writes)
+            warned_jobs |= {record["job"] for record in records if "job" in record and record["id"] in warnings}
+            model.problems += _find_leaks(event, records, model.writes)
             if event.fails != bool(failure) or {"done": True} not in records:
                 model.problems.append(f"the event {'fails: ' + failure if failure else 'does not fail'}")
-            _follow(model, event, steps)
-            model.expect_at_end(self.stored(), warned)
+            _update_model(model, event, steps)
+            model.expect_at_end(self.stored(), warned_jobs)
             if model.problems:
                 break
-        return [each.replace(prefix, "#") for each in model.problems], history
+        return [problem.replace(prefix, "#") for problem in model.problems], history
 
 
-def _leaks(event: Event, records: list[dict[str, Any]], committed: set[str]) -> Iterator[str]:
-    for seen in (record["seen"] for record in records if "seen" in record):
-        if event.session != "long-lived" and seen["earlier"]:
-            yield f"R5: an event gets the scoped session of an earlier one ({seen['earlier']})"
-        if event.session != "long-lived" and seen["info"]:
-            yield f"R5: an event sees the info of an earlier one ({seen['info']})"
-        if uncommitted := set(seen["writes"]) - committed:
-            yield f"R5: an event sees an uncommitted write of an earlier one ({min(uncommitted)})"
+def _find_leaks(event: Event, records: list[dict[str, Any]], committed_writes: set[str]) -> Iterator[str]:
+    """Yields a problem for each piece of an earlier event's state that this event has seen."""
+    for observation in (record["seen"] for record in records if "seen" in record):
+        if event.session != "long-lived" and observation["earlier"]:
+            yield f"R5: an event gets the scoped session of an earlier one ({observation['earlier']})"
+        if event.session != "long-lived" and observation["info"]:
+            yield f"R5: an event sees the info of an earlier one ({observation['info']})"
+        if leaked_writes := set(observation["writes"]) - committed_writes:
+            yield f"R5: an event sees an uncommitted write of an earlier one ({min(leaked_writes)})"
 
 
-def _follow(model: Model, event: Event, steps: list[tuple[str, str, str]]) -> None:
-    """Tells the model what an event has done."""
-    session, writes_before, others = ModelSession(model), set(model.writes), False
-    of_others = []
-    for what, way, name in steps:
-        if what == "write":
+def _update_model(model: Model, event: Event, steps: list[tuple[str, str, str]]) -> None:
+    """Applies the steps of an event to the model."""
+    session, writes_before, has_other_sessions = ModelSession(model), set(model.writes), False
+    other_sessions_jobs = []
+    for action, variant, name in steps:
+        if action == "write":
             session.write(name)
-        elif what == "enqueue":
+        elif action == "enqueue":
             session.enqueue(name)
-            of_others += [name] * others
-        elif what == "commit":
+            if has_other_sessions:
+                other_sessions_jobs.append(name)
+        elif action == "commit":
             session.commit()
-        elif what == "rollback" or way == "a flush":
+        elif action == "rollback" or variant == "a flush":
             # A job joins the newest session, and the rules do not say whether an older one's rollback reaches it.
-            session.decide([job for job in of_others if model.fates[job] is not Fate.ROLLED_BACK], Fate.OPEN)
+            session.set_state(
+                [job for job in other_sessions_jobs if model.states[job] is not JobState.ROLLED_BACK], JobState.OPEN
+            )
             session.roll_back()
-        elif what in ("another session reads", "close the others"):
-            others = what == "another session reads"
+        elif action in ("another session reads", "close the others"):
+            has_other_sessions = action == "another session reads"
     if event.once and event.fails:
         model.writes = writes_before
-        session.decide([name for what, _, name in steps if what == "enqueue"], Fate.ROLLED_BACK)
+        session.set_state([name for action, _, name in steps if action == "enqueue"], JobState.ROLLED_BACK)
     elif event.once:
         session.commit()
     elif event.session == "long-lived":
         if session.has_committed and not session.writes:  # R3 publishes these jobs, and R5 rolls them back
-            session.decide(session.jobs, Fate.OPEN)
+            session.set_state(session.jobs, JobState.OPEN)
         session.roll_back()
     else:
-        session.close(event.fails)
+        session.close(failed=event.fails)
 
 
 class Consumer(Workers):
-    """A process of ``postroom process_queue``."""
+    """Runs the events in a process of ``postroom process_queue``."""
 
     def __init__(self, observer: Observer, application: str) -> None:
         super().__init__(observer)
@@ -187,12 +199,12 @@ class Consumer(Workers):
             figures = runtime.broker().figures(queue)
             return not (figures.ready or figures.in_hand or figures.delayed)
 
-        dead, logged = runtime.broker().figures(queue).dead, len(self.process.written()[1])
+        dead_count, log_offset = runtime.broker().figures(queue).dead, len(self.process.written()[1])
         queue_json_publish(queue, payload)
         eventually(has_ended, self.process)
-        if runtime.broker().figures(queue).dead == dead:
+        if runtime.broker().figures(queue).dead == dead_count:
             return ""
-        return self.process.written()[1][logged:][-600:] or "it is a dead letter"
+        return self.process.written()[1][log_offset:][-600:] or "it is a dead letter"
 
     def close(self) -> None:
         self.process.terminate()
@@ -203,20 +215,22 @@ class Consumer(Workers):
 
 
 class Drain(Workers):
-    """The fixture ``postroom``."""
+    """Runs the events with ``drain()`` of the ``postroom`` fixture."""
 
-    def __init__(self, observer: Observer, application: str, room: Any) -> None:
+    def __init__(self, observer: Observer, application: str, postroom: Any) -> None:
         super().__init__(observer)
-        self.room = room
+        self.postroom = postroom
         self.close = drawn_workers.declare(application, observer.url, self.records)
 
     def run(self, queue: str, payload: dict[str, Any]) -> str:
         queue_json_publish(queue, payload, outbox=False)
         try:
-            self.room.drain()
+            self.postroom.drain()
         except Exception as error:  # noqa: BLE001
             return f"{error!r:.600}"
         return ""
 
     def stored(self) -> Stored:
-        return replace(super().stored(), jobs=Counter(each["name"] for each in self.room.published("drawn")))
+        return replace(
+            super().stored(), jobs=Counter(payload["name"] for payload in self.postroom.published("drawn"))
+        )

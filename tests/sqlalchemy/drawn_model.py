@@ -19,7 +19,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 
-class Fate(Enum):
+class JobState(Enum):
+    """The expected state of a job."""
+
     HELD = auto()
     PUBLISHED = auto()
     COMMITTED = auto()  # with writes, so that not even an outage excuses its absence
@@ -30,7 +32,7 @@ class Fate(Enum):
 
 @dataclass
 class Stored:
-    """What other connections see, and therefore what survives a kill."""
+    """The jobs and writes that other connections see, and that therefore survive a kill."""
 
     jobs: Counter[str]
     writes: set[str]
@@ -45,45 +47,56 @@ class Level:
 
 
 class Model:
+    """The expected jobs and writes. ``problems`` collects the differences from what is stored."""
+
     def __init__(self) -> None:
-        self.fates: dict[str, Fate] = {}
+        self.states: dict[str, JobState] = {}
         self.writes: set[str] = set()
         self.problems: list[str] = []
 
-    def having(self, *fates: Fate) -> list[str]:
-        return [job for job, fate in self.fates.items() if fate in fates]
+    def jobs_in(self, *states: JobState) -> list[str]:
+        return [job for job, state in self.states.items() if state in states]
 
-    def expect_durable(self, stored: Stored, rule: str, when: str) -> None:
-        for job in self.having(Fate.PUBLISHED, Fate.COMMITTED):
+    def expect_durable(self, stored: Stored, rule: str, moment: str) -> None:
+        """Checks that every published or committed job is stored, and that no held job is."""
+        for job in self.jobs_in(JobState.PUBLISHED, JobState.COMMITTED):
             if not stored.jobs[job]:
-                self.problems.append(f"{rule}: a job is not durable {when} ({job})")
-        for job in self.having(Fate.HELD):
+                self.problems.append(f"{rule}: a job is not durable {moment} ({job})")
+        for job in self.jobs_in(JobState.HELD):
             if stored.jobs[job]:
                 self.problems.append(f"R1: a job exists before its transaction has committed ({job})")
 
-    def expect_at_end(self, stored: Stored, warned: set[str], excused: bool = False) -> None:
-        """``warned`` are the jobs that a warning names. ``excused``: an outage has caused an exception."""
-        for job, fate in self.fates.items():
+    def expect_at_end(self, stored: Stored, warned_jobs: set[str], *, excused: bool = False) -> None:
+        """Compares the stored jobs and writes with the model after all sessions have ended.
+
+        ``warned_jobs`` are those that a warning names. Pass ``excused`` if an outage has caused an exception,
+        which allows published jobs and warnings to be missing.
+        """
+        for job, state in self.states.items():
             copies, problem = stored.jobs[job], ""
             if copies > 1:
                 problem = f"R1: a job exists {copies} times"
-            elif copies and fate is Fate.ROLLED_BACK:
+            elif copies and state is JobState.ROLLED_BACK:
                 problem = "R1: a job exists although it was rolled back"
-            elif copies and fate is Fate.DISCARDED:
+            elif copies and state is JobState.DISCARDED:
                 problem = "R3: a job exists although its session has failed or lost its changes"
-            elif not copies and fate is Fate.COMMITTED:
+            elif not copies and state is JobState.COMMITTED:
                 problem = "R1: a job is missing although its transaction has committed"
-            elif not copies and fate is Fate.PUBLISHED and not excused:
-                problem = f"R3: a job is lost, {'with' if job in warned else 'without'} a warning"
-            elif fate is Fate.DISCARDED and job not in warned and not excused:
+            elif not copies and state is JobState.PUBLISHED and not excused:
+                problem = f"R3: a job is lost, {'with' if job in warned_jobs else 'without'} a warning"
+            elif state is JobState.DISCARDED and job not in warned_jobs and not excused:
                 problem = "R3: a job is discarded without a warning"
             if problem:
                 self.problems.append(f"{problem} ({job})")
-        self.problems += [f"a write is stored that was not committed ({its})" for its in stored.writes - self.writes]
-        self.problems += [f"a committed write is missing ({its})" for its in self.writes - stored.writes]
+        self.problems += [
+            f"a write is stored that was not committed ({name})" for name in stored.writes - self.writes
+        ]
+        self.problems += [f"a committed write is missing ({name})" for name in self.writes - stored.writes]
 
 
 class ModelSession:
+    """Applies the rules to the jobs and writes of one session."""
+
     def __init__(self, model: Model) -> None:
         self.model = model
         self.levels = [Level()]
@@ -92,14 +105,14 @@ class ModelSession:
 
     @property
     def jobs(self) -> list[str]:
-        return [job for level in self.levels for job in level.jobs if self.model.fates[job] is Fate.HELD]
+        return [job for level in self.levels for job in level.jobs if self.model.states[job] is JobState.HELD]
 
     @property
     def writes(self) -> list[str]:
         return [write for level in self.levels for write in level.writes]
 
     def enqueue(self, job: str) -> None:
-        self.model.fates[job] = Fate.HELD
+        self.model.states[job] = JobState.HELD
         self.levels[-1].jobs.append(job)
 
     def write(self, name: str) -> None:
@@ -114,27 +127,29 @@ class ModelSession:
         self.levels[-1].writes += level.writes
 
     def roll_back_savepoint(self) -> None:
-        self.decide([job for job in self.jobs if job in self.levels[-1].jobs], Fate.ROLLED_BACK)
+        self.set_state([job for job in self.jobs if job in self.levels[-1].jobs], JobState.ROLLED_BACK)
         self.levels.pop()
 
     def commit(self) -> None:
         self.model.writes.update(self.writes)
         self.has_committed = True
-        self._end(Fate.COMMITTED if self.writes else Fate.PUBLISHED)
+        self._end(JobState.COMMITTED if self.writes else JobState.PUBLISHED)
 
     def roll_back(self) -> None:
-        self._end(Fate.ROLLED_BACK)
+        self._end(JobState.ROLLED_BACK)
 
-    def close(self, failed: bool) -> None:
-        self._end(Fate.DISCARDED if self.writes or (failed and not self.has_committed) else Fate.PUBLISHED)
+    def close(self, *, failed: bool) -> None:
+        failed_before_commit = failed and not self.has_committed
+        self._end(JobState.DISCARDED if self.writes or failed_before_commit else JobState.PUBLISHED)
 
     def respond(self) -> None:
+        """Applies R2 at the start of a response or before a chunk."""
         if not (self.writes or self.is_begun_by_stream):
-            self.decide(self.jobs, Fate.PUBLISHED)
+            self.set_state(self.jobs, JobState.PUBLISHED)
 
-    def decide(self, jobs: list[str], fate: Fate) -> None:
-        self.model.fates.update(dict.fromkeys(jobs, fate))
+    def set_state(self, jobs: list[str], state: JobState) -> None:
+        self.model.states.update(dict.fromkeys(jobs, state))
 
-    def _end(self, fate: Fate) -> None:
-        self.decide(self.jobs, fate)
+    def _end(self, state: JobState) -> None:
+        self.set_state(self.jobs, state)
         self.levels, self.is_begun_by_stream = [Level()], False

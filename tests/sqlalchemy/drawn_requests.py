@@ -46,10 +46,10 @@ from tests.sqlalchemy.drawn_database import (
     blocking_engine,
     connect_args,
 )
-from tests.sqlalchemy.drawn_model import Fate, Model, ModelSession
+from tests.sqlalchemy.drawn_model import JobState, Model, ModelSession
 
 Step = tuple[str, str]
-"""What is done, and in which way."""
+"""An action and its variant, such as ``("write", "bulk")``."""
 
 SHORT_TIMEOUT = 0.1
 """Seconds that a publish or a write waits in a request with an outage."""
@@ -57,6 +57,8 @@ SHORT_TIMEOUT = 0.1
 
 @dataclass(frozen=True)
 class Request:
+    """Describes how an application manages its session, and the steps that it runs for one request."""
+
     framework: str
     is_async: bool
     session: str
@@ -80,21 +82,24 @@ class Request:
         return ("outage", "") in self.endpoint + self.stream + self.background
 
     def smaller(self) -> Iterator["Request"]:
+        """Yields simpler versions of this request, for shrinking a failure."""
         for part in ("background", "stream", "endpoint"):
             steps = getattr(self, part)
             if steps:
                 yield replace(self, **{part: ()})
-            for index, (what, way) in enumerate(steps):
+            for index, (action, variant) in enumerate(steps):
                 yield replace(self, **{part: steps[:index] + steps[index + 1 :]})
-                if way != (plain := PLAIN.get(what, way)):
-                    yield replace(self, **{part: (*steps[:index], (what, plain), *steps[index + 1 :])})
-        simpler: dict[str, Any] = {"status": 202, "ended_by": "close", "asgi_version": "2.4"}
+                if variant != (simplest_variant := SIMPLEST_VARIANTS.get(action, variant)):
+                    yield replace(self, **{part: (*steps[:index], (action, simplest_variant), *steps[index + 1 :])})
+        simplest_values: dict[str, Any] = {"status": 202, "ended_by": "close", "asgi_version": "2.4"}
         if self.opened_in != "the app context":
-            simpler["session"] = "plain"
-        yield from (replace(self, **{name: value}) for name, value in simpler.items() if getattr(self, name) != value)
+            simplest_values["session"] = "plain"
+        yield from (
+            replace(self, **{name: value}) for name, value in simplest_values.items() if getattr(self, name) != value
+        )
 
 
-PLAIN = {"read": "select", "write": "add and flush", "enqueue": ""}
+SIMPLEST_VARIANTS = {"read": "select", "write": "add and flush", "enqueue": ""}
 PLACES = {
     "FastAPI": ["a dependency"] * 4 + ["a function's dependency", "middleware", "http middleware", "the endpoint"],
     "Starlette": ["middleware", "middleware", "http middleware", "the endpoint"],
@@ -104,6 +109,7 @@ WEIGHTS = {"read": 5, "write": 4, "enqueue": 5, "savepoint": 1.5, "commit": 2, "
 
 
 def draw_request(seed: int) -> Request:
+    """Returns a random request, which is always the same for a seed."""
     random = Random(seed)
     framework = random.choice(["FastAPI", "FastAPI", "Starlette", "Flask"])
     is_async, opened_in = framework != "Flask" and random.random() < 0.6, random.choice(PLACES[framework])
@@ -111,34 +117,39 @@ def draw_request(seed: int) -> Request:
     ended_by = random.choice(["close", "close", "close", "begin()", "commit"])
     if opened_in == "the app context":
         session, ended_by = random.choice(["Flask-SQLAlchemy", "scoped"]), "close"
-    enqueues = ["", "", "", "after_insert", "after_commit"] + ["gather", "wait_for", "to_thread"] * is_async
+    enqueue_variants = ["", "", "", "after_insert", "after_commit"] + ["gather", "wait_for", "to_thread"] * is_async
     if not is_async and opened_in.endswith("middleware") and ended_by != "close":
-        enqueues = [""]  # it commits on the event loop, where a listener may not block
-    ways = {"read": list(READS), "write": list(WRITES), "enqueue": enqueues, "fail": ["exception", "status 409"]}
+        enqueue_variants = [""]  # it commits on the event loop, where a listener may not block
+    variants = {
+        "read": list(READS),
+        "write": list(WRITES),
+        "enqueue": enqueue_variants,
+        "fail": ["exception", "status 409"],
+    }
 
-    def steps(most: int) -> list[Step]:
-        drawn = []
-        for what in random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=random.randint(0, most)):
-            drawn.append((what, random.choice(ways.get(what, [""]))))
-            if what == "savepoint":
-                drawn += [*steps(2), (random.choice(["release", "roll back savepoint"]), "")]
-        return drawn
+    def draw_steps(max_steps: int) -> list[Step]:
+        steps = []
+        for action in random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=random.randint(0, max_steps)):
+            steps.append((action, random.choice(variants.get(action, [""]))))
+            if action == "savepoint":
+                steps += [*draw_steps(2), (random.choice(["release", "roll back savepoint"]), "")]
+        return steps
 
-    def enqueuing(most: int) -> list[Step]:
-        drawn = steps(most)
-        drawn.insert(random.randint(0, len(drawn)), ("enqueue", random.choice(enqueues)))
-        return drawn
+    def draw_steps_with_enqueue(max_steps: int) -> list[Step]:
+        steps = draw_steps(max_steps)
+        steps.insert(random.randint(0, len(steps)), ("enqueue", random.choice(enqueue_variants)))
+        return steps
 
-    endpoint, stream, background = enqueuing(4), [], []
+    endpoint, stream, background = draw_steps_with_enqueue(4), [], []
     if opened_in != "http middleware":  # it closes the session while the stream and the tasks run
         if random.random() < 0.3:
-            stream = [*steps(2), ("chunk", ""), *enqueuing(2)]
+            stream = [*draw_steps(2), ("chunk", ""), *draw_steps_with_enqueue(2)]
         if framework != "Flask" and random.random() < 0.35:
-            background = enqueuing(2)
+            background = draw_steps_with_enqueue(2)
             if random.random() < 0.4:
-                background = [("open", ""), *background, ("close", ""), *steps(1)]
+                background = [("open", ""), *background, ("close", ""), *draw_steps(1)]
     if random.random() < 0.08:
-        part = random.choice([each for each in (endpoint, stream, background) if each])
+        part = random.choice([steps for steps in (endpoint, stream, background) if steps])
         part.insert(random.randrange(len(part)), ("outage", ""))
     status, version = random.choice([202] * 7 + [400]), random.choice(["2.3", "2.4"])
     parts = tuple(endpoint), tuple(stream), tuple(background)
@@ -171,7 +182,10 @@ class Site:
 
     def dispose(self) -> None:
         for (is_async, _, _), engine in self.engines.items():
-            self.loop.run(engine.dispose()) if is_async else engine.dispose()
+            if is_async:
+                self.loop.run(engine.dispose())
+            else:
+                engine.dispose()
 
     def close(self) -> None:
         self.dispose()
@@ -179,19 +193,19 @@ class Site:
 
     def play(self, request: Request) -> tuple[list[str], list[str]]:
         """Returns the rules that this request breaks, and its history."""
-        play = Play(self, request)
-        Context().run(play.run)
-        return play.model.problems, play.history
+        runner = RequestRunner(self, request)
+        Context().run(runner.run)
+        return runner.model.problems, runner.history
 
 
 class DrawnError(Exception):
-    pass
+    """The failure that a ``fail`` step raises on purpose."""
 
 
-class Opened:
+class TrackedSession:
     """A session of the application, and its model."""
 
-    def __init__(self, model: Model, session: Any, may_end_transaction: bool) -> None:
+    def __init__(self, model: Model, session: Any, *, may_end_transaction: bool) -> None:
         self.model = ModelSession(model)
         self.session = session
         self.may_end_transaction = may_end_transaction
@@ -201,8 +215,8 @@ class Opened:
         self.used_in_background = False
 
 
-class Play(logging.Handler):
-    """One request. As a logging handler, it collects the warnings."""
+class RequestRunner(logging.Handler):
+    """Runs one request and updates the model. It is also a logging handler, which collects Postroom's warnings."""
 
     def __init__(self, site: Site, request: Request) -> None:
         super().__init__(logging.WARNING)
@@ -211,34 +225,35 @@ class Play(logging.Handler):
         self.history: list[str] = []
         self.warnings: list[str] = []
         self.ids: dict[str, str] = {}
-        self.sessions: list[Opened] = []
+        self.sessions: list[TrackedSession] = []
         self.errors: list[BaseException] = []
         self.factory: Any = None
         self.scoped: Any = None
         self.status = 0
         self.in_stream = self.in_background = self.in_outage = False
-        self.at_end = ExitStack()
+        self.cleanups = ExitStack()
         number = itertools.count(1)
         self.prefix = f"d{next(site.numbers)}:"
         self.endpoint, self.stream, self.background = (
-            [(what, way, f"{self.prefix}{next(number)}") for what, way in steps]
+            [(action, variant, f"{self.prefix}{next(number)}") for action, variant in steps]
             for steps in (request.endpoint, request.stream, request.background)
         )
-        self.stream += [("chunk", "", "")] * bool(self.stream)
+        if self.stream:
+            self.stream.append(("chunk", "", ""))
 
     def emit(self, record: logging.LogRecord) -> None:
         self.warnings.append(record.getMessage())
 
     def run(self) -> None:
         self.observer.reset()
-        for what, way, name in self.endpoint + self.stream + self.background:
-            if what == "write":
-                self.observer.prepare(way, name)
+        for action, variant, name in self.endpoint + self.stream + self.background:
+            if action == "write":
+                self.observer.prepare(variant, name)
         if self.request.has_outage:
             configure(broker=self.observer.broker, publish_timeout=SHORT_TIMEOUT)
         logging.getLogger("postroom").addHandler(self)
         try:
-            with self.at_end:
+            with self.cleanups:
                 if self.request.framework == "Flask":
                     self.send_to_wsgi(self.flask_app())
                 else:
@@ -250,18 +265,19 @@ class Play(logging.Handler):
         if self.request.has_outage:
             self.site.dispose()
             self.observer.recover()
-        self.judge()
+        self.check_final_state()
 
-    def judge(self) -> None:
-        unexpected = [error for error in self.errors if not isinstance(error, DrawnError)]
-        if unexpected and not self.request.has_outage:
-            self.model.problems.insert(0, f"the request fails with {unexpected[0]!r:.300}")
+    def check_final_state(self) -> None:
+        """Compares the stored jobs and writes with the model after the request has ended."""
+        unexpected_errors = [error for error in self.errors if not isinstance(error, DrawnError)]
+        if unexpected_errors and not self.request.has_outage:
+            self.model.problems.insert(0, f"the request fails with {unexpected_errors[0]!r:.300}")
         self.observer.settle()
-        warned = {name for name, its in self.ids.items() if any(its in line for line in self.warnings)}
-        excused = self.request.has_outage and bool(unexpected or self.status >= 500)
-        self.model.expect_at_end(self.observer.stored(), warned, excused=excused)
-        self.model.problems = [each.replace(self.prefix, "#") for each in self.model.problems]
-        self.history = [each.replace(self.prefix, "#") for each in self.history]
+        warned_jobs = {name for name, event_id in self.ids.items() if any(event_id in line for line in self.warnings)}
+        excused = self.request.has_outage and bool(unexpected_errors or self.status >= 500)
+        self.model.expect_at_end(self.observer.stored(), warned_jobs, excused=excused)
+        self.model.problems = [line.replace(self.prefix, "#") for line in self.model.problems]
+        self.history = [line.replace(self.prefix, "#") for line in self.history]
 
     # The client
 
@@ -271,46 +287,50 @@ class Play(logging.Handler):
 
         async def send(message: dict[str, Any]) -> None:
             if message["type"] == "http.response.start":
-                self.client_gets(message["status"])
+                self.on_client_receive(message["status"])
             elif message.get("body") == b"chunk":
-                self.client_gets(None)
+                self.on_client_receive(None)
 
         asgi = {"version": "3.0", "spec_version": self.request.asgi_version}
         request = {"type": "http", "asgi": asgi, "method": "GET", "path": "/", "query_string": b"", "headers": []}
         await app(request, receive, send)
 
     def send_to_wsgi(self, app: Any) -> None:
-        """A WSGI server sends the status with the first chunk."""
+        """Calls the application like a WSGI server, which sends the status with the first chunk."""
         statuses = []
         body = app(create_environ(), lambda status, *_: statuses.append(int(status[:3])))
         try:
             for chunk in body:
                 if not self.status:
-                    self.client_gets(statuses[-1])
+                    self.on_client_receive(statuses[-1])
                 if chunk == b"chunk":
-                    self.client_gets(None)
+                    self.on_client_receive(None)
             if not self.status:
-                self.client_gets(statuses[-1])
+                self.on_client_receive(statuses[-1])
         finally:
-            getattr(body, "close", bool)()
+            if hasattr(body, "close"):
+                body.close()
 
-    def client_gets(self, status: int | None) -> None:
+    def on_client_receive(self, status: int | None) -> None:
+        """Checks R2 when the client receives the status, or a chunk if ``status`` is None."""
         stored = self.observer.stored()
         self.status = status or self.status
         self.history.append(f"CLIENT GETS {status or 'a chunk'}")
         if self.request.has_outage and self.status >= 400:
             return
-        for opened in self.sessions:
-            opened.model.respond()
-        when = "when the response starts" if status else "when a chunk is sent"
-        self.model.expect_durable(stored, "R2", when + " during an outage" * self.in_outage)
+        for tracked_session in self.sessions:
+            tracked_session.model.respond()
+        moment = "when the response starts" if status else "when a chunk is sent"
+        if self.in_outage:
+            moment += " during an outage"
+        self.model.expect_durable(stored, "R2", moment)
         self.settle()
 
-    def answering(self) -> None:
-        """An outage may fail the response after some of its jobs are stored, and then nothing can take those back."""
-        for opened in self.sessions:
+    def before_send(self) -> None:
+        """Applies R2 early in a request with an outage, whose response may fail after some jobs are stored."""
+        for tracked_session in self.sessions:
             if self.request.has_outage:
-                opened.model.respond()
+                tracked_session.model.respond()
 
     # The applications
 
@@ -320,29 +340,29 @@ class Play(logging.Handler):
         session_in_endpoint = request.opened_in == "the endpoint"
 
         def endpoint() -> Response:
-            with self.opening() if session_in_endpoint else nullcontext():
-                self.take(self.endpoint)
+            with self.open_session() if session_in_endpoint else nullcontext():
+                self.run_steps(self.endpoint)
             return response(self.chunks(), background)
 
         async def async_endpoint() -> Response:
-            async with self.async_opening() if session_in_endpoint else nullcontext():
-                await self.async_take(self.endpoint)
+            async with self.async_open_session() if session_in_endpoint else nullcontext():
+                await self.async_run_steps(self.endpoint)
             return response(self.async_chunks(), async_background)
 
         def response(chunks: Any, task: Any) -> Response:
-            self.answering()
-            after = BackgroundTask(task) if self.background else None
+            self.before_send()
+            background_task = BackgroundTask(task) if self.background else None
             if self.stream:
-                return StreamingResponse(chunks, request.status, background=after)
-            return Response("done", request.status, background=after)
+                return StreamingResponse(chunks, request.status, background=background_task)
+            return Response("done", request.status, background=background_task)
 
         def background() -> None:
             self.begin_background()
-            self.take(self.background)
+            self.run_steps(self.background)
 
         async def async_background() -> None:
             self.begin_background()
-            await self.async_take(self.background)
+            await self.async_run_steps(self.background)
 
         def route(request: ASGIRequest) -> Response:
             return endpoint()
@@ -351,35 +371,38 @@ class Play(logging.Handler):
             return await async_endpoint()
 
         def dependency() -> Iterator[Any]:
-            with self.opening() as session:
+            with self.open_session() as session:
                 yield session
 
         async def async_dependency() -> AsyncIterator[Any]:
-            async with self.async_opening() as session:
+            async with self.async_open_session() as session:
                 yield session
 
-        async def around(state: Any, call: Any) -> Any:
+        async def call_in_session(state: Any, call: Any) -> Any:
             if request.is_async:
-                async with self.async_opening() as state.db:
+                async with self.async_open_session() as state.db:
                     return await call()
-            with self.opening() as state.db:
+            with self.open_session() as state.db:
                 return await call()
 
         def middleware(app: Any) -> Any:
-            return lambda scope, *channel: around(ASGIRequest(scope).state, lambda: app(scope, *channel))
+            return lambda scope, *channel: call_in_session(ASGIRequest(scope).state, lambda: app(scope, *channel))
 
         if request.framework == "FastAPI":
             app = fastapi.FastAPI(openapi_url=None)
             scope = {"a dependency": "request", "a function's dependency": "function"}.get(request.opened_in)
-            needs = [fastapi.Depends(async_dependency if request.is_async else dependency, scope=scope)]
-            app.get("/", dependencies=needs if scope else [])(async_route if request.is_async else route)
+            dependencies = [fastapi.Depends(async_dependency if request.is_async else dependency, scope=scope)]
+            app.get("/", dependencies=dependencies if scope else [])(async_route if request.is_async else route)
         else:
             app = Starlette()
             app.add_route("/", async_route if request.is_async else route)
         if request.opened_in == "middleware":
             app.add_middleware(middleware)
         elif request.opened_in == "http middleware":
-            app.add_middleware(BaseHTTPMiddleware, dispatch=lambda its, call: around(its.state, lambda: call(its)))
+            app.add_middleware(
+                BaseHTTPMiddleware,
+                dispatch=lambda http_request, call: call_in_session(http_request.state, lambda: call(http_request)),
+            )
         bind(source, app=app)
         return app
 
@@ -390,11 +413,11 @@ class Play(logging.Handler):
         if request.session == "Flask-SQLAlchemy":
             url = app.config["SQLALCHEMY_DATABASE_URI"] = self.site.url(request)
             app.config["SQLALCHEMY_ENGINE_OPTIONS"] = {"connect_args": connect_args(url)}
-            options = {"class_": self.watched(flask_sqlalchemy.session.Session)}
+            options = {"class_": self.make_session_class(flask_sqlalchemy.session.Session)}
             db = flask_sqlalchemy.SQLAlchemy(app, session_options=options)
             with app.app_context():
                 begin_on_sqlite(db.engine)
-                self.at_end.callback(db.engine.dispose)
+                self.cleanups.callback(db.engine.dispose)
             self.scoped = db.session
             init_app(app)
         else:
@@ -404,19 +427,19 @@ class Play(logging.Handler):
 
         def chunks() -> Iterator[bytes]:
             if in_context and not self.sessions:  # Flask has ended the view's session
-                self.sessions.append(Opened(self.model, self.scoped, may_end_transaction=True))
+                self.sessions.append(TrackedSession(self.model, self.scoped, may_end_transaction=True))
                 statuses.clear()
             yield from self.chunks()
 
         @app.get("/")
         def view() -> Any:
             if in_context:
-                self.sessions.append(Opened(self.model, self.scoped, may_end_transaction=True))
-            with nullcontext() if in_context else self.opening():
-                self.take(self.endpoint)
+                self.sessions.append(TrackedSession(self.model, self.scoped, may_end_transaction=True))
+            with nullcontext() if in_context else self.open_session():
+                self.run_steps(self.endpoint)
             if request.status >= 400:
                 return "refused", request.status
-            self.answering()
+            self.before_send()
             return flask.stream_with_context(chunks()) if self.stream else "done", request.status
 
         @app.after_request
@@ -427,7 +450,7 @@ class Play(logging.Handler):
         @app.teardown_appcontext
         def remove_session(error: BaseException | None) -> None:
             if self.sessions:
-                self.closing(failed=error is not None or any(status >= 400 for status in statuses))
+                self.record_close(failed=error is not None or any(status >= 400 for status in statuses))
             if request.session == "scoped":
                 self.scoped.remove()
 
@@ -445,12 +468,12 @@ class Play(logging.Handler):
                 engine = primary if self._flushing or getattr(clause, "is_dml", False) else replica
                 return bind or getattr(engine, "sync_engine", engine)
 
-        kind = self.watched(Routing if request.session == "routing" else Session)
+        session_class = self.make_session_class(Routing if request.session == "routing" else Session)
         options = {"routing": {}, "binds=": {"binds": {Base: primary}}}.get(request.session, {"bind": primary})
         if request.is_async:
-            self.factory = async_sessionmaker(sync_session_class=kind, **options)
+            self.factory = async_sessionmaker(sync_session_class=session_class, **options)
         else:
-            self.factory = sessionmaker(class_=kind, **options)
+            self.factory = sessionmaker(class_=session_class, **options)
         if request.session != "scoped":
             return self.factory if request.session == "plain" else primary
         if request.framework == "Flask":
@@ -463,18 +486,22 @@ class Play(logging.Handler):
             self.scoped = async_scoped_session(self.factory, asyncio.current_task)
         return self.scoped
 
-    def watched(self, base: type[Session]) -> type[Session]:
-        kind = type("Watched", (base,), {})
-        event.listen(kind, "after_commit", self.committed, insert=True)
-        return kind
+    def make_session_class(self, base: type[Session]) -> type[Session]:
+        """Returns a subclass of the session class that reports its commits to the model."""
+        session_class = type("Watched", (base,), {})
+        event.listen(session_class, "after_commit", self.record_commit, insert=True)
+        return session_class
 
     @contextmanager
-    def opening(self) -> Iterator[Any]:
+    def open_session(self) -> Iterator[Any]:
+        """Yields the request's session, and ends it as ``request.ended_by`` specifies."""
         ended_by = self.request.ended_by
         session = (self.scoped or self.factory)()
-        self.sessions.append(opened := Opened(self.model, session, may_end_transaction=ended_by != "begin()"))
+        self.sessions.append(
+            tracked_session := TrackedSession(self.model, session, may_end_transaction=ended_by != "begin()")
+        )
         try:
-            with nullcontext() if self.scoped else session, self.ending(opened):
+            with nullcontext() if self.scoped else session, self.track_close(tracked_session):
                 with session.begin() if ended_by == "begin()" else nullcontext():
                     yield session
                 if ended_by == "commit":
@@ -484,13 +511,15 @@ class Play(logging.Handler):
                 self.scoped.remove()
 
     @asynccontextmanager
-    async def async_opening(self) -> AsyncIterator[Any]:
+    async def async_open_session(self) -> AsyncIterator[Any]:
         ended_by = self.request.ended_by
         session = (self.scoped or self.factory)()
-        self.sessions.append(opened := Opened(self.model, session, may_end_transaction=ended_by != "begin()"))
+        self.sessions.append(
+            tracked_session := TrackedSession(self.model, session, may_end_transaction=ended_by != "begin()")
+        )
         try:
             async with nullcontext() if self.scoped else session:
-                with self.ending(opened):
+                with self.track_close(tracked_session):
                     async with session.begin() if ended_by == "begin()" else nullcontext():
                         yield session
                     if ended_by == "commit":
@@ -500,28 +529,29 @@ class Play(logging.Handler):
                 await self.scoped.remove()
 
     @contextmanager
-    def ending(self, opened: Opened) -> Iterator[None]:
+    def track_close(self, tracked_session: TrackedSession) -> Iterator[None]:
+        """Closes the session's model when the block ends."""
         try:
             yield
         except BaseException:
-            if not opened.may_end_transaction:
-                opened.model.roll_back()
-            self.closing(failed=True)
+            if not tracked_session.may_end_transaction:
+                tracked_session.model.roll_back()
+            self.record_close(failed=True)
             raise
-        self.closing(failed=False)
+        self.record_close(failed=False)
 
-    def closing(self, failed: bool) -> None:
+    def record_close(self, *, failed: bool) -> None:
         self.history.append("close after a failure" if failed else "close")
         self.sessions.pop().model.close(failed=failed)
 
-    def committed(self, session: Session) -> None:
+    def record_commit(self, session: Session) -> None:
         if not session.in_nested_transaction():
             self.history.append("commit")
-            opened = self.sessions[-1]
-            opened.model.commit()
-            opened.savepoints, opened.may_hold_lock = [], False
-            while opened.after_commit:
-                self.enqueue(opened.after_commit.pop(), "in after_commit", joins=False)
+            tracked_session = self.sessions[-1]
+            tracked_session.model.commit()
+            tracked_session.savepoints, tracked_session.may_hold_lock = [], False
+            while tracked_session.after_commit:
+                self.enqueue(tracked_session.after_commit.pop(), "in after_commit", joins=False)
 
     # Steps
 
@@ -529,166 +559,177 @@ class Play(logging.Handler):
         self.in_stream = True
         for step in self.stream:
             if step[0] == "chunk":
-                self.answering()
+                self.before_send()
                 yield b"chunk"
             else:
-                self.take([step])
+                self.run_steps([step])
 
     async def async_chunks(self) -> AsyncIterator[bytes]:
         self.in_stream = True
         for step in self.stream:
             if step[0] == "chunk":
-                self.answering()
+                self.before_send()
                 yield b"chunk"
             else:
-                await self.async_take([step])
+                await self.async_run_steps([step])
 
     def begin_background(self) -> None:
         self.history.append("BACKGROUND")
         self.in_background = True
 
-    def take(self, steps: list[tuple[str, str, str]]) -> None:
-        with ExitStack() as own:
-            for what, way, name in self.possible(steps):
-                if what == "open":
-                    own.enter_context(self.own_session(own.enter_context(self.factory())))
-                elif what == "close":
-                    own.close()
-                elif what == "enqueue" and not way:
+    def run_steps(self, steps: list[tuple[str, str, str]]) -> None:
+        with ExitStack() as stack:
+            for action, variant, name in self.possible_steps(steps):
+                if action == "open":
+                    stack.enter_context(self.track_task_session(stack.enter_context(self.factory())))
+                elif action == "close":
+                    stack.close()
+                elif action == "enqueue" and not variant:
                     self.enqueue(name)
                 else:
                     session = self.sessions[-1].session
-                    self.use(session() if session is self.scoped else session, what, way, name)
+                    self.run_step(session() if session is self.scoped else session, action, variant, name)
 
-    async def async_take(self, steps: list[tuple[str, str, str]]) -> None:
+    async def async_run_steps(self, steps: list[tuple[str, str, str]]) -> None:
         enqueue = self.site.job.aenqueue
-        async with AsyncExitStack() as own:
-            for what, way, name in self.possible(steps):
-                if what == "open":
-                    own.enter_context(self.own_session(await own.enter_async_context(self.factory())))
-                elif what == "close":
-                    await own.aclose()
-                elif what != "enqueue" or way.startswith("after_"):
-                    await self.sessions[-1].session.run_sync(self.use, what, way, name)
-                elif way == "gather":
+        async with AsyncExitStack() as stack:
+            for action, variant, name in self.possible_steps(steps):
+                if action == "open":
+                    stack.enter_context(self.track_task_session(await stack.enter_async_context(self.factory())))
+                elif action == "close":
+                    await stack.aclose()
+                elif action != "enqueue" or variant.startswith("after_"):
+                    await self.sessions[-1].session.run_sync(self.run_step, action, variant, name)
+                elif variant == "gather":
                     names = [f"{name}a", f"{name}b"]
-                    for each, its in zip(names, await asyncio.gather(*map(enqueue, names)), strict=True):
-                        self.enqueued(each, its, "through gather")
-                elif way == "wait_for":
-                    self.enqueued(name, await asyncio.wait_for(enqueue(name), TIMEOUT), "through wait_for")
-                elif way == "to_thread":
-                    self.enqueued(name, await asyncio.to_thread(self.site.job.enqueue, name), "through to_thread")
+                    for job_name, event_id in zip(names, await asyncio.gather(*map(enqueue, names)), strict=True):
+                        self.record_enqueue(job_name, event_id, "through gather")
+                elif variant == "wait_for":
+                    self.record_enqueue(name, await asyncio.wait_for(enqueue(name), TIMEOUT), "through wait_for")
+                elif variant == "to_thread":
+                    self.record_enqueue(
+                        name, await asyncio.to_thread(self.site.job.enqueue, name), "through to_thread"
+                    )
                 else:
-                    self.enqueued(name, await enqueue(name))
+                    self.record_enqueue(name, await enqueue(name))
 
-    def possible(self, steps: list[tuple[str, str, str]]) -> Iterator[tuple[str, str, str]]:
-        """Skips the steps that are impossible at their place, and takes those that need no session and no job."""
-        before = len(self.sessions)
-        for what, way, name in steps:
+    def possible_steps(self, steps: list[tuple[str, str, str]]) -> Iterator[tuple[str, str, str]]:
+        """Yields the steps that are possible in the current state. It runs ``outage`` and ``fail`` steps itself."""
+        session_count = len(self.sessions)
+        for action, variant, name in steps:
             self.settle()
-            opened = self.sessions[-1] if self.sessions else None
-            if what == "outage":
+            tracked_session = self.sessions[-1] if self.sessions else None
+            if action == "outage":
                 self.history.append("OUTAGE")
-                self.at_end.enter_context(self.observer.outage())
+                self.cleanups.enter_context(self.observer.outage())
                 self.in_outage = True
-            elif what == "fail":
-                self.history.append(f"raise {way}")
-                if way == "exception" or steps is not self.endpoint:
+            elif action == "fail":
+                self.history.append(f"raise {variant}")
+                if variant == "exception" or steps is not self.endpoint:
                     raise DrawnError
                 raise Conflict() if self.request.framework == "Flask" else HTTPException(409)
-            elif what == "open":
-                if opened is None or not (opened.may_hold_lock or opened.used_in_background):
-                    yield what, way, name
-            elif what == "close":
-                if len(self.sessions) == before:  # the task has opened none
+            elif action == "open":
+                if tracked_session is None or not (
+                    tracked_session.may_hold_lock or tracked_session.used_in_background
+                ):
+                    yield action, variant, name
+            elif action == "close":
+                if len(self.sessions) == session_count:  # the task has opened none
                     continue
-                yield what, way, name
+                yield action, variant, name
                 if not self.in_outage:
                     self.model.expect_durable(self.observer.stored(), "R4", "when the task has closed its session")
-            elif what == "enqueue" and not way.startswith("after_"):
-                yield what, way, name
-            elif opened is None:
+            elif action == "enqueue" and not variant.startswith("after_"):
+                yield action, variant, name
+            elif tracked_session is None:
                 continue
-            elif what in ("commit", "rollback"):
-                if opened.may_end_transaction:
-                    yield what, way, name
-            elif opened.savepoints or what not in ("release", "roll back savepoint"):
-                yield what, way, name
+            elif action in ("commit", "rollback"):
+                if tracked_session.may_end_transaction:
+                    yield action, variant, name
+            elif tracked_session.savepoints or action not in ("release", "roll back savepoint"):
+                yield action, variant, name
 
     def settle(self) -> None:
-        if not self.in_outage and not any(opened.may_hold_lock for opened in self.sessions):
+        """Waits for the relay, unless an outage or a session's lock could block it."""
+        if not self.in_outage and not any(tracked_session.may_hold_lock for tracked_session in self.sessions):
             self.observer.settle()
 
     @contextmanager
-    def own_session(self, session: Any) -> Iterator[None]:
+    def track_task_session(self, session: Any) -> Iterator[None]:
+        """Tracks a session that a background task has opened."""
         self.history.append("open a session")
-        self.sessions.append(opened := Opened(self.model, session, may_end_transaction=True))
-        opened.used_in_background = True
-        with self.ending(opened):
+        self.sessions.append(tracked_session := TrackedSession(self.model, session, may_end_transaction=True))
+        tracked_session.used_in_background = True
+        with self.track_close(tracked_session):
             yield
 
-    def use(self, session: Session, what: str, way: str, name: str) -> None:
-        opened = self.sessions[-1]
-        if way != "after_commit":
-            opened.used_in_background |= self.in_background
-        if what == "read":
-            self.history.append(f"read by {way}")
-            READS[way](session)
-            opened.may_hold_lock |= way == "FOR UPDATE"
-        elif what == "write":
-            self.history.append(f"write {name} by {way}")
-            opened.may_hold_lock = True
-            WRITES[way](session, name)
-            opened.model.write(name)
-        elif way == "after_insert":
+    def run_step(self, session: Session, action: str, variant: str, name: str) -> None:
+        """Runs one step on the newest session and on its model."""
+        tracked_session = self.sessions[-1]
+        if variant != "after_commit":
+            tracked_session.used_in_background |= self.in_background
+        if action == "read":
+            self.history.append(f"read by {variant}")
+            READS[variant](session)
+            tracked_session.may_hold_lock |= variant == "FOR UPDATE"
+        elif action == "write":
+            self.history.append(f"write {name} by {variant}")
+            tracked_session.may_hold_lock = True
+            WRITES[variant](session, name)
+            tracked_session.model.write(name)
+        elif variant == "after_insert":
             self.history.append(f"write {name} by add")
-            opened.may_hold_lock = True
+            tracked_session.may_hold_lock = True
             session.add(note := Note(name=name))
             note.after_insert = lambda: self.enqueue(name, "in after_insert")
-            opened.model.write(name)
-        elif way == "after_commit":
-            opened.after_commit.append(name)
-        elif what == "commit":
+            tracked_session.model.write(name)
+        elif variant == "after_commit":
+            tracked_session.after_commit.append(name)
+        elif action == "commit":
             session.commit()
-        elif what == "rollback":
-            self.history.append(what)
-            opened.model.roll_back()
-            opened.savepoints, opened.may_hold_lock = [], False
+        elif action == "rollback":
+            self.history.append(action)
+            tracked_session.model.roll_back()
+            tracked_session.savepoints, tracked_session.may_hold_lock = [], False
             session.rollback()
-        elif what == "savepoint":
-            opened.model.is_begun_by_stream |= self.in_stream and not session.in_transaction()
-            opened.savepoints.append(session.begin_nested())
-            self.history.append(what)
-            opened.model.begin_savepoint()
-        elif what == "release":
-            opened.savepoints.pop().commit()
-            self.history.append(what)
-            opened.model.release_savepoint()
+        elif action == "savepoint":
+            tracked_session.model.is_begun_by_stream |= self.in_stream and not session.in_transaction()
+            tracked_session.savepoints.append(session.begin_nested())
+            self.history.append(action)
+            tracked_session.model.begin_savepoint()
+        elif action == "release":
+            tracked_session.savepoints.pop().commit()
+            self.history.append(action)
+            tracked_session.model.release_savepoint()
         else:
-            self.history.append(what)
-            opened.model.roll_back_savepoint()
-            opened.savepoints.pop().rollback()
+            self.history.append(action)
+            tracked_session.model.roll_back_savepoint()
+            tracked_session.savepoints.pop().rollback()
 
-    def enqueue(self, name: str, how: str = "", joins: bool = True) -> None:
+    def enqueue(self, name: str, detail: str = "", *, joins: bool = True) -> None:
         try:
             event_id = self.site.job.enqueue(name)
         except PostroomError:
-            self.history.append(f"enqueue {name} {how}".strip() + " raises")
+            self.history.append(f"enqueue {name} {detail}".strip() + " raises")
             raise
-        self.enqueued(name, event_id, how, joins=joins)
+        self.record_enqueue(name, event_id, detail, joins=joins)
 
-    def enqueued(self, name: str, event_id: str, how: str = "", joins: bool = True) -> None:
-        self.history.append(f"enqueue {name} {how}".strip())
+    def record_enqueue(self, name: str, event_id: str, detail: str = "", *, joins: bool = True) -> None:
+        """Adds a job to the model. If ``joins`` is false, the job is outside every transaction."""
+        self.history.append(f"enqueue {name} {detail}".strip())
         self.ids[name] = event_id
-        opened = self.sessions[-1] if self.sessions and joins else None
-        if opened and (not self.in_background or opened.model.writes or opened.used_in_background):
-            opened.model.enqueue(name)
+        tracked_session = self.sessions[-1] if self.sessions and joins else None
+        if tracked_session and (
+            not self.in_background or tracked_session.model.writes or tracked_session.used_in_background
+        ):
+            tracked_session.model.enqueue(name)
             return
-        self.model.fates[name] = Fate.PUBLISHED
+        self.model.states[name] = JobState.PUBLISHED
         if self.in_background and joins and not self.observer.stored().jobs[name]:
             self.model.problems.append(f"R4: a job is not durable when its enqueue returns ({name})")
 
 
 @event.listens_for(Note, "after_insert")
 def _after_insert(mapper: Any, connection: Any, note: Note) -> None:
-    getattr(note, "after_insert", bool)()
+    if hasattr(note, "after_insert"):
+        note.after_insert()

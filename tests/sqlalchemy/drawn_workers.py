@@ -29,7 +29,7 @@ QUEUES = ["blocking", "blocking-once", "async", "async-once"]
 
 
 class DrawnError(Exception):
-    pass
+    """The failure that a ``fail`` step raises on purpose."""
 
 
 def declare_from_environment() -> None:
@@ -56,13 +56,13 @@ def declare(application: str, url: URL, records: Path) -> Callable[[], None]:
 
 
 class Application(logging.Handler):
-    """As a logging handler, it records the warnings."""
+    """Runs the steps of events. It is also a logging handler, which records Postroom's warnings."""
 
     def __init__(self, application: str, url: URL, records: Path) -> None:
         super().__init__(logging.WARNING)
         self.records = records
         self.jobs: Queue[Any] = Queue("drawn")
-        self.others: list[Any] = []
+        self.other_sessions: list[Any] = []
         if application == "Flask":
             import flask
             import flask_sqlalchemy
@@ -94,29 +94,30 @@ class Application(logging.Handler):
         self.engine.dispose()
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.note(warning=record.getMessage())
+        self.write_record(warning=record.getMessage())
 
-    def note(self, **record: Any) -> None:
+    def write_record(self, **record: Any) -> None:
+        """Appends a line of JSON to the file that the test reads."""
         with self.records.open("a") as file:
             file.write(json.dumps(record) + "\n")
 
     def consume(self, event: dict[str, Any]) -> None:
-        self.others = []
-        for what, way, name in event["steps"]:
-            if what == "enqueue":
-                self.note(job=name, id=queue_json_publish(self.jobs, {"name": name}))
-            elif what == "close the others":
-                while self.others:
-                    self.others.pop().close()
-            elif what == "another session reads":
-                self.others.append(other := Session(self.engine))
-                READS[way](other)
-            elif what == "another session writes and rolls back":
-                with Session(self.engine) as other:
-                    _write_and_roll_back(other, way, name)
+        self.other_sessions = []
+        for action, variant, name in event["steps"]:
+            if action == "enqueue":
+                self.write_record(job=name, id=queue_json_publish(self.jobs, {"name": name}))
+            elif action == "close the others":
+                while self.other_sessions:
+                    self.other_sessions.pop().close()
+            elif action == "another session reads":
+                self.other_sessions.append(other_session := Session(self.engine))
+                READS[variant](other_session)
+            elif action == "another session writes and rolls back":
+                with Session(self.engine) as other_session:
+                    _write_and_roll_back(other_session, variant, name)
             else:
-                self.use(self.sessions[event["session"]](), what, way, name)
-        self.note(done=True)
+                self.run_step(self.sessions[event["session"]](), action, variant, name)
+        self.write_record(done=True)
 
     async def consume_async(self, event: dict[str, Any]) -> None:
         if event["thread"] == "to_thread":
@@ -129,46 +130,47 @@ class Application(logging.Handler):
             await self.consume_on_loop(event)
 
     async def consume_on_loop(self, event: dict[str, Any]) -> None:
-        self.others = []
-        for what, way, name in event["steps"]:
-            if what == "enqueue":
-                self.note(job=name, id=await aqueue_json_publish(self.jobs, {"name": name}))
-            elif what == "close the others":
-                while self.others:
-                    await self.others.pop().close()
-            elif what == "another session reads":
-                self.others.append(other := self.async_factory())
-                await other.run_sync(READS[way])
-            elif what == "another session writes and rolls back":
-                async with self.async_factory() as other:
-                    await other.run_sync(_write_and_roll_back, way, name)
+        self.other_sessions = []
+        for action, variant, name in event["steps"]:
+            if action == "enqueue":
+                self.write_record(job=name, id=await aqueue_json_publish(self.jobs, {"name": name}))
+            elif action == "close the others":
+                while self.other_sessions:
+                    await self.other_sessions.pop().close()
+            elif action == "another session reads":
+                self.other_sessions.append(other_session := self.async_factory())
+                await other_session.run_sync(READS[variant])
+            elif action == "another session writes and rolls back":
+                async with self.async_factory() as other_session:
+                    await other_session.run_sync(_write_and_roll_back, variant, name)
             else:
-                await self.sessions[event["session"]]().run_sync(self.use, what, way, name)
-        self.note(done=True)
+                await self.sessions[event["session"]]().run_sync(self.run_step, action, variant, name)
+        self.write_record(done=True)
 
-    def use(self, session: Session, what: str, way: str, name: str) -> None:
-        if what == "look":
-            earlier, session.looked_at_by = getattr(session, "looked_at_by", None), name
+    def run_step(self, session: Session, action: str, variant: str, name: str) -> None:
+        """Runs one step on the event's own session."""
+        if action == "look":
+            previous_step, session.looked_at_by = getattr(session, "looked_at_by", None), name
             writes = session.scalars(select(Note.name).where(Note.state == "written")).all()
-            self.note(seen={"earlier": earlier, "info": session.info.get("tenant"), "writes": writes})
-        elif what == "read":
-            READS[way](session)
-        elif what == "write":
-            WRITES[way](session, name)
-        elif what == "set info":
+            self.write_record(seen={"earlier": previous_step, "info": session.info.get("tenant"), "writes": writes})
+        elif action == "read":
+            READS[variant](session)
+        elif action == "write":
+            WRITES[variant](session, name)
+        elif action == "set info":
             session.info["tenant"] = name
-        elif what == "commit":
+        elif action == "commit":
             session.commit()
-        elif what == "rollback":
+        elif action == "rollback":
             session.rollback()
         else:
-            self.note(done=True)
-            if way == "a flush":
+            self.write_record(done=True)
+            if variant == "a flush":
                 session.add(Note(name="taken"))
                 session.flush()
             raise DrawnError
 
 
-def _write_and_roll_back(session: Session, way: str, name: str) -> None:
-    WRITES[way](session, name)
+def _write_and_roll_back(session: Session, variant: str, name: str) -> None:
+    WRITES[variant](session, name)
     session.rollback()

@@ -63,7 +63,7 @@ class Ledger:
             self.engine = create_engine(self.url, **options)
             self.factory = sessionmaker(self.engine)
         self.blocking = getattr(self.engine, "sync_engine", self.engine)
-        event.listen(self.blocking, "connect", self._connected)
+        event.listen(self.blocking, "connect", self._run_connect_statement)
         bind(self.factory)
         if isinstance(self.blocking.pool, NullPool):  # the first connection takes a lock that belongs to its loop
             self.call(lambda: self.blocking.connect().close())
@@ -73,7 +73,7 @@ class Ledger:
         self.outside.dispose()
 
     def session(self) -> Session:
-        """Returns the session of the running worker. That of an async one can be used within ``function``."""
+        """Returns the running worker's session. In an async application, it works only inside ``function``."""
         return current_async_session().sync_session if self.is_async else current_session()
 
     def new_session(self) -> Session:
@@ -84,6 +84,7 @@ class Ledger:
             return sorted(connection.exec_driver_sql("SELECT number FROM ledger_entry").scalars())
 
     def sql(self, statement: str) -> list[tuple[Any, ...]]:
+        """Runs a statement in the worker's transaction, or in a new one outside a worker, and returns its rows."""
         with ExitStack() as stack:
             try:
                 connection = self.session().connection()
@@ -92,14 +93,17 @@ class Ledger:
             result = connection.exec_driver_sql(statement)
             return [tuple(row) for row in result] if result.returns_rows else []
 
-    def call(self, act: Callable[[], Any]) -> Any:
-        return asyncio.run(greenlet_spawn(act)) if self.is_async else act()
+    def call(self, action: Callable[[], Any]) -> Any:
+        """Calls a blocking function. An async application calls it in a greenlet on a new event loop."""
+        return asyncio.run(greenlet_spawn(action)) if self.is_async else action()
 
-    def function(self, act: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    def function(self, action: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Returns a worker function that calls ``action``, and that is async if the application is."""
+
         async def call_async(event: Any) -> Any:
-            return await greenlet_spawn(act, event)
+            return await greenlet_spawn(action, event)
 
-        return call_async if self.is_async else act
+        return call_async if self.is_async else action
 
     def publish(self, queue: Any, payload: Any) -> None:
         if self.is_async:
@@ -116,7 +120,7 @@ class Ledger:
     def release(self) -> None:
         pass
 
-    def _connected(self, connection: Any, record: Any) -> None:
+    def _run_connect_statement(self, connection: Any, record: Any) -> None:
         if statement := getattr(self._on_connect, "statement", None):
             cursor = connection.cursor()
             cursor.execute(statement)
@@ -130,7 +134,7 @@ class Ledger:
 
 @pytest.fixture(scope="module")
 def servers(request: pytest.FixtureRequest) -> Iterator[Callable[[str], URL]]:
-    """Returns the URL of a database on a server. The tests of a module share it, because that is faster."""
+    """Yields a function that returns the URL of a database on a kind of server. A module's tests share it."""
     with ExitStack() as stack:
 
         @cache
@@ -150,7 +154,7 @@ def ledger_on(request: pytest.FixtureRequest) -> Iterator[Ledger]:
     else:
         request.getfixturevalue(f"{kind}_server")  # it must outlive the database
         url = request.getfixturevalue("servers")(kind)
-    known = runtime.swap(runtime.current().copy())
+    previous_runtime = runtime.swap(runtime.current().copy())
     ledger = Ledger(url, driver)
     with ledger.outside.begin() as connection:
         Base.metadata.create_all(connection)
@@ -159,4 +163,4 @@ def ledger_on(request: pytest.FixtureRequest) -> Iterator[Ledger]:
             connection.exec_driver_sql(f"DELETE FROM {table}")
     yield ledger
     ledger.close()
-    runtime.swap(known)
+    runtime.swap(previous_runtime)

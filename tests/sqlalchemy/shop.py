@@ -35,7 +35,11 @@ class Order(Base):
 
 
 class Shop:
-    """On PostgreSQL the broker is the database itself, unless ``use_outbox`` is called. Elsewhere it is a file."""
+    """An application with a table of orders and a queue.
+
+    On PostgreSQL, the broker is the database itself until ``use_outbox`` is called. Otherwise it is an SQLite
+    file.
+    """
 
     def __init__(self, database: Database, folder: Path) -> None:
         self.url, self.folder = make_url(database.url), folder
@@ -67,7 +71,8 @@ class Shop:
 
 @contextmanager
 def opened(database: Database, folder: Path) -> Iterator[Shop]:
-    known = runtime.swap(runtime.current().copy())
+    """Yields a ``Shop`` with a runtime of its own, and closes its connections afterwards."""
+    previous_runtime = runtime.swap(runtime.current().copy())
     shop = Shop(database, folder)
     try:
         yield shop
@@ -75,7 +80,7 @@ def opened(database: Database, folder: Path) -> Iterator[Shop]:
         # The relay's threads keep their connections for a moment, and the next test has another database.
         background_relay.of_process.pause(TIMEOUT)
         background_relay.of_process.go_on()
-        if (bound := runtime.current().database) is not None:
-            bound.binding.dispose(close=True)
-        runtime.swap(known)
+        if (bound_database := runtime.current().database) is not None:
+            bound_database.binding.dispose(close=True)
+        runtime.swap(previous_runtime)
         shop.engine.dispose()
