@@ -4,7 +4,10 @@ from playwright.sync_api import Page
 
 
 def until(page: Page, condition: str, arg: object = None) -> None:
-    """``page.wait_for_function``, which would ask at each frame, and so have the browser draw all the time."""
+    """Waits until a JavaScript condition is true.
+
+    It polls on a timer, because Playwright's default of every animation frame keeps the browser drawing.
+    """
     page.wait_for_function(condition, arg=arg, polling=50)
 
 
@@ -13,3 +16,4 @@ BLOCKED = {
     "stream": "window.WebSocket = undefined;",
     "poll": "window.WebSocket = undefined; TextDecoder.prototype.decode = () => { throw new Error('no stream') };",
 }
+"""For each transport, a script that forces it by disabling the transports that the client prefers."""

@@ -13,17 +13,17 @@ TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")
 
 
 async def take(client: LiveClient, count: int) -> list[Any]:
-    """The next events."""
-    received: list[Any] = []
+    """Waits for the client's next ``count`` events, and returns them."""
+    events: list[Any] = []
     async with asyncio.timeout(TIMEOUT):
         async for event in client:
-            received.append(event)
-            if len(received) == count:
+            events.append(event)
+            if len(events) == count:
                 break
-    return received
+    return events
 
 
 async def position(server: Server) -> str:
-    """That of the latest event."""
-    async with aiohttp.ClientSession() as session, session.get(f"{server.url}health") as answer:
-        return str((await answer.json())["position"])
+    """Returns the position of the server's latest event."""
+    async with aiohttp.ClientSession() as session, session.get(f"{server.url}health") as response:
+        return str((await response.json())["position"])

@@ -32,7 +32,7 @@ PAGE = """{% load postroom %}<!doctype html>
 <body><main id="{{ number }}"></main>
 {% if room == "lobby" %}{% live_events %}{% else %}{% live_events room=room %}{% endif %}"""
 
-rendered = set()
+rendered_paths = set()
 
 
 def audiences(request, scope):
@@ -45,9 +45,11 @@ def audiences(request, scope):
 
 
 def show_room(request, room, number):
-    if request.get_full_path() in rendered:  # a page that tries to reload stays, so that a test can still watch it
+    if (
+        request.get_full_path() in rendered_paths
+    ):  # a page that tries to reload stays, so that a test can still watch it
         return HttpResponse(status=204)
-    rendered.add(request.get_full_path())
+    rendered_paths.add(request.get_full_path())
     return render(request, "page.html", {"room": room, "number": number})
 
 

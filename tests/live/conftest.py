@@ -24,6 +24,7 @@ ELSEWHERE = "https://allowed.example.com"
 
 
 def token(user: object = 7, *audiences: str, lifetime: float = 600, publish: Iterable[str] = ()) -> str:
+    """Returns a signed token. Its audiences default to the user's own and ``all``."""
     return issue(SECRET, user, audiences or (f"user:{user}", "all"), lifetime, publish=publish)
 
 
@@ -33,9 +34,12 @@ def delete_database(folder: Path) -> None:
 
 
 class Server:
-    """A running live server. ``port`` is its own. Without ``wait`` it may not serve yet: ``ready`` says whether."""
+    """A live server that runs in a thread, by default on a free port.
 
-    def __init__(self, url: str, port: int = 0, wait: bool = True, new_loop=asyncio.new_event_loop) -> None:
+    With ``wait=False``, the constructor returns at once, and ``ready()`` returns whether the server has started.
+    """
+
+    def __init__(self, url: str, port: int = 0, *, wait: bool = True, new_loop=asyncio.new_event_loop) -> None:
         self.port = port or free_ports(1)[0]
         self.url = f"http://127.0.0.1:{self.port}/live/"
         self.broker: Broker = connect(url)
@@ -44,7 +48,8 @@ class Server:
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
         self.ready = self._ready.is_set
-        assert not wait or self._ready.wait(TIMEOUT)
+        if wait:
+            assert self._ready.wait(TIMEOUT)
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
@@ -57,11 +62,11 @@ class Server:
         finally:
             self._loop.close()
 
-    def while_paused(self, act: Callable[[], None]) -> None:
-        """Calls ``act`` on the server's loop, so that the server sees all of its effects at once."""
+    def while_paused(self, action: Callable[[], None]) -> None:
+        """Calls ``action`` on the server's loop, so that the server sees all of its effects at once."""
 
         async def call() -> None:
-            act()
+            action()
 
         asyncio.run_coroutine_threadsafe(call(), self._loop).result(TIMEOUT)
 
@@ -87,10 +92,10 @@ on_sqlite = pytest.mark.parametrize("broker_url", ["sqlite"], indirect=True)
 """Marks a test of the server or the browser in which the broker makes no difference."""
 
 
-# The server does the same on both. They differ in their streams and the faults of these.
+# The server's code is the same for both brokers, but their streams work and fail differently.
 @pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
-    """An empty broker, which ``send_event`` uses too."""
+    """Yields the URL of an empty broker, and configures ``send_event`` to use it."""
     if request.param == "sqlite":
         configure(broker=f"sqlite:///{tmp_path}/postroom.db")
         yield runtime.settings().broker
@@ -106,13 +111,13 @@ def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
 
 @pytest.fixture
 def start(broker_url: str) -> Iterator[Callable[..., Server]]:
-    """Starts a live server on the broker; all are stopped after the test."""
+    """Yields a function that starts a live server on the broker. The servers are stopped after the test."""
     servers: list[Server] = []
 
-    def started(port: int = 0) -> Server:
+    def start_server(port: int = 0) -> Server:
         servers.append(Server(broker_url, port))
         return servers[-1]
 
-    yield started
+    yield start_server
     for server in servers:
         server.stop()

@@ -6,6 +6,7 @@ from testbed.waiting import TIMEOUT
 from tests.live.conftest import Server
 
 
-def status(server: Server, its_token: str) -> int:
-    headers = {"Postroom-Token": its_token}
+def status(server: Server, token: str) -> int:
+    """Returns the HTTP status with which the server answers a poll with this token."""
+    headers = {"Postroom-Token": token}
     return httpx.get(f"{server.url}?now=1", headers=headers, timeout=TIMEOUT, trust_env=False).status_code

@@ -13,14 +13,16 @@ HEADERS = {
 
 
 def read_until(connection, *markers):
-    received = b""
-    while not any(marker in received for marker in markers):
-        piece = connection.recv(65536)
-        assert piece, "the server has closed the connection"
-        received += piece
+    """Reads from the socket until one of the markers has arrived."""
+    data = b""
+    while not any(marker in data for marker in markers):
+        chunk = connection.recv(65536)
+        assert chunk, "the server has closed the connection"
+        data += chunk
 
 
 def listen(server, transport):
+    """Connects over the transport, waits for the first message, and returns the socket."""
     connection = socket.create_connection(("127.0.0.1", server.port), TIMEOUT)
     request = f"GET /live/ HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token()}\r\n{HEADERS[transport]}"
     connection.sendall(f"{request}\r\n\r\n".encode())

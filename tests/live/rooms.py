@@ -30,7 +30,8 @@ def page(request: Any) -> HttpResponse:
     return HttpResponse(template.render(RequestContext(request, {"request": request, **request.GET.dict()})))
 
 
-def do(request: Any, action: str, name: str) -> HttpResponse:
+def run_action(request: Any, action: str, name: str) -> HttpResponse:
+    """Runs an action for the named user, and responds with its result."""
     from django.contrib.sessions.models import Session
 
     from postroom import send_event
@@ -71,7 +72,7 @@ def bearer(request: Any) -> HttpResponse:
     return token_response(request)
 
 
-urlpatterns = [path("", page), path("bearer", bearer), path("do/<action>/<name>", do)]
+urlpatterns = [path("", page), path("bearer", bearer), path("do/<action>/<name>", run_action)]
 
 if __name__ == "__main__":
     port, folder, broker, secret = sys.argv[1:]

@@ -22,13 +22,15 @@ CONNECTED = "states.at(-1) === 'connected'"
 
 @contextmanager
 def serving(port: int, *arguments: str, cwd: Path = ROOT, **environment: str) -> Iterator[None]:
-    def listens() -> bool:
+    """Runs Python with these arguments during the block, which starts once the port accepts connections."""
+
+    def is_listening_or_exited() -> bool:
         with socket.socket() as probe:
             return process.poll() is not None or probe.connect_ex(("127.0.0.1", port)) == 0
 
     with subprocess.Popen([sys.executable, *arguments], cwd=cwd, env=os.environ | environment) as process:
         try:
-            eventually(listens)
+            eventually(is_listening_or_exited)
             assert process.poll() is None
             yield
         finally:
@@ -36,5 +38,6 @@ def serving(port: int, *arguments: str, cwd: Path = ROOT, **environment: str) ->
 
 
 def receives(page: Page, *events: str) -> None:
+    """Waits for the last of the events, and asserts that the page has received exactly these."""
     until(page, "last => got.includes(last)", events[-1])
     assert page.evaluate("got") == list(events)

@@ -12,7 +12,10 @@ from tests.core.consumer.stage import Stage
 
 
 class Site:
-    """``kind`` is ``uvicorn``, or a worker class of gunicorn. ``root``: the path that a proxy puts before it."""
+    """A site in a running web server.
+
+    ``kind`` is ``uvicorn`` or a worker class of gunicorn. ``root`` is the path prefix that a proxy would add.
+    """
 
     def __init__(
         self, stage: Stage, kind: str, root: str = "", flask_app: str = "tests.mount.sites:with_flask()"
@@ -26,12 +29,13 @@ class Site:
             flags = ["-k", kind, "-b", f"127.0.0.1:{port}", "--no-control-socket", flask_app]
             self.process = stage.start("-m", "gunicorn", *flags, SCRIPT_NAME=root)
             self.url += root  # gunicorn expects it in the path, and uvicorn does not
-        stage.until(self._answers)
+        stage.until(self._is_serving)
 
-    def client(self, who: str = "") -> httpx.Client:
-        return httpx.Client(base_url=self.url, cookies={"who": who}, timeout=TIMEOUT, trust_env=False)
+    def client(self, username: str = "") -> httpx.Client:
+        """Returns a client that is logged in as this user, or an anonymous one."""
+        return httpx.Client(base_url=self.url, cookies={"who": username}, timeout=TIMEOUT, trust_env=False)
 
-    def _answers(self) -> bool:
+    def _is_serving(self) -> bool:
         try:
             with self.client() as client:
                 return client.get("/queues/").status_code == 302
@@ -49,7 +53,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
 
 @pytest.fixture(scope="module", params=["uvicorn", "sync"])
 def site(stage: Stage, request: pytest.FixtureRequest) -> Iterator[Site]:
-    """FastAPI with uvicorn, and Flask with gunicorn's single thread."""
+    """Serves the FastAPI site with uvicorn, or the Flask site with gunicorn's single thread."""
     new_site = Site(stage, request.param)
     yield new_site
     stage.stop(new_site.process)

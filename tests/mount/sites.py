@@ -36,7 +36,8 @@ def page() -> str:
     </script>"""
 
 
-def mounted(app: Any, user: Any) -> Any:
+def mount_postroom(app: Any, user: Any) -> Any:
+    """Mounts the dashboard and the live server, and returns the application to serve."""
     mount_dashboard(app, "/queues", user=user)
     audiences = lambda user, scope: [scope.get("room", "all"), f"user:{user.id}"]  # noqa: E731
     return mount_live(app, "/live", user=user, audiences=audiences, queues=lambda _: NOTES, secret=SECRET)
@@ -56,7 +57,7 @@ def with_fastapi() -> Any:
 
     app = FastAPI(generate_unique_id_function=lambda route: f"{route.tags[0]}-{route.name}")
     app.get("/", response_class=HTMLResponse, tags=["pages"])(page)
-    return mounted(app, current_user)
+    return mount_postroom(app, current_user)
 
 
 def with_flask() -> Any:
@@ -70,7 +71,7 @@ def with_flask() -> Any:
         flask.request.form.get("as the application's hooks may")
         flask.g.user = USERS.get(flask.request.cookies.get("who", ""))
 
-    return mounted(app, lambda: flask.g.user or flask.redirect("/login"))
+    return mount_postroom(app, lambda: flask.g.user or flask.redirect("/login"))
 
 
 def with_flask_that_publishes() -> Any:

@@ -29,7 +29,7 @@ class Shop(Project):
         (folder / "shop" / "__init__.py").write_text(text)
 
     def commit(self, queue: str, ages: list[float]) -> None:
-        """Events in a transaction that has committed, so many seconds ago each."""
+        """Commits one event to the outbox for each age, which is in seconds."""
         connection = sqlite3.connect(self.file)
         body = b'{"email": "ada@example.com", "team": 1}'
         write(connection, queue, [Message(new_id(), body, {}, time.time() - age) for age in ages], 0)

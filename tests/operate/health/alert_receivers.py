@@ -14,6 +14,7 @@ from postroom.operate.health.alert_incidents import Alert
 from postroom.operate.health.alert_messages import AlertMessage
 from testbed.waiting import TIMEOUT
 
+# Runs the command line with shorter intervals between alert checks.
 HASTY = """
 import os, sys
 from postroom.cli.main import main
@@ -51,13 +52,14 @@ class Webhook:
                 self.end_headers()
 
             def log_message(self, *_: object) -> None:
-                """Not to stderr."""
+                """Suppresses the access log."""
 
         self.server = HTTPServer(("127.0.0.1", 0), Handler)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
         self.address = f"http://127.0.0.1:{self.server.server_port}/secret"
 
     def resolved(self) -> list[tuple[str, str]]:
+        """Returns the queue and the state of each problem that was reported as resolved."""
         return [(entry["queue"], entry["state"]) for body in self.bodies for entry in body["resolved"]]
 
 

@@ -8,7 +8,7 @@ from postroom.errors import BrokerError
 
 
 class PatchyBroker(MemoryBroker):
-    """Knows three queues: one is there, one not yet, and one does not answer."""
+    """Lists three queues: ``there`` exists, ``missing`` does not, and ``silent`` times out."""
 
     def queues(self) -> list[str]:
         return ["there", "missing", "silent"]
