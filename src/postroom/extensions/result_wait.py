@@ -18,9 +18,10 @@ from typing import Any, Final
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
+from postroom.base.wire.problem_note import parse_problem
 from postroom.base.wire.recorded_classes import recognize
 from postroom.base.wire.states import EventState, Outcome
-from postroom.base.wire.values import FINGERPRINT, result_type
+from postroom.base.wire.values import result_type
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
 from postroom.extend import Route, broker, current, find_assignment, owning_queue, running, uncommitted
 
@@ -203,9 +204,10 @@ class ResultWait:
 
     def _decode_result(self, stored: StoredOutcome) -> Any:
         if stored.error:
-            if FINGERPRINT in stored.error:
+            note = parse_problem(stored.error)
+            if note.fingerprint is not None:
                 with suppress(NameError, DeclarationError, BadBody):
-                    return recognize(result_type(self._function), stored.row.body, stored.error)
+                    return recognize(result_type(self._function), stored.row.body, note)
             raise PostroomError(f"{self._subject} is done, but {stored.error}")
         try:
             annotation = type_hint(self._function, "return")

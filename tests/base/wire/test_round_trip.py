@@ -21,6 +21,7 @@ from pydantic import AfterValidator, BaseModel, Field, HttpUrl, PlainSerializer,
 
 from postroom import Queue, Secret, assign_queue, flow, job
 from postroom.base.wire.codec import BadBody
+from postroom.base.wire.problem_note import parse_problem
 from postroom.base.wire.recorded_classes import recognize, value_type
 from postroom.base.wire.round_trip.changes import warn_once
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
@@ -430,9 +431,9 @@ def test_a_dict_that_its_union_reads_as_a_model_is_warned_of(postroom, caplog):
 def test_a_result_that_0_7_has_refused_is_read_unless_it_would_be_wrong():
     other_class = "Row would be read as Approved at `$`: name its class in the annotation, and give the classes"
     other_content = "`$.x` would change when it is read, because validators and __post_init__ run again: make them"
-    assert recognize(value_type(Approved), b'{"by":"ada"}', other_class) == Approved(by="ada")
-    assert recognize(value_type(Point), b"[1.5]", other_content) == Point(1.5)
+    assert recognize(value_type(Approved), b'{"by":"ada"}', parse_problem(other_class)) == Approved(by="ada")
+    assert recognize(value_type(Point), b"[1.5]", parse_problem(other_content)) == Point(1.5)
     with pytest.raises(BadBody):
-        recognize(value_type(Approved | Rejected), b'{"by":"ada"}', other_class)
+        recognize(value_type(Approved | Rejected), b'{"by":"ada"}', parse_problem(other_class))
     with pytest.raises(BadBody):
-        recognize(value_type(Price), b'{"cents":500}', other_content)
+        recognize(value_type(Price), b'{"cents":500}', parse_problem(other_content))

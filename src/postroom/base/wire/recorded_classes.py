@@ -5,7 +5,6 @@ place of the value. Only a class that the annotation names is ever built, and th
 value with any other object is not stored.
 """
 
-import sys
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,21 +22,18 @@ from postroom.errors import DeclarationError
 
 from .codec import TOO_DEEP, BadBody, name_of, parse, to_json
 from .exact_classes import read_records
+from .old_data import read_refusal_of_0_7
+from .problem_note import ProblemNote
 from .pydantic_types import arguments_type, decoded_by_pydantic
 from .records import fields_of, is_pydantic
 from .reply import WrongReply
-from .round_trip.changes import warn_once
-from .round_trip.expected import ExpectedType
 from .round_trip.fingerprint import fingerprint
 from .secret import is_secret_type
 from .stand_ins import has_stand_in
-from .values import FINGERPRINT, UncheckedType, ValueType, shape_of, with_attributes
+from .values import UncheckedType, ValueType, shape_of, with_attributes
 
 _CLASSES: Final = "classes"
 """The key that is added to a shape. Release 0.5 ignores it."""
-
-_WORDS_OF_0_7: Final = ("__post_init__ run again:", "name its class in the annotation, and give")
-"""Phrases that identify a refusal which release 0.7 has stored."""
 
 _AMBIGUOUS_CLASS: Final = "its fields do not match exactly one of the annotated classes"
 
@@ -200,38 +196,27 @@ def records_classes(shape: str) -> bool:
     return f'"{_CLASSES}":' in shape or bool(read_records(shape))
 
 
-def recognize(result_type: ValueType, body: bytes, problem: str) -> Any:
-    """Recovers a result that was stored with the ``problem`` that it could not be read back.
+def recognize(result_type: ValueType, body: bytes, note: ProblemNote) -> Any:
+    """Recovers a result that was stored with the ``note`` that it could not be read back.
 
-    The problem's text has the fingerprint of the original value. The JSON is decoded with the present annotation,
+    The note has the fingerprint of the original value. The JSON is decoded with the present annotation,
     the members of its union and their subclasses, until one gives that fingerprint. Raises BadBody if none does.
     """
     if isinstance(result_type, UncheckedType):
-        return with_attributes(result_type.decode(body, ""), recognize(result_type.annotated, body, problem))
+        return with_attributes(result_type.decode(body, ""), recognize(result_type.annotated, body, note))
     members = union_members(result_type.declared)
     classes = [member for member in members if isinstance(member, type) and member is not object]
     for cls in classes:
         classes.extend(type.__subclasses__(cls))
-    named_classes = [cls for cls in classes if f" {cls.__name__} " in problem]
+    named_classes = [cls for cls in classes if note.mentions(cls)]
     for annotation in [result_type.declared, *members, *named_classes]:
         with suppress(BadBody):
             value = value_type(annotation).decode(body, "")
-            if FINGERPRINT + fingerprint(value) in problem and not has_stand_in(value, result_type.declared):
+            if note.fingerprint == fingerprint(value) and not has_stand_in(value, result_type.declared):
                 return value
-    return _read_refusal_of_0_7(result_type, body, problem)
-
-
-def _read_refusal_of_0_7(result_type: ValueType, body: bytes, problem: str) -> Any:
-    """Returns a result that release 0.7 has refused for a change which is harmless. Raises BadBody for any other."""
-    is_of_0_7 = any(words in problem for words in _WORDS_OF_0_7)
-    may_be_other_record = "would be read as" in problem and ExpectedType(result_type.declared).has_union_of_records
-    if not is_of_0_7 or may_be_other_record or isinstance(result_type, RecordedClasses):
-        raise BadBody(problem)
-    value = result_type.decode(body, "")
-    if result_type.store(value, sys.maxsize).problem:
-        raise BadBody(problem)
-    warn_once(result_type.name, f"is read by its annotation, although {problem.partition(':')[0]}")
-    return value
+    if isinstance(result_type, RecordedClasses):
+        raise BadBody(note.text)
+    return read_refusal_of_0_7(result_type, body, note.text)
 
 
 def from_plain_json(result_type: ValueType, body: bytes) -> Any:

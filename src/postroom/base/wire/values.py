@@ -25,6 +25,7 @@ from postroom.errors import DeclarationError
 
 from . import exact_classes
 from .codec import TOO_DEEP, BadBody, Codec, ConvertedTwice, check_argument, name_of, refuse_unknown
+from .problem_note import with_fingerprint
 from .pydantic_types import arguments_type, decoded_by_pydantic
 from .records import fields_of
 from .reply import WrongReply, check_result, encode_result
@@ -32,9 +33,7 @@ from .round_trip.changes import ChangeKind, ValueChange, first_error, warn_of_ch
 from .round_trip.comparison import compare, is_builtin
 from .round_trip.compounding import mark_compounding
 from .round_trip.expected import ExpectedType
-from .round_trip.fingerprint import fingerprint
 
-FINGERPRINT: Final = "(fingerprint "
 MAX_RECORDING_ROUNDS: Final = 10
 """A recorded class may have fields whose classes must be recorded in another round."""
 
@@ -114,7 +113,7 @@ class Unfaithful(WrongReply):
     that a reader with corrected code can tell whether it has got the value back."""
 
     def __init__(self, problem: str, value: Any, body: bytes) -> None:
-        super().__init__(f"{problem} {FINGERPRINT}{fingerprint(value)})")
+        super().__init__(with_fingerprint(problem, value))
         self.body = body
 
 

@@ -14,9 +14,10 @@ from typing import Any, Final, NoReturn
 import msgspec
 
 from postroom.base.wire.codec import BadBody
+from postroom.base.wire.problem_note import parse_problem
 from postroom.base.wire.recorded_classes import RecordedClasses, from_plain_json, recognize
 from postroom.base.wire.stand_ins import has_stand_in
-from postroom.base.wire.values import ANY, FINGERPRINT, StoredValue, Unfaithful, ValueType
+from postroom.base.wire.values import ANY, StoredValue, Unfaithful, ValueType
 from postroom.errors import DeclarationError
 from postroom.extend import is_own_package
 
@@ -70,8 +71,9 @@ def stored_for_parent(result_type: ValueType, value: Any, max_bytes: int) -> Sto
     """Returns what to store for the result of a child flow. Its parent reads any JSON without a fingerprint, so a
     value whose classes cannot be recorded gets one."""
     stored = stored_value(result_type, value, max_bytes)
-    has_only_json = bool(stored.problem) and stored.body != b"null" and FINGERPRINT not in stored.problem
-    if not has_only_json or not isinstance(result_type, RecordedClasses):
+    if not stored.problem or not isinstance(result_type, RecordedClasses):
+        return stored
+    if stored.body == b"null" or parse_problem(stored.problem).fingerprint is not None:
         return stored
     if ANY.decode(stored.body, "") == value and not has_stand_in(value, result_type.declared):
         return StoredValue(stored.body)
@@ -96,9 +98,10 @@ def _recovered(step: str, result_type: ValueType, body: bytes, problem: str) -> 
     """Returns a lost result if the step's present annotation can read its JSON, and otherwise its stand-in."""
     if body == b"null":
         return LostResult(step, problem, f"Correct the step, and {_REWIND}")
+    note = parse_problem(problem)
     try:
-        if FINGERPRINT in problem:
-            return recognize(result_type, body, problem)
+        if note.fingerprint is not None:
+            return recognize(result_type, body, note)
         return from_plain_json(result_type, body)
     except BadBody as error:
         if str(error) not in problem:

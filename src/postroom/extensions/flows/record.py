@@ -6,7 +6,8 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.message import Message
-from postroom.base.wire.values import FINGERPRINT, StoredValue
+from postroom.base.wire.problem_note import parse_problem
+from postroom.base.wire.values import StoredValue
 from postroom.extensions.results.result_notes import read_note
 from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import ENDED, FlowState, StepState
@@ -127,7 +128,7 @@ class StoredFlow(Struct, frozen=True):
         """The result of a child flow. Its parent can read any JSON, even if that does not fit the annotation,
         unless the value would change."""
         result = read_note(self.runner, self.result)
-        if self.result == b"null" or FINGERPRINT in self.runner:
+        if self.result == b"null" or parse_problem(self.runner).fingerprint is not None:
             return result
         return StoredValue(self.result)
 

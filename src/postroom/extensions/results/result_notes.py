@@ -7,9 +7,9 @@ the result as a wrong class. Release 0.7 recognizes such a result by the name of
 
 from typing import Any, Final
 
+from postroom.base.wire.problem_note import with_fingerprint
 from postroom.base.wire.recorded_classes import records_classes
-from postroom.base.wire.round_trip.fingerprint import fingerprint
-from postroom.base.wire.values import FINGERPRINT, StoredValue
+from postroom.base.wire.values import StoredValue
 
 from .states import NOT_KEPT
 
@@ -22,7 +22,7 @@ def write_note(stored_value: StoredValue, value: Any) -> str:
         return NOT_KEPT + stored_value.problem
     if not records_classes(stored_value.shape):
         return ""
-    description = f"{type(value).__name__} {FINGERPRINT}{fingerprint(value)})"
+    description = with_fingerprint(type(value).__name__, value)
     return f"{NOT_KEPT}{_HAS_CLASSES}{description}\n{stored_value.shape}"
 
 
