@@ -32,7 +32,7 @@ from postroom.extensions.results.result_notes import write_note
 from postroom.extensions.results.results import ResultRow
 from postroom.extensions.results.states import StepState
 
-from . import corrections, lost_result
+from . import corrections, lost_result, old_data
 from .definition import Definition, StepOptions
 from .exactly_once import Encoded, check_step, has_committed, in_transaction, result_despite_failure
 from .failure import FinalFailure, failure_of, is_last
@@ -55,9 +55,6 @@ Pause = float | timedelta | datetime
 
 MAX_CAUGHT: Final = 100
 """How many failed steps one attempt reports."""
-
-_OLD_TIMER_MARGIN: Final = 86400
-"""Seconds by which a timer of release 0.2 may arrive after its deadline."""
 
 _step_name: ContextVar[str] = ContextVar("postroom_step_name", default="")
 """The latest step in this context. A thread that outlives its step keeps that step's name."""
@@ -647,8 +644,7 @@ class Execution:
             result = self._encode_result(returned)
             body = result.body
             note = write_note(result, returned)
-        # A timer of release 0.2 looks like a start, so the flow must not be forgotten before it has arrived.
-        keep_until = 0.0 if self.journal.record.instance else self._latest_deadline + _OLD_TIMER_MARGIN
+        keep_until = 0.0 if self.journal.record.instance else self._latest_deadline + old_data.TIMER_MARGIN
         self.journal.end(body, note, keep_until)
 
     def _encode_result(self, returned: Any) -> StoredValue:

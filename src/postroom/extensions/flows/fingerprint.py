@@ -18,6 +18,8 @@ from msgspec import Struct
 
 from postroom.base.wire.records import fields_of, is_pydantic
 
+from .identity import parse_identity
+
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 OPAQUE: Final = "?"
 """The path of a field that is present if the arguments contain an object of which only the type is hashed."""
@@ -64,6 +66,9 @@ class Details(Struct, frozen=True, omit_defaults=True):
         return self.children or self.children_by_item.get(item, "")
 
 
+_decode_details: Final = msgspec.json.Decoder(Details).decode
+
+
 class StepSource(Struct, frozen=True):
     """A parsed ``source``. ``identity`` is None if release 0.2 has written it."""
 
@@ -78,7 +83,10 @@ class StepSource(Struct, frozen=True):
 
     @property
     def location(self) -> str:
-        return self.path if self.identity is None else self.identity.partition(" ")[0]
+        return self.path if self.identity is None else parse_identity(self.identity).location
+
+    def read_details(self) -> Details:
+        return _decode_details(self.details or "{}")
 
 
 def source_in(text: str) -> StepSource:
@@ -88,7 +96,7 @@ def source_in(text: str) -> StepSource:
 
 
 def details_in(text: str) -> Details:
-    return msgspec.json.decode(source_in(text).details or "{}", type=Details)
+    return source_in(text).read_details()
 
 
 def _hash(data: bytes, size: int = 12) -> str:
@@ -110,7 +118,8 @@ def _stand_in(value: Any) -> Any:
 _encode: Final = msgspec.json.Encoder(enc_hook=_stand_in, order="deterministic").encode
 
 
-def _digest(encode: Callable[[Any], bytes], arguments: Any) -> str:
+def digest_with(encode: Callable[[Any], bytes], arguments: Any) -> str:
+    """Returns a hash of the encoded arguments, or an empty string if they cannot be encoded."""
     try:
         return _hash(encode(arguments))
     except (TypeError, ValueError, OverflowError, RecursionError):
@@ -119,7 +128,7 @@ def _digest(encode: Callable[[Any], bytes], arguments: Any) -> str:
 
 def digest_of(arguments: Any) -> str:
     """Returns a hash of the arguments, quickly. It is empty if they cannot be sorted, as with integer keys."""
-    return _digest(_encode, arguments)
+    return digest_with(_encode, arguments)
 
 
 def call_digest_of(arguments: tuple[Sequence[Any], Any] | list[Any]) -> str:
@@ -127,15 +136,6 @@ def call_digest_of(arguments: tuple[Sequence[Any], Any] | list[Any]) -> str:
     ``(args, kwargs)``, or the list of a parallel step's items, of which only the first one's class counts."""
     values = [*arguments[0], *arguments[1].values()] if isinstance(arguments, tuple) else arguments[:1]
     return digest_of([arguments, sorted(type(value).__name__ for value in values)])
-
-
-def first_version_digest_of(arguments: Any, revealed: Revealed) -> str:
-    """Returns the hash that release 0.2 has stored for these arguments."""
-
-    def stand_in(value: Any) -> Any:
-        return value.get_secret_value() if id(value) in revealed else _type_name(value)
-
-    return _digest(msgspec.json.Encoder(enc_hook=stand_in, order="deterministic").encode, arguments)
 
 
 def field_hashes(arguments: Any, digest: str) -> dict[str, str]:

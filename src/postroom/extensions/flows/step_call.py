@@ -1,33 +1,28 @@
 """A call of a step in a replay, and whether a stored checkpoint describes the same call."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from enum import Enum, auto
 from functools import lru_cache
-from itertools import chain
 from typing import Any, Final
 
 import msgspec
 
+from . import old_data
 from .fingerprint import (
     OPAQUE,
     Details,
-    Revealed,
     StepSource,
     call_digest_of,
-    details_in,
     field_hashes,
-    first_version_digest_of,
     revealed_field_hashes,
     same_fields,
     source_in,
 )
 from .former_secrets import choices_to_reveal
-from .functions import LAMBDA, exists, identity_of, names_in
+from .functions import exists, identity_of, names_in
+from .identity import NAMED, parse_identity
 from .renamed_jobs import bare_name, former_locations, jobs_among
-
-NAMED: Final = "="
-"""The prefix of the identity of a step that has a name of its own."""
 
 _is_findable: Final = lru_cache(1000)(exists)
 
@@ -61,7 +56,7 @@ class StepCall:
         self.base = name or base
         self._function = "" if parallel else identity_of(functions[0])
         self.identity = (parallel or self._function) if name is None else NAMED + name
-        self.location = self.identity.partition(" ")[0]
+        self.location = parse_identity(self.identity).location
         self.digest = call_digest_of(arguments)
         self.jobs = jobs_among(functions)
         self._is_all = parallel == "all"
@@ -85,7 +80,8 @@ class StepCall:
     @property
     def is_opaque(self) -> bool:
         """Whether different work can have this description, because an object or a closure is involved."""
-        return " " in self._function or "<" in self._function or OPAQUE in self.fields
+        function = parse_identity(self._function)
+        return function.has_hash or function.is_local or OPAQUE in self.fields
 
     def source(
         self,
@@ -98,7 +94,8 @@ class StepCall:
     ) -> StepSource:
         """Returns the description of the call for its checkpoint. The arguments are those of ``Details``.
         Call it before the step runs, which may change its arguments."""
-        findable = ":" in self.location and _is_findable(self.location)
+        identity = parse_identity(self.identity)
+        findable = identity.has_module and _is_findable(self.location)
         jobs = {name: location for name, location in self.jobs.items() if name != bare_name(location)}
         details = Details(
             self.fields,
@@ -113,15 +110,16 @@ class StepCall:
             queue=queue,
             job_queues=list(job_queues),
         )
-        path = self.location if findable and "<" not in self.location else ""
+        path = self.location if findable and not identity.is_local else ""
         return StepSource(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())
 
     def compare(self, text: str) -> CheckpointMatch:
         """Compares the call with the source of a checkpoint whose name begins with its ``base``, or which
         ``is_renamed_since``."""
-        likeness = self._compare(text)
+        source = source_in(text)
+        likeness = self._compare(source)
         if likeness is not CheckpointMatch.SAME and (former := self._former_locations(text)):
-            return self._with_former_locations(former)._compare(text)
+            return self._with_former_locations(former)._compare(source)
         return likeness
 
     def is_renamed_since(self, text: str) -> bool:
@@ -129,9 +127,10 @@ class StepCall:
         return bool(self._former_locations(text))
 
     def _former_locations(self, text: str) -> dict[str, str]:
-        if not any(name in text for name in self.jobs):
+        if not any(name in text for name in self.jobs):  # This spares most checkpoints the parsing.
             return {}
-        return former_locations(self.jobs, source_in(text), details_in(text))
+        source = source_in(text)
+        return former_locations(self.jobs, source, source.read_details())
 
     def _with_former_locations(self, former: dict[str, str]) -> "StepCall":
         """Returns the call as it was when its jobs were at their ``former`` locations."""
@@ -146,45 +145,45 @@ class StepCall:
             call.identity = call.location + self.identity.removeprefix(self.location)
         return call
 
-    def _compare(self, text: str) -> CheckpointMatch:
-        source = source_in(text)
+    def _compare(self, source: StepSource) -> CheckpointMatch:
         if self._has_function_of(source):
-            return CheckpointMatch.SAME if self._has_arguments_of(source, text) else CheckpointMatch.OTHER_ARGUMENTS
-        if source.location.startswith(NAMED):
-            return CheckpointMatch.SAME if self._has_arguments_of(source, text) else CheckpointMatch.UNCLEAR
-        if source.location == self.location or (source.identity and not details_in(text).findable):
+            return CheckpointMatch.SAME if self._has_arguments_of(source) else CheckpointMatch.OTHER_ARGUMENTS
+        stored = parse_identity(source.identity or source.path)
+        if stored.is_named:
+            return CheckpointMatch.SAME if self._has_arguments_of(source) else CheckpointMatch.UNCLEAR
+        if stored.location == self.location or (source.identity and not source.read_details().findable):
             return CheckpointMatch.UNCLEAR
-        stored_name = (source.identity or source.path).partition(":")[2]
-        current_name = (self.location if source.identity is None else self.identity).partition(":")[2]
-        if stored_name == current_name and not exists(source.location):
-            return CheckpointMatch.MOVED if self._has_arguments_of(source, text) else CheckpointMatch.OTHER_ARGUMENTS
+        current = parse_identity(self.location if source.identity is None else self.identity)
+        if stored.name == current.name and not exists(stored.location):
+            return CheckpointMatch.MOVED if self._has_arguments_of(source) else CheckpointMatch.OTHER_ARGUMENTS
         return CheckpointMatch.UNRELATED
 
     def compare_other_form(self, text: str) -> CheckpointMatch:
         """Compares the call with a checkpoint that has another name, but calls a function of one of its ``names``."""
         source = source_in(text)
-        function = source.path if source.identity is None else details_in(text).function
-        if not function or not self._function or (LAMBDA in function) != (LAMBDA in self._function):
+        function = source.path if source.identity is None else source.read_details().function
+        if not function or not self._function:
             return CheckpointMatch.UNCLEAR
-        if function != self._function or not self._has_arguments_of(source, text):
+        if parse_identity(function).is_lambda != parse_identity(self._function).is_lambda:
+            return CheckpointMatch.UNCLEAR
+        if function != self._function or not self._has_arguments_of(source):
             return CheckpointMatch.UNRELATED
         return CheckpointMatch.UNCLEAR if self.is_opaque else CheckpointMatch.SAME
 
     def _has_function_of(self, source: StepSource) -> bool:
-        if self.identity.startswith(NAMED):
+        identity = parse_identity(self.identity)
+        if identity.is_named:
             return True
-        if source.identity is None:  # it is known by its name and position alone, unless it has a path
-            return source.path in ("", self.location) or ":" not in self.location
+        if source.identity is None:
+            return old_data.has_function(source, identity)
         return source.identity == self.identity
 
-    def _has_arguments_of(self, source: StepSource, text: str) -> bool:
+    def _has_arguments_of(self, source: StepSource) -> bool:
         if source.identity is None:
-            arguments = self._old_arguments()
-            choices: Iterable[Revealed] = chain([{}], choices_to_reveal(self._arguments))
-            return any(source.digest == first_version_digest_of(arguments, revealed) for revealed in choices)
+            return old_data.has_arguments(source, self._old_arguments(), self._arguments)
         if self.digest and self.digest == source.digest:
             return True
-        stored = details_in(text).fields
+        stored = source.read_details().fields
         if same_fields(stored, self.fields):
             return True
         if self._revealed_fields is None:

@@ -25,8 +25,6 @@ from postroom.extend import (
     Attempt,
     PublishOptions,
     Queue,
-    SweepAction,
-    broker,
     find_assignment,
     nearest_priority,
     new_message,
@@ -35,6 +33,7 @@ from postroom.extend import (
 from postroom.extensions.calls.definition import JobDefinition, definition_of
 from postroom.extensions.results.retries import retry_while_unavailable
 
+from . import old_data
 from .definition import Definition, StepOptions
 from .exactly_once import check_step
 from .fingerprint import StepSource
@@ -336,7 +335,7 @@ def publish(
 ) -> None:
     """Publishes the events of the ``missing`` items, numbered from 1, after giving each its id and the header
     ``STEP``. ``is_old``: release 0.2 has begun the flow."""
-    dead_children = _dead_children(items.queue.name, step) if is_old and items.are_flows else {}
+    dead_children = old_data.dead_children(items.queue.name, step) if is_old and items.are_flows else {}
     by_queue: defaultdict[str, list[Message]] = defaultdict(list)
     for item in missing:
         queue, event = events[item - 1]
@@ -367,18 +366,3 @@ def _send(queue: str, unsent: list[Message]) -> None:
         unpublished = set(error.unpublished)
         unsent[:] = [event for event in unsent if event.id in unpublished]
         raise
-
-
-def _dead_children(queue: str, step: StepKey) -> dict[str, str]:
-    """Returns the random ids that release 0.2 has given to the dead child flows of a step, by their header
-    ``STEP``."""
-    ids_by_header: dict[str, str] = {}
-
-    def look(letter: Message) -> SweepAction:
-        header = h.text(letter.headers, h.STEP)
-        if header.endswith(f" {step.step} {step.queue} {step.flow}"):
-            ids_by_header[header] = letter.id
-        return SweepAction.KEEP
-
-    retry_while_unavailable(lambda: broker().sweep_dead(queue, look))
-    return ids_by_header

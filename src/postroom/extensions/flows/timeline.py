@@ -20,6 +20,7 @@ from postroom.extensions.results.states import StepState
 
 from .failure import FinalFailure
 from .fingerprint import details_in, source_in
+from .identity import parse_identity
 from .record import NOTIFIED, FlowRecord, taken_in
 from .store import PRECISION
 
@@ -128,8 +129,10 @@ def timeline(stored: FlowRows | LoadedRows, flow: str, record: FlowRecord, is_de
             step = _step(row)
         if row.step == record.cancelled_at:
             step = structs.replace(step, state="cancelled", at=row.at, until=None, error="", traceback="")
-        if base_name(row.step) in UNNAMED and ":" in (location := source_in(row.source).location):
-            step = structs.replace(step, function=location)
+        if base_name(row.step) in UNNAMED:
+            location = source_in(row.source).location
+            if parse_identity(location).has_module:
+                step = structs.replace(step, function=location)
         steps.append(step)
     for name, summaries in items.items():
         latest = max(summary.latest for summary in summaries)

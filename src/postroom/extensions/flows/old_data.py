@@ -1,0 +1,55 @@
+"""Reads the checkpoints and events of flows that release 0.2 has begun."""
+
+from typing import Any, Final
+
+import msgspec
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.base.wire.step_key import StepKey
+from postroom.extend import SweepAction, broker
+from postroom.extensions.results.retries import retry_while_unavailable
+
+from .fingerprint import Revealed, StepSource, digest_with
+from .former_secrets import choices_to_reveal
+from .identity import Identity
+
+TIMER_MARGIN: Final = 86400
+"""Seconds by which a timer may arrive after its deadline. It looks like a start, so its flow must not be forgotten
+before then."""
+
+
+def has_function(source: StepSource, identity: Identity) -> bool:
+    """Returns whether a checkpoint may have called this function. Without a path, only its name and position
+    identify it."""
+    return source.path in ("", identity.location) or not identity.has_module
+
+
+def has_arguments(source: StepSource, old_arguments: Any, arguments: Any) -> bool:
+    """Returns whether a checkpoint has the hash of ``old_arguments``, which are the ``arguments`` in the form that
+    release 0.2 has hashed. Their secrets may have been plain values then."""
+    if source.digest == _digest_of(old_arguments, {}):
+        return True
+    return any(source.digest == _digest_of(old_arguments, revealed) for revealed in choices_to_reveal(arguments))
+
+
+def _digest_of(arguments: Any, revealed: Revealed) -> str:
+    def stand_in(value: Any) -> Any:
+        return value.get_secret_value() if id(value) in revealed else type(value).__qualname__
+
+    return digest_with(msgspec.json.Encoder(enc_hook=stand_in, order="deterministic").encode, arguments)
+
+
+def dead_children(queue: str, step: StepKey) -> dict[str, str]:
+    """Returns the random ids that release 0.2 has given to the dead child flows of a step, by their header
+    ``STEP``."""
+    ids_by_header: dict[str, str] = {}
+
+    def collect_id(letter: Message) -> SweepAction:
+        header = h.text(letter.headers, h.STEP)
+        if header.endswith(f" {step.step} {step.queue} {step.flow}"):
+            ids_by_header[header] = letter.id
+        return SweepAction.KEEP
+
+    retry_while_unavailable(lambda: broker().sweep_dead(queue, collect_id))
+    return ids_by_header
