@@ -14,7 +14,7 @@ from postroom import Queue
 from postroom.processors.publisher import BackgroundPublisher
 
 from .kinds import kind_of
-from .legacy_kinds import legacy_kind_of
+from .old_data import legacy_kind_of
 from .queues import ErrorOccurrences, Report, browser_errors, errors
 from .report import MAX_PUBLIC_CHARACTERS, report_of
 from .sentry_event import tags_of

@@ -63,7 +63,7 @@ class ErrorOccurrences:
 
     ``public`` means that they were sent with the public key, as those of browsers are, so they may be forged."""
 
-    kind: str  # the kind as release 0.1 computes it: see legacy_kinds.py
+    kind: str  # the kind as release 0.1 computes it: see old_data.py
     report: Report
     count: int
     last: float

@@ -19,8 +19,8 @@ from postroom.django.toolkit import on_primary
 
 from .debug_ids import with_debug_id
 from .kinds import kind_of_report
-from .legacy_kinds import legacy_kind_of_report
 from .models import SourceMap
+from .old_data import legacy_kind_of_report
 from .queues import ErrorOccurrences, Frame, RaisedException
 from .secrets import without_literals
 

@@ -11,9 +11,10 @@ from postroom import BatchWorker, assign_queue, current_event, queue_json_publis
 from postroom.django.toolkit import atomic_for, on_primary, postroom_database
 from postroom.processors.rows import lock
 
-from .kinds import innermost, kind_of_report
+from .kinds import innermost
 from .models import ErrorKind, ErrorSample
 from .notifications import schedule_mail, send_mails
+from .old_data import is_same_error
 from .queues import About, ErrorOccurrences, NotificationRequest, Report, browser_errors, error_news, errors
 from .sentry_event import INFO_LEVELS
 from .source_maps import with_sources
@@ -102,16 +103,7 @@ def _matches_latest_sample(kind: str, event: ErrorOccurrences) -> bool:
     sample = on_primary(ErrorSample.objects).filter(kind=kind).order_by("-pk").first() if report.exceptions else None
     if sample is None:
         return True
-    latest = msgspec.json.decode(sample.report, type=Report)
-    return kind_of_report(latest) == kind_of_report(report) or _call_stacks(latest) == _call_stacks(report)
-
-
-def _call_stacks(report: Report) -> list[tuple[str, list[tuple[str, str]]]]:
-    """Returns the type of each exception in a report, with the file and function of each of its frames."""
-    return [
-        (exception.type, [(frame.file, frame.function) for frame in exception.frames])
-        for exception in report.exceptions
-    ]
+    return is_same_error(msgspec.json.decode(sample.report, type=Report), report)
 
 
 def _evict_kinds(by_kind: dict[str, list[ErrorOccurrences]]) -> None:

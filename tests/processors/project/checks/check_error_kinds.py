@@ -11,8 +11,8 @@ from postroom import queue_json_publish
 from postroom.base.policy.error_groups import signature
 from postroom.processors.errors import collect
 from postroom.processors.errors.kinds import kind_of
-from postroom.processors.errors.legacy_kinds import legacy_kind_of
 from postroom.processors.errors.models import ErrorKind, ErrorSample
+from postroom.processors.errors.old_data import legacy_kind_of
 from postroom.processors.errors.queues import ErrorOccurrences, errors
 from postroom.processors.errors.report import report_of
 from tests import long_runs

@@ -5,7 +5,7 @@ stored have this kind as their key: see ``workers.py``."""
 
 import re
 
-from .kinds import digest, fingerprint_parts, innermost
+from .kinds import digest, fingerprint_parts, innermost, kind_of_report
 from .queues import Frame, Report
 from .sentry_event import Json, as_dict, exceptions_of, frames_of
 
@@ -47,3 +47,16 @@ def _exception_parts(exception: str, message: str, file: str, function: str, lin
 def _mask_numbers(text: str) -> str:
     """Returns the first 1,000 characters of the text, with ``#`` for each word that contains a digit."""
     return re.sub(r"(?<![\w-])(?=[\w-]*\d)[\w-]+", "#", text[:1000])
+
+
+def is_same_error(sample: Report, report: Report) -> bool:
+    """Returns whether a report shows the same error as a sample of a kind that release 0.1 has stored."""
+    return kind_of_report(sample) == kind_of_report(report) or _call_stacks(sample) == _call_stacks(report)
+
+
+def _call_stacks(report: Report) -> list[tuple[str, list[tuple[str, str]]]]:
+    """Returns the type of each exception in a report, with the file and function of each of its frames."""
+    return [
+        (exception.type, [(frame.file, frame.function) for frame in exception.frames])
+        for exception in report.exceptions
+    ]
