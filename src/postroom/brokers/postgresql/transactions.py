@@ -49,7 +49,6 @@ UNANSWERED_RECHECK_INTERVAL: Final = 5.0
 _STARTED: Final = "CAST(extract(epoch FROM pg_postmaster_start_time()) AS text)"
 _IDENTIFY_DATABASE: Final = f"SELECT {_STARTED}, current_database()"
 _IS_HERE: Final = f"{_STARTED} = coalesce(CAST(%s AS text), {_STARTED}) AND current_database() = %s"
-_IS_SAME_DATABASE: Final = f"SELECT 1 WHERE {_IS_HERE}"
 
 
 def _may_insert(role: str) -> str:
@@ -182,7 +181,7 @@ class PostgreSQLTransactions:
         return on_its_host and str(place.port) in ports and place.database == self._address.get("dbname")
 
     def _if_here(
-        self, place: ConnectionTarget, execute: Execute, queue: str | None, statement: str, values: Sequence[Any]
+        self, place: ConnectionTarget, execute: Execute, queue: str, statement: str, values: Sequence[Any]
     ) -> bool:
         """Runs a statement that ends with ``_IS_HERE``, and returns whether it has found or written a row. Returns
         False if the connection does not lead to the broker, or this queue's events belong in the outbox. Caches the
@@ -203,12 +202,11 @@ class PostgreSQLTransactions:
             self._targets.pop(place, None)  # privileges may have been granted or revoked since the check
             raise
 
-    def _needs_outbox(self, target: _ConnectionCheck, execute: Execute, queue: str | None) -> bool:
+    def _needs_outbox(self, target: _ConnectionCheck, execute: Execute, queue: str) -> bool:
         """Returns whether the current role may not publish, and then remembers the queue. For a remembered queue,
         also returns True while the outbox has events of it, which a direct insert would overtake."""
         if target.depends_on_role and not _any_row(execute, _MAY_INSERT, [self._server.schema]):
-            if queue is not None:
-                self._diverted.add(queue)
+            self._diverted.add(queue)
             return True
         return (
             queue in self._diverted
