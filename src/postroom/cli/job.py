@@ -97,6 +97,7 @@ def _format_story(story: EventStory) -> str:
         "queue": story.queue,
         "name": now.name,
         "state": f"{hit_phase(now)}, {now.time_label} {format_time(now.at)}",
+        "call": str(story.describe_call(with_payload=True)),
         **_describe_execution(story.held),
         "blocked": describe_closure(story.closure),
         "error": first_line(now.error),
@@ -106,8 +107,7 @@ def _format_story(story: EventStory) -> str:
     }
     rows = [*facts.items(), *story.fields.items()]  # A field may have the name of a fact.
     width = max(len(name) for name, _ in rows)
-    lines = [str(story.describe_call(with_payload=True)), ""]
-    lines += [f"{safe(name):{width}}  {safe(text)}" for name, text in rows if text]
+    lines = [f"{safe(name):{width}}  {safe(text)}" for name, text in rows if text]
     body = story.displayed_body
     payload = f"is not kept: {story.details_advice}" if body is None else format_payload(body, indent=2)
     lines += section("payload", payload)

@@ -62,7 +62,7 @@ def test_a_job_is_followed_to_its_end_with_one_question_per_update(stage, capsys
 
     assert main(["job", "rebuild", job_id]) == 0
     text = capsys.readouterr().out
-    assert text.startswith('rebuild(table="orders')
+    assert '  rebuild(table="orders' in text
     assert "37 of 120: copying orders" in text
     assert "WARNING line 0 of orders" in text
     assert "\x1b" not in text
