@@ -28,12 +28,12 @@ from postroom.errors import OutboxError, PostroomError
 from postroom.sqlalchemy import bind
 from testbed.database import Database
 from testbed.waiting import TIMEOUT, eventually
-from tests.sqlalchemy.shop import Shop, on_postgres, opened
+from tests.sqlalchemy.shop import Shop, on_postgres, open_shop
 
 
 @pytest.fixture
 def shop(database: Database, tmp_path: Path) -> Iterator[Shop]:
-    with opened(database, tmp_path) as shop:
+    with open_shop(database, tmp_path) as shop:
         yield shop
 
 
@@ -64,8 +64,8 @@ async def transaction(shop: Shop, kind: str) -> AsyncIterator[Any]:
         async with await psycopg.AsyncConnection.connect(shop.address) as connection:
             yield connection
     elif kind == "blocking":
-        with Session(shop.engine) as connection, connection.begin():
-            yield connection
+        with Session(shop.engine) as blocking_session, blocking_session.begin():
+            yield blocking_session
     else:
         scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
         async with scoped() as session, session.begin():
